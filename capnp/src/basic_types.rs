@@ -12,7 +12,7 @@ use shardmap::level::Level;
 use shardmap::map::{Layout, Shape, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{
-    Epoch, Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId,
+    Epoch, Generation, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, StoreId, VolumeId,
 };
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -73,7 +73,7 @@ numbers! {
     bool: ;
     u8: ReplicaSet;
     u16: Level;
-    u32: StoreId ServerId Nsid Generation;
+    u32: StoreId ReplicaId ServerId Nsid Generation;
     u64: Epoch MembershipSeq OpenId;
     f64: ;
 }
@@ -360,11 +360,13 @@ mod lives {
             .expect("a message grows as needed");
     }
 
-    pub(super) fn get(from: wire::attach_grant::Reader<'_>) -> Decoded<BTreeMap<StoreId, OpenId>> {
+    pub(super) fn get(
+        from: wire::attach_grant::Reader<'_>,
+    ) -> Decoded<BTreeMap<ReplicaId, OpenId>> {
         let slices = from
             .get_slices()?
             .iter()
-            .map(|slice| StoreId(slice.get_store()));
+            .map(|slice| ReplicaId(slice.get_store()));
         let lives = slices.zip(from.get_lives()?.iter().map(OpenId));
         Ok(lives.filter(|(_, open_id)| open_id.0 != 0).collect())
     }

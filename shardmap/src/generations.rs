@@ -9,7 +9,7 @@
 //! metad deletes it:        complete ──► deleted; the number is never reused
 //! ```
 
-use crate::units::{Epoch, Generation, StoreId, VolumeId};
+use crate::units::{Epoch, Generation, ReplicaId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -42,7 +42,7 @@ pub enum SnapshotStep {
     /// A store has already dropped the snapshot: it was deleted, and metad was then restored from an older backup.
     Deleted,
     /// metad still lists the snapshot after [`Self::Deleted`], so this out-of-sync store cannot be resilvered.
-    Missing(StoreId),
+    Missing(ReplicaId),
 }
 
 /// A report on the progress of a snapshot, sent under the epoch of the volume's owner.

@@ -7,7 +7,7 @@ use crate::generations::{Rollback, VolumeGenerations};
 use crate::level::Since;
 use crate::map::VolumeMap;
 use crate::replica_set::ReplicaSet;
-use crate::units::{Epoch, Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId};
+use crate::units::{Epoch, Generation, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 /// The network address and role of one slice of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SliceAddress {
-    pub store: StoreId,
+    pub store: ReplicaId,
     /// The slice's replica slot.
     pub position: u16,
     pub nsid: Nsid,
@@ -52,7 +52,7 @@ pub struct AttachGrant {
     pub epoch: Epoch,
     /// Version of the membership.
     pub seq: MembershipSeq,
-    pub isr: BTreeSet<StoreId>,
+    pub isr: BTreeSet<ReplicaId>,
     /// The membership is known to be current. If false, the owner must first verify it with the stores.
     pub verified: bool,
     /// The first epoch of the period in which no other owner has had the volume attached.
@@ -71,11 +71,11 @@ pub struct AttachGrant {
     /// reverted to an older image can detect it.
     #[serde(with = "Since::<12>")]
     #[serde(rename = "lives")]
-    pub open_ids: BTreeMap<StoreId, OpenId>,
+    pub open_ids: BTreeMap<ReplicaId, OpenId>,
     /// Stores that the operator has declared lost. An unverified membership can be verified without their response.
     #[serde(with = "Since::<12>")]
     #[serde(rename = "given_up")]
-    pub declared_lost: BTreeSet<StoreId>,
+    pub declared_lost: BTreeSet<ReplicaId>,
     #[serde(with = "Since::<13>")]
     pub via: Via,
     #[serde(with = "Since::<13>")]
@@ -96,7 +96,7 @@ pub enum IsrResponse {
     Stale {
         /// The current version.
         seq: MembershipSeq,
-        isr: BTreeSet<StoreId>,
+        isr: BTreeSet<ReplicaId>,
     },
 }
 
@@ -109,7 +109,7 @@ pub struct MembershipRequest {
     /// The epoch under which the requester has the volume attached.
     pub epoch: Epoch,
     pub seq: MembershipSeq,
-    pub new_isr: BTreeSet<StoreId>,
+    pub new_isr: BTreeSet<ReplicaId>,
     /// Set if `new_isr` was read from the stores instead of being a requested change. Holds the rest of what they
     /// reported.
     pub found: Option<StoreFindings>,

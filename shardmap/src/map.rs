@@ -16,10 +16,10 @@
 
 use crate::level::Since;
 use crate::replica_set::ReplicaSet;
-use crate::units::{BLOCK_BYTES, BlockRange, Lba, ShardIndex, StoreId};
+use crate::units::{BLOCK_BYTES, BlockRange, Lba, ReplicaId, ShardIndex};
 
 /// The store ID that marks a free replica slot.
-pub const FREE_SLOT: StoreId = StoreId(0);
+pub const FREE_SLOT: ReplicaId = ReplicaId(0);
 /// The maximum number of replica slots. Stamps represent slots as the bits of one word.
 pub const SLOTS_MAX: u16 = 64;
 
@@ -138,7 +138,7 @@ pub struct VolumeMap {
     /// The distribution rule of the first replica set. There are at least `shape.stride` replica slots.
     pub shape: Shape,
     /// The store in each replica slot, or [`FREE_SLOT`] if the slot is free.
-    pub stores: Vec<StoreId>,
+    pub stores: Vec<ReplicaId>,
     /// The replica set of each slot. Slots past the end of this list belong to the first set.
     #[serde(with = "Since::<12>")]
     #[serde(rename = "layers")]
@@ -192,7 +192,7 @@ impl VolumeMap {
     }
 
     /// Iterates over the occupied replica slots and their stores.
-    pub fn slots(&self) -> impl Iterator<Item = (u16, StoreId)> + '_ {
+    pub fn slots(&self) -> impl Iterator<Item = (u16, ReplicaId)> + '_ {
         let slots = (0..).zip(self.stores.iter().copied());
         slots.filter(|(_, store)| *store != FREE_SLOT)
     }
@@ -210,18 +210,18 @@ impl VolumeMap {
     }
 
     /// Returns whether a store holds a slice of an S3 replica.
-    pub fn is_s3_store(&self, store: StoreId) -> bool {
+    pub fn is_s3_store(&self, store: ReplicaId) -> bool {
         self.slot_of(store)
             .is_some_and(|slot| self.is_s3_slot(slot))
     }
 
     /// Iterates over the occupied slots of the full replicas, and their stores.
-    pub fn full_slots(&self) -> impl Iterator<Item = (u16, StoreId)> + '_ {
+    pub fn full_slots(&self) -> impl Iterator<Item = (u16, ReplicaId)> + '_ {
         self.slots().filter(|(slot, _)| !self.is_s3_slot(*slot))
     }
 
     /// Iterates over the stores that hold slices of an S3 replica.
-    pub fn s3_stores(&self) -> impl Iterator<Item = StoreId> + '_ {
+    pub fn s3_stores(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         let slots = self.slots().filter(|(slot, _)| self.is_s3_slot(*slot));
         slots.map(|(_, store)| store)
     }
@@ -289,7 +289,7 @@ impl VolumeMap {
     }
 
     /// Returns the stores that hold a shard group: one, or more while the volume moves.
-    pub fn stores_of_group(&self, group: ShardGroup) -> impl Iterator<Item = StoreId> + '_ {
+    pub fn stores_of_group(&self, group: ShardGroup) -> impl Iterator<Item = ReplicaId> + '_ {
         let slots = self
             .slots()
             .filter(move |(slot, _)| self.group_of_slot(*slot) == group);
@@ -319,14 +319,14 @@ impl VolumeMap {
     }
 
     /// Returns the stores that hold the shard, in replica order.
-    pub fn stores_of(&self, shard: ShardIndex) -> impl Iterator<Item = StoreId> + '_ {
+    pub fn stores_of(&self, shard: ShardIndex) -> impl Iterator<Item = ReplicaId> + '_ {
         let groups = self.groups_of_shard(shard);
         groups.flat_map(|group| self.stores_of_group(group))
     }
 
     /// Returns the store at each position of the first replica set, in order. Returns `None` if any shard group is held
     /// by more than one store.
-    pub fn stores_by_position(&self) -> Option<Vec<StoreId>> {
+    pub fn stores_by_position(&self) -> Option<Vec<ReplicaId>> {
         let at = |position| {
             self.stores_of_group(ShardGroup {
                 replica_set: ReplicaSet::FIRST,
@@ -344,18 +344,18 @@ impl VolumeMap {
         groups.len() == self.slots().count()
     }
 
-    pub fn slot_of(&self, store: StoreId) -> Option<u16> {
+    pub fn slot_of(&self, store: ReplicaId) -> Option<u16> {
         let mut slots = self.slots();
         slots.find_map(|(slot, other)| (other == store).then_some(slot))
     }
 
     /// Returns the shard group that a store holds.
-    pub fn group_of_store(&self, store: StoreId) -> Option<ShardGroup> {
+    pub fn group_of_store(&self, store: ReplicaId) -> Option<ShardGroup> {
         self.slot_of(store).map(|slot| self.group_of_slot(slot))
     }
 
     /// Assigns a free replica slot to a store, in the given replica set.
-    pub fn assign_slot(&mut self, slot: u16, store: StoreId, replica_set: ReplicaSet) {
+    pub fn assign_slot(&mut self, slot: u16, store: ReplicaId, replica_set: ReplicaSet) {
         let at = usize::from(slot);
         self.stores.resize(self.stores.len().max(at + 1), FREE_SLOT);
         self.replica_sets
@@ -406,6 +406,7 @@ impl VolumeMap {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::units::StoreId;
     use proptest::prelude::*;
 
     fn shape(stride: u16, replicas: u8, layout: Layout) -> Shape {
@@ -438,23 +439,23 @@ mod test {
         let mut map = VolumeMap {
             size_blocks: 16_384 * 9,
             shape: shape(3, 2, Layout::Ring),
-            stores: [1, 2, 3, 0, 4].map(StoreId).to_vec(),
+            stores: [1, 2, 3, 0, 4].map(ReplicaId).to_vec(),
             replica_sets: Vec::new(),
             desired_replicas: 0,
             desired_stride_factor: 0,
         };
         let of = |map: &VolumeMap, shard| map.stores_of(ShardIndex(shard)).collect::<Vec<_>>();
-        assert_eq!(of(&map, 0), [1, 2, 4].map(StoreId));
-        assert_eq!(of(&map, 2), [3, 1].map(StoreId));
+        assert_eq!(of(&map, 0), [1, 2, 4].map(ReplicaId));
+        assert_eq!(of(&map, 2), [3, 1].map(ReplicaId));
         assert_eq!(
-            (map.stores_by_position(), map.slot_of(StoreId(4))),
+            (map.stores_by_position(), map.slot_of(ReplicaId(4))),
             (None, Some(4))
         );
         map.stores[1] = FREE_SLOT;
-        assert_eq!(of(&map, 1), [4, 3].map(StoreId));
+        assert_eq!(of(&map, 1), [4, 3].map(ReplicaId));
         assert_eq!(
             map.stores_by_position(),
-            Some([1, 4, 3].map(StoreId).to_vec())
+            Some([1, 4, 3].map(ReplicaId).to_vec())
         );
         assert_eq!(map.slot_of(FREE_SLOT), None);
     }
@@ -465,18 +466,18 @@ mod test {
         let mut map = VolumeMap {
             size_blocks: 16_384 * 9,
             shape: shape(3, 2, Layout::Ring),
-            stores: [1, 2, 3].map(StoreId).to_vec(),
+            stores: [1, 2, 3].map(ReplicaId).to_vec(),
             replica_sets: Vec::new(),
             desired_replicas: 3,
             desired_stride_factor: 0,
         };
-        let alias = |store| StoreId(store).with_aliases().nth(1).unwrap();
+        let alias = |store| StoreId(store).replica_ids().nth(1).unwrap();
         let lacks = [(3, alias(3)), (4, alias(1)), (5, alias(2))];
         for (slot, store) in lacks {
             map.assign_slot(slot, store, ReplicaSet(1));
         }
         for shard in map.period() {
-            let disks: BTreeSet<_> = map.stores_of(shard).map(StoreId::real_id).collect();
+            let disks: BTreeSet<_> = map.stores_of(shard).map(ReplicaId::real_id).collect();
             assert_eq!((map.stores_of(shard).count(), disks.len()), (3, 3));
         }
         let group = |replica_set, position| ShardGroup {

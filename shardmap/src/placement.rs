@@ -20,7 +20,7 @@
 mod shared_domains;
 
 use crate::map::{Layout, Shape};
-use crate::units::{BLOCK_BYTES, ServerId, ShardIndex, StoreId, format_bytes};
+use crate::units::{BLOCK_BYTES, ReplicaId, ServerId, ShardIndex, StoreId, format_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of stores in one stride set.
@@ -47,8 +47,9 @@ pub struct Candidate {
 pub struct KnownSet {
     /// The set's ID in the catalogue.
     pub id: u32,
-    /// Its stores, by position.
-    pub stores: Vec<StoreId>,
+    /// Its replicas, by position. Placement recognizes a store only by its first replica ID, so it never reuses a set
+    /// that contains an alias. Released cluster levels depend on this.
+    pub stores: Vec<ReplicaId>,
     /// Whether the set was created under the same failure-domain rule.
     pub same_rule: bool,
 }
@@ -87,6 +88,13 @@ pub struct Choice {
     pub shape: Shape,
     /// Bytes that each position's slice can grow to.
     pub slice_bytes: Vec<u64>,
+}
+
+impl Choice {
+    /// Returns the IDs of the new volume's replicas, by position.
+    pub fn replicas(&self) -> Vec<ReplicaId> {
+        self.stores.iter().map(|s| s.first_replica()).collect()
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -166,7 +174,7 @@ fn choose_with_stride(
         .iter()
         .filter(|c| c.available_bytes >= need)
         .collect();
-    let taken: BTreeSet<StoreId> = catalogue
+    let taken: BTreeSet<ReplicaId> = catalogue
         .iter()
         .filter(|s| s.same_rule)
         .flat_map(|s| s.stores.iter().copied())
@@ -175,7 +183,7 @@ fn choose_with_stride(
     let untouched = with_capacity
         .iter()
         .copied()
-        .filter(|c| !taken.contains(&c.store));
+        .filter(|c| !taken.contains(&c.store.first_replica()));
     let fresh = |from: &mut dyn Iterator<Item = &Candidate>| {
         let stores = match (request.balanced, shares_domains) {
             (true, true) => shared_domains::shared_set(from, shape),
@@ -189,12 +197,15 @@ fn choose_with_stride(
     let with_untouched = || {
         let (new, stores) =
             fresh(&mut with_capacity.iter().copied()).filter(|_| request.balanced)?;
-        let any = stores.iter().any(|store| !taken.contains(store));
+        let any = stores
+            .iter()
+            .any(|store| !taken.contains(&store.first_replica()));
         any.then_some((new, stores))
     };
     let known = || {
         let set = emptiest_known(&with_capacity, catalogue, request, shape, shares_domains)?;
-        Some((Some(set.id), set.stores.clone()))
+        let stores = set.stores.iter().map(|replica| replica.real_id());
+        Some((Some(set.id), stores.collect()))
     };
     let found = fresh(&mut untouched.into_iter())
         .or_else(with_untouched)
@@ -372,8 +383,10 @@ fn emptiest_known<'a>(
     shape: Shape,
     shares_domains: bool,
 ) -> Option<&'a KnownSet> {
-    let by_store: BTreeMap<StoreId, &Candidate> =
-        with_capacity.iter().map(|c| (c.store, *c)).collect();
+    let by_store: BTreeMap<ReplicaId, &Candidate> = with_capacity
+        .iter()
+        .map(|c| (c.store.first_replica(), *c))
+        .collect();
     catalogue
         .iter()
         .filter(|set| set.same_rule && set.stores.len() == usize::from(shape.stride))

@@ -63,35 +63,73 @@ number!(
 );
 /// The ID of a store (one backing device). metad assigns it and never reuses it.
 ///
-/// A store that holds several parts of one volume is a member of that volume once per part: first under its own ID,
-/// then under alias IDs. [`Self::real_id`] maps an alias back to the real ID.
+/// A volume refers to its replicas on the store by [`ReplicaId`].
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct StoreId(pub u32);
 
-/// Real store IDs are below this value. Aliases add multiples of it.
+/// Identifies a member of one volume: the replica that one store holds in one replica slot.
+///
+/// A store can hold several replicas of a volume, at the same time or one after another. The first has the store's
+/// number. The others have *aliases*, which add a multiple of 2^24 to it. [`Self::real_id`] returns the store.
+///
+/// Stored data, messages and traces do not distinguish this type from [`StoreId`], so both are encoded and formatted
+/// in the same way.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename = "StoreId")]
+pub struct ReplicaId(pub u32);
+
+/// Store IDs are below this value. Aliases add multiples of it.
 const ALIAS_STEP: u32 = 1 << 24;
 
 impl StoreId {
-    /// Returns the real ID of the store, for an alias or for the ID itself.
-    pub const fn real_id(self) -> Self {
+    /// Returns the ID of the first replica that a volume places on this store. An existing replica may have an alias
+    /// instead: to find it, compare [`ReplicaId::real_id`] with the store.
+    pub const fn first_replica(self) -> ReplicaId {
+        ReplicaId(self.0)
+    }
+
+    /// Iterates over the IDs that a volume's replicas on this store can have: the first one, then the aliases.
+    pub fn replica_ids(self) -> impl Iterator<Item = ReplicaId> {
+        let first = self.normalized().0;
+        (0..=u32::MAX / ALIAS_STEP).map(move |part| ReplicaId(first + part * ALIAS_STEP))
+    }
+
+    /// Returns the store that an ID from a request refers to. Some released commands accept an alias in place of a
+    /// store ID. An ID that metad assigned is returned unchanged.
+    pub const fn normalized(self) -> Self {
         Self(self.0 % ALIAS_STEP)
     }
+}
 
-    /// Iterates over the IDs that the store uses for its parts of one volume: its real ID, then its aliases.
-    pub fn with_aliases(self) -> impl Iterator<Item = Self> {
-        let first = self.real_id().0;
-        (0..=u32::MAX / ALIAS_STEP).map(move |part| Self(first + part * ALIAS_STEP))
+impl ReplicaId {
+    /// Returns the ID of the store that holds the replica.
+    pub const fn real_id(self) -> StoreId {
+        StoreId(self.0 % ALIAS_STEP)
     }
 }
 
-/// Shows the real ID that operators know, even for an alias.
 impl fmt::Display for StoreId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "store-{}", self.real_id().0)
+        write!(f, "store-{}", self.normalized().0)
     }
 }
+
+/// Shows the store, because operators do not know aliases.
+impl fmt::Display for ReplicaId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.real_id(), f)
+    }
+}
+
+/// Shows the whole number, in the form that recorded messages and traces contain.
+impl fmt::Debug for ReplicaId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&StoreId(self.0), f)
+    }
+}
+
 number!(
     /// The NVMe namespace ID of a slice. metad assigns it and never reuses it. Zero means no slice.
     Nsid(u32), "nsid "
@@ -311,6 +349,22 @@ mod test {
 
     fn range(start: u64, blocks: u32) -> BlockRange {
         BlockRange::new(Lba(start), Blocks(blocks)).unwrap()
+    }
+
+    #[test]
+    fn every_replica_id_leads_back_to_its_store() {
+        let store = StoreId(7);
+        let ids: Vec<ReplicaId> = store.replica_ids().collect();
+        assert_eq!(ids[..2], [store.first_replica(), ReplicaId(0x0100_0007)]);
+        assert_eq!(ids.last(), Some(&ReplicaId(0xff00_0007)));
+        assert!(ids.iter().all(|id| id.real_id() == store));
+    }
+
+    #[test]
+    fn a_replica_id_is_formatted_like_a_store_id() {
+        let alias = ReplicaId(0x0100_0007);
+        assert_eq!(format!("{alias} {alias:?}"), "store-7 StoreId(16777223)");
+        assert_eq!(StoreId(alias.0).to_string(), "store-7");
     }
 
     #[test]

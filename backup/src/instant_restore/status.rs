@@ -119,7 +119,8 @@ impl Statuses {
     pub fn reports(&self, now_unix_ms: u64) -> Vec<ResilverReport> {
         let Inner { slices, log } = &mut *self.lock();
         slices.retain(|_, state| {
-            let key = (state.volume, state.store);
+            // The desired state does not tell the server which replica ID the volume uses.
+            let key = (state.volume, state.store.first_replica());
             let blocks = [state.done_blocks, state.total_blocks];
             let [done, total] = blocks.map(|blocks| blocks * u64::from(BLOCK_BYTES));
             match state.phase {
@@ -147,7 +148,7 @@ impl Statuses {
     /// Returns the current problems of the restores on a store.
     pub fn problems(&self, store: StoreId, now_unix_ms: u64) -> Vec<NotRestored> {
         let inner = self.lock();
-        let states = inner.slices.values().filter(|s| s.store.real_id() == store);
+        let states = inner.slices.values().filter(|s| s.store == store);
         states
             .filter_map(|state| state.reported_problem(now_unix_ms))
             .collect()

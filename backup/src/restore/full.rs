@@ -9,7 +9,7 @@ use bucket::Bucket;
 use control_api::Filter;
 use control_api::client::{MetadClient, MetadError};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use shardmap::units::VolumeId;
+use shardmap::units::{ReplicaId, VolumeId};
 use std::cell::RefCell;
 use std::time::Duration;
 
@@ -98,6 +98,6 @@ async fn find_shortage(
     let stores = client.stores(Filter::default()).await?.list;
     let needs = remaining
         .borrow()
-        .by_store(|shard| volume.map.stores_of(shard));
+        .by_store(|shard| volume.map.stores_of(shard).map(ReplicaId::real_id));
     Ok(space::shortage(&needs, &ByStore::new(), &stores))
 }

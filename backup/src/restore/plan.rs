@@ -129,7 +129,7 @@ async fn check_space(
         let usage = Usage::read(client).await?;
         let mut provisioned = ByStore::new();
         for (store, bytes) in placement.stores.iter().zip(&placement.slice_bytes) {
-            *provisioned.entry(store.real_id()).or_default() += bytes;
+            *provisioned.entry(*store).or_default() += bytes;
         }
         if usage.shortage(&provisioned).is_none() {
             return Ok(());

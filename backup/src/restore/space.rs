@@ -88,7 +88,7 @@ impl Footprint {
         let mut needs = ByStore::new();
         for (shard, bytes) in (0..).zip(&self.bytes) {
             for store in stores_of(ShardIndex(shard)) {
-                *needs.entry(store.real_id()).or_default() += bytes;
+                *needs.entry(store).or_default() += bytes;
             }
         }
         needs

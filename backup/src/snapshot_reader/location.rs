@@ -4,7 +4,7 @@ use super::Fault;
 use control_api::client::MetadClient;
 use control_api::{Filter, SliceView, VolumeView};
 use shardmap::map::VolumeMap;
-use shardmap::units::{Generation, OpenId, StoreId, VolumeId};
+use shardmap::units::{Generation, OpenId, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use volume::SlicePath;
 
@@ -12,7 +12,7 @@ use volume::SlicePath;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Location {
     pub(super) map: VolumeMap,
-    pub(super) slices: BTreeMap<StoreId, SlicePath>,
+    pub(super) slices: BTreeMap<ReplicaId, SlicePath>,
 }
 
 impl Location {

@@ -15,7 +15,7 @@ use host::{DeviceEvent, FrontEnd, FrontEndKind, FrontEndPolicy, Gate, KernelDevi
 use reactor::{Completion, Driver};
 use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Incarnation, StoreId, VolumeId};
+use shardmap::units::{Incarnation, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use uuid::Uuid;
@@ -126,7 +126,7 @@ impl FrontEnd for FrontEnds {
     fn reserve(
         &mut self,
         granted: &AttachGrant,
-    ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
+    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
         let volume = granted.volume;
         let kind = self
             .policy

@@ -8,7 +8,7 @@
 
 use host::TakeoverState;
 use serde::{Deserialize, Serialize};
-use shardmap::units::{Epoch, Incarnation, StoreId, VolumeId};
+use shardmap::units::{Epoch, Incarnation, ReplicaId, VolumeId};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ impl TakeoverStore {
         &self,
         volume: VolumeId,
         epoch: Epoch,
-        stores: &BTreeMap<StoreId, Incarnation>,
+        stores: &BTreeMap<ReplicaId, Incarnation>,
     ) -> io::Result<()> {
         let stores = stores.iter().map(|(s, i)| (s.0.to_string(), i.0)).collect();
         let record = Record {
@@ -63,7 +63,7 @@ impl TakeoverStore {
         &self,
         volume: VolumeId,
         held_since: Epoch,
-    ) -> BTreeMap<StoreId, Incarnation> {
+    ) -> BTreeMap<ReplicaId, Incarnation> {
         let saved = match self.read(volume) {
             Ok(saved) => saved,
             Err(error) => {
@@ -83,7 +83,7 @@ impl TakeoverStore {
         let text = std::fs::read_to_string(self.path(volume))?;
         let record: Record = toml::from_str(&text).map_err(io::Error::other)?;
         let entry = |(store, incarnation): (String, u64)| {
-            Some((StoreId(store.parse().ok()?), Incarnation(incarnation)))
+            Some((ReplicaId(store.parse().ok()?), Incarnation(incarnation)))
         };
         Ok(TakeoverState {
             epoch: Epoch(record.epoch),
@@ -131,8 +131,12 @@ mod test {
 
     const VOLUME: VolumeId = VolumeId([9; 16]);
 
-    fn stores() -> BTreeMap<StoreId, Incarnation> {
-        [(StoreId(1), Incarnation(4)), (StoreId(12), Incarnation(7))].into()
+    fn stores() -> BTreeMap<ReplicaId, Incarnation> {
+        [
+            (ReplicaId(1), Incarnation(4)),
+            (ReplicaId(12), Incarnation(7)),
+        ]
+        .into()
     }
 
     #[test]

@@ -10,7 +10,7 @@ use host::{DeviceEvent, DeviceOp, FrontEnd, Gate};
 use reactor::{Completion, Driver};
 use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
-use shardmap::units::{BLOCK_BYTES, Incarnation, StoreId, VolumeId};
+use shardmap::units::{BLOCK_BYTES, Incarnation, ReplicaId, VolumeId};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use ublk::{
@@ -290,7 +290,7 @@ impl FrontEnd for UblkFrontEnd {
     fn reserve(
         &mut self,
         granted: &AttachGrant,
-    ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
+    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
         let volume = granted.volume;
         let leftover = ublk_leftovers::find(owner_tag_of(self.host, volume))?;
         let requests = self.requests_of(leftover.as_ref());

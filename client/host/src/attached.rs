@@ -14,7 +14,7 @@ use crate::gate::Gate;
 use reactor::{Completion, Driver};
 use shardmap::generations::SnapshotReport;
 use shardmap::grant::{AttachGrant as Granted, MembershipRequest};
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use volume::{
@@ -289,7 +289,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         &mut self,
         volume: VolumeId,
         reason: AttachFault,
-        stores_needed: &BTreeSet<StoreId>,
+        stores_needed: &BTreeSet<ReplicaId>,
     ) {
         self.attached.remove(&volume);
         let is_lost = reason == AttachFault::DataLost;

@@ -5,7 +5,7 @@ use crate::gate::Gate;
 use reactor::{Completion, Driver};
 use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Incarnation, StoreId, VolumeId};
+use shardmap::units::{Incarnation, ReplicaId, VolumeId};
 use std::collections::BTreeMap;
 use std::fmt;
 use volume::VolumeEvent;
@@ -25,7 +25,7 @@ pub trait FrontEnd {
     fn reserve(
         &mut self,
         granted: &AttachGrant,
-    ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String>;
+    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String>;
 
     /// Returns the unit of the requests that the front end submits for a volume that it has reserved.
     fn request_unit(&self, granted: &AttachGrant) -> SectorSize {

@@ -9,8 +9,8 @@ use shardmap::generations::{SnapshotReport, VolumeGenerations};
 use shardmap::grant::{AttachGrant as Granted, IsrResponse, MembershipRequest, SliceAddress};
 use shardmap::map::VolumeMap;
 use shardmap::units::{
-    BlockRange, Epoch, Generation, Incarnation, MembershipSeq, Nsid, OpenId, RegionIndex, StoreId,
-    VolumeId,
+    BlockRange, Epoch, Generation, Incarnation, MembershipSeq, Nsid, OpenId, RegionIndex,
+    ReplicaId, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -46,21 +46,21 @@ pub struct AttachGrant {
     pub epoch: Epoch,
     /// The version of the membership.
     pub seq: MembershipSeq,
-    pub isr: BTreeSet<StoreId>,
+    pub isr: BTreeSet<ReplicaId>,
     /// False after a disaster restore of metad. The membership stamps on the stores then decide which stores are in
     /// sync.
     pub verified: bool,
     /// Stores that were declared lost. The attach does not wait for their stamps.
-    pub declared_lost: BTreeSet<StoreId>,
+    pub declared_lost: BTreeSet<ReplicaId>,
     /// `Some` if the application or device outlived the previous client. Holds the last
     /// [`VolumeEvent::SaveTakeoverState`] of that client; a store is trusted only if it still has the incarnation
     /// listed here.
-    pub takeover: Option<BTreeMap<StoreId, Incarnation>>,
+    pub takeover: Option<BTreeMap<ReplicaId, Incarnation>>,
     pub generations: VolumeGenerations,
     /// metad's signed permission to use the volume under this epoch. Empty if the program has none or needs none.
     pub ticket: Vec<u8>,
     /// One entry per store of the map.
-    pub slices: BTreeMap<StoreId, SlicePath>,
+    pub slices: BTreeMap<ReplicaId, SlicePath>,
     pub options: VolumeOptions,
     /// If set, this snapshot is opened as a read-only view, as with [`ViewGrant`], and the volume itself is not
     /// attached.
@@ -107,7 +107,7 @@ pub struct ViewGrant {
     /// The snapshot to read. metad must have recorded it as complete.
     pub generation: Generation,
     /// One entry per store of the map.
-    pub slices: BTreeMap<StoreId, SlicePath>,
+    pub slices: BTreeMap<ReplicaId, SlicePath>,
     /// How long to wait until every shard has a store that answers, in milliseconds.
     pub attach_wait_ms: u64,
     /// metad's signed permission to read the volume. Empty if the program has none or needs none.
@@ -254,12 +254,12 @@ pub enum MetadVerdict {
     /// metad has recorded the change, now or when the same request was sent before.
     Committed {
         seq: MembershipSeq,
-        isr: BTreeSet<StoreId>,
+        isr: BTreeSet<ReplicaId>,
     },
     /// metad rejected the change, because the request was based on an outdated version.
     Stale {
         seq: MembershipSeq,
-        isr: BTreeSet<StoreId>,
+        isr: BTreeSet<ReplicaId>,
     },
     Fenced,
     /// metad was unreachable or did not answer. The same request is retried later.
@@ -289,7 +289,11 @@ impl MetadAnswer {
 
 /// Returns a message for the operator that says why an attach failed and how to fix it. For `stores`, see
 /// [`VolumeEvent::AttachFailed`].
-pub fn explain_attach(volume: VolumeId, reason: AttachFault, stores: &BTreeSet<StoreId>) -> String {
+pub fn explain_attach(
+    volume: VolumeId,
+    reason: AttachFault,
+    stores: &BTreeSet<ReplicaId>,
+) -> String {
     if stores.is_empty() {
         return reason.to_string();
     }
@@ -323,7 +327,7 @@ pub enum VolumeEvent {
         volume: VolumeId,
         reason: AttachFault,
         /// Depending on `reason`: the stores of which at least one must come back, or the stores to declare lost.
-        stores_needed: BTreeSet<StoreId>,
+        stores_needed: BTreeSet<ReplicaId>,
     },
     /// The caller must ask metad to record a new in-sync set under this epoch, or to record as verified the membership
     /// found on the stores. The answer goes to `Volumes::on_metad`. A retry has the same request number.
@@ -334,7 +338,7 @@ pub enum VolumeEvent {
         volume: VolumeId,
         epoch: Epoch,
         /// The stores that hold every acknowledged write, for as long as they keep these incarnations.
-        stores: BTreeMap<StoreId, Incarnation>,
+        stores: BTreeMap<ReplicaId, Incarnation>,
     },
     /// The caller must report the progress of a snapshot to metad under this epoch, and retry until metad answers. The
     /// event is repeated if metad turns out not to have recorded it, so the report must be idempotent.
@@ -363,7 +367,7 @@ pub struct VolumeStatus {
     pub epoch: Epoch,
     /// The version of the membership.
     pub seq: MembershipSeq,
-    pub isr: BTreeSet<StoreId>,
+    pub isr: BTreeSet<ReplicaId>,
     pub generations: VolumeGenerations,
     pub serving: bool,
     pub regions_to_reconcile: u64,
@@ -374,7 +378,7 @@ pub struct VolumeStatus {
     pub failed_attempts: u32,
     /// The number of in-sync stores that the volume is moving away from.
     pub leaving_stores: u32,
-    pub stores: BTreeMap<StoreId, StoreStatus>,
+    pub stores: BTreeMap<ReplicaId, StoreStatus>,
     pub counters: VolumeCounters,
 }
 
@@ -428,7 +432,7 @@ mod test {
 
     #[test]
     fn the_error_for_stores_unknown_to_metad_names_the_command_that_declares_them_lost() {
-        let stores = [StoreId(1), StoreId(3)].into();
+        let stores = [ReplicaId(1), ReplicaId(3)].into();
         let reason = AttachFault::UnknownStores(Members::EMPTY);
         let message = explain_attach(VolumeId([0; 16]), reason, &stores);
         let command =

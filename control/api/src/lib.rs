@@ -45,7 +45,7 @@ use shardmap::level::Level;
 use shardmap::map::{Shape, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{
-    Epoch, Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId,
+    Epoch, Generation, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, StoreId, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -326,7 +326,7 @@ pub enum ResilverOutcome {
 pub struct ResilverReport {
     pub volume: VolumeId,
     /// The target store.
-    pub store: StoreId,
+    pub store: ReplicaId,
     /// The start time, in milliseconds since 1970. Together with the volume and the store, it identifies the resilver.
     pub started_unix_ms: u64,
     pub done_bytes: u64,
@@ -470,7 +470,7 @@ pub struct HostView {
 pub struct SliceView {
     pub nsid: Nsid,
     /// The store, by the alias that the volume uses for it.
-    pub store: StoreId,
+    pub store: ReplicaId,
     pub server: ServerId,
     pub server_name: String,
     pub address: SocketAddr,

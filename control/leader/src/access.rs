@@ -466,7 +466,7 @@ impl<'a> Rules<'a> {
     /// The state machine ignores a late report about a slice that no longer exists.
     fn serves_slice(&self, nsid: Nsid) -> bool {
         match self.state.slices.get(&nsid) {
-            Some(slice) => self.serves_store(slice.store),
+            Some(slice) => self.serves_store(slice.store.real_id()),
             None => self.has(Role::Storage),
         }
     }

@@ -91,7 +91,10 @@ pub(crate) fn daemon_name(state: &State, daemon: Reporter) -> (Subject, String) 
 }
 
 fn describe_resilver(state: &State, r: &ResilverReport, what: &str) -> (Subject, String) {
-    let (volume, store) = (state.volume_name(r.volume), state.store_name(r.store));
+    let (volume, store) = (
+        state.volume_name(r.volume),
+        state.store_name(r.store.real_id()),
+    );
     (
         Subject::Volume(r.volume),
         format!("resilver of volume {volume} to {store} {what}"),

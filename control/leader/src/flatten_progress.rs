@@ -83,11 +83,11 @@ mod test {
                 problem: problem.into(),
             }];
             let report = StoreReport {
-                store,
+                store: store.real_id(),
                 flattens,
                 ..StoreReport::default()
             };
-            let server = it.state.store(store).unwrap().server;
+            let server = it.state.store(store.real_id()).unwrap().server;
             let mut health = HealthReports::new(10, 30);
             health.on_report(Moment(0), 1, server_report(server.0, vec![report]));
             view(&it.state, &health, 0).flatten_progress(volume)

@@ -568,7 +568,7 @@ fn resilver_events(before: &ReportContents, after: &ReportContents) -> Vec<Event
 #[cfg(test)]
 mod test {
     use super::*;
-    use shardmap::units::ServerId;
+    use shardmap::units::{ReplicaId, ServerId};
 
     const A: Reporter = Reporter::Server(ServerId(1));
     const FIRST: ClientId = ClientId(Uuid::from_u128(7));
@@ -592,7 +592,7 @@ mod test {
     fn resilver(outcome: ResilverOutcome) -> ReportContents {
         let r = ResilverReport {
             volume: VolumeId([1; 16]),
-            store: StoreId(1),
+            store: ReplicaId(1),
             started_unix_ms: 5,
             done_bytes: 0,
             total_bytes: 9,

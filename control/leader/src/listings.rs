@@ -19,7 +19,7 @@ use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
 use shardmap::placement::forecast;
-use shardmap::units::{Generation, ServerId, StoreId, VolumeId};
+use shardmap::units::{Generation, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
@@ -317,10 +317,10 @@ impl LeaderView<'_> {
     /// still in the in-sync set.
     fn slices(&self, volume: &Volume) -> Vec<SliceView> {
         let in_sync = &volume.isr - &volume.reverted_stores;
-        let joining: Vec<StoreId> = joining_replicas(volume).collect();
+        let joining: Vec<ReplicaId> = joining_replicas(volume).collect();
         let slices = slices_read(self.state, volume).iter().filter_map(|nsid| {
             let slice = self.state.slices.get(nsid)?;
-            let store = self.state.store(slice.store)?;
+            let store = self.state.store(slice.store.real_id())?;
             let server = self.state.servers.get(&store.server)?;
             Some(SliceView {
                 nsid: *nsid,
@@ -400,7 +400,7 @@ impl LeaderView<'_> {
     fn resilver(&self, report: &ResilverReport) -> ResilverView {
         ResilverView {
             volume_name: self.state.volume_name(report.volume),
-            store_name: self.state.store_name(report.store),
+            store_name: self.state.store_name(report.store.real_id()),
             report: *report,
         }
     }
@@ -541,7 +541,7 @@ mod test {
             health.on_report(Moment(0).plus_ms(now_ms), 1, report);
             let listed = view(&it.state, &health, now_ms).volumes("", Page::ALL);
             let slices = listed.unwrap().0.remove(0).slices;
-            let first = slices.iter().find(|slice| slice.store == StoreId(1));
+            let first = slices.iter().find(|slice| slice.store == ReplicaId(1));
             first.unwrap().liveness
         };
         assert_eq!(after_report(0, 1, Vec::new()), Liveness::Unknown);

@@ -42,7 +42,7 @@ impl LeaderView<'_> {
         }
         let stores = slices
             .iter()
-            .filter_map(|nsid| self.state.store(self.state.slices[nsid].store));
+            .filter_map(|nsid| self.state.store(self.state.slices[nsid].store.real_id()));
         servers.extend(stores.map(|store| store.server));
         (servers, BTreeSet::new())
     }
@@ -63,7 +63,7 @@ impl LeaderView<'_> {
         let peers = slices.flat_map(|(_, slice)| &state.volumes[&slice.volume].slices);
         let is_unreadable = |nsid: &Nsid| {
             let slice = &state.slices[nsid];
-            state.store(slice.store).is_some_and(|store| {
+            state.store(slice.store.real_id()).is_some_and(|store| {
                 self.health
                     .is_faulted(self.now, store.server, slice.store.real_id())
                     || self.is_restore_blocked(slice, store.server)

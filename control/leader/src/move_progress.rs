@@ -5,7 +5,7 @@ use control_api::{Reporter, ResilverReport};
 use control_state::placement::moves::is_moving;
 use control_state::query::joining_replicas;
 use control_state::{State, Volume};
-use shardmap::units::{Moment, StoreId, VolumeId};
+use shardmap::units::{Moment, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A move is stalled after this long without progress. Daemons report several times within it.
@@ -13,7 +13,7 @@ const STALL_MS: u64 = 30_000;
 
 #[derive(Debug)]
 struct Moving {
-    targets: Vec<StoreId>,
+    targets: Vec<ReplicaId>,
     progress_at: Moment,
 }
 
@@ -27,7 +27,7 @@ impl Moving {
 pub(crate) struct MoveProgress {
     /// The furthest that any attempt of each resilver has come. Attempts that keep failing at one block are not
     /// progress.
-    furthest: BTreeMap<(VolumeId, StoreId), u64>,
+    furthest: BTreeMap<(VolumeId, ReplicaId), u64>,
     moving: BTreeMap<VolumeId, Moving>,
 }
 
@@ -40,7 +40,7 @@ fn worker(volume: &Volume) -> Option<Reporter> {
 impl MoveProgress {
     /// Compares the running resilvers with those of earlier calls.
     pub(crate) fn observe(&mut self, state: &State, now: Moment, running: &[ResilverReport]) {
-        let is_behind = |(id, store): &(VolumeId, StoreId)| {
+        let is_behind = |(id, store): &(VolumeId, ReplicaId)| {
             let volume = state.volumes.get(id);
             volume.is_some_and(|v| v.out_of_sync().any(|s| s.real_id() == store.real_id()))
         };
@@ -62,7 +62,7 @@ impl MoveProgress {
             .collect();
         let mut before = std::mem::take(&mut self.moving);
         for (id, volume) in state.volumes.iter().filter(|(_, v)| is_moving(v)) {
-            let targets: Vec<StoreId> = joining_replicas(volume).collect();
+            let targets: Vec<ReplicaId> = joining_replicas(volume).collect();
             if targets.is_empty() {
                 continue;
             }
@@ -100,7 +100,7 @@ mod test {
     use control_state::{Command, VolumeChange};
     use shardmap::units::Generation;
 
-    const TARGET: StoreId = StoreId(4);
+    const TARGET: ReplicaId = ReplicaId(4);
 
     /// Builds two volumes that move to store 4. The first is attached on host 1.
     fn two_moves(second_host: u32) -> (TestCluster, VolumeId) {
@@ -112,7 +112,7 @@ mod test {
         for (volume, host) in [(VOL, 1), (second, second_host)] {
             it.attach_volume(volume, host);
             let change = VolumeChange::Move {
-                from: StoreId(1),
+                from: ReplicaId(1),
                 to: TARGET,
             };
             it.run(Command::ChangeVolume { volume, change });

@@ -12,7 +12,7 @@ use control_state::{
     Command, HostId, NewSpaceLimits, Phase, Refusal, Replication, State, Subject, Volume,
 };
 use shardmap::map::FREE_SLOT;
-use shardmap::units::{Moment, StoreId, VolumeId};
+use shardmap::units::{Moment, ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 /// The maximum number of moves that one round starts or finishes.
@@ -187,7 +187,7 @@ impl LeaderView<'_> {
     }
 
     /// Explains why a running move makes no progress; empty if nothing blocks it.
-    fn blocked_reason(&self, m: &Move, to: StoreId, full: &BTreeSet<StoreId>) -> String {
+    fn blocked_reason(&self, m: &Move, to: ReplicaId, full: &BTreeSet<StoreId>) -> String {
         let volume = &self.state.volumes[&m.volume];
         if let Some(silent) = self.waits_for_host(volume) {
             return silent;
@@ -195,7 +195,7 @@ impl LeaderView<'_> {
         if volume.isr.contains(&to) {
             let behind = volume
                 .out_of_sync()
-                .map(|store| self.state.store_name(store));
+                .map(|store| self.state.store_name(store.real_id()));
             let behind: Vec<String> = behind.collect();
             return match behind.is_empty() {
                 true => "copied; about to leave".into(),
@@ -204,7 +204,7 @@ impl LeaderView<'_> {
         }
         let offline_ns = self.health.outages.offline_ns(self.now, to.real_id());
         if offline_ns > 0 {
-            let name = self.state.store_name(to);
+            let name = self.state.store_name(to.real_id());
             let minutes = TARGET_TIMEOUT_NS
                 .saturating_sub(offline_ns)
                 .div_ceil(60_000_000_000);
@@ -215,7 +215,7 @@ impl LeaderView<'_> {
             );
         }
         if full.contains(&to.real_id()) {
-            let name = self.state.store_name(to);
+            let name = self.state.store_name(to.real_id());
             return format!("{name} is full: grow it, or delete snapshots or volumes on it");
         }
         if let Err(refusal) = self.check_gateway(volume, to) {
@@ -303,10 +303,12 @@ impl LeaderView<'_> {
             from: m.from.real_id(),
             from_name: match m.from {
                 FREE_SLOT => String::new(),
-                from => self.state.store_name(from),
+                from => self.state.store_name(from.real_id()),
             },
-            to: to.map(StoreId::real_id),
-            to_name: to.map(|to| self.state.store_name(to)).unwrap_or_default(),
+            to: to.map(ReplicaId::real_id),
+            to_name: to
+                .map(|to| self.state.store_name(to.real_id()))
+                .unwrap_or_default(),
             bytes: m.bytes,
             stage,
             note,
@@ -343,8 +345,8 @@ mod test {
         });
         for volume in [1, 2].map(|i| VolumeId([i; 16])) {
             let change = VolumeChange::Move {
-                from: StoreId(1),
-                to: StoreId(4),
+                from: ReplicaId(1),
+                to: ReplicaId(4),
             };
             it.run(Command::ChangeVolume { volume, change });
         }

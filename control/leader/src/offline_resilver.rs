@@ -6,7 +6,7 @@
 use crate::LeaderView;
 use control_api::{Liveness, Reporter, StoreHealth, VerificationBlockers};
 use control_state::{Command, HostId, Refusal, RefusalCode, Volume};
-use shardmap::units::{ServerId, StoreId, VolumeId};
+use shardmap::units::{ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 /// The maximum number of volumes that one round reassigns.
@@ -42,20 +42,24 @@ impl LeaderView<'_> {
         }
         let mut gone = volume.declared_lost.clone();
         if volume.verified {
-            gone.extend(self.stores_not_awaited(id));
+            gone.extend(
+                self.stores_not_awaited(id)
+                    .into_iter()
+                    .map(StoreId::first_replica),
+            );
         }
         let mut offline = volume
             .isr
             .iter()
             .filter(|store| !self.is_available(**store));
         let all_offline = offline.clone().count() == volume.isr.len();
-        if let Some(offline) = offline
-            .find(|store| all_offline || !gone.contains(store) && !gone.contains(&store.real_id()))
-        {
+        if let Some(offline) = offline.find(|store| {
+            all_offline || !gone.contains(store) && !gone.contains(&store.real_id().first_replica())
+        }) {
             if self.can_snapshot_degraded(volume) {
                 return Ok(());
             }
-            let name = self.state.store_name(*offline);
+            let name = self.state.store_name(offline.real_id());
             return not_now(format!("in-sync {name} does not report"));
         }
         if !volume.needs_only_resilver() {
@@ -65,7 +69,7 @@ impl LeaderView<'_> {
         if behind.peek().is_none() {
             return Ok(());
         }
-        let here: Vec<StoreId> = behind.filter(|store| self.is_available(*store)).collect();
+        let here: Vec<ReplicaId> = behind.filter(|store| self.is_available(*store)).collect();
         let Some(first) = here.first() else {
             return not_now("no store that is out of sync reports".into());
         };
@@ -105,7 +109,7 @@ impl LeaderView<'_> {
     /// shard. The storaged makes the actual decision, from the stores that answer it (rule H3).
     fn can_snapshot_degraded(&self, volume: &Volume) -> bool {
         let map = &volume.map;
-        let reports = |store: StoreId| volume.isr.contains(&store) && self.is_available(store);
+        let reports = |store: ReplicaId| volume.isr.contains(&store) && self.is_available(store);
         let has_minimum = |shard| {
             let replicas = map.usable_replicas(shard, |shard_group| {
                 map.stores_of_group(shard_group).any(reports)
@@ -118,8 +122,8 @@ impl LeaderView<'_> {
     }
 
     /// Returns the refusal for a target store that has not created its slice yet.
-    fn no_slice(&self, volume: &Volume, store: StoreId) -> Refusal {
-        let (name, on) = (&volume.name, self.state.store_name(store));
+    fn no_slice(&self, volume: &Volume, store: ReplicaId) -> Refusal {
+        let (name, on) = (&volume.name, self.state.store_name(store.real_id()));
         let parent = volume.clone_of.filter(|of| {
             let of = self.state.volumes.get(&of.volume);
             of.is_some_and(|of| of.out_of_sync().any(|s| s.real_id() == store.real_id()))
@@ -157,11 +161,14 @@ impl LeaderView<'_> {
         if volume.verified {
             return None;
         }
-        let is_gone = |store: &StoreId| {
-            volume.declared_lost.contains(store) || volume.declared_lost.contains(&store.real_id())
+        let is_gone = |store: &ReplicaId| {
+            volume.declared_lost.contains(store)
+                || volume
+                    .declared_lost
+                    .contains(&store.real_id().first_replica())
         };
-        let serves = |store: &StoreId| {
-            let server = self.state.store(*store).map(|s| s.server);
+        let serves = |store: &ReplicaId| {
+            let server = self.state.store(store.real_id()).map(|s| s.server);
             let is_online = |s| self.server_liveness(s) == Liveness::Online;
             self.is_available(*store) && server.is_some_and(is_online)
         };
@@ -181,8 +188,8 @@ impl LeaderView<'_> {
     }
 
     /// Returns whether a store may be usable: its server is not suspect or offline, and has not reported it as faulted.
-    pub(crate) fn is_available(&self, store: StoreId) -> bool {
-        let server = self.state.store(store).map(|s| s.server);
+    pub(crate) fn is_available(&self, store: ReplicaId) -> bool {
+        let server = self.state.store(store.real_id()).map(|s| s.server);
         server.is_some_and(|server| {
             let reported = self.health.reported_store(server, store.real_id());
             let is_faulted = reported.is_some_and(|r| r.health == StoreHealth::Faulted);
@@ -217,10 +224,10 @@ impl LeaderView<'_> {
 
     /// Returns the first server that reports and has an in-sync store of the volume. Gateways come last.
     fn next_resilver_server(&self, volume: &Volume) -> Option<ServerId> {
-        let (gateways, full): (Vec<&StoreId>, Vec<_>) =
+        let (gateways, full): (Vec<&ReplicaId>, Vec<_>) =
             volume.isr.iter().partition(|s| volume.map.is_s3_store(**s));
         let stores = full.into_iter().chain(gateways);
-        let mut servers = stores.filter_map(|s| Some(self.state.store(*s)?.server));
+        let mut servers = stores.filter_map(|s| Some(self.state.store(s.real_id())?.server));
         servers.find(|s| self.server_liveness(*s) == Liveness::Online)
     }
 }
@@ -232,7 +239,7 @@ mod test {
     use crate::health_reports::HealthReports;
     use control_api::{Report, ReportContents, VolumeHealth, VolumeReport};
     use control_state::Origin;
-    use control_state::fixtures::{TestCluster, VOL, requests, stores};
+    use control_state::fixtures::{TestCluster, VOL, replicas, requests};
     use shardmap::units::{Generation, Moment};
 
     fn report(host: u32, volumes: &[VolumeId]) -> Report {
@@ -277,7 +284,7 @@ mod test {
         it.run(requests::snapshot(&[VOL], "mon"));
         it.run(requests::complete(VOL, epoch, 1));
         let seq = it.state.volumes[&VOL].seq;
-        it.run(requests::set_isr(VOL, epoch, seq.0, stores(&[1, 2])));
+        it.run(requests::set_isr(VOL, epoch, seq.0, replicas(&[1, 2])));
         it.run(Command::CreateClone {
             id: CLONE,
             name: "c".into(),
@@ -302,9 +309,9 @@ mod test {
             let clone = it.state.volumes.get_mut(&CLONE).expect("made");
             clone.leaving = store;
         };
-        leaves(&mut it, stores(&[1]));
+        leaves(&mut it, replicas(&[1]));
         assert_eq!(may(&it), Ok(()), "it can remove the leaving replica");
-        leaves(&mut it, stores(&[]));
+        leaves(&mut it, replicas(&[]));
         it.confirm(slices[2]);
         assert_eq!(may(&it), Ok(()));
     }

@@ -4,7 +4,7 @@
 use crate::LeaderView;
 use control_api::{Liveness, StoreHealth};
 use control_state::{Command, Phase, Refusal, RefusalCode, SliceKey, Volume};
-use shardmap::units::StoreId;
+use shardmap::units::{ReplicaId, StoreId};
 use std::collections::BTreeSet;
 
 impl LeaderView<'_> {
@@ -19,7 +19,7 @@ impl LeaderView<'_> {
         let Some((volume, store)) = missed.next() else {
             return Ok(());
         };
-        if self.serves(store) {
+        if self.serves(store.real_id()) {
             let name = &volume.name;
             return Err(Refusal::new(
                 RefusalCode::LastReplica,
@@ -30,7 +30,7 @@ impl LeaderView<'_> {
                 format!("see `ubsctl volume explain {name}`; the request is retried automatically"),
             ));
         }
-        let store = self.state.store_name(store);
+        let store = self.state.store_name(store.real_id());
         Err(Refusal::new(
             RefusalCode::LastReplica,
             format!(
@@ -52,8 +52,10 @@ impl LeaderView<'_> {
                 && self.health.was_reverted(self.now, *gateway)
                 && !self.serves(*gateway)
         };
-        let gateways: BTreeSet<StoreId> =
-            gateways.map(StoreId::real_id).filter(is_waiting).collect();
+        let gateways: BTreeSet<StoreId> = gateways
+            .map(ReplicaId::real_id)
+            .filter(is_waiting)
+            .collect();
         match gateways.is_empty() {
             true => Command::ReportReverted { store },
             false => Command::ReportRevertedWithGateways { store, gateways },
@@ -61,8 +63,8 @@ impl LeaderView<'_> {
     }
 
     /// If no store serves the newer data of some shard, returns a store that should have it.
-    fn unreachable_newer_replica(&self, id: StoreId, volume: &Volume) -> Option<StoreId> {
-        let is_intact = |store: &StoreId| {
+    fn unreachable_newer_replica(&self, id: StoreId, volume: &Volume) -> Option<ReplicaId> {
+        let is_intact = |store: &ReplicaId| {
             store.real_id() != id
                 && volume.isr.contains(store)
                 && !volume.reverted_stores.contains(store)
@@ -71,15 +73,16 @@ impl LeaderView<'_> {
         let counts =
             |store| volume.isr.contains(&store) && !volume.reverted_stores.contains(&store);
         let has_problem = volume.s3_replica.as_ref().is_some_and(|s3| s3.has_problem);
-        let is_readable =
-            |store: &StoreId| self.serves(*store) && !(has_problem && map.is_s3_store(*store));
+        let is_readable = |store: &ReplicaId| {
+            self.serves(store.real_id()) && !(has_problem && map.is_s3_store(*store))
+        };
         if !volume.verified || !volume.aliases_on(id).any(counts) {
             return None; // the store keeps all its data, or is resilvered anyway
         }
         map.existing_period()
             .filter(|shard| map.stores_of(*shard).any(|store| store.real_id() == id))
             .find_map(|shard| {
-                let others: Vec<StoreId> = map.stores_of(shard).filter(is_intact).collect();
+                let others: Vec<ReplicaId> = map.stores_of(shard).filter(is_intact).collect();
                 if others.iter().any(is_readable) {
                     return None;
                 }
@@ -91,7 +94,7 @@ impl LeaderView<'_> {
     fn serves(&self, store: StoreId) -> bool {
         let server = self.state.store(store).map(|s| s.server);
         server.is_some_and(|server| {
-            let reported = self.health.reported_store(server, store.real_id());
+            let reported = self.health.reported_store(server, store);
             self.server_liveness(server) == Liveness::Online
                 && reported.is_some_and(|report| report.health == StoreHealth::Online)
         })

@@ -6,7 +6,7 @@ use crate::listings::snapshot_view;
 use control_api::{Liveness, S3ReplicaState, S3ReplicaView, S3SliceReport, StoreReport};
 use control_state::{Command, Phase, Refusal, RefusalCode, S3Replica, Volume, VolumeChange};
 use shardmap::map::ShardGroup;
-use shardmap::units::{Generation, Nsid, StoreId, VolumeId};
+use shardmap::units::{Generation, Nsid, ReplicaId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of volumes whose status one round records.
@@ -20,7 +20,7 @@ const WORTH_FREEING_DIVISOR: u64 = 100;
 
 /// One S3 slice, with what its gateway has reported.
 struct Gateway<'a> {
-    store: StoreId,
+    store: ReplicaId,
     bucket: &'a str,
     shard_group: ShardGroup,
     reserved_bytes: u64,
@@ -83,9 +83,9 @@ impl LeaderView<'_> {
     fn gateway<'a>(
         &'a self,
         volume: &'a Volume,
-        (slot, store, nsid): (u16, StoreId, Nsid),
+        (slot, store, nsid): (u16, ReplicaId, Nsid),
     ) -> Option<Gateway<'a>> {
-        let server = self.state.store(store)?.server;
+        let server = self.state.store(store.real_id())?.server;
         let disk = self.health.reported_store(server, store.real_id());
         let slice = disk.and_then(|disk| {
             let at = disk
@@ -122,7 +122,10 @@ impl LeaderView<'_> {
         let (store, problem) = gateways
             .iter()
             .find_map(|g| Some((g.store, g.problem()?)))?;
-        Some(format!("{}: {problem}", self.state.store_name(store)))
+        Some(format!(
+            "{}: {problem}",
+            self.state.store_name(store.real_id())
+        ))
     }
 
     pub(crate) fn s3_replica(&self, id: VolumeId, volume: &Volume) -> Option<S3ReplicaView> {
@@ -138,7 +141,10 @@ impl LeaderView<'_> {
         let lack_of_space = || {
             let named = |g: &Gateway<'_>| {
                 let reason = g.lack_of_space()?;
-                Some(format!("{}: {reason}", self.state.store_name(g.store)))
+                Some(format!(
+                    "{}: {reason}",
+                    self.state.store_name(g.store.real_id())
+                ))
             };
             gateways.iter().find_map(named)
         };
@@ -181,7 +187,7 @@ impl LeaderView<'_> {
 
     /// Refuses if `store` holds an S3 slice that no resilver can bring in sync now. Each attempt would cost an epoch
     /// and two events, or fill the store again.
-    pub(crate) fn check_gateway(&self, volume: &Volume, store: StoreId) -> Result<(), Refusal> {
+    pub(crate) fn check_gateway(&self, volume: &Volume, store: ReplicaId) -> Result<(), Refusal> {
         let gateways = self.gateways(volume);
         let Some(gateway) = gateways.iter().find(|gateway| gateway.store == store) else {
             return Ok(());
@@ -195,7 +201,7 @@ impl LeaderView<'_> {
             return Ok(());
         };
         let (cause, remedy) = reason.split_once("; ").unwrap_or((&reason, "wait"));
-        let (name, on) = (&volume.name, self.state.store_name(store));
+        let (name, on) = (&volume.name, self.state.store_name(store.real_id()));
         Err(Refusal::new(
             RefusalCode::NotReady,
             format!("the S3 replica of volume {name} cannot be resilvered to {on}: {cause}"),

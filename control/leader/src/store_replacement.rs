@@ -140,7 +140,7 @@ mod test {
     use crate::fixtures::server_report;
     use crate::health_reports::HealthReports;
     use control_api::Report;
-    use control_state::fixtures::{TestCluster, VOL, requests, stores};
+    use control_state::fixtures::{TestCluster, VOL, replicas, requests, stores};
     use control_state::{AdminState, Command, NewSpaceLimits, State};
     use shardmap::units::{Moment, ServerId, StoreId};
     use std::collections::BTreeSet;
@@ -253,7 +253,7 @@ mod test {
     fn an_offline_resilver_leaves_a_replaced_server_that_is_only_suspect() {
         let mut it = lab();
         let epoch = it.attach(1).epoch;
-        it.run(requests::set_isr(VOL, epoch, 1, stores(&[1, 2])));
+        it.run(requests::set_isr(VOL, epoch, 1, replicas(&[1, 2])));
         it.run(Command::ForceDetach { volume: VOL });
         let assign = |server| Command::AssignOfflineResilver {
             volume: VOL,
@@ -294,7 +294,7 @@ mod test {
         assert_eq!(left_after_second_outage(&it.state, 5), AFTER_S - 60);
         assert_eq!(left_after_second_outage(&it.state, AFTER_S), AFTER_S);
         let epoch = it.attach(1).epoch;
-        it.run(requests::set_isr(VOL, epoch, 1, stores(&[1, 3])));
+        it.run(requests::set_isr(VOL, epoch, 1, replicas(&[1, 3])));
         assert_eq!(
             left_after_second_outage(&it.state, 9 * AFTER_S),
             AFTER_S - 60

@@ -81,7 +81,7 @@ mod test {
     use super::*;
     use crate::fixtures::{certified, secured};
     use control_state::desired_state::{attachments_of_host, offline_resilvers_of_server};
-    use control_state::fixtures::{VOL, requests, stores};
+    use control_state::fixtures::{VOL, replicas, requests};
     use control_state::{Command, HostId, Origin};
     use shardmap::units::Generation;
     use uuid::Uuid;
@@ -150,7 +150,7 @@ mod test {
     fn a_storaged_gets_a_ticket_once_its_offline_resilver_has_begun() {
         let (mut it, ring) = secured();
         let (volume, epoch) = (VOL, it.attach(1).epoch);
-        it.run(requests::set_isr(VOL, epoch, 1, stores(&[1])));
+        it.run(requests::set_isr(VOL, epoch, 1, replicas(&[1])));
         it.run(Command::ClearDesiredAttachment { volume });
         it.run(Command::Detach { volume, epoch });
         let server = it.state.volumes[&VOL].offline_resilver.unwrap().server;

@@ -11,7 +11,7 @@ use control_state::{State, Volume};
 use shardmap::map::{FREE_SLOT, Layout, Shape, VolumeMap};
 use shardmap::placement::REPLICAS_MAX;
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::StoreId;
+use shardmap::units::ReplicaId;
 use std::collections::BTreeSet;
 
 /// The maximum number of strides among a volume's slices. It has two while it is widened, and removed stores may keep
@@ -70,7 +70,7 @@ fn empty_map(shape: Shape) -> VolumeMap {
 }
 
 fn assign(map: &mut VolumeMap, found: Found<'_>, replica_set: ReplicaSet) {
-    let mut aliases = found.store.with_aliases();
+    let mut aliases = found.store.replica_ids();
     let alias = aliases.find(|alias| map.slot_of(*alias).is_none());
     let alias = alias.expect("there are more aliases than replica slots");
     map.assign_slot(found.slice.slot, alias, replica_set);
@@ -145,7 +145,7 @@ pub(crate) fn replica_count(
 
 /// Records the desired number of replicas, unless the volume is as it was created and needs no change.
 pub(crate) fn set_replica_count(map: &mut VolumeMap, replicas: u8) {
-    let first_set: Option<Vec<StoreId>> = map.stores_by_position();
+    let first_set: Option<Vec<ReplicaId>> = map.stores_by_position();
     let is_as_created = replicas == map.shape.replicas
         && map.replica_sets.is_empty()
         && map.stride_factor() == 1

@@ -10,7 +10,7 @@ use shardmap::device::SectorSize;
 use shardmap::generations::SnapshotState;
 use shardmap::map::FREE_SLOT;
 use shardmap::placement::{LastShard, slice_bytes};
-use shardmap::units::{Generation, StoreId, VolumeId};
+use shardmap::units::{Generation, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 
 pub(crate) fn insert(
@@ -25,7 +25,10 @@ pub(crate) fn insert(
     let inherited = parent.and_then(|parent| state.domain_of(parent)).cloned();
     let domain = inherited.unwrap_or_else(|| failure_domain(state, &volume));
     volume.set = stride_set(state, &volume, domain.clone());
-    let store = volume.isr.first().and_then(|store| state.store(*store));
+    let store = volume
+        .isr
+        .first()
+        .and_then(|store| state.store(store.real_id()));
     let server = store
         .expect("a recovered volume has an in-sync store")
         .server;
@@ -78,7 +81,7 @@ fn volume_of(id: VolumeId, plan: &Plan<'_>, now_unix_ms: u64) -> Volume {
     let in_sync = map.slots().filter(|(slot, _)| plan.in_sync.contains(slot));
     let snapshots = plan.generations.snapshots.iter();
     let snapshots = snapshots.map(|(g, state)| (*g, snapshot(*g, *state, now_unix_ms)));
-    let aliases: BTreeSet<StoreId> = map.slots().map(|(_, store)| store).collect();
+    let aliases: BTreeSet<ReplicaId> = map.slots().map(|(_, store)| store).collect();
     // The content stays unknown, so that the CSI driver never formats the volume.
     Volume {
         slices: plan.slices.iter().map(|found| found.slice.nsid).collect(),
@@ -115,7 +118,7 @@ fn snapshot(generation: Generation, state: SnapshotState, now_unix_ms: u64) -> S
 fn failure_domain(state: &State, volume: &Volume) -> Domain {
     let map = &volume.map;
     let placed = volume.isr.iter().filter_map(|store| {
-        let server = state.store(*store)?.server;
+        let server = state.store(store.real_id())?.server;
         Some((server, map.group_of_store(*store)?))
     });
     let placed: Vec<_> = placed.collect();

@@ -14,7 +14,7 @@ pub use shardmap::grant::{AttachGrant, SliceAddress};
 use shardmap::level::{self, Level, Since};
 use shardmap::map::{Layout, ShardGroup};
 use shardmap::units::{
-    Epoch, Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId,
+    Epoch, Generation, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, StoreId, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -191,7 +191,7 @@ pub enum Command {
         /// The version of the membership that the sender knows.
         seq: MembershipSeq,
         /// The requested in-sync set.
-        new_isr: BTreeSet<StoreId>,
+        new_isr: BTreeSet<ReplicaId>,
     },
     /// Report that a storaged has created or grown a slice.
     ConfirmSlice {
@@ -253,7 +253,7 @@ pub enum Command {
         #[wire(flat(seq = found_seq, generations, size_blocks))]
         found: StoreFindings,
         /// The in-sync set of that version. All of its stores have responded.
-        isr: BTreeSet<StoreId>,
+        isr: BTreeSet<ReplicaId>,
     },
     /// Attach a detached volume to a storaged for an offline resilver. This issues a new epoch.
     #[wire(name = Maintain)]
@@ -484,9 +484,10 @@ pub enum VolumeChange {
     /// Move a replica to another store. A volume that is being created is placed again instead.
     Move {
         /// A store of the volume.
-        from: StoreId,
-        /// A store that has no replica of the same shards.
-        to: StoreId,
+        from: ReplicaId,
+        /// A store that has no replica of the same shards, named by any of its replica IDs. metad chooses the ID of the
+        /// new replica.
+        to: ReplicaId,
     },
     /// Set the number of replicas, their failure domain and the stride.
     #[wire(name = Copies)]
@@ -504,13 +505,13 @@ pub enum VolumeChange {
         /// A shard group that has no store.
         #[wire(flat(replica_set = layer, position))]
         shard_group: ShardGroup,
-        /// The store that receives the replica.
-        to: StoreId,
+        /// The store that receives the replica, named as in [`Self::Move`].
+        to: ReplicaId,
     },
     /// Remove a replica whose shards all have enough other replicas. A volume that is being created only stops waiting
     /// for the store.
     #[wire(name = Spare)]
-    RemoveReplica(StoreId),
+    RemoveReplica(ReplicaId),
     /// Schedule automatic backups to a bucket.
     Schedule {
         /// The name of the bucket's configuration file.
@@ -532,7 +533,7 @@ pub enum VolumeChange {
     /// For an unverified volume: stop waiting for this store, and for stores that joined its shard group after the
     /// metadata backup and that the restored metad therefore does not know.
     #[wire(name = GiveUp)]
-    DeclareLost(StoreId),
+    DeclareLost(ReplicaId),
     /// Delete this snapshot, but retain its data because a resilver is copying it.
     #[wire(name = DeleteLater)]
     DeleteAndRetain(Generation),
@@ -542,12 +543,12 @@ pub enum VolumeChange {
     /// Move some of a store's shards to another store, because no single store can take all of them.
     Split {
         /// A store of the volume.
-        from: StoreId,
+        from: ReplicaId,
         /// A shard group that has no store.
         #[wire(flat(replica_set = layer, position))]
         shard_group: ShardGroup,
-        /// A store that has no replica of these shards.
-        to: StoreId,
+        /// A store that has no replica of these shards, named as in [`Self::Move`].
+        to: ReplicaId,
     },
     /// Like [`Command::SetDesiredAttachment`], with a specific front end.
     AttachVia { host: HostId, via: Via },
@@ -584,7 +585,7 @@ pub enum VolumeChange {
     /// replace the store's replica with an empty one.
     RecreateReplica {
         epoch: Epoch,
-        store: StoreId,
+        store: ReplicaId,
         generation: Generation,
     },
     /// Give the volume an S3 replica, and a backup schedule for its bucket unless there is one.
@@ -710,8 +711,8 @@ pub enum Change {
     IsrChanged {
         volume: VolumeId,
         seq: MembershipSeq,
-        left: Vec<StoreId>,
-        joined: Vec<StoreId>,
+        left: Vec<ReplicaId>,
+        joined: Vec<ReplicaId>,
     },
     /// The state was restored, and a new lineage began.
     LineageBegan(u16),
@@ -719,7 +720,7 @@ pub enum Change {
     MembershipVerified {
         volume: VolumeId,
         seq: MembershipSeq,
-        isr: Vec<StoreId>,
+        isr: Vec<ReplicaId>,
     },
     /// An event about something outside the replicated state.
     Noted(Subject, String),
@@ -781,15 +782,15 @@ pub enum VolumeEvent {
     /// IO is now held while a shard has fewer in-sync replicas than this.
     MinInSync(u8),
     /// A replica began to move from the first store to the second.
-    Moving(StoreId, StoreId),
+    Moving(ReplicaId, ReplicaId),
     /// The volume has left this store.
-    Moved(StoreId),
+    Moved(ReplicaId),
     /// The requested number of replicas, their failure domain or the stride changed.
     Replication(u8, Domain),
     /// This store is receiving a missing replica.
-    AddingReplica(StoreId),
+    AddingReplica(ReplicaId),
     /// The replica on this store is no longer needed.
-    RemovingReplica(StoreId),
+    RemovingReplica(ReplicaId),
     /// The instant restore is complete, and the volume no longer needs its backup.
     InstantRestoreCompleted,
     /// Automatic backups to this bucket were enabled or disabled.
@@ -803,7 +804,7 @@ pub enum VolumeEvent {
     /// A scheduled run failed: the schedule, the machine and the reason.
     RunFailed(String, String, String),
     /// While it was being created, its slice on the first store was assigned to the second.
-    PlacedAgain(StoreId, StoreId),
+    PlacedAgain(ReplicaId, ReplicaId),
     /// The operator has accepted the data of a reverted replica.
     RevertAccepted,
     /// The volume is to have an S3 replica in this bucket.

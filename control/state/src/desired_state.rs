@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;
 use shardmap::map::Shape;
-use shardmap::units::{Epoch, Generation, Nsid, ServerId, StoreId, VolumeId};
+use shardmap::units::{Epoch, Generation, Nsid, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use ubs_capnp::Wire;
@@ -147,7 +147,9 @@ pub fn slices_of_server(state: &State, server: ServerId) -> Vec<DesiredSlice> {
 /// Returns the entry for one slice in [`slices_of_server`], if that list has one.
 pub fn slice_of_server(state: &State, server: ServerId, nsid: Nsid) -> Option<DesiredSlice> {
     let slice = state.slices.get(&nsid)?;
-    let store = state.store(slice.store).filter(|s| s.server == server)?;
+    let store = state
+        .store(slice.store.real_id())
+        .filter(|s| s.server == server)?;
     desired_slice(state, nsid, store, slice)
 }
 
@@ -215,7 +217,7 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
 }
 
 /// Returns the backup that a store still has to fetch for an instant restore, or an empty string.
-fn backup_for(volume: &Volume, store: StoreId) -> String {
+fn backup_for(volume: &Volume, store: ReplicaId) -> String {
     let instant_restore = volume.instant_restore.as_ref();
     let instant_restore =
         instant_restore.filter(|instant_restore| instant_restore.stores.contains(&store));
@@ -225,12 +227,12 @@ fn backup_for(volume: &Volume, store: StoreId) -> String {
 }
 
 /// Returns the parent slice and snapshot of a clone's slice on a store.
-fn parent_of(state: &State, volume: &Volume, store: StoreId) -> Option<SliceParent> {
+fn parent_of(state: &State, volume: &Volume, store: ReplicaId) -> Option<SliceParent> {
     let origin = volume.clone_of?;
     let of = state.volumes.get(&origin.volume)?;
     // After a drain was cancelled and restarted, the disk can have two slices of the parent. A clone of the one that is
     // leaving would keep it from being deleted.
-    let stays = |theirs: &StoreId| {
+    let stays = |theirs: &ReplicaId| {
         theirs.real_id() == store.real_id()
             && of.isr.contains(theirs)
             && !of.leaving.contains(theirs)
@@ -333,7 +335,7 @@ pub fn attachments_of_host(state: &State, host: HostId) -> Vec<DesiredAttachment
 
 /// Returns whether the holder should remove a store from the in-sync set. The removal of a surplus full replica pauses
 /// whenever the S3 replica stops protecting its shards (rule V14).
-fn may_leave_now(volume: &Volume, store: StoreId) -> bool {
+fn may_leave_now(volume: &Volume, store: ReplicaId) -> bool {
     let is_paused = || {
         volume.isr.contains(&store)
             && successor(volume, store).is_none()
@@ -345,12 +347,12 @@ fn may_leave_now(volume: &Volume, store: StoreId) -> bool {
 /// Returns the addresses of a volume's slices, in slot order. For a view, these are the slices of the snapshot's
 /// volume.
 pub fn slice_addresses(state: &State, volume: &Volume) -> Vec<SliceAddress> {
-    let joining: Vec<StoreId> = joining_replicas(volume).collect();
+    let joining: Vec<ReplicaId> = joining_replicas(volume).collect();
     slices_read(state, volume)
         .iter()
         .filter_map(|nsid| {
             let slice = state.slices.get(nsid)?;
-            let store = state.store(slice.store)?;
+            let store = state.store(slice.store.real_id())?;
             let server = state.servers.get(&store.server)?;
             Some(SliceAddress {
                 store: slice.store,

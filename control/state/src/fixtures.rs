@@ -7,7 +7,7 @@ pub mod s3_replica;
 
 use crate::*;
 use shardmap::level::Level;
-use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
+use shardmap::units::{Nsid, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
@@ -158,7 +158,7 @@ impl TestCluster {
         let size_blocks = self.state.volumes[&slice.volume].map.size_blocks;
         let store = slice.store;
         self.run(Command::ConfirmSlice {
-            store,
+            store: store.real_id(),
             nsid,
             size_blocks,
         });
@@ -171,7 +171,10 @@ impl TestCluster {
         let its = slices.filter(|(_, s)| s.volume == volume);
         let its: Vec<_> = its.map(|(nsid, s)| (*nsid, s.store)).collect();
         for (nsid, store) in its {
-            self.run(Command::ConfirmSliceGone { store, nsid });
+            self.run(Command::ConfirmSliceGone {
+                store: store.real_id(),
+                nsid,
+            });
         }
     }
 
@@ -188,7 +191,7 @@ impl TestCluster {
     pub fn run_offline_resilver<T>(
         &mut self,
         volume: VolumeId,
-        change: impl FnOnce(&mut BTreeSet<StoreId>) -> T,
+        change: impl FnOnce(&mut BTreeSet<ReplicaId>) -> T,
     ) {
         let wanted = self.state.volumes[&volume].offline_resilver;
         let server = wanted.expect("the volume needs an offline resilver").server;
@@ -266,6 +269,10 @@ pub fn standard_host(i: u32) -> Command {
 
 pub fn volume(name: &str) -> NewVolume {
     NewVolume::new(VOL, name, 1 << 30)
+}
+
+pub fn replicas(ids: &[u32]) -> BTreeSet<ReplicaId> {
+    ids.iter().map(|i| ReplicaId(*i)).collect()
 }
 
 pub fn stores(ids: &[u32]) -> BTreeSet<StoreId> {

@@ -7,7 +7,7 @@ use crate::query::{is_rotation, offline_resilver_of, shard_without};
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
-use shardmap::units::{Epoch, Nsid, StoreId, VolumeId};
+use shardmap::units::{Epoch, Nsid, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
@@ -125,9 +125,12 @@ fn check_catalogue(state: &State, found: &mut Findings) {
         found.unless(distinct.len() == set.stores.len(), || {
             format!("{id} has a store twice")
         });
-        found.unless(set.stores.iter().all(|s| state.store(*s).is_some()), || {
-            format!("{id} has an unknown store")
-        });
+        found.unless(
+            set.stores
+                .iter()
+                .all(|s| state.store(s.real_id()).is_some()),
+            || format!("{id} has an unknown store"),
+        );
     }
 }
 
@@ -331,7 +334,7 @@ fn check_clone(state: &State, clone: &Volume, found: &mut Findings) {
     found.unless(complete || is_gone && state.level() >= Level(13), || {
         format!("clone {name}: its parent's snapshot is missing or incomplete")
     });
-    let beside = |(slot, store, nsid): (u16, StoreId, Nsid)| {
+    let beside = |(slot, store, nsid): (u16, ReplicaId, Nsid)| {
         let shard_group = clone.map.group_of_slot(slot);
         let mut parts = of.slices_by_slot();
         shard_group.replica_set.is_s3()

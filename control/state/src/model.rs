@@ -22,7 +22,7 @@ pub use shardmap::generations::Rollback;
 use shardmap::grant::AttachGrant;
 use shardmap::level::{Level, Since};
 use shardmap::units::{
-    Epoch, Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId,
+    Epoch, Generation, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, StoreId, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -274,7 +274,7 @@ impl fmt::Display for Domain {
 /// A set of stores that volumes share.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StrideSet {
-    pub stores: Vec<StoreId>,
+    pub stores: Vec<ReplicaId>,
     /// The failure domain that the set was chosen for.
     pub domain: Domain,
 }
@@ -283,8 +283,8 @@ pub struct StrideSet {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slice {
     pub volume: VolumeId,
-    /// The store, by the alias that the volume uses for it.
-    pub store: StoreId,
+    /// The replica of the volume that this slice stores.
+    pub store: ReplicaId,
     /// The replica slot.
     pub position: u16,
     /// The provisioned size: the number of bytes that the slice can grow to.
@@ -333,7 +333,7 @@ pub enum Reply {
     /// The sender's membership is out of date.
     Stale {
         seq: MembershipSeq,
-        isr: BTreeSet<StoreId>,
+        isr: BTreeSet<ReplicaId>,
     },
     Refused(Refusal),
     /// The slices of a reverted store that keep their data.
@@ -453,7 +453,7 @@ impl State {
 
     /// Returns whether a store has created its slice of a volume. A clone's slice is created only when the parent's
     /// snapshot is complete on that store.
-    pub fn has_slice(&self, volume: &Volume, store: StoreId) -> bool {
+    pub fn has_slice(&self, volume: &Volume, store: ReplicaId) -> bool {
         let mut parts = volume.slices_by_slot();
         parts.any(|(_, s, nsid)| s == store && self.slices[&nsid].confirmed)
     }
@@ -464,9 +464,9 @@ impl State {
         self.volumes.get(&id).is_some_and(deleting) && self.clones_of(id, None).next().is_none()
     }
 
-    /// Finds a store by its ID or by one of its aliases.
+    /// Finds a store. The ID may come from a request: see [`StoreId::normalized`].
     pub fn store(&self, id: StoreId) -> Option<&Store> {
-        self.stores.get(&id.real_id())
+        self.stores.get(&id.normalized())
     }
 
     /// Returns the failure domain of a volume.

@@ -12,7 +12,9 @@ use proptest::prelude::*;
 use shardmap::device::SectorSize;
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
-use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
+use shardmap::units::{
+    Epoch, Generation, MembershipSeq, Nsid, ReplicaId, ServerId, StoreId, VolumeId,
+};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
@@ -221,8 +223,11 @@ fn a_lost_store_can_be_removed_once_it_holds_no_live_volume() {
     }
     it.run(requests::delete(VOL, false));
     let there: Vec<_> = it.state.slices.iter().map(|(n, s)| (*n, s.store)).collect();
-    for (nsid, store) in there.into_iter().filter(|(_, s)| *s != StoreId(3)) {
-        it.run(Command::ConfirmSliceGone { store, nsid });
+    for (nsid, store) in there.into_iter().filter(|(_, s)| *s != ReplicaId(3)) {
+        it.run(Command::ConfirmSliceGone {
+            store: store.real_id(),
+            nsid,
+        });
     }
     assert_eq!(it.state.volumes[&VOL].phase, Phase::Deleting);
     assert_eq!(it.run(forget), Reply::Done);
@@ -278,7 +283,7 @@ fn a_second_attach_is_refused_until_the_holder_detaches() {
     it.ready_volume();
     let first = it.attach(1);
     assert_eq!(first.slices.len(), 3);
-    assert_eq!(first.isr, stores(&[1, 2, 3]));
+    assert_eq!(first.isr, replicas(&[1, 2, 3]));
     let steal = requests::request_attach(VOL, 2);
     assert_eq!(it.refused(steal.clone()), RefusalCode::AttachedElsewhere);
     it.run(Command::ClearDesiredAttachment { volume: VOL });
@@ -351,7 +356,8 @@ fn only_the_holder_with_the_current_version_can_change_the_membership() {
     let mut it = TestCluster::with_servers(3);
     it.ready_volume();
     let grant = it.attach(1);
-    let set = |epoch: Epoch, seq: u64, isr: &[u32]| requests::set_isr(VOL, epoch, seq, stores(isr));
+    let set =
+        |epoch: Epoch, seq: u64, isr: &[u32]| requests::set_isr(VOL, epoch, seq, replicas(isr));
     let seq = grant.seq.0;
     assert_eq!(
         it.run(set(grant.epoch, seq, &[1, 2])),
@@ -364,7 +370,7 @@ fn only_the_holder_with_the_current_version_can_change_the_membership() {
         it.run(set(grant.epoch, seq, &[1, 3])),
         Reply::Stale {
             seq: MembershipSeq(seq + 1),
-            isr: stores(&[1, 2])
+            isr: replicas(&[1, 2])
         }
     );
     assert_eq!(
@@ -402,7 +408,7 @@ fn every_shard_keeps_a_replica_in_a_wide_set() {
     it.run(Command::CreateVolume(wide));
     it.confirm_all();
     let grant = it.attach(1);
-    let set = |isr: &[u32]| requests::set_isr(VOL, grant.epoch, grant.seq.0, stores(isr));
+    let set = |isr: &[u32]| requests::set_isr(VOL, grant.epoch, grant.seq.0, replicas(isr));
     assert_eq!(
         it.refused(set(&[1, 2, 5, 6])),
         RefusalCode::LastReplica,
@@ -437,14 +443,17 @@ fn a_deleted_volume_frees_its_name_at_once_and_is_removed_with_its_last_slice() 
     for (nsid, store) in &old {
         assert!(it.state.volumes.contains_key(&VOL));
         it.run(Command::ConfirmSliceGone {
-            store: *store,
+            store: store.real_id(),
             nsid: *nsid,
         });
     }
     assert!(!it.state.volumes.contains_key(&VOL));
     let (nsid, store) = old[0];
     assert_eq!(
-        it.run(Command::ConfirmSliceGone { store, nsid }),
+        it.run(Command::ConfirmSliceGone {
+            store: store.real_id(),
+            nsid
+        }),
         Reply::Done
     );
     let living = it
@@ -455,7 +464,7 @@ fn a_deleted_volume_frees_its_name_at_once_and_is_removed_with_its_last_slice() 
         .map(|(n, s)| (*n, s.store))
         .unwrap();
     let wrong = Command::ConfirmSliceGone {
-        store: living.1,
+        store: living.1.real_id(),
         nsid: living.0,
     };
     assert_eq!(it.refused(wrong), RefusalCode::Invalid);
@@ -502,11 +511,11 @@ fn holders_are_sent_to_the_address_of_a_store_if_it_has_one() {
     let Reply::Store(id) = it.run(Command::RegisterStore(new)) else {
         panic!("not registered")
     };
-    let before = expected.insert(id, own).unwrap();
+    let before = expected.insert(id.first_replica(), own).unwrap();
     assert_eq!(reached(&it), expected);
     assert!(it.state.hosts[&HostId(1)].desired_index > woken);
     it.run(store(2, 2));
-    expected.insert(id, before);
+    expected.insert(id.first_replica(), before);
     assert_eq!(reached(&it), expected, "the server's again");
 }
 
@@ -703,8 +712,8 @@ fn fsck_detects_each_kind_of_corruption() {
     type Break = fn(&mut State);
     let breaks: [Break; 13] = [
         |s| s.volumes.get_mut(&VOL).unwrap().epoch = Epoch(0),
-        |s| s.volumes.get_mut(&VOL).unwrap().isr = stores(&[]),
-        |s| s.volumes.get_mut(&VOL).unwrap().isr = stores(&[1, 9]),
+        |s| s.volumes.get_mut(&VOL).unwrap().isr = replicas(&[]),
+        |s| s.volumes.get_mut(&VOL).unwrap().isr = replicas(&[1, 9]),
         |s| s.volumes.get_mut(&VOL).unwrap().phase = Phase::Creating,
         |s| {
             s.slices.remove(&Nsid(1));
@@ -714,7 +723,7 @@ fn fsck_detects_each_kind_of_corruption() {
         |s| s.servers.get_mut(&ServerId(1)).unwrap().name = "s2".into(),
         |s| {
             let volume = s.volumes.get_mut(&VOL).unwrap();
-            (volume.attachment, volume.desired, volume.isr) = (None, None, stores(&[1]));
+            (volume.attachment, volume.desired, volume.isr) = (None, None, replicas(&[1]));
         },
         |s| s.volumes.get_mut(&VOL).unwrap().head = Generation(0),
         |s| put_snapshots(s, 3, &[(1, Complete, "a"), (2, Complete, "a")]),

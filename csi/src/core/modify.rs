@@ -88,5 +88,5 @@ pub fn modify(
 
 /// Returns whether a move adds a replica to the volume, as opposed to relocating an existing one.
 fn adds_replica(volume: &VolumeView, part: &MoveView) -> bool {
-    part.volume == volume.id && part.from == FREE_SLOT
+    part.volume == volume.id && part.from == FREE_SLOT.real_id()
 }

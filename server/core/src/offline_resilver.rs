@@ -15,7 +15,7 @@
 use control_state::desired_state::{is_of_earlier_lineage, was_restored_between};
 use control_state::{DesiredOfflineResilver, Rollback};
 use shardmap::generations::VolumeGenerations;
-use shardmap::units::{Epoch, Generation, Moment, StoreId, VolumeId};
+use shardmap::units::{Epoch, Generation, Moment, ReplicaId, VolumeId};
 use std::collections::BTreeMap;
 use volume::{StoreState, VolumeStatus};
 
@@ -197,7 +197,7 @@ struct ProgressMarker {
     serving: bool,
     regions_to_reconcile: u64,
     moves: u64,
-    stores: BTreeMap<StoreId, StoreState>,
+    stores: BTreeMap<ReplicaId, StoreState>,
 }
 
 impl ProgressMarker {

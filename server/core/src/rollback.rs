@@ -12,7 +12,7 @@
 
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BlockRange, Lba, REGION_BLOCKS, RegionIndex, StoreId};
+use shardmap::units::{BlockRange, Lba, REGION_BLOCKS, RegionIndex, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use volume::VolumeStatus;
 use volume::limits::{COPY_BLOCKS_MAX, PRESENCE_REGIONS, ZERO_BLOCKS_MAX};
@@ -231,7 +231,7 @@ impl RollbackPlan {
 /// it at once would abort the resilver of a store that has space, in every attempt.
 #[derive(Debug)]
 pub struct SpaceWait {
-    full: BTreeSet<StoreId>,
+    full: BTreeSet<ReplicaId>,
 }
 
 impl SpaceWait {

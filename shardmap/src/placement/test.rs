@@ -30,7 +30,7 @@ fn request(replicas: u8, stride: Option<u16>, layout: Layout) -> PlacementReques
 fn known(id: u32, stores: &[u32]) -> KnownSet {
     KnownSet {
         id,
-        stores: stores.iter().map(|s| StoreId(*s)).collect(),
+        stores: stores.iter().map(|s| ReplicaId(*s)).collect(),
         same_rule: true,
     }
 }

@@ -7,7 +7,7 @@ use control_state::{CLIENTD_NQN_PREFIX, DesiredAttachment, HostId, NewHost, NewS
 use futures::future::LocalBoxFuture;
 use shardmap::device::Via;
 use shardmap::generations::VolumeGenerations;
-use shardmap::units::{Epoch, ServerId, StoreId, VolumeId};
+use shardmap::units::{Epoch, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::LazyLock;
@@ -185,7 +185,7 @@ pub enum HostEvent<'a> {
     Attached {
         attachment: &'a DesiredAttachment,
         via: Via,
-        first_store: StoreId,
+        first_store: ReplicaId,
     },
     Detaching(VolumeId),
     Detached(VolumeId),

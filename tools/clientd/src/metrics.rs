@@ -210,10 +210,10 @@ mod test {
     use reactor::{ArenaConfig, UringConfig, UringDriver};
     use shardmap::generations::VolumeGenerations;
     use shardmap::map::{Shape, VolumeMap};
-    use shardmap::units::{Epoch, MembershipSeq, Nsid, OpenId, StoreId, VolumeId};
+    use shardmap::units::{Epoch, MembershipSeq, Nsid, OpenId, ReplicaId, VolumeId};
     use volume::{AttachGrant, SlicePath, VolumeOptions, VolumesConfig};
 
-    const STORE: StoreId = StoreId(1);
+    const STORE: ReplicaId = ReplicaId(1);
 
     /// Returns the grant of a volume whose only store does not answer.
     fn grant() -> AttachGrant {

@@ -18,7 +18,7 @@ pub const fn state(replica: &S3ReplicaView) -> &'static str {
 
 /// Formats an S3 replica as the key `s3Replica` of a volume.
 pub fn to_json(replica: &S3ReplicaView) -> Value {
-    let gateways = replica.gateways.iter().map(|store| store.real_id().0);
+    let gateways = replica.gateways.iter().map(|store| store.0);
     json!({
         "bucket": replica.bucket,
         "state": state(replica),

@@ -72,7 +72,7 @@ pub(crate) mod test {
     use control_api::{Liveness, ResilverReport, ResilverView, Resilvers, StoreView};
     use control_state::AdminState;
     use control_state::Phase;
-    use shardmap::units::{Generation, ServerId, StoreId};
+    use shardmap::units::{Generation, ReplicaId, ServerId, StoreId};
     use uuid::Uuid;
 
     pub(crate) fn store(used_percent: u64, metadata_percent: u8) -> StoreView {
@@ -127,7 +127,7 @@ pub(crate) mod test {
         );
         let report = ResilverReport {
             volume: v.id,
-            store: StoreId(3),
+            store: ReplicaId(3),
             started_unix_ms: 1,
             done_bytes: 1 << 20,
             total_bytes: 1 << 30,

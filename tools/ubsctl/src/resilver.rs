@@ -13,7 +13,7 @@ use control_api::{Filter, ResilverOutcome, ResilverView, Resilvers, SliceView, V
 use control_state::Phase;
 use documents::resilver::{eta_s, state, to_json};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, VolumeId};
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::time::Instant;
@@ -76,7 +76,7 @@ pub(crate) fn eta(s: u64) -> String {
 }
 
 /// Identifies a resilver by its volume, its target store and its start time.
-type Key = (VolumeId, StoreId, u64);
+type Key = (VolumeId, ReplicaId, u64);
 
 fn key(r: &ResilverView) -> Key {
     (r.report.volume, r.report.store, r.report.started_unix_ms)
@@ -418,7 +418,7 @@ mod test {
                 store_name: "store-1 on s1".into(),
                 report: control_api::ResilverReport {
                     volume: VolumeId([1; 16]),
-                    store: StoreId(1),
+                    store: ReplicaId(1),
                     started_unix_ms,
                     done_bytes,
                     total_bytes: 100,

@@ -16,7 +16,7 @@ use clap::Args;
 use control_api::{Liveness, StoreHealth, StoreView, VolumeView};
 use control_state::{Command, Phase, VolumeChange};
 use shardmap::level::Level;
-use shardmap::units::StoreId;
+use shardmap::units::{ReplicaId, StoreId};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -163,7 +163,7 @@ pub(crate) async fn declare_slots_lost(
             .slices
             .iter()
             .filter(|s| s.store.real_id() == store.id);
-        let slots: Vec<StoreId> = slots.map(|s| s.store).collect();
+        let slots: Vec<ReplicaId> = slots.map(|s| s.store).collect();
         if slots.is_empty() {
             let (store, name) = (store.id, &volume.name);
             let reason = format!(

@@ -13,7 +13,7 @@ use nvmf::initiator::{OneShotError, Reply};
 use nvmf::proto::status::Status;
 use shardmap::dirty::BlockSet;
 use shardmap::units::{
-    BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Nsid, RegionIndex, StoreId,
+    BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Nsid, RegionIndex, ReplicaId,
 };
 use slice::{Presence, Response};
 use std::cell::{Cell, OnceCell};
@@ -60,7 +60,7 @@ pub(super) struct Replicas<'a> {
     all: Vec<Replica<'a>>,
 }
 
-type Piece = (BlockRange, Vec<(StoreId, Vec<ChunkState>)>);
+type Piece = (BlockRange, Vec<(ReplicaId, Vec<ChunkState>)>);
 
 impl<'a> Replicas<'a> {
     /// Prepares the comparison without contacting any store. `bytes_per_s_max` applies to each store.

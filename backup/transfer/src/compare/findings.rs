@@ -1,7 +1,7 @@
 //! Collects the results of `snapshot compare`: the ranges in which replicas differ or are unreadable, in ascending
 //! order.
 
-use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Lba, StoreId};
+use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Lba, ReplicaId};
 use std::cmp::Reverse;
 use std::fmt;
 
@@ -20,13 +20,13 @@ pub(super) enum ChunkState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
     /// The replicas differ. The stores are grouped by their content, the largest group first.
-    Differs(Vec<Vec<StoreId>>),
-    Unreadable(StoreId),
+    Differs(Vec<Vec<ReplicaId>>),
+    Unreadable(ReplicaId),
 }
 
 impl Finding {
     /// Returns the stores that differ from the majority, or none if there is no majority.
-    pub fn minority(&self) -> Vec<StoreId> {
+    pub fn minority(&self) -> Vec<ReplicaId> {
         let Self::Differs(groups) = self else {
             return Vec::new();
         };
@@ -55,7 +55,7 @@ impl fmt::Display for Finding {
     }
 }
 
-fn names(stores: &[StoreId]) -> String {
+fn names(stores: &[ReplicaId]) -> String {
     let names: Vec<String> = stores.iter().map(ToString::to_string).collect();
     names.join(", ")
 }
@@ -82,7 +82,7 @@ pub struct Findings {
 
 impl Findings {
     /// Records the answers for a range. `states` has each store's answers for the chunks of the range, in order.
-    pub(super) fn add(&mut self, range: BlockRange, states: &[(StoreId, Vec<ChunkState>)]) {
+    pub(super) fn add(&mut self, range: BlockRange, states: &[(ReplicaId, Vec<ChunkState>)]) {
         let blocks = u64::from(range.blocks().0);
         if states.len() < 2 {
             self.uncompared_blocks += blocks;
@@ -98,9 +98,9 @@ impl Findings {
     fn add_chunk(
         &mut self,
         chunk: BlockRange,
-        states: impl Iterator<Item = (StoreId, ChunkState)>,
+        states: impl Iterator<Item = (ReplicaId, ChunkState)>,
     ) {
-        let mut groups: Vec<(u64, Vec<StoreId>)> = Vec::new();
+        let mut groups: Vec<(u64, Vec<ReplicaId>)> = Vec::new();
         let mut unreadable = Vec::new();
         for (store, states) in states {
             match states {
@@ -154,7 +154,7 @@ mod test {
     }
 
     fn add(findings: &mut Findings, range: BlockRange, states: &[&[ChunkState]]) {
-        let stores = (1..).map(StoreId);
+        let stores = (1..).map(ReplicaId);
         let states: Vec<_> = stores.zip(states.iter().map(|h| h.to_vec())).collect();
         findings.add(range, &states);
     }
@@ -183,7 +183,7 @@ mod test {
             (128, 17, "store-1 | store-2 differ".into()),
         ];
         assert_eq!(descriptions(&findings), expected);
-        assert_eq!(findings.listed[0].what.minority(), [StoreId(2)]);
+        assert_eq!(findings.listed[0].what.minority(), [ReplicaId(2)]);
         assert_eq!(findings.listed[2].what.minority(), []);
         assert_eq!(
             (findings.compared_blocks, findings.differing_blocks),

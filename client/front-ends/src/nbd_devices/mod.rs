@@ -14,7 +14,7 @@ use nbd::kernel::{Action, Device, Event, Lifecycle, Report};
 use nbd::{ExportId, ExportSpec, Fault, Piece, PieceId, Server, Transport};
 use reactor::{Completion, Driver, SetupError, TimerId, Token};
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Incarnation, StoreId, VolumeId};
+use shardmap::units::{Incarnation, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use volume::VolumeEvent;
@@ -221,7 +221,7 @@ impl FrontEnd for NbdDevices {
     fn reserve(
         &mut self,
         granted: &AttachGrant,
-    ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
+    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
         let volume = granted.volume;
         if self.reserved.len() + self.table.disks.len() >= self.devices_max {
             return Err(format!(

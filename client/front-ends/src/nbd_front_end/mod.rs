@@ -16,7 +16,7 @@ use reactor::{Completion, Driver};
 use records::Records;
 use shardmap::device::{SectorSize, Via};
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Incarnation, StoreId, VolumeId};
+use shardmap::units::{Incarnation, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -227,7 +227,7 @@ impl FrontEnd for NbdFrontEnd {
     fn reserve(
         &mut self,
         granted: &AttachGrant,
-    ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
+    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
         let transport = if granted.via == Via::NbdTcp {
             Transport::Tcp
         } else {

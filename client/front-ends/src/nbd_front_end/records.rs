@@ -8,7 +8,7 @@
 use crate::takeover_state::TakeoverStore;
 use serde::{Deserialize, Serialize};
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Epoch, Incarnation, StoreId, VolumeId};
+use shardmap::units::{Epoch, Incarnation, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -91,7 +91,7 @@ impl Records {
     pub(super) fn trusted_stores(
         &self,
         granted: &AttachGrant,
-    ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
+    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
         if !self.is_in_use(granted.volume) {
             return Ok(None);
         }
@@ -122,7 +122,7 @@ impl Records {
         &self,
         volume: VolumeId,
         epoch: Epoch,
-        stores: &BTreeMap<StoreId, Incarnation>,
+        stores: &BTreeMap<ReplicaId, Incarnation>,
     ) {
         if let Err(error) = self.trusted.save(volume, epoch, stores) {
             tracing::error!(

@@ -31,7 +31,7 @@ struct MockFrontEnd {
 impl FrontEnd for MockFrontEnd {
     type Observed = Infallible;
 
-    fn reserve(&mut self, _: &Granted) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
+    fn reserve(&mut self, _: &Granted) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
         if self.is_full {
             return Err("no capacity".into());
         }
@@ -145,7 +145,7 @@ impl Fixture {
 
 /// Returns an attach request whose store address has no listener.
 fn attach() -> Request {
-    let store = StoreId(1);
+    let store = ReplicaId(1);
     Request::Attach(Box::new(Granted {
         volume: VOLUME,
         name: "v".into(),

@@ -4,7 +4,7 @@
 use control_state::{DataPathPolicy, DesiredAttachment};
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::{AttachGrant, SliceAddress};
-use shardmap::units::{Epoch, StoreId, VolumeId};
+use shardmap::units::{Epoch, ReplicaId, VolumeId};
 use std::net::SocketAddr;
 use volume::PathPolicy;
 
@@ -64,7 +64,7 @@ pub enum VolumeEvent {
 /// A store whose replica is not in sync.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutOfSync {
-    pub store: StoreId,
+    pub store: ReplicaId,
     /// The store's address and the last error of the connection to it, unless that works.
     pub connection_error: Option<(SocketAddr, String)>,
 }

@@ -9,7 +9,7 @@ use super::volume_state::{Attachment, Stage, VolumeState};
 use control_api::{VolumeHealth, VolumeReport, connection_errors};
 use control_state::DesiredAttachment;
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Epoch, Moment, StoreId, VolumeId};
+use shardmap::units::{Epoch, Moment, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 
@@ -444,7 +444,7 @@ impl Host {
                     let slices = self.desired.get(&volume).map(|d| &d.slices[..]);
                     let slices = slices.unwrap_or_default();
                     let joins =
-                        |store: &StoreId| slices.iter().any(|s| s.store == *store && s.joining);
+                        |store: &ReplicaId| slices.iter().any(|s| s.store == *store && s.joining);
                     let missing: Vec<OutOfSync> = out_of_sync
                         .into_iter()
                         .filter(|s| !joins(&s.store))

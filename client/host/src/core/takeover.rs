@@ -3,7 +3,7 @@
 //!
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
-use shardmap::units::{Epoch, Incarnation, StoreId};
+use shardmap::units::{Epoch, Incarnation, ReplicaId};
 use std::collections::BTreeMap;
 
 /// The takeover state that a process saves for its successor while it serves a volume.
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 pub struct TakeoverState {
     pub epoch: Epoch,
     /// The stores that hold every acknowledged write, each with the incarnation that holds them.
-    pub stores: BTreeMap<StoreId, Incarnation>,
+    pub stores: BTreeMap<ReplicaId, Incarnation>,
 }
 
 /// Returns the stores that may be trusted when a device is taken over. The host has held the volume without
@@ -20,6 +20,6 @@ pub struct TakeoverState {
 pub fn trusted(
     saved: &TakeoverState,
     held_since: Epoch,
-) -> Option<&BTreeMap<StoreId, Incarnation>> {
+) -> Option<&BTreeMap<ReplicaId, Incarnation>> {
     (saved.epoch >= held_since).then_some(&saved.stores)
 }

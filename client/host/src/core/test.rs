@@ -9,7 +9,7 @@ use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::grant::{AttachGrant, SliceAddress};
 use shardmap::map::{Shape, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{Epoch, MembershipSeq, Moment, Nsid, ServerId, StoreId, VolumeId};
+use shardmap::units::{Epoch, MembershipSeq, Moment, Nsid, ReplicaId, ServerId, VolumeId};
 use std::num::NonZeroUsize;
 
 mod placement;
@@ -71,7 +71,7 @@ fn granted() -> AttachGrant {
 
 fn slice(port: u16) -> SliceAddress {
     SliceAddress {
-        store: StoreId(1),
+        store: ReplicaId(1),
         position: 0,
         nsid: Nsid(1),
         server: ServerId(1),
@@ -446,7 +446,7 @@ fn the_connection_error_of_a_store_that_is_out_of_sync_is_reported() {
     fixture.on(VolumeEvent::Status {
         serving: true,
         out_of_sync: vec![OutOfSync {
-            store: StoreId(3),
+            store: ReplicaId(3),
             connection_error,
         }],
         to_reconcile: 0,
@@ -475,7 +475,7 @@ fn a_failed_resize_is_reported_whenever_there_is_no_other_note() {
         (vec![], message),
         (
             vec![OutOfSync {
-                store: StoreId(1),
+                store: ReplicaId(1),
                 connection_error: None,
             }],
             "not in sync: store-1",

@@ -10,7 +10,7 @@ use shardmap::generations::{SnapshotStep, VolumeGenerations};
 use shardmap::grant::StoreFindings;
 use shardmap::map::VolumeMap;
 use shardmap::units::{
-    BlockRange, Epoch, Generation, Incarnation, Lba, MembershipSeq, Moment, RegionIndex, StoreId,
+    BlockRange, Epoch, Generation, Incarnation, Lba, MembershipSeq, Moment, RegionIndex, ReplicaId,
 };
 use std::collections::BTreeMap;
 
@@ -364,7 +364,7 @@ pub enum FailReason {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    pub store: StoreId,
+    pub store: ReplicaId,
     /// The generation that is being copied to the store: a snapshot or the head.
     pub generation: Generation,
     /// The current estimate of the total bytes to copy.
@@ -377,7 +377,7 @@ pub struct Progress {
 /// The record of a finished resilver, for the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resilvered {
-    pub store: StoreId,
+    pub store: ReplicaId,
     /// The bytes that the store had missed, as known at the start.
     pub bytes_missed: u64,
     pub bytes_moved: u64,
@@ -405,16 +405,16 @@ pub enum StoreState {
 pub enum TraceEvent {
     /// A session began. Model: `Open`.
     Open {
-        store: StoreId,
+        store: ReplicaId,
         incarnation: Incarnation,
     },
     /// A session ended. Model: `ConnBreak`.
     ConnBreak {
-        store: StoreId,
+        store: ReplicaId,
     },
     /// A store lost writes it had acknowledged.
     Suspect {
-        store: StoreId,
+        store: ReplicaId,
         /// The incarnation that acknowledged the writes.
         was: Incarnation,
         now: Incarnation,
@@ -425,7 +425,7 @@ pub enum TraceEvent {
     },
     /// The client asked metad for a larger in-sync set. Model: `Join`.
     Join {
-        store: StoreId,
+        store: ReplicaId,
         isr: Members,
     },
     /// The client learned that metad has recorded a membership. Model: `Learn`.
@@ -440,23 +440,23 @@ pub enum TraceEvent {
     },
     /// A member delays writes that the other members have completed.
     Slow {
-        store: StoreId,
+        store: ReplicaId,
     },
     /// Read repair rewrote blocks that a member could not read.
     Repaired {
-        store: StoreId,
+        store: ReplicaId,
         lba: Lba,
         blocks: u32,
     },
     /// The target of a copy has recorded a block as lost, because every source has lost it.
     Lost {
-        store: StoreId,
+        store: ReplicaId,
         lba: Lba,
         generation: Generation,
     },
     /// A member holds the current stamp. Model: `Stamp`.
     Stamp {
-        store: StoreId,
+        store: ReplicaId,
     },
     /// The volume serves IO. Model: `Establish`.
     Establish {
@@ -467,20 +467,20 @@ pub enum TraceEvent {
     Reconciled,
     /// A resilver began. Model: `StartRs`.
     StartRs {
-        store: StoreId,
+        store: ReplicaId,
     },
     /// The set of blocks that the resilver target has missed is known.
     Planned {
-        store: StoreId,
+        store: ReplicaId,
         bytes_missed: u64,
     },
     /// Everything is copied and the target is being flushed. Model: `RsFlush`.
     RsFlush {
-        store: StoreId,
+        store: ReplicaId,
     },
     /// The resilver was aborted. Model: `DropRs`.
     DropRs {
-        store: StoreId,
+        store: ReplicaId,
     },
     Resilvered(Resilvered),
     /// Write-intent bits were cleared on all stores. Model: `Stable`.
@@ -500,23 +500,23 @@ pub enum TraceEvent {
     },
     /// An out-of-sync store starts to receive the generations that it lacks.
     CatchUp {
-        store: StoreId,
+        store: ReplicaId,
         /// The number of snapshots to copy to the store.
         snapshots: u32,
     },
     /// The snapshot catch-up of the store has stopped for now, and no resilver follows.
     DropCatchUp {
-        store: StoreId,
+        store: ReplicaId,
     },
     /// A view starts or stops reading from this store.
     ViewSource {
-        store: StoreId,
+        store: ReplicaId,
         /// Whether the store has the snapshot and answers.
         ready: bool,
     },
     /// An out-of-sync store now has the same contents for a snapshot as the members.
     CaughtUp {
-        store: StoreId,
+        store: ReplicaId,
         snapshot: Generation,
     },
     /// A command was sent. Emitted only if [`super::Config::record_commands`] is set.
@@ -528,7 +528,7 @@ pub enum TraceEvent {
 /// The properties of a command that the TLA+ models describe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandTrace {
-    pub store: StoreId,
+    pub store: ReplicaId,
     pub what: CommandKind,
     /// The blocks that the command covers, if any.
     pub range: Option<BlockRange>,

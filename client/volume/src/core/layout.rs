@@ -8,7 +8,7 @@ use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::map::VolumeMap;
 use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{
-    BlockRange, Blocks, Generation, Lba, REGION_BLOCKS, RegionIndex, ShardIndex, StoreId,
+    BlockRange, Blocks, Generation, Lba, REGION_BLOCKS, RegionIndex, ReplicaId, ShardIndex,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,7 +79,7 @@ impl Layout {
 
     /// Assigns a store to a free replica slot, or frees the slot if the store is
     /// [`FREE_SLOT`](shardmap::map::FREE_SLOT).
-    pub(super) fn assign(&mut self, at: Position, store: StoreId, layer: ReplicaSet) {
+    pub(super) fn assign(&mut self, at: Position, store: ReplicaId, layer: ReplicaSet) {
         self.map.assign_slot(slot_of(at), store, layer);
         self.recompute();
     }

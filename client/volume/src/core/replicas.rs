@@ -19,7 +19,8 @@ use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::RegionSet;
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{
-    BlockRange, Blocks, Generation, Incarnation, Lba, MembershipSeq, Moment, REGION_BLOCKS, StoreId,
+    BlockRange, Blocks, Generation, Incarnation, Lba, MembershipSeq, Moment, REGION_BLOCKS,
+    ReplicaId,
 };
 use slice::id_map::IdMap;
 use std::ops::{Index, IndexMut};
@@ -59,7 +60,7 @@ pub(super) enum Eviction {
 
 #[derive(Debug, Default)]
 pub(super) struct Replica {
-    pub(super) store: StoreId,
+    pub(super) store: ReplicaId,
     /// The store holds a slice of the S3 replica.
     is_s3: bool,
     /// The connection is up, so commands can be sent.
@@ -447,7 +448,7 @@ impl Replicas {
 
 /// Returns the trace record of a command, if the TLA+ models describe it.
 pub(super) fn trace_of(
-    store: StoreId,
+    store: ReplicaId,
     purpose: Purpose,
     command: &Command,
 ) -> Option<CommandTrace> {

@@ -33,7 +33,7 @@ use reactor::{Completion, Driver, TimerId, Token};
 use security::Replacement;
 use shardmap::generations::VolumeGenerations;
 use shardmap::map::VolumeMap;
-use shardmap::units::{BlockRange, Generation, Moment, StoreId, VolumeId};
+use shardmap::units::{BlockRange, Generation, Moment, ReplicaId, VolumeId};
 use slice::id_map::IdMap;
 use std::collections::{BTreeMap, VecDeque};
 use volume_state::{Call, CallBuffer, Core, VolumeState};
@@ -57,7 +57,7 @@ pub enum GrantFault {
     #[error("the map of volume {0} has no stores or too many, or does not match its shape")]
     BadMap(VolumeId),
     #[error("{0} is in the volume's map, but the grant has no slice for it")]
-    NoSlice(StoreId),
+    NoSlice(ReplicaId),
     #[error("the head and the snapshots of volume {0} contradict each other")]
     BadGenerations(VolumeId),
     #[error("the in-sync set of volume {0} is empty or names a store outside its map")]
@@ -229,7 +229,7 @@ impl Volumes {
         &self,
         id: VolumeId,
         map: &VolumeMap,
-        slices: &BTreeMap<StoreId, SlicePath>,
+        slices: &BTreeMap<ReplicaId, SlicePath>,
     ) -> Result<(), GrantFault> {
         if self.by_id.contains_key(&id) {
             return Err(GrantFault::AlreadyHere(id));

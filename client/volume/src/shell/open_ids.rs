@@ -5,7 +5,7 @@
 //! the ID, before it serves any read.
 
 use crate::api::SlicePath;
-use shardmap::units::{Nsid, OpenId, StoreId};
+use shardmap::units::{Nsid, OpenId, ReplicaId};
 use slice::wire::KnownOpenIds;
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(super) struct OpenIds(BTreeMap<Nsid, KnownOpenIds>);
 
 impl OpenIds {
     /// Starts with the open IDs from metad's grant.
-    pub(super) fn from_grant(slices: &BTreeMap<StoreId, SlicePath>) -> Self {
+    pub(super) fn from_grant(slices: &BTreeMap<ReplicaId, SlicePath>) -> Self {
         let known = |slice: &SlicePath| {
             let (from_store, from_metad) = (OpenId(0), slice.open_id);
             (
@@ -60,7 +60,7 @@ mod test {
             open_id: OpenId(3),
             leaving: false,
         };
-        let mut open_ids = OpenIds::from_grant(&[(StoreId(1), path)].into());
+        let mut open_ids = OpenIds::from_grant(&[(ReplicaId(1), path)].into());
         let known = |from_store, from_metad| {
             let [from_store, from_metad] = [from_store, from_metad].map(OpenId);
             Some(KnownOpenIds {

@@ -9,7 +9,7 @@ use nvmf::initiator::{AssociationId, Failure};
 use nvmf::proto::host::{LostReason, QueueId};
 use reactor::{Driver, Token};
 use shardmap::map::{FREE_SLOT, VolumeMap};
-use shardmap::units::{Nsid, StoreId, VolumeId};
+use shardmap::units::{Nsid, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
@@ -18,7 +18,7 @@ impl Volumes {
     pub(super) fn paths_of(
         &mut self,
         map: &VolumeMap,
-        slices: &BTreeMap<StoreId, SlicePath>,
+        slices: &BTreeMap<ReplicaId, SlicePath>,
     ) -> Vec<Path> {
         let mut paths = Vec::with_capacity(map.stores.len());
         for store in &map.stores {
@@ -33,7 +33,7 @@ impl Volumes {
 
     /// Returns the path to a slice. An isolated store is reached by its own association. `new` lists paths that are not
     /// in use yet but soon will be.
-    pub(super) fn path_of(&mut self, store: StoreId, to: &SlicePath, new: &[Path]) -> Path {
+    pub(super) fn path_of(&mut self, store: ReplicaId, to: &SlicePath, new: &[Path]) -> Path {
         let same = |s: &Server| s.address == to.address && s.subsystem_nqn == to.subsystem_nqn;
         let isolated = |s: &Server| s.isolated == Some(store) && !s.users.is_empty();
         let mut servers = self.servers.iter();
@@ -103,7 +103,7 @@ impl Volumes {
     pub fn connection_error(
         &self,
         volume: VolumeId,
-        store: StoreId,
+        store: ReplicaId,
     ) -> Option<(SocketAddr, LostReason)> {
         let entry = self.slots[*self.by_id.get(&volume)? as usize]
             .entry
@@ -229,7 +229,7 @@ impl Volumes {
         now_ns: u64,
         index: usize,
         reason: &LostReason,
-    ) -> Option<StoreId> {
+    ) -> Option<ReplicaId> {
         let LostReason::Deadline { queue, nsid, .. } = reason else {
             return None;
         };
@@ -251,7 +251,7 @@ impl Volumes {
     }
 
     /// Isolates a store on an association of its own. No command is in flight to it.
-    fn isolate(&mut self, index: usize, store: StoreId) -> usize {
+    fn isolate(&mut self, index: usize, store: ReplicaId) -> usize {
         let server = &self.servers[index];
         let (address, nqn) = (server.address, server.subsystem_nqn.clone());
         tracing::warn!(

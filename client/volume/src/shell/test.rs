@@ -9,7 +9,7 @@ mod security;
 use crate::api::{HostOp, VolumeEvent};
 use crate::core::StoreState;
 use cluster::{Cluster, SECOND_NS, VOLUME, range};
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 
 #[test]
@@ -81,8 +81,8 @@ fn a_killed_store_is_removed_and_receives_only_the_blocks_it_missed() {
     cluster.world.crash(node);
     (0..5).for_each(|i| cluster.write(i * 64, 16, 2));
     let status = cluster.app.borrow().volumes.status(VOLUME).unwrap();
-    assert_eq!(status.isr, BTreeSet::from([StoreId(10), StoreId(12)]));
-    assert_eq!(status.stores[&StoreId(11)].state, StoreState::Out);
+    assert_eq!(status.isr, BTreeSet::from([ReplicaId(10), ReplicaId(12)]));
+    assert_eq!(status.stores[&ReplicaId(11)].state, StoreState::Out);
     cluster.boot_server(1);
     let event = cluster.wait(|e| matches!(e, VolumeEvent::Resilvered { .. }));
     let VolumeEvent::Resilvered { record, .. } = event else {
@@ -90,7 +90,7 @@ fn a_killed_store_is_removed_and_receives_only_the_blocks_it_missed() {
     };
     assert_eq!(
         (record.store, record.bytes_missed),
-        (StoreId(11), 5 * 16 * 4096)
+        (ReplicaId(11), 5 * 16 * 4096)
     );
     assert_eq!(record.bytes_moved, record.bytes_missed);
     let media = cluster.media(VOLUME);

@@ -14,7 +14,7 @@ use shardmap::generations::{SnapshotReport, SnapshotStep};
 use shardmap::grant::{MembershipRequest, StoreFindings};
 use shardmap::map::{FREE_SLOT, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{BLOCK_BYTES, Epoch, Generation, MembershipSeq, Moment, StoreId, VolumeId};
+use shardmap::units::{BLOCK_BYTES, Epoch, Generation, MembershipSeq, Moment, ReplicaId, VolumeId};
 use slice::id_map::IdMap;
 use slice::wire::Opener;
 use smallvec::{SmallVec, smallvec};
@@ -310,11 +310,11 @@ impl VolumeState {
         !isr.has(at) && isr.iter().any(came_later)
     }
 
-    pub(super) fn store(&self, at: Position) -> StoreId {
+    pub(super) fn store(&self, at: Position) -> ReplicaId {
         self.map.stores[at.index()]
     }
 
-    pub(super) fn stores(&self, members: Members) -> BTreeSet<StoreId> {
+    pub(super) fn stores(&self, members: Members) -> BTreeSet<ReplicaId> {
         members
             .iter()
             .filter(|p| p.index() < self.paths.len())
@@ -324,7 +324,7 @@ impl VolumeState {
     }
 
     /// Returns the positions of these stores, or `None` if one does not belong to the volume.
-    pub(super) fn members(map: &VolumeMap, stores: &BTreeSet<StoreId>) -> Option<Members> {
+    pub(super) fn members(map: &VolumeMap, stores: &BTreeSet<ReplicaId>) -> Option<Members> {
         stores
             .iter()
             .map(|s| Some(Position::new(usize::from(map.slot_of(*s)?))))
@@ -334,9 +334,9 @@ impl VolumeState {
     /// Converts a map by store into a map by position. Stores that do not belong to the volume are left out.
     pub(super) fn by_position<T: Copy>(
         map: &VolumeMap,
-        known: &BTreeMap<StoreId, T>,
+        known: &BTreeMap<ReplicaId, T>,
     ) -> BTreeMap<Position, T> {
-        let convert = |(store, what): (&StoreId, &T)| {
+        let convert = |(store, what): (&ReplicaId, &T)| {
             let replica_slot = map.slot_of(*store)?;
             Some((Position::new(usize::from(replica_slot)), *what))
         };
@@ -384,7 +384,7 @@ impl VolumeState {
         }
     }
 
-    fn stores_needed(&self, reason: AttachFault) -> BTreeSet<StoreId> {
+    fn stores_needed(&self, reason: AttachFault) -> BTreeSet<ReplicaId> {
         match reason {
             AttachFault::StoresNeeded(members) | AttachFault::UnknownStores(members) => {
                 self.stores(members)

@@ -1,7 +1,7 @@
 //! Tracks the progress of one daemon's resilvers for its reports to metad.
 
 use crate::{ResilverOutcome, ResilverReport};
-use shardmap::units::{Generation, StoreId, VolumeId};
+use shardmap::units::{Generation, ReplicaId, VolumeId};
 
 /// The maximum number of running and ended resilvers that are kept for reports.
 const ENTRIES_MAX: usize = 64;
@@ -18,7 +18,7 @@ impl ResilverLog {
     /// new resilver marks the volume's other running ones as failed.
     pub fn on_holder_progress(
         &mut self,
-        of: (VolumeId, StoreId),
+        of: (VolumeId, ReplicaId),
         generation: Generation,
         (progress, bytes_per_s): ((u64, u64), u64),
         now_unix_ms: u64,
@@ -33,7 +33,7 @@ impl ResilverLog {
     /// Records a resilver's progress and rate. Starts a new entry if the resilver was not running.
     pub fn on_progress(
         &mut self,
-        of: (VolumeId, StoreId),
+        of: (VolumeId, ReplicaId),
         (done_bytes, total_bytes): (u64, u64),
         bytes_per_s: u64,
         now_unix_ms: u64,
@@ -46,7 +46,7 @@ impl ResilverLog {
 
     pub fn complete(
         &mut self,
-        of: (VolumeId, StoreId),
+        of: (VolumeId, ReplicaId),
         (done_bytes, total_bytes): (u64, u64),
         now_unix_ms: u64,
     ) {
@@ -72,7 +72,7 @@ impl ResilverLog {
         self.entries.clone()
     }
 
-    fn running_at(&self, of: (VolumeId, StoreId)) -> Option<usize> {
+    fn running_at(&self, of: (VolumeId, ReplicaId)) -> Option<usize> {
         let mut all = self.entries.iter();
         all.position(|r| (r.volume, r.store) == of && r.outcome == ResilverOutcome::Running)
     }
@@ -80,7 +80,7 @@ impl ResilverLog {
     /// Returns the running resilver of a volume and store, and creates it if there is none.
     fn running(
         &mut self,
-        (volume, store): (VolumeId, StoreId),
+        (volume, store): (VolumeId, ReplicaId),
         now_unix_ms: u64,
     ) -> &mut ResilverReport {
         let at = self.running_at((volume, store)).unwrap_or_else(|| {
@@ -108,7 +108,7 @@ impl ResilverLog {
 mod test {
     use super::*;
 
-    const OF: (VolumeId, StoreId) = (VolumeId([1; 16]), StoreId(2));
+    const OF: (VolumeId, ReplicaId) = (VolumeId([1; 16]), ReplicaId(2));
 
     #[test]
     fn a_restarted_resilver_gets_a_new_entry() {
@@ -131,7 +131,7 @@ mod test {
     fn a_volume_resilvers_one_store_at_a_time() {
         let mut log = ResilverLog::default();
         log.on_holder_progress(OF, Generation(1), ((5, 9), 1), 100);
-        log.on_holder_progress((OF.0, StoreId(3)), Generation(1), ((1, 9), 1), 110);
+        log.on_holder_progress((OF.0, ReplicaId(3)), Generation(1), ((1, 9), 1), 110);
         let outcomes: Vec<_> = log.reports().iter().map(|r| r.outcome).collect();
         assert_eq!(
             outcomes,
@@ -143,7 +143,7 @@ mod test {
     fn the_log_is_bounded() {
         let mut log = ResilverLog::default();
         for store in 0..1_000 {
-            log.complete((OF.0, StoreId(store)), (1, 1), 5);
+            log.complete((OF.0, ReplicaId(store)), (1, 1), 5);
         }
         assert_eq!(log.reports().len(), ENTRIES_MAX);
     }

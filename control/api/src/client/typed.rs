@@ -17,7 +17,7 @@ use shardmap::generations::{SnapshotReport, SnapshotStep};
 use shardmap::grant::{IsrResponse, MembershipRequest};
 use shardmap::level::Level;
 use shardmap::units::{
-    Epoch, Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId,
+    Epoch, Generation, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, StoreId, VolumeId,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -276,7 +276,7 @@ methods! {
         run(Command::BeginOfflineResilver { volume, server, without: BTreeSet::new() });
     /// For the holder: requests another in-sync set. After [`MetadError::Unreachable`], it is unknown whether the set
     /// changed, so the caller must retry with the same arguments.
-    set_isr(volume: VolumeId, epoch: Epoch, seq: MembershipSeq, new_isr: BTreeSet<StoreId>) -> IsrResponse =
+    set_isr(volume: VolumeId, epoch: Epoch, seq: MembershipSeq, new_isr: BTreeSet<ReplicaId>) -> IsrResponse =
         run(Command::SetIsr { volume, epoch, seq, new_isr });
     /// For the holder: reports that it has stopped using the volume. Returns false if it was fenced.
     detach(volume: VolumeId, epoch: Epoch) -> bool = run(Command::Detach { volume, epoch });

@@ -6,13 +6,13 @@ use Liveness::{Offline, Online, Suspect, Unknown};
 use control_state::{Retention, ScheduleAction, Selector, Timing};
 use shardmap::map::{Layout, Shape, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{Nsid, ServerId, StoreId};
+use shardmap::units::{Nsid, ReplicaId, ServerId};
 
 /// Builds a detached volume with three replicas, on as many stores as are given. All slices are in sync.
 fn volume(stores: &[Liveness]) -> VolumeView {
     let slice = |(position, liveness): (u16, &Liveness)| SliceView {
         nsid: Nsid(u32::from(position) + 1),
-        store: StoreId(u32::from(position) + 1),
+        store: ReplicaId(u32::from(position) + 1),
         server: ServerId(u32::from(position) + 1),
         server_name: String::new(),
         address: ([127, 0, 0, 1], 4420).into(),
@@ -100,7 +100,7 @@ fn a_replica_that_answers_counts_only_if_it_is_in_sync() {
 fn a_move_does_not_degrade_a_volume() {
     let mut v = volume(&[Online; 3]);
     let joining = SliceView {
-        store: StoreId(4),
+        store: ReplicaId(4),
         position: 3,
         in_sync: false,
         joining: true,

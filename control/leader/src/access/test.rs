@@ -5,6 +5,7 @@ use crate::fixtures::{KEY, certified};
 use control_api::{Listing, NewToken, PlannedCommand, ReportContents, Secret, StoreReport};
 use control_state::fixtures::{self, TestCluster, VOL, requests};
 use control_state::{ClientId, NewHost, NewVolume, Origin, Reply, Subject, WireMode};
+use shardmap::units::ReplicaId;
 
 /// The volume of the CSI driver. [`VOL`] is an administrator's, and is attached on h1.
 const CLAIMED: VolumeId = VolumeId([8; 16]);
@@ -108,7 +109,7 @@ fn a_daemon_acts_only_for_itself() {
     };
     let mut slices = it.state.slices.iter();
     let (nsid, _) = slices
-        .find(|(_, s)| s.volume == VOL && s.store == StoreId(2))
+        .find(|(_, s)| s.volume == VOL && s.store == ReplicaId(2))
         .unwrap();
     let (store, nsid, subject, text) = (StoreId(2), *nsid, Subject::Cluster, String::new());
     let isr = |epoch| requests::set_isr(VOL, epoch, 1, [].into());

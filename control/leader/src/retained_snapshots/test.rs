@@ -4,10 +4,10 @@ use crate::LeaderView;
 use crate::fixtures::first_report;
 use crate::health_reports::HealthReports;
 use control_api::{ReportContents, Reporter, ResilverOutcome, ResilverReport, StoreReport};
-use control_state::fixtures::{TestCluster, VOL, requests, stores};
+use control_state::fixtures::{TestCluster, VOL, replicas, requests};
 use control_state::{Command, HostId, Origin, Reply, VolumeChange};
 use shardmap::level::Level;
-use shardmap::units::{Generation, Moment, ServerId, StoreId, VolumeId};
+use shardmap::units::{Generation, Moment, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 const HOUR_S: u64 = 3_600;
@@ -32,7 +32,7 @@ impl Lab {
             volume: VOL,
             epoch: grant.epoch,
             seq: grant.seq,
-            new_isr: stores(isr),
+            new_isr: replicas(isr),
         });
         let (health, now) = (HealthReports::new(10, 30), Moment(0).plus_ms(HOUR_S * 1000));
         Self { it, health, now }
@@ -55,7 +55,7 @@ impl Lab {
     fn copies(&mut self, generation: u32) {
         let resilver = ResilverReport {
             volume: VOL,
-            store: StoreId(3),
+            store: ReplicaId(3),
             started_unix_ms: 1,
             done_bytes: 1,
             total_bytes: 2,
@@ -107,7 +107,7 @@ fn the_snapshot_being_copied_and_its_predecessor_stay_until_the_resilver_moves_o
         volume: VOL,
         epoch: volume.epoch,
         seq: volume.seq,
-        new_isr: stores(&[1, 2, 3]),
+        new_isr: replicas(&[1, 2, 3]),
     });
     assert_eq!(lab.after(5), [0; 0]);
 }

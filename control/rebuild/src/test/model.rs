@@ -12,7 +12,7 @@ use control_state::{
     Volume, VolumeChange,
 };
 use shardmap::grant::StoreFindings;
-use shardmap::units::{Epoch, Nsid, StoreId, VolumeId};
+use shardmap::units::{Epoch, Nsid, ReplicaId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
@@ -166,7 +166,7 @@ impl Model {
     }
 
     /// Gives the slices on these stores the volume's epoch, stamp and generations.
-    fn stamp(&mut self, id: VolumeId, stores: &BTreeSet<StoreId>) {
+    fn stamp(&mut self, id: VolumeId, stores: &BTreeSet<ReplicaId>) {
         let volume = &self.it.state.volumes[&id];
         let slots = || volume.slices_by_slot();
         let members: Vec<u16> = slots().map(|(slot, ..)| slot).collect();
@@ -184,7 +184,7 @@ impl Model {
         self.stamp(id, &self.volume(id).isr.clone());
     }
 
-    fn set_isr(&mut self, id: VolumeId, isr: BTreeSet<StoreId>) -> bool {
+    fn set_isr(&mut self, id: VolumeId, isr: BTreeSet<ReplicaId>) -> bool {
         self.stamp_members(id);
         let Volume { epoch, seq, .. } = *self.volume(id);
         matches!(

@@ -9,7 +9,7 @@ use super::Step;
 use crate::query::{not_ready, shard_without};
 use crate::wording::text;
 use shardmap::level::Level;
-use shardmap::units::{Epoch, MembershipSeq, OpenId, StoreId, VolumeId};
+use shardmap::units::{Epoch, MembershipSeq, OpenId, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
@@ -136,7 +136,10 @@ impl Step<'_> {
         let open_id = |slice: &SliceAddress| {
             (
                 slice.store,
-                self.state.store(slice.store).expect("just seen").open_id,
+                self.state
+                    .store(slice.store.real_id())
+                    .expect("just seen")
+                    .open_id,
             )
         };
         let open_ids = slices.iter().map(open_id);
@@ -224,7 +227,7 @@ impl Step<'_> {
         id: VolumeId,
         epoch: Epoch,
         seq: MembershipSeq,
-        new_isr: BTreeSet<StoreId>,
+        new_isr: BTreeSet<ReplicaId>,
     ) -> Result<Reply, Refusal> {
         if let Some(fenced) = self.fence_if_deleted(id, epoch) {
             return Ok(fenced);
@@ -257,7 +260,7 @@ impl Step<'_> {
             });
         }
         check_members(volume, &new_isr)?;
-        let staying: BTreeSet<StoreId> = volume.isr.intersection(&new_isr).copied().collect();
+        let staying: BTreeSet<ReplicaId> = volume.isr.intersection(&new_isr).copied().collect();
         if let Some(shard) = shard_without(&volume.map, &staying) {
             return Err(Refusal::new(
                 RefusalCode::LastReplica,
@@ -272,7 +275,7 @@ impl Step<'_> {
             return Ok(Reply::IsrSet(volume.seq));
         }
         let left = volume.isr.difference(&new_isr).copied().collect();
-        let joined: Vec<StoreId> = new_isr.difference(&volume.isr).copied().collect();
+        let joined: Vec<ReplicaId> = new_isr.difference(&volume.isr).copied().collect();
         volume.reverted &= joined.is_empty(); // a resilver has read all snapshots
         volume.seq.0 += 1;
         volume.isr = new_isr;
@@ -293,7 +296,7 @@ impl Step<'_> {
 }
 
 /// Refuses a set that names a store outside the volume's stride set.
-pub(super) fn check_members(volume: &Volume, isr: &BTreeSet<StoreId>) -> Result<(), Refusal> {
+pub(super) fn check_members(volume: &Volume, isr: &BTreeSet<ReplicaId>) -> Result<(), Refusal> {
     match isr.iter().find(|s| volume.map.slot_of(**s).is_none()) {
         None => Ok(()),
         Some(outsider) => Err(Refusal::invalid(

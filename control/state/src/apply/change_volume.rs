@@ -19,7 +19,7 @@ use super::snapshot_owner::has_needed_snapshots;
 use super::volume::check_min_in_sync;
 use crate::query::not_ready;
 use crate::wording::text;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeMap;
 
 impl Step<'_> {
@@ -45,7 +45,7 @@ impl Step<'_> {
             V::Content { epoch, content } => self.record_content(id, epoch, content),
             V::AttachVia { host, via } => self.attach_via(id, host, via),
             V::SectorSize(size) => self.set_sector_size(id, size),
-            V::Move { from, to } => self.move_or_place_again(id, from, to),
+            V::Move { from, to } => self.move_or_place_again(id, from, to.real_id()),
             V::Replication {
                 replicas,
                 domain,
@@ -56,12 +56,12 @@ impl Step<'_> {
                 domain,
                 stride,
             }),
-            V::AddReplica { shard_group, to } => self.add_replica(id, shard_group, to),
+            V::AddReplica { shard_group, to } => self.add_replica(id, shard_group, to.real_id()),
             V::Split {
                 from,
                 shard_group,
                 to,
-            } => self.split(id, from, shard_group, to),
+            } => self.split(id, from, shard_group, to.real_id()),
             V::RemoveReplica(store) => self.remove_or_start_without(id, store),
             V::DeclareLost(store) => self.declare_lost_for_volume(id, store),
             V::DeleteAndRetain(generation) => self.delete_snapshot(id, generation, true),
@@ -122,7 +122,7 @@ impl Step<'_> {
     fn move_or_place_again(
         &mut self,
         id: VolumeId,
-        from: StoreId,
+        from: ReplicaId,
         to: StoreId,
     ) -> Result<Reply, Refusal> {
         if self.is_being_created(id) {
@@ -132,7 +132,11 @@ impl Step<'_> {
         }
     }
 
-    fn remove_or_start_without(&mut self, id: VolumeId, store: StoreId) -> Result<Reply, Refusal> {
+    fn remove_or_start_without(
+        &mut self,
+        id: VolumeId,
+        store: ReplicaId,
+    ) -> Result<Reply, Refusal> {
         if self.is_being_created(id) {
             self.start_without(id, store)
         } else {

@@ -21,7 +21,7 @@ use crate::query::{bytes_at, shard_without};
 use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::map::VolumeMap;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
@@ -44,7 +44,7 @@ impl Step<'_> {
         let bucket = of.wanted_s3_replica().map(|s3| s3.bucket.clone());
         for (slot, store) in map.slots() {
             self.check_overcommit(
-                store,
+                store.real_id(),
                 0,
                 bytes_at(self.state.level(), &map, map.size_blocks, slot),
             )?;
@@ -144,9 +144,9 @@ fn in_sync_for_clone(
     of: &Volume,
     map: &VolumeMap,
     avoid: &BTreeSet<StoreId>,
-) -> Result<BTreeSet<StoreId>, Refusal> {
+) -> Result<BTreeSet<ReplicaId>, Refusal> {
     let members = map.slots().map(|(_, store)| store);
-    let members: BTreeSet<StoreId> = members.filter(|s| of.isr.contains(s)).collect();
+    let members: BTreeSet<ReplicaId> = members.filter(|s| of.isr.contains(s)).collect();
     let mut present = members.clone();
     present.retain(|store| !avoid.contains(&store.real_id()));
     if shard_without(map, &present).is_none() {

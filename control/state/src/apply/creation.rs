@@ -15,7 +15,7 @@ use super::super::refusal::Refusal;
 use super::Step;
 use crate::query::{may_place_again, may_start_without, may_take, next_free_slot, no_free_slot};
 use shardmap::level::Level;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 
 impl Step<'_> {
     /// Returns whether `Move` and `Spare` have the meaning that this module gives them.
@@ -27,13 +27,13 @@ impl Step<'_> {
     pub(super) fn place_again(
         &mut self,
         id: VolumeId,
-        from: StoreId,
+        from: ReplicaId,
         to: StoreId,
     ) -> Result<Reply, Refusal> {
         let volume = &self.state.volumes[&id];
         let shard_group = volume.map.group_of_store(from);
         let is_intact = volume.isr.contains(&from) && !volume.reverted_stores.contains(&from);
-        let is_unchanged = is_intact && from.real_id() == to.real_id();
+        let is_unchanged = is_intact && from.real_id() == to;
         let Some(shard_group) = shard_group.filter(|_| !is_unchanged) else {
             return Err(Refusal::invalid(
                 format!("volume {} cannot move from {from} to {to}", volume.name),
@@ -42,7 +42,7 @@ impl Step<'_> {
         };
         may_place_again(self.state, id, from)?;
         may_take(self.state, volume, shard_group, &[from], to)?;
-        let slot = if from.real_id() == to.real_id() {
+        let slot = if from.real_id() == to {
             // The new slice takes over the space of the old one.
             next_free_slot(self.state, id, shard_group).ok_or_else(|| no_free_slot(volume))?
         } else {
@@ -64,7 +64,11 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    pub(super) fn start_without(&mut self, id: VolumeId, store: StoreId) -> Result<Reply, Refusal> {
+    pub(super) fn start_without(
+        &mut self,
+        id: VolumeId,
+        store: ReplicaId,
+    ) -> Result<Reply, Refusal> {
         let volume = &self.state.volumes[&id];
         let part = volume
             .slices_by_slot()
@@ -83,7 +87,7 @@ impl Step<'_> {
                 left,
                 joined,
             });
-            self.wake_store(store);
+            self.wake_store(store.real_id());
         } else {
             // The volume may have been used after the metadata backup was taken, so only the stores know the in-sync
             // set. The volume now waits for this store like any restored volume, until the operator declares the store
@@ -112,7 +116,7 @@ impl Step<'_> {
 
 /// Removes a store from the in-sync set. The membership gets a new version, so that a metad restored from an earlier
 /// backup recognises the stamps as newer.
-fn leave_in_sync_set(volume: &mut Volume, store: StoreId) {
+fn leave_in_sync_set(volume: &mut Volume, store: ReplicaId) {
     volume.isr.remove(&store);
     volume.reverted_stores.remove(&store);
     volume.seq.0 += 1;

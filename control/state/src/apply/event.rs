@@ -8,7 +8,7 @@ use super::super::model::{AdminState, HostId, Origin, SpaceLimits, State};
 use super::super::schedule::SnapshotOwner;
 use crate::wording::{self, text};
 use shardmap::level::Level;
-use shardmap::units::{Epoch, MembershipSeq, ServerId, StoreId, VolumeId};
+use shardmap::units::{Epoch, MembershipSeq, ReplicaId, ServerId, StoreId, VolumeId};
 
 /// Appends one event per change.
 pub(super) fn record(state: &mut State, at_unix_ms: u64, changes: &[Change]) {
@@ -206,9 +206,9 @@ fn admin_state_event(admin_state: AdminState) -> ([&'static str; 2], &'static st
     }
 }
 
-fn placed_again(state: &State, from: StoreId, to: StoreId) -> (&'static str, String) {
+fn placed_again(state: &State, from: ReplicaId, to: ReplicaId) -> (&'static str, String) {
     let is_same_store = from.real_id() == to.real_id();
-    let [from, to] = [from, to].map(|store| state.store_name(store));
+    let [from, to] = [from, to].map(|store| state.store_name(store.real_id()));
     let text = match is_same_store {
         true => format!("is created again on {to}"),
         false => format!("is created on {to} instead of {from}"),
@@ -216,8 +216,8 @@ fn placed_again(state: &State, from: StoreId, to: StoreId) -> (&'static str, Str
     ("VolumePlacedAgain", text)
 }
 
-fn removing_replica(state: &State, from: StoreId) -> (&'static str, String) {
-    let from = state.store_name(from);
+fn removing_replica(state: &State, from: ReplicaId) -> (&'static str, String) {
+    let from = state.store_name(from.real_id());
     let what = text!("no longer needs its replica on {from}", from);
     ("VolumeSpared", what)
 }
@@ -294,7 +294,7 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
             "is deleted, and its snapshots are kept".into(),
         ),
         VolumeEvent::Moving(from, to) => {
-            let [from, to] = [from, to].map(|store| state.store_name(*store));
+            let [from, to] = [from, to].map(|store| state.store_name(store.real_id()));
             ("VolumeMoving", format!("moves from {from} to {to}"))
         }
         VolumeEvent::PlacedAgain(from, to) => placed_again(state, *from, *to),
@@ -303,7 +303,7 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
             "continues with the data of a reverted store".into(),
         ),
         VolumeEvent::Moved(from) => {
-            let from = state.store_name(*from);
+            let from = state.store_name(from.real_id());
             ("VolumeMoved", format!("has left {from}"))
         }
         VolumeEvent::Replication(1, _) => ("VolumeCopies", "is to have 1 replica".to_owned()),
@@ -312,7 +312,7 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
             format!("is to have {replicas} replicas, in different failure domains ({domain})"),
         ),
         VolumeEvent::AddingReplica(to) => {
-            let to = state.store_name(*to);
+            let to = state.store_name(to.real_id());
             ("VolumeFilling", format!("gets a replica on {to}"))
         }
         VolumeEvent::RemovingReplica(from) => removing_replica(state, *from),
@@ -348,8 +348,8 @@ fn isr(
     state: &State,
     id: VolumeId,
     seq: MembershipSeq,
-    left: &[StoreId],
-    joined: &[StoreId],
+    left: &[ReplicaId],
+    joined: &[ReplicaId],
 ) -> Description {
     let kind = if left.is_empty() {
         "ReplicaInSync"
@@ -519,7 +519,7 @@ fn lineage_began(lineage: u16) -> Description {
     )
 }
 
-fn verified(state: &State, id: VolumeId, seq: MembershipSeq, isr: &[StoreId]) -> Description {
+fn verified(state: &State, id: VolumeId, seq: MembershipSeq, isr: &[ReplicaId]) -> Description {
     let isr = stores(state, isr, "the stores agree on ");
     volume(state, id, "MembershipVerified", &format!("{isr}({seq})"))
 }
@@ -561,10 +561,10 @@ fn volume(state: &State, id: VolumeId, kind: &'static str, what: &str) -> Descri
     )
 }
 
-fn stores(state: &State, ids: &[StoreId], what: &str) -> String {
+fn stores(state: &State, ids: &[ReplicaId], what: &str) -> String {
     if ids.is_empty() {
         return String::new();
     }
-    let names: Vec<String> = ids.iter().map(|s| state.store_name(*s)).collect();
+    let names: Vec<String> = ids.iter().map(|s| state.store_name(s.real_id())).collect();
     format!("{what}{} ", names.join(", "))
 }

@@ -51,7 +51,7 @@ impl Step<'_> {
         let slices: Vec<(Nsid, u64)> = volume.slices.iter().map(of_slot).collect();
         for (nsid, bytes) in &slices {
             let slice = &self.state.slices[nsid];
-            self.check_overcommit(slice.store, slice.provisioned_bytes, *bytes)?;
+            self.check_overcommit(slice.store.real_id(), slice.provisioned_bytes, *bytes)?;
         }
         for (nsid, bytes) in slices {
             let slice = self.state.slices.get_mut(&nsid).expect("a volume's slice");
@@ -71,7 +71,7 @@ impl Step<'_> {
         before: u64,
         bytes: u64,
     ) -> Result<(), Refusal> {
-        let here = self.state.slices.by_key(SliceKey::Store(store.real_id()));
+        let here = self.state.slices.by_key(SliceKey::Store(store));
         let provisioned: u64 = here.map(|(_, slice)| slice.provisioned_bytes).sum();
         let others = provisioned.saturating_sub(before);
         let size = self.state.store(store).map_or(0, |s| s.size_bytes);
@@ -101,7 +101,7 @@ impl Step<'_> {
             .state
             .slices
             .get_mut(&nsid)
-            .filter(|s| s.store.real_id() == store.real_id());
+            .filter(|s| s.store.real_id() == store);
         let slice = slice.expect("looked up by the caller");
         slice.size_blocks = slice.size_blocks.max(size_blocks);
         let id = slice.volume;

@@ -86,7 +86,8 @@ impl Step<'_> {
     pub(super) fn slice_restored(&mut self, store: StoreId, nsid: Nsid) -> Result<Reply, Refusal> {
         // A volume that was placed again may use an alias for the store, whereas the storaged reports the real ID.
         let by_disk = self.state.level() >= Level(13);
-        let is_there = |s: &&Slice| s.store == store || by_disk && s.store.real_id() == store;
+        let is_there =
+            |s: &&Slice| s.store == store.first_replica() || by_disk && s.store.real_id() == store;
         let slice = self.state.slices.get(&nsid).filter(is_there);
         let slice =
             slice.ok_or_else(|| Refusal::not_found("slice", format!("{nsid} on {store}")))?;
@@ -148,7 +149,7 @@ mod test {
     use crate::desired_state::slices_of_server;
     use crate::test::{TestCluster, VOL, server, store, volume};
     use crate::{Command, VolumeChange};
-    use shardmap::units::ServerId;
+    use shardmap::units::{ReplicaId, ServerId};
 
     fn restoring() -> (TestCluster, Vec<(Nsid, StoreId)>) {
         let mut it = TestCluster::with_servers(3);
@@ -157,7 +158,9 @@ mod test {
             backup: "site/12".into(),
         });
         let slices = it.state.slices.iter();
-        let slices: Vec<_> = slices.map(|(nsid, slice)| (*nsid, slice.store)).collect();
+        let slices: Vec<_> = slices
+            .map(|(nsid, slice)| (*nsid, slice.store.real_id()))
+            .collect();
         slices.iter().for_each(|(nsid, _)| it.confirm(*nsid));
         (it, slices)
     }
@@ -204,7 +207,7 @@ mod test {
         it.run(store(4, 4));
         it.run(restored(slices[0]));
         it.run(restored(slices[2]));
-        let (from, to) = (slices[1].1, StoreId(4));
+        let (from, to) = (slices[1].1.first_replica(), ReplicaId(4));
         let change = VolumeChange::Move { from, to };
         let volume = VOL;
         it.run(Command::ChangeVolume { volume, change });

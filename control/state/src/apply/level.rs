@@ -7,7 +7,7 @@ use super::Step;
 use crate::query::shard_without;
 use crate::wording::text;
 use shardmap::level::Level;
-use shardmap::units::{ServerId, StoreId, VolumeId};
+use shardmap::units::{ReplicaId, ServerId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
@@ -70,13 +70,13 @@ impl Step<'_> {
 
     /// Returns the name of a volume with a shard whose only in-sync replicas are on these servers.
     fn depends_on(&self, servers: &BTreeSet<ServerId>) -> Option<&str> {
-        let stays = |store: &&StoreId| {
-            let server = self.state.store(**store).map(|s| s.server);
+        let stays = |store: &&ReplicaId| {
+            let server = self.state.store(store.real_id()).map(|s| s.server);
             server.is_none_or(|s| !servers.contains(&s))
         };
         let mut volumes = self.state.volumes.values();
         let volume = volumes.find(|volume| {
-            let others: BTreeSet<StoreId> = volume.isr.iter().filter(stays).copied().collect();
+            let others: BTreeSet<ReplicaId> = volume.isr.iter().filter(stays).copied().collect();
             let wanted = volume.phase != Phase::Deleting && others.len() < volume.isr.len();
             wanted && shard_without(&volume.map, &others).is_some()
         });

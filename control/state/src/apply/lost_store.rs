@@ -6,7 +6,7 @@ use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use crate::query::shard_without;
 use crate::wording::text;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
@@ -40,7 +40,7 @@ impl Step<'_> {
     pub(super) fn declare_lost_for_volume(
         &mut self,
         id: VolumeId,
-        store: StoreId,
+        store: ReplicaId,
     ) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
         let name = volume.name.clone();
@@ -66,12 +66,12 @@ impl Step<'_> {
 
     fn remove_lost_store(&mut self, store: StoreId, id: VolumeId) {
         let volume = self.state.volumes.get_mut(&id).expect("just seen");
-        let parts: BTreeSet<StoreId> = volume.aliases_on(store).collect();
+        let parts: BTreeSet<ReplicaId> = volume.aliases_on(store).collect();
         if !volume.verified {
             volume.declared_lost.extend(parts);
             return;
         }
-        let left: Vec<StoreId> = volume.isr.intersection(&parts).copied().collect();
+        let left: Vec<ReplicaId> = volume.isr.intersection(&parts).copied().collect();
         if volume.attachment.is_some() || left.is_empty() {
             return;
         }
@@ -99,7 +99,7 @@ impl Step<'_> {
 /// yet.
 fn check_not_last(id: StoreId, volume: &Volume) -> Result<(), Refusal> {
     let sound = &volume.isr - &volume.reverted_stores;
-    let others: BTreeSet<StoreId> = &sound - &volume.aliases_on(id).collect();
+    let others: BTreeSet<ReplicaId> = &sound - &volume.aliases_on(id).collect();
     if !volume.verified || others == sound || shard_without(&volume.map, &others).is_none() {
         return Ok(());
     }
@@ -115,9 +115,9 @@ fn check_not_last(id: StoreId, volume: &Volume) -> Result<(), Refusal> {
 
 #[cfg(test)]
 mod test {
-    use crate::test::{TestCluster, VOL, stores};
+    use crate::test::{TestCluster, VOL, replicas};
     use crate::{Command, RefusalCode, Reply, VolumeChange};
-    use shardmap::units::{MembershipSeq, StoreId};
+    use shardmap::units::{MembershipSeq, ReplicaId, StoreId};
 
     fn declare_lost(store: u32) -> Command {
         Command::DeclareStoreLost {
@@ -133,7 +133,7 @@ mod test {
         for again in [1, 0] {
             assert_eq!(it.run(declare_lost(2)), Reply::Done);
             let volume = &it.state.volumes[&VOL];
-            assert_eq!(volume.isr, stores(&[1, 3]), "{again} more to come");
+            assert_eq!(volume.isr, replicas(&[1, 3]), "{again} more to come");
             assert_eq!(volume.seq, MembershipSeq(before.0 + 1));
             assert!(volume.offline_resilver.is_some(), "it is degraded");
         }
@@ -148,7 +148,7 @@ mod test {
         it.ready_volume();
         it.attach(1);
         it.run(declare_lost(2));
-        assert_eq!(it.state.volumes[&VOL].isr, stores(&[1, 2, 3]));
+        assert_eq!(it.state.volumes[&VOL].isr, replicas(&[1, 2, 3]));
     }
 
     /// The stores themselves work, but the restored metad does not know the other stores of their shard groups.
@@ -158,13 +158,13 @@ mod test {
         it.ready_volume();
         let declare_lost = |store| Command::ChangeVolume {
             volume: VOL,
-            change: VolumeChange::DeclareLost(StoreId(store)),
+            change: VolumeChange::DeclareLost(ReplicaId(store)),
         };
         assert_eq!(it.refused(declare_lost(2)), RefusalCode::Invalid);
         it.run(Command::BeginLineage { lineage: 2 });
         assert_eq!(it.refused(declare_lost(9)), RefusalCode::Invalid);
         assert_eq!(it.run(declare_lost(2)), Reply::Done);
-        assert_eq!(it.attach(1).declared_lost, stores(&[2]));
+        assert_eq!(it.attach(1).declared_lost, replicas(&[2]));
     }
 
     #[test]
@@ -177,7 +177,7 @@ mod test {
         let grant = it.attach(1);
         assert_eq!(
             (grant.verified, grant.declared_lost),
-            (false, stores(&[2, 3]))
+            (false, replicas(&[2, 3]))
         );
     }
 }

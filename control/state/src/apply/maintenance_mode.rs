@@ -9,7 +9,7 @@ use super::super::model::{Phase, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use crate::wording::text;
-use shardmap::units::{Nsid, ServerId, StoreId};
+use shardmap::units::{Nsid, ReplicaId, ServerId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
@@ -103,8 +103,8 @@ impl Step<'_> {
     }
 }
 
-fn server_of(state: &State, store: StoreId) -> Option<ServerId> {
-    state.store(store).map(|s| s.server)
+fn server_of(state: &State, store: ReplicaId) -> Option<ServerId> {
+    state.store(store.real_id()).map(|s| s.server)
 }
 
 /// Returns the lowest number of in-sync replicas of any shard, without these servers and slices.
@@ -121,7 +121,7 @@ fn fewest_replicas_left(
             .any(|(_, s, nsid)| s == store && unreadable.contains(&nsid))
     };
     let has_problem = volume.s3_replica.as_ref().is_some_and(|s3| s3.has_problem);
-    let is_left = |store: StoreId| {
+    let is_left = |store: ReplicaId| {
         let in_sync = volume.isr.contains(&store) && !volume.reverted_stores.contains(&store);
         in_sync
             && !is_unreadable(store)
@@ -136,9 +136,9 @@ fn fewest_replicas_left(
 
 #[cfg(test)]
 mod test {
-    use crate::test::{TestCluster, VOL, requests, stores};
+    use crate::test::{TestCluster, VOL, replicas, requests};
     use crate::{AdminState, Command, RefusalCode, Reply};
-    use shardmap::units::{ServerId, StoreId};
+    use shardmap::units::{ReplicaId, ServerId, StoreId};
     use std::collections::BTreeSet;
 
     fn maintenance_mode(server: u32, until_unix_ms: u64, silent: &[u32]) -> Command {
@@ -201,7 +201,7 @@ mod test {
             .state
             .slices
             .iter()
-            .filter(|(_, s)| s.store == StoreId(3));
+            .filter(|(_, s)| s.store == ReplicaId(3));
         let unreadable: BTreeSet<_> = on_third.map(|(nsid, _)| *nsid).collect();
         let maintenance_mode = |server| Command::SetMaintenanceMode {
             server: ServerId(server),
@@ -219,7 +219,7 @@ mod test {
         let mut it = TestCluster::with_servers(3);
         it.ready_volume();
         let epoch = it.attach(1).epoch;
-        it.run(requests::set_isr(VOL, epoch, 1, stores(&[1])));
+        it.run(requests::set_isr(VOL, epoch, 1, replicas(&[1])));
         assert_eq!(
             it.refused(maintenance_mode(1, 1, &[])),
             RefusalCode::LastReplica

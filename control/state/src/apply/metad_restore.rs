@@ -25,7 +25,7 @@ use crate::query::shard_without;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::grant::StoreFindings;
 use shardmap::level::Level;
-use shardmap::units::{Epoch, Generation, MembershipSeq, StoreId, VolumeId};
+use shardmap::units::{Epoch, Generation, MembershipSeq, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 
 /// Applies `BeginLineage` to a state that was read from a backup, and that becomes the snapshot of a new log.
@@ -134,7 +134,7 @@ impl Step<'_> {
         epoch: Epoch,
         seq: MembershipSeq,
         found: StoreFindings,
-        isr: BTreeSet<StoreId>,
+        isr: BTreeSet<ReplicaId>,
     ) -> Result<Reply, Refusal> {
         if let Some(fenced) = self.fence_if_deleted(id, epoch) {
             return Ok(fenced);

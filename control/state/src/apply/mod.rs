@@ -381,7 +381,7 @@ impl Step<'_> {
             .get(&volume)
             .map(|v| v.map.stores.clone());
         for store in stores.unwrap_or_default() {
-            self.wake_store(store);
+            self.wake_store(store.real_id());
         }
     }
 

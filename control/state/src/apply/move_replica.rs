@@ -31,13 +31,13 @@ use crate::query::{
 };
 use crate::wording::text;
 use shardmap::map::{FREE_SLOT, ShardGroup, VolumeMap};
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 
 impl Step<'_> {
     pub(super) fn move_slice(
         &mut self,
         id: VolumeId,
-        from: StoreId,
+        from: ReplicaId,
         to: StoreId,
     ) -> Result<Reply, Refusal> {
         let volume = movable(self.state, id)?;
@@ -52,8 +52,7 @@ impl Step<'_> {
             ));
         };
         let successor = successor(volume, from);
-        let is_begun =
-            successor.is_some_and(|s| s.real_id() == to.real_id() && !volume.isr.contains(&s));
+        let is_begun = successor.is_some_and(|s| s.real_id() == to && !volume.isr.contains(&s));
         if volume.leaving.contains(&from) || is_begun {
             return Ok(Reply::Done);
         }
@@ -61,7 +60,7 @@ impl Step<'_> {
             check_no_clones_on(self.state, id, from)?;
             self.volume(id)?.leaving.insert(from);
         } else {
-            if from.real_id() == to.real_id() {
+            if from.real_id() == to {
                 return Err(Refusal::invalid(
                     text!(
                         "{store} already has this replica of volume {name}",
@@ -71,7 +70,7 @@ impl Step<'_> {
                     "name another store",
                 ));
             }
-            let gone: Vec<StoreId> = successor.into_iter().chain([from]).collect();
+            let gone: Vec<ReplicaId> = successor.into_iter().chain([from]).collect();
             may_take(
                 self.state,
                 volume,
@@ -164,7 +163,7 @@ impl Step<'_> {
     pub(super) fn split(
         &mut self,
         id: VolumeId,
-        from: StoreId,
+        from: ReplicaId,
         shard_group: ShardGroup,
         to: StoreId,
     ) -> Result<Reply, Refusal> {
@@ -210,7 +209,7 @@ impl Step<'_> {
     pub(super) fn remove_surplus_replica(
         &mut self,
         id: VolumeId,
-        store: StoreId,
+        store: ReplicaId,
     ) -> Result<Reply, Refusal> {
         let volume = movable(self.state, id)?;
         if volume.map.slot_of(store).is_none() || volume.leaving.contains(&store) {
@@ -223,7 +222,7 @@ impl Step<'_> {
                 RefusalCode::LastReplica,
                 format!(
                     "without {} some data of volume {} would have fewer than {replicas} in-sync replicas",
-                    self.state.store_name(store),
+                    self.state.store_name(store.real_id()),
                     volume.name
                 ),
                 format!(
@@ -283,12 +282,12 @@ impl Step<'_> {
         slot: u16,
         shard_group: ShardGroup,
         to: StoreId,
-    ) -> StoreId {
+    ) -> ReplicaId {
         let volume = &self.state.volumes[&id];
-        let is_free = |store: &StoreId| volume.map.slot_of(*store).is_none();
-        let last = volume.last_alias.get(&to.real_id());
-        let newer = to.with_aliases().filter(|name| Some(name) > last);
-        let mut names = newer.chain(to.with_aliases()).filter(is_free);
+        let is_free = |store: &ReplicaId| volume.map.slot_of(*store).is_none();
+        let last = volume.last_alias.get(&to);
+        let newer = to.replica_ids().filter(|name| Some(name) > last);
+        let mut names = newer.chain(to.replica_ids()).filter(is_free);
         let store = names
             .next()
             .expect("there are more aliases than replica slots");
@@ -300,7 +299,7 @@ impl Step<'_> {
         let before = volume.map.slots().filter(|(other, _)| *other < slot);
         volume.slices.insert(before.count(), nsid);
         self.on_access_changed(id);
-        self.wake_store(store);
+        self.wake_store(store.real_id());
         self.update_views(id);
         store
     }
@@ -312,7 +311,7 @@ impl Step<'_> {
         let Some(volume) = volume.filter(|v| v.phase != Phase::Deleting && v.verified) else {
             return;
         };
-        let goes = |store: &StoreId| {
+        let goes = |store: &ReplicaId| {
             let shard_group = volume.map.group_of_store(*store);
             let has_replacement =
                 successor(volume, *store).is_some_and(|s| volume.isr.contains(&s));
@@ -322,7 +321,7 @@ impl Step<'_> {
                     || shard_group.is_some_and(|shard_group| volume.is_group_leaving(shard_group)))
                 || is_replaced(volume, *store) && !has_clones_on(self.state, id, *store)
         };
-        let gone: Vec<StoreId> = volume.out_of_sync().filter(goes).collect();
+        let gone: Vec<ReplicaId> = volume.out_of_sync().filter(goes).collect();
         let any = !gone.is_empty();
         gone.into_iter()
             .for_each(|store| self.remove_replica(id, store));
@@ -335,11 +334,11 @@ impl Step<'_> {
     /// holder: the previous one could have removed these stores without keeping write-intent bits for them.
     pub(super) fn cancel_needed_removals(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
-        let is_needed = |store: &StoreId| {
+        let is_needed = |store: &ReplicaId| {
             let has_replacement = successor(volume, *store).is_some();
             volume.isr.contains(store) && !has_replacement && !volume.can_spare(*store)
         };
-        let needed: Vec<StoreId> = volume.leaving.iter().copied().filter(is_needed).collect();
+        let needed: Vec<ReplicaId> = volume.leaving.iter().copied().filter(is_needed).collect();
         if needed.is_empty() {
             return;
         }
@@ -348,7 +347,7 @@ impl Step<'_> {
         self.update_stride_set(id);
     }
 
-    fn remove_replica(&mut self, id: VolumeId, store: StoreId) {
+    fn remove_replica(&mut self, id: VolumeId, store: ReplicaId) {
         self.free_slot_of(id, store);
         self.emit(Change::VolumeChanged(id, VolumeEvent::Moved(store)));
         self.wake_holders(id);
@@ -356,7 +355,7 @@ impl Step<'_> {
     }
 
     /// Frees a store's replica slot, and marks its slice for removal.
-    pub(super) fn free_slot_of(&mut self, id: VolumeId, store: StoreId) {
+    pub(super) fn free_slot_of(&mut self, id: VolumeId, store: ReplicaId) {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         volume.leaving.remove(&store);
         volume.joining.remove(&store);
@@ -376,7 +375,7 @@ impl Step<'_> {
             self.touch(of.volume); // the parent may have waited for this clone
         }
         self.on_access_changed(id);
-        self.wake_store(store);
+        self.wake_store(store.real_id());
         self.update_stride_set(id);
         self.finish_instant_restore(id);
     }

@@ -13,7 +13,7 @@ use super::view::check_no_views;
 use crate::placement::replication::family;
 use crate::query::{may_add_s3_slice, movable, next_free_slot, no_free_slot, shard_without};
 use shardmap::map::ShardGroup;
-use shardmap::units::{Epoch, Generation, StoreId, VolumeId};
+use shardmap::units::{Epoch, Generation, ReplicaId, VolumeId};
 
 impl Step<'_> {
     /// Handles the holder's report that `store` lacks a snapshot. The clones' replicas on that store are recreated too,
@@ -23,7 +23,7 @@ impl Step<'_> {
         id: VolumeId,
         generation: Generation,
         epoch: Epoch,
-        store: StoreId,
+        store: ReplicaId,
     ) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
         if !volume.is_held_under(epoch) {
@@ -59,7 +59,7 @@ impl Step<'_> {
         let text = format!(
             "the replica of volume {} on {} is recreated, because it lacks a snapshot that has clones or views",
             volume.name,
-            state.store_name(store)
+            state.store_name(store.real_id())
         );
         self.emit(Change::Noted(Subject::Volume(id), text));
         for (member, old, slot) in replicas {
@@ -81,10 +81,10 @@ fn check_may_discard(
     state: &State,
     id: VolumeId,
     shard_group: ShardGroup,
-    store: StoreId,
+    store: ReplicaId,
 ) -> Result<(), Refusal> {
     let volume = movable(state, id)?; // the in-sync set of an unverified volume is not known
-    let (name, on) = (&volume.name, state.store_name(store));
+    let (name, on) = (&volume.name, state.store_name(store.real_id()));
     let intact = &volume.isr - &volume.reverted_stores;
     if volume.isr.contains(&store) || shard_without(&volume.map, &intact).is_some() {
         return Err(Refusal::new(
@@ -114,17 +114,17 @@ fn check_may_discard(
 #[cfg(test)]
 mod test {
     use crate::apply::clone::test::create;
-    use crate::test::{TestCluster, VOL, requests, stores};
+    use crate::test::{TestCluster, VOL, replicas, requests};
     use crate::{Command, RefusalCode, Reply, VolumeChange};
     use shardmap::level::Level;
-    use shardmap::units::{Epoch, Generation, Nsid, StoreId, VolumeId};
+    use shardmap::units::{Epoch, Generation, Nsid, ReplicaId, StoreId, VolumeId};
 
     const CLONE: VolumeId = VolumeId([9; 16]);
 
     fn report(epoch: Epoch, store: u32) -> Command {
         let change = VolumeChange::RecreateReplica {
             epoch,
-            store: StoreId(store),
+            store: ReplicaId(store),
             generation: Generation(1),
         };
         let volume = VOL;
@@ -142,7 +142,7 @@ mod test {
     }
 
     fn remove_store_3(it: &mut TestCluster, epoch: Epoch) {
-        it.run(requests::set_isr(VOL, epoch, 1, stores(&[1, 2])));
+        it.run(requests::set_isr(VOL, epoch, 1, replicas(&[1, 2])));
     }
 
     fn add_clone(it: &mut TestCluster) {
@@ -172,7 +172,7 @@ mod test {
         let new = slices(&it);
         assert!(old.iter().all(|nsid| it.state.slices[nsid].dropped));
         assert!(new.iter().all(|nsid| !it.state.slices[nsid].dropped));
-        assert_eq!(it.state.volumes[&VOL].isr, stores(&[1, 2]));
+        assert_eq!(it.state.volumes[&VOL].isr, replicas(&[1, 2]));
         assert_eq!(it.run(report(epoch, 3)), Reply::Done);
         assert_eq!(slices(&it), new);
     }
@@ -203,7 +203,7 @@ mod test {
         let (mut it, epoch) = with_snapshot();
         remove_store_3(&mut it, epoch);
         add_clone(&mut it);
-        it.state.volumes.get_mut(&VOL).unwrap().reverted_stores = stores(&[1, 2]);
+        it.state.volumes.get_mut(&VOL).unwrap().reverted_stores = replicas(&[1, 2]);
         assert_eq!(it.refused(report(epoch, 3)), RefusalCode::StillUsed);
     }
 }

@@ -13,7 +13,7 @@ use super::view::check_no_views;
 use crate::wording::text;
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::level::Level;
-use shardmap::units::{Generation, OpenId, StoreId, VolumeId};
+use shardmap::units::{Generation, OpenId, ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
@@ -67,7 +67,7 @@ impl Step<'_> {
         for volume in lost {
             self.touch(volume);
             let of = self.state.volumes.get_mut(&volume).expect("it has slices");
-            let parts: BTreeSet<StoreId> = of.aliases_on(id).collect();
+            let parts: BTreeSet<ReplicaId> = of.aliases_on(id).collect();
             let known = of.reverted_stores.len();
             of.reverted_stores.extend(&of.isr & &parts);
             if of.reverted_stores.len() > known {
@@ -146,7 +146,7 @@ impl Step<'_> {
         if !volume.verified {
             return Ok(true);
         }
-        let parts: BTreeSet<StoreId> = volume.aliases_on(id).collect();
+        let parts: BTreeSet<ReplicaId> = volume.aliases_on(id).collect();
         let mut sound = &volume.isr - &volume.reverted_stores;
         if sound.is_disjoint(&parts) {
             return Ok(false);
@@ -212,11 +212,12 @@ fn superseded_s3_slices(
     volume: &Volume,
     id: StoreId,
     gateways: &BTreeSet<StoreId>,
-) -> BTreeSet<StoreId> {
+) -> BTreeSet<ReplicaId> {
     let (map, sound) = (&volume.map, &volume.isr - &volume.reverted_stores);
-    let is_full_here =
-        |store: StoreId| store.real_id() == id && sound.contains(&store) && !map.is_s3_store(store);
-    let is_superseded = |s3: &StoreId| {
+    let is_full_here = |store: ReplicaId| {
+        store.real_id() == id && sound.contains(&store) && !map.is_s3_store(store)
+    };
+    let is_superseded = |s3: &ReplicaId| {
         let mut shards = map
             .period()
             .filter(|shard| map.stores_of(*shard).any(|store| store == *s3));
@@ -245,7 +246,7 @@ fn check_no_clones(state: &State, id: VolumeId, generation: Generation) -> Resul
 #[cfg(test)]
 mod test {
     use crate::apply::clone::test::create;
-    use crate::test::{TestCluster, VOL, requests, stores};
+    use crate::test::{TestCluster, VOL, replicas, requests};
     use crate::{Command, NewVolume, RefusalCode, Reply, VolumeChange};
     use shardmap::level::Level;
     use shardmap::units::{Generation, OpenId, StoreId, VolumeId};
@@ -255,7 +256,10 @@ mod test {
         let Reply::Kept(kept) = it.run(Command::ReportReverted { store }) else {
             panic!("the reply does not list the kept slices")
         };
-        assert!(kept.iter().all(|nsid| it.state.slices[nsid].store == store));
+        assert!(
+            kept.iter()
+                .all(|nsid| it.state.slices[nsid].store.real_id() == store)
+        );
         kept.len()
     }
 
@@ -278,7 +282,7 @@ mod test {
         assert_eq!(kept(&mut it, 1), 0);
         let epoch = it.attach(1).epoch;
         for (seq, isr) in [(1, &[2, 3][..]), (2, &[1, 2, 3])] {
-            it.run(requests::set_isr(VOL, epoch, seq, stores(isr)));
+            it.run(requests::set_isr(VOL, epoch, seq, replicas(isr)));
         }
         assert_eq!([2, 3, 1].map(|store| kept(&mut it, store)), [0, 0, 1]);
     }
@@ -294,7 +298,7 @@ mod test {
         }));
         it.confirm_all();
         let epoch = it.attach(1).epoch;
-        it.run(requests::set_isr(VOL, epoch, 1, stores(&[1, 2])));
+        it.run(requests::set_isr(VOL, epoch, 1, replicas(&[1, 2])));
         let store = StoreId(1);
         let refused = it.refused(Command::ReportReverted { store });
         assert_eq!(refused, RefusalCode::LastReplica);
@@ -318,7 +322,7 @@ mod test {
         it.run(create(clone, "c", VOL, 1));
         it.confirm_all();
         let epoch = it.attach_volume(clone, 2).epoch;
-        it.run(requests::set_isr(clone, epoch, 1, stores(&[1])));
+        it.run(requests::set_isr(clone, epoch, 1, replicas(&[1])));
         let store = StoreId(1);
         let refused = it.refused(Command::ReportReverted { store });
         assert_eq!(refused, RefusalCode::LastReplica);

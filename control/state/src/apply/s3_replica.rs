@@ -24,7 +24,7 @@ use super::snapshot::not_verified;
 use crate::placement::replication::{check_with_s3, s3_replica::check_layout};
 use crate::query::shard_without;
 use shardmap::generations::SnapshotState;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
@@ -196,7 +196,7 @@ impl Step<'_> {
     pub(super) fn discard_stale_s3_slices(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
         let sound = &volume.isr - &volume.reverted_stores;
-        let stale: BTreeSet<StoreId> = volume
+        let stale: BTreeSet<ReplicaId> = volume
             .map
             .s3_stores()
             .filter(|store| !sound.contains(store))

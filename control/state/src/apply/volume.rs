@@ -19,7 +19,9 @@ use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::map::VolumeMap;
 use shardmap::placement::{self, Candidate, Choice, KnownSet, PlacementError, PlacementRequest};
-use shardmap::units::{BLOCK_BYTES, Nsid, SHARD_BYTES_RANGE, StoreId, VolumeId, format_bytes};
+use shardmap::units::{
+    BLOCK_BYTES, Nsid, ReplicaId, SHARD_BYTES_RANGE, StoreId, VolumeId, format_bytes,
+};
 use std::collections::BTreeSet;
 
 /// Runs the checks and the placement of `CreateVolume` without changing the state.
@@ -280,7 +282,7 @@ impl Step<'_> {
         let map = VolumeMap {
             size_blocks: new.size_bytes / u64::from(BLOCK_BYTES),
             shape: choice.shape,
-            stores: choice.stores.clone(),
+            stores: choice.replicas(),
             replica_sets: Vec::new(),
             desired_replicas: 0,
             desired_stride_factor: 0,
@@ -316,7 +318,7 @@ impl Step<'_> {
         self.state.sets.insert(
             id,
             StrideSet {
-                stores: choice.stores.clone(),
+                stores: choice.replicas(),
                 domain,
             },
         );
@@ -336,7 +338,7 @@ impl Step<'_> {
         &mut self,
         volume: VolumeId,
         position: u16,
-        store: StoreId,
+        store: ReplicaId,
         provisioned_bytes: u64,
     ) -> Nsid {
         self.state.last_ids.nsid += 1;
@@ -454,11 +456,12 @@ impl Step<'_> {
         nsid: Nsid,
         size_blocks: u64,
     ) -> Result<Reply, Refusal> {
+        let store = store.normalized();
         let Some(slice) = self
             .state
             .slices
             .get_mut(&nsid)
-            .filter(|s| s.store.real_id() == store.real_id())
+            .filter(|s| s.store.real_id() == store)
         else {
             return Err(Refusal::not_found("slice", format!("{nsid} on {store}")));
         };
@@ -487,12 +490,13 @@ impl Step<'_> {
         store: StoreId,
         nsid: Nsid,
     ) -> Result<Reply, Refusal> {
+        let store = store.normalized();
         let Some(slice) = self.state.slices.get(&nsid) else {
             return Ok(Reply::Done);
         };
         let id = slice.volume;
         let unwanted = slice.dropped || self.state.should_remove_slices(id);
-        if slice.store.real_id() != store.real_id() || !unwanted {
+        if slice.store.real_id() != store || !unwanted {
             return Err(Refusal::invalid(
                 text!(
                     "{nsid} on {store} is still needed, so it must not be removed",

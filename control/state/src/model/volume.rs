@@ -11,7 +11,9 @@ use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::level::Since;
 use shardmap::map::{FREE_SLOT, ShardGroup, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
+use shardmap::units::{
+    Epoch, Generation, MembershipSeq, Nsid, ReplicaId, ServerId, StoreId, VolumeId,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use ubs_capnp::Wire;
 
@@ -161,7 +163,7 @@ pub struct Volume {
     pub epoch: Epoch,
     /// Version of the membership.
     pub seq: MembershipSeq,
-    pub isr: BTreeSet<StoreId>,
+    pub isr: BTreeSet<ReplicaId>,
     /// Whether the membership is known to be the newest. False after metad was restored, until a holder has read the
     /// stamps of the stores.
     pub verified: bool,
@@ -185,10 +187,10 @@ pub struct Volume {
     pub rollback: Option<Rollback>,
     /// Stores that were reverted to an old image and have not left the in-sync set yet.
     #[serde(with = "Since::<12>")]
-    pub reverted_stores: BTreeSet<StoreId>,
+    pub reverted_stores: BTreeSet<ReplicaId>,
     /// Stores that were declared lost while the volume is unverified.
     #[serde(with = "Since::<12>")]
-    pub declared_lost: BTreeSet<StoreId>,
+    pub declared_lost: BTreeSet<ReplicaId>,
     /// Labels by which operators and schedules select the volume.
     #[serde(with = "Since::<12>")]
     pub labels: BTreeMap<String, String>,
@@ -206,14 +208,14 @@ pub struct Volume {
     pub published: Option<HostId>,
     /// Stores whose replicas are no longer needed and are being removed.
     #[serde(with = "Since::<12>")]
-    pub leaving: BTreeSet<StoreId>,
+    pub leaving: BTreeSet<ReplicaId>,
     /// Stores that are receiving missing replicas and have never been in sync.
     #[serde(with = "Since::<12>")]
-    pub joining: BTreeSet<StoreId>,
+    pub joining: BTreeSet<ReplicaId>,
     /// The last alias of each store that the volume has added or left. A new replica on the store gets a later alias,
     /// because the holder may not know of the change yet and may still refer to the old replica.
     #[serde(with = "Since::<12>")]
-    pub last_alias: BTreeMap<StoreId, StoreId>,
+    pub last_alias: BTreeMap<StoreId, ReplicaId>,
     /// The instant restore that is in progress.
     #[serde(with = "Since::<12>")]
     pub instant_restore: Option<InstantRestore>,
@@ -265,7 +267,7 @@ pub struct InstantRestore {
     /// The location of the backup. See [`Command::RestoreVolume`](crate::Command::RestoreVolume).
     pub backup: String,
     /// Stores that have not fetched all of the backup yet.
-    pub stores: BTreeSet<StoreId>,
+    pub stores: BTreeSet<ReplicaId>,
 }
 
 impl Volume {
@@ -346,10 +348,10 @@ impl Volume {
 
     /// Picks one store for each shard group, ignoring moves in progress. Prefers a store that is in sync, and then one
     /// that is not leaving. Omits shard groups whose stores are all leaving.
-    fn settled_stores(&self) -> BTreeMap<ShardGroup, StoreId> {
+    fn settled_stores(&self) -> BTreeMap<ShardGroup, ReplicaId> {
         let mut settled_stores = BTreeMap::new();
         for (slot, store) in self.map.slots() {
-            let rank = |s: &StoreId| (self.isr.contains(s), !self.leaving.contains(s));
+            let rank = |s: &ReplicaId| (self.isr.contains(s), !self.leaving.contains(s));
             let best = settled_stores
                 .entry(self.map.group_of_slot(slot))
                 .or_insert(store);
@@ -384,7 +386,7 @@ impl Volume {
     /// Like `settled_map`, but for all replica sets and with each store in its current slot. A new clone is placed on
     /// this map.
     pub fn settled_slots(&self) -> VolumeMap {
-        let settled_stores: BTreeSet<StoreId> = self.settled_stores().into_values().collect();
+        let settled_stores: BTreeSet<ReplicaId> = self.settled_stores().into_values().collect();
         let mut map = self.map.clone();
         for (slot, store) in self.map.slots() {
             if !settled_stores.contains(&store) {
@@ -403,7 +405,7 @@ impl Volume {
 
     /// Returns the alias under which `other`, a clone or the parent, has the same shard group on the same disk as
     /// `store`. An S3 slice has no such counterpart, because it has neither a parent nor clones.
-    pub fn alias_in(&self, store: StoreId, other: &Self) -> Option<StoreId> {
+    pub fn alias_in(&self, store: ReplicaId, other: &Self) -> Option<ReplicaId> {
         let shard_group = self.map.group_of_store(store);
         let shard_group = shard_group.filter(|group| !group.replica_set.is_s3())?;
         let mut there = other.map.stores_of_group(shard_group);
@@ -411,14 +413,14 @@ impl Volume {
     }
 
     /// Iterates over the aliases under which a disk holds replicas of the volume.
-    pub fn aliases_on(&self, disk: StoreId) -> impl Iterator<Item = StoreId> + '_ {
+    pub fn aliases_on(&self, disk: StoreId) -> impl Iterator<Item = ReplicaId> + '_ {
         let stores = self.map.slots().map(|(_, store)| store);
         stores.filter(move |store| store.real_id() == disk)
     }
 
     /// Iterates over the replica slot, store and NSID of each slice. The result is not valid while the volume is being
     /// deleted.
-    pub fn slices_by_slot(&self) -> impl Iterator<Item = (u16, StoreId, Nsid)> + '_ {
+    pub fn slices_by_slot(&self) -> impl Iterator<Item = (u16, ReplicaId, Nsid)> + '_ {
         let slots = self.map.slots().zip(&self.slices);
         slots.map(|((slot, store), nsid)| (slot, store, *nsid))
     }
@@ -434,7 +436,7 @@ impl Volume {
     }
 
     /// Iterates over the volume's stores that are not in the in-sync set.
-    pub fn out_of_sync(&self) -> impl Iterator<Item = StoreId> + '_ {
+    pub fn out_of_sync(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         let stores = self.map.slots().map(|(_, store)| store);
         stores.filter(|s| !self.isr.contains(s))
     }

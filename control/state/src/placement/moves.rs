@@ -21,7 +21,7 @@ use clones::{CloneMoves, left_for_lost_target};
 use planner::Planner;
 use s3_replica::S3Plan;
 use shardmap::map::FREE_SLOT;
-use shardmap::units::{Nsid, StoreId, VolumeId};
+use shardmap::units::{Nsid, ReplicaId, StoreId, VolumeId};
 use split::Splitter;
 use std::collections::{BTreeMap, BTreeSet};
 use surplus::Surplus;
@@ -159,18 +159,19 @@ fn replicas_to_move(
     parts.extend(&s3.parts);
     let mut awaited = awaited.stores_of(volume);
     awaited.extend(left_for_lost_target(state, (id, volume), drained));
-    let is_planned = |store: &StoreId| parts.iter().any(|part| part.from() == *store);
+    let is_planned = |store: &ReplicaId| parts.iter().any(|part| part.from() == *store);
     let is_left = |store| is_unwanted(store) || awaited.contains(&store);
     let surplus = surplus(state, (id, volume), is_left, gone);
     let stores = volume.map.slots().map(|(_, store)| store);
     // A move that has begun continues, even if it is no longer requested.
-    let gets_replacement = |store: &StoreId| {
-        let goes_on = |replacement: StoreId| even && !input.full.contains(&replacement.real_id());
-        let comes =
-            |replacement| goes_on(replacement) || input.can_still_join(replacement, drained);
+    let gets_replacement = |store: &ReplicaId| {
+        let goes_on = |replacement: ReplicaId| even && !input.full.contains(&replacement.real_id());
+        let comes = |replacement: ReplicaId| {
+            goes_on(replacement) || input.can_still_join(replacement.real_id(), drained)
+        };
         joining_replacement(volume, *store).is_some_and(comes)
     };
-    let leaves = |store: &StoreId| {
+    let leaves = |store: &ReplicaId| {
         drained.contains(&store.real_id())
             || volume.leaving.contains(store)
             || surplus == Some(*store)
@@ -199,8 +200,8 @@ pub fn joining_replicas_on(state: &State, stores: &BTreeSet<StoreId>) -> Vec<(Vo
 fn changed(
     spare: &mut Surplus<'_>,
     (id, volume): (VolumeId, &Volume),
-    held: &[StoreId],
-    is_unwanted: impl Fn(StoreId) -> bool,
+    held: &[ReplicaId],
+    is_unwanted: impl Fn(ReplicaId) -> bool,
 ) -> Vec<MoveReason> {
     let mut going = spare.pieces.going(volume);
     if volume.map.desired_replicas == 0 && going.is_empty() {
@@ -267,13 +268,13 @@ fn changed(
 fn surplus(
     state: &State,
     (id, volume): (VolumeId, &Volume),
-    is_unwanted: impl Fn(StoreId) -> bool,
+    is_unwanted: impl Fn(ReplicaId) -> bool,
     lost: &BTreeSet<StoreId>,
-) -> Option<StoreId> {
+) -> Option<ReplicaId> {
     if volume.map.has_one_store_per_group() || !volume.leaving.is_empty() {
         return None;
     }
-    let both = |(_, store, _): &(u16, StoreId, Nsid)| {
+    let both = |(_, store, _): &(u16, ReplicaId, Nsid)| {
         let other = successor(volume, *store);
         (volume.isr.contains(store) || lost.contains(&store.real_id()))
             && other.is_some_and(|other| volume.isr.contains(&other) && !is_unwanted(other))

@@ -13,7 +13,7 @@ use shardmap::level::Level;
 use shardmap::map::ShardGroup;
 use shardmap::placement::REPLICAS_MAX;
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{ShardIndex, StoreId, VolumeId};
+use shardmap::units::{ReplicaId, ShardIndex, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 pub(crate) mod s3_replica;
@@ -66,7 +66,7 @@ impl Volume {
     pub(crate) fn missing_groups(
         &self,
         beside: Option<(&Self, &BTreeSet<ShardGroup>)>,
-        going: &[StoreId],
+        going: &[ReplicaId],
         mut can_be_taken: impl FnMut(ShardGroup) -> bool,
     ) -> Vec<ShardGroup> {
         let stays_beside = beside.is_none_or(|(_, left)| left.is_empty());
@@ -145,7 +145,7 @@ impl Volume {
                 .missing_s3_groups()
                 .any(|missing| missing == shard_group);
         }
-        let stays = |store: &StoreId| !self.leaving.contains(store);
+        let stays = |store: &ReplicaId| !self.leaving.contains(store);
         let most = usize::from(self.map.replicas()) + usize::from(self.clone_of.is_some());
         let has_room = |shard| {
             let others = self.map.groups_of_shard(shard);
@@ -165,7 +165,7 @@ impl Volume {
     }
 
     /// Returns whether a store holds a full replica of some of the shards of a shard group.
-    pub(crate) fn is_piece_of(&self, store: StoreId, shard_group: ShardGroup) -> bool {
+    pub(crate) fn is_piece_of(&self, store: ReplicaId, shard_group: ShardGroup) -> bool {
         let whole = self.map.group_of_store(store);
         whole
             .is_some_and(|whole| !whole.replica_set.is_s3() && self.map.overlap(whole, shard_group))
@@ -173,7 +173,7 @@ impl Volume {
 
     /// Returns the lowest replica count of any shard. Stale replicas count, but joining and leaving ones do not.
     pub(crate) fn fewest_replicas(&self) -> usize {
-        let stays = |s: &StoreId| !self.joining.contains(s) && !self.leaving.contains(s);
+        let stays = |s: &ReplicaId| !self.joining.contains(s) && !self.leaving.contains(s);
         let is_there = |shard_group| {
             self.map
                 .stores_of_group(shard_group)
@@ -186,7 +186,7 @@ impl Volume {
 
     /// Returns whether all of a store's shards have enough in-sync replicas without it and without the leaving stores.
     /// An S3 slice can be spared only if the S3 replica is being removed, or if the slice has lost its data.
-    pub(crate) fn can_spare(&self, store: StoreId) -> bool {
+    pub(crate) fn can_spare(&self, store: ReplicaId) -> bool {
         let is_surplus = || self.is_surplus_without(&self.leaving, store);
         match self.map.is_s3_store(store) {
             true => {
@@ -199,7 +199,11 @@ impl Volume {
 
     /// Returns the replicas that a new replica of a shard group may share a failure domain with: those in `gone`, and
     /// for an S3 slice also the surplus full replicas, which leave once it is in sync (rule V15).
-    pub(crate) fn yielding_to(&self, shard_group: ShardGroup, gone: &[StoreId]) -> Vec<StoreId> {
+    pub(crate) fn yielding_to(
+        &self,
+        shard_group: ShardGroup,
+        gone: &[ReplicaId],
+    ) -> Vec<ReplicaId> {
         let full = self.map.full_slots().map(|(_, store)| store);
         let surplus = full.filter(|store| {
             shard_group.replica_set.is_s3() && self.is_surplus_without(&self.leaving, *store)
@@ -209,11 +213,11 @@ impl Volume {
 
     /// Returns whether a store's shards have enough other full replicas, for a given set of leaving stores. Only
     /// replicas with the requested stride count, because the others may share a failure domain with them.
-    fn is_surplus_without(&self, leaving: &BTreeSet<StoreId>, store: StoreId) -> bool {
+    fn is_surplus_without(&self, leaving: &BTreeSet<ReplicaId>, store: ReplicaId) -> bool {
         let Some(shard_group) = self.map.group_of_store(store) else {
             return false;
         };
-        let stays = |store: &StoreId| {
+        let stays = |store: &ReplicaId| {
             self.isr.contains(store)
                 && !self.reverted_stores.contains(store)
                 && !leaving.contains(store)
@@ -231,10 +235,10 @@ impl Volume {
     /// a readable replica is never removed in favour of one on an `unreachable` store.
     pub(crate) fn spared(
         &self,
-        in_order: impl Iterator<Item = StoreId>,
-        going: &[StoreId],
+        in_order: impl Iterator<Item = ReplicaId>,
+        going: &[ReplicaId],
         unreachable: &BTreeSet<StoreId>,
-    ) -> Vec<StoreId> {
+    ) -> Vec<ReplicaId> {
         let (mut leaving, mut spared) = (self.leaving.clone(), Vec::new());
         leaving.extend(going);
         let mut unreadable = self.isr.clone();
@@ -255,7 +259,7 @@ impl Volume {
 
     /// Returns the full replicas that share a failure domain with another one of the same shards, or that have no
     /// failure domain. Of two conflicting stores, it returns the one in the later slot.
-    pub(crate) fn misplaced(&self, state: &State, domain: &Domain) -> Vec<StoreId> {
+    pub(crate) fn misplaced(&self, state: &State, domain: &Domain) -> Vec<ReplicaId> {
         let mut right: Vec<(ShardGroup, Option<String>)> = Vec::new();
         let mut misplaced = Vec::new();
         let staying = self
@@ -265,7 +269,7 @@ impl Volume {
         for (slot, store) in staying {
             let (shard_group, ours) = (
                 self.map.group_of_slot(slot),
-                domain_of(state, domain, store),
+                domain_of(state, domain, store.real_id()),
             );
             let shares = |(other, theirs): &(ShardGroup, Option<String>)| {
                 *other != shard_group

@@ -6,7 +6,7 @@ use crate::indexes::VolumeKey;
 use crate::model::{Phase, State, Volume};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::wording::text;
-use shardmap::units::{Nsid, StoreId, VolumeId};
+use shardmap::units::{Nsid, ReplicaId, VolumeId};
 
 impl State {
     /// Returns the number of parents in a volume's chain, which is 0 if it is not a clone.
@@ -28,14 +28,14 @@ impl Volume {
 
 /// Returns whether the volume has clones on the store, which must leave it first. Clones that are being deleted do not
 /// count: the store itself waits for those, and it may be permanently lost.
-pub(crate) fn has_clones_on(state: &State, id: VolumeId, store: StoreId) -> bool {
+pub(crate) fn has_clones_on(state: &State, id: VolumeId, store: ReplicaId) -> bool {
     clones_on(state, id, store).next().is_some()
 }
 
 pub(crate) fn clones_on(
     state: &State,
     id: VolumeId,
-    store: StoreId,
+    store: ReplicaId,
 ) -> impl Iterator<Item = &Volume> {
     let volume = &state.volumes[&id];
     let clones = state.clones_of(id, None);
@@ -50,8 +50,8 @@ pub(crate) fn clones_on(
 pub(crate) fn clones_joining(
     state: &State,
     id: VolumeId,
-    store: StoreId,
-) -> Option<Vec<(VolumeId, StoreId)>> {
+    store: ReplicaId,
+) -> Option<Vec<(VolumeId, ReplicaId)>> {
     let (mut found, mut examined) = (vec![(id, store)], 0);
     while let Some((of, store)) = found.get(examined).copied() {
         examined += 1;
@@ -76,12 +76,12 @@ pub(crate) fn clones_joining(
 pub(crate) fn check_no_clones_on(
     state: &State,
     id: VolumeId,
-    store: StoreId,
+    store: ReplicaId,
 ) -> Result<(), Refusal> {
     if !has_clones_on(state, id, store) {
         return Ok(());
     }
-    let (name, store) = (state.volume_name(id), state.store_name(store));
+    let (name, store) = (state.volume_name(id), state.store_name(store.real_id()));
     Err(Refusal::new(
         RefusalCode::StillUsed,
         text!(

@@ -4,7 +4,7 @@ use crate::data_path::{DataPathPolicy, RevokedCertificate, SliceAccess};
 use crate::indexes::VolumeKey;
 use crate::model::{State, Volume};
 use crate::security::{Revocation, Role, SecurityMode};
-use shardmap::units::{Epoch, ServerId, VolumeId};
+use shardmap::units::{Epoch, ReplicaId, ServerId, VolumeId};
 use uuid::Uuid;
 
 fn policy(state: &State, incomplete: bool, listed: impl Fn(&Revocation) -> bool) -> DataPathPolicy {
@@ -83,7 +83,13 @@ impl State {
         let dependents = self.volumes.by_key(VolumeKey::Origin(id));
         let views = dependents.filter(|(_, v)| v.origin.is_some() && v.attachment.is_some());
         let numbers = views.map(|(_, view)| view.reads.last);
-        let server_of = |(_, store)| Some(self.servers.get(&self.store(store)?.server)?.uuid);
+        let server_of = |(_, replica): (u16, ReplicaId)| {
+            Some(
+                self.servers
+                    .get(&self.store(replica.real_id())?.server)?
+                    .uuid,
+            )
+        };
         SliceAccess {
             lowest_epoch: self.lowest_epoch(volume),
             lowest_read,

@@ -7,7 +7,7 @@ use crate::refusal::{Refusal, RefusalCode};
 use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::map::ShardGroup;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 pub(crate) fn may_move(state: &State, id: VolumeId) -> Result<(), Refusal> {
@@ -47,7 +47,7 @@ pub(crate) fn may_take(
     state: &State,
     volume: &Volume,
     shard_group: ShardGroup,
-    gone: &[StoreId],
+    gone: &[ReplicaId],
     to: StoreId,
 ) -> Result<(), Refusal> {
     let Some(store) = state.store(to) else {
@@ -68,7 +68,7 @@ pub(crate) fn may_take(
         && volume
             .map
             .stores_of_group(shard_group)
-            .all(|s| s.real_id() != to.real_id());
+            .all(|s| s.real_id() != to);
     if admin_state != AdminState::Active && !gathers {
         return Err(Refusal::invalid(
             text!("{store} accepts no new slices", store = name),
@@ -97,7 +97,7 @@ fn check_domain(
     state: &State,
     volume: &Volume,
     shard_group: ShardGroup,
-    gone: &[StoreId],
+    gone: &[ReplicaId],
     to: StoreId,
 ) -> Result<(), Refusal> {
     let (name, of) = (state.store_name(to), &volume.name);
@@ -113,12 +113,12 @@ fn check_domain(
         ));
     }
     let mut others = conflicting_stores(volume, shard_group, gone);
-    match others.find(|store| ours.is_none() || domain_of(state, domain, *store) == ours) {
+    match others.find(|store| ours.is_none() || domain_of(state, domain, store.real_id()) == ours) {
         None => Ok(()),
         Some(other) => Err(Refusal::invalid(
             format!(
                 "{name} and {} would be in one failure domain of volume {of} ({domain})",
-                state.store_name(other)
+                state.store_name(other.real_id())
             ),
             text!("name a store in another failure domain"),
         )),
@@ -129,7 +129,7 @@ fn check_domain(
 pub(crate) fn domain_of(state: &State, domain: &Domain, store: StoreId) -> Option<String> {
     let server = state.store(store)?.server;
     match domain {
-        Domain::Store => Some(store.real_id().to_string()),
+        Domain::Store => Some(store.to_string()),
         Domain::Server => Some(server.to_string()),
         Domain::Label(key) => state.servers.get(&server)?.labels.get(key).cloned(),
     }
@@ -140,7 +140,7 @@ fn is_in_sync_on(of: &Volume, shard_group: ShardGroup, to: StoreId) -> bool {
     let mut there = of
         .map
         .stores_of_group(shard_group)
-        .filter(|s| s.real_id() == to.real_id());
+        .filter(|s| s.real_id() == to);
     there.any(|store| of.isr.contains(&store) && !of.leaving.contains(&store))
 }
 
@@ -169,7 +169,7 @@ pub(crate) fn no_free_slot(volume: &Volume) -> Refusal {
 }
 
 /// Checks that a new volume's slice is known to be empty and that no clone reads from it, so that it can be replaced.
-pub(crate) fn may_place_again(state: &State, id: VolumeId, from: StoreId) -> Result<(), Refusal> {
+pub(crate) fn may_place_again(state: &State, id: VolumeId, from: ReplicaId) -> Result<(), Refusal> {
     let volume = &state.volumes[&id];
     match volume.verified && !has_clones_on(state, id, from) {
         true => Ok(()),
@@ -178,7 +178,7 @@ pub(crate) fn may_place_again(state: &State, id: VolumeId, from: StoreId) -> Res
 }
 
 /// Checks that every shard of a new volume has an in-sync replica without this store.
-pub(crate) fn may_start_without(volume: &Volume, store: StoreId) -> Result<(), Refusal> {
+pub(crate) fn may_start_without(volume: &Volume, store: ReplicaId) -> Result<(), Refusal> {
     let mut others = &volume.isr - &volume.reverted_stores;
     others.remove(&store);
     if !volume.verified || shard_without(&volume.map, &others).is_none() {

@@ -3,7 +3,7 @@
 
 use crate::model::{OfflineResilver, Phase, State, Volume};
 use shardmap::level::Level;
-use shardmap::units::{ServerId, StoreId, VolumeId};
+use shardmap::units::{ReplicaId, ServerId, VolumeId};
 use std::collections::BTreeSet;
 
 /// Returns whether a storaged may attach the volume, which requires that no host has it or is about to get it.
@@ -19,7 +19,7 @@ fn is_eligible(state: &State, volume: &Volume) -> bool {
 
 /// Returns the servers with an in-sync store of the volume. Such a server can read at least that replica locally.
 pub(crate) fn resilver_candidates(state: &State, volume: &Volume) -> BTreeSet<ServerId> {
-    let server_of = |store: &StoreId| state.store(*store).map(|s| s.server);
+    let server_of = |store: &ReplicaId| state.store(store.real_id()).map(|s| s.server);
     volume.isr.iter().filter_map(server_of).collect()
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn needed_offline_resilver(
         .iter()
         .filter(|store| !volume.map.is_s3_store(**store));
     let full: BTreeSet<ServerId> = full
-        .filter_map(|store| Some(state.store(*store)?.server))
+        .filter_map(|store| Some(state.store(store.real_id())?.server))
         .collect();
     let candidates = if full.is_empty() { candidates } else { full };
     let spread = u128::from_le_bytes(id.0) % u128::try_from(candidates.len().max(1)).ok()?;

@@ -8,7 +8,7 @@ use shardmap::canary::{Mechanism, enabled};
 use shardmap::level::Level;
 use shardmap::map::{SLOTS_MAX, ShardGroup, VolumeMap};
 use shardmap::placement::{LastShard, slice_bytes};
-use shardmap::units::{Nsid, ShardIndex, StoreId, VolumeId};
+use shardmap::units::{Nsid, ReplicaId, ShardIndex, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns how the last shard of a volume counts towards the provisioned size at this level.
@@ -42,14 +42,14 @@ fn group_bytes(level: Level, map: &VolumeMap, size_blocks: u64, shard_group: Sha
 }
 
 /// Returns whether `stores` is a rotation of `set`.
-pub(crate) fn is_rotation(set: &[StoreId], stores: &[StoreId]) -> bool {
+pub(crate) fn is_rotation(set: &[ReplicaId], stores: &[ReplicaId]) -> bool {
     let begin = set.iter().position(|s| Some(s) == stores.first());
     let rotated = set.iter().cycle().skip(begin.unwrap_or(0));
     set.len() == stores.len() && rotated.zip(stores).all(|(a, b)| a == b)
 }
 
 /// Returns the store that replaces `from` in its shard group. Prefers a store that is in sync, and then the newest.
-pub(crate) fn successor(volume: &Volume, from: StoreId) -> Option<StoreId> {
+pub(crate) fn successor(volume: &Volume, from: ReplicaId) -> Option<ReplicaId> {
     let shard_group = volume.map.group_of_store(from)?;
     let others = volume.slices_by_slot().filter(|(slot, store, _)| {
         volume.map.group_of_slot(*slot) == shard_group
@@ -61,7 +61,7 @@ pub(crate) fn successor(volume: &Volume, from: StoreId) -> Option<StoreId> {
 }
 
 /// Returns the joining store that will replace `store`, if `store` is in sync and its replacement is not yet.
-pub(crate) fn joining_replacement(volume: &Volume, store: StoreId) -> Option<StoreId> {
+pub(crate) fn joining_replacement(volume: &Volume, store: ReplicaId) -> Option<ReplicaId> {
     let replacement =
         successor(volume, store).filter(|replacement| !volume.isr.contains(replacement));
     replacement.filter(|_| volume.isr.contains(&store))
@@ -69,7 +69,7 @@ pub(crate) fn joining_replacement(volume: &Volume, store: StoreId) -> Option<Sto
 
 /// Returns whether a newer store is in sync in the same shard group. The holder then no longer waits for `store`.
 /// That ends if the move is reversed, so that no other in-sync store stays in the shard group.
-pub(crate) fn is_replaced(volume: &Volume, store: StoreId) -> bool {
+pub(crate) fn is_replaced(volume: &Volume, store: ReplicaId) -> bool {
     if !successor(volume, store).is_some_and(|other| volume.isr.contains(&other)) {
         return false;
     }
@@ -88,10 +88,10 @@ pub(crate) fn is_replaced(volume: &Volume, store: StoreId) -> bool {
 }
 
 /// Iterates over the joining replicas: stores that replace another one or add a replica, and are not in sync yet.
-pub fn joining_replicas(volume: &Volume) -> impl Iterator<Item = StoreId> + '_ {
+pub fn joining_replicas(volume: &Volume) -> impl Iterator<Item = ReplicaId> + '_ {
     let map = &volume.map;
     let slots = map.slots().filter(|(_, store)| !volume.isr.contains(store));
-    let comes = |(slot, store): &(u16, StoreId)| {
+    let comes = |(slot, store): &(u16, ReplicaId)| {
         let mut others = map.stores_of_group(map.group_of_slot(*slot));
         volume.joining.contains(store) || others.any(|store| volume.isr.contains(&store))
     };
@@ -106,8 +106,8 @@ pub fn joining_replicas(volume: &Volume) -> impl Iterator<Item = StoreId> + '_ {
 pub(crate) fn conflicting_stores<'a>(
     volume: &'a Volume,
     shard_group: ShardGroup,
-    gone: &'a [StoreId],
-) -> impl Iterator<Item = StoreId> + 'a {
+    gone: &'a [ReplicaId],
+) -> impl Iterator<Item = ReplicaId> + 'a {
     let others = volume.map.slots().filter(move |(slot, store)| {
         let goes = volume.leaving.contains(store) && successor(volume, *store).is_some();
         let is_superseded = match volume.map.is_s3_slot(*slot) {
@@ -147,7 +147,7 @@ pub(crate) fn next_free_slot(state: &State, id: VolumeId, shard_group: ShardGrou
 }
 
 /// Returns a shard of which none of these stores holds a replica.
-pub(crate) fn shard_without(map: &VolumeMap, stores: &BTreeSet<StoreId>) -> Option<ShardIndex> {
+pub(crate) fn shard_without(map: &VolumeMap, stores: &BTreeSet<ReplicaId>) -> Option<ShardIndex> {
     map.existing_period()
         .find(|shard| !map.stores_of(*shard).any(|s| stores.contains(&s)))
 }

@@ -7,7 +7,7 @@ use crate::s3_replica::S3Replica;
 use crate::schedule::{RunRecord, unnamed_schedule};
 use shardmap::map::ShardGroup;
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{Generation, StoreId};
+use shardmap::units::{Generation, ReplicaId};
 
 impl Volume {
     /// Returns the volume's S3 replica, unless the operator has removed it.
@@ -37,7 +37,7 @@ impl Volume {
     }
 
     /// Returns whether a store is in sync, was not reverted, and is not leaving.
-    pub(crate) fn stays_in_sync(&self, store: StoreId) -> bool {
+    pub(crate) fn stays_in_sync(&self, store: ReplicaId) -> bool {
         self.isr.contains(&store)
             && !self.reverted_stores.contains(&store)
             && !self.leaving.contains(&store)
@@ -45,7 +45,7 @@ impl Volume {
 
     /// Returns whether a surplus full replica must stay, because the volume should have an S3 replica that is not in
     /// sync for some of its shards, or that has a problem (rule V14).
-    pub fn awaits_s3_replica(&self, store: StoreId) -> bool {
+    pub fn awaits_s3_replica(&self, store: ReplicaId) -> bool {
         let (Some(s3), Some(ours)) = (self.wanted_s3_replica(), self.map.group_of_store(store))
         else {
             return false;
@@ -63,19 +63,24 @@ impl Volume {
 }
 
 /// Returns whether a full replica and an S3 slice have shards in common and are in the same failure domain.
-pub(crate) fn shares_domain(state: &State, volume: &Volume, full: StoreId, s3: StoreId) -> bool {
+pub(crate) fn shares_domain(
+    state: &State,
+    volume: &Volume,
+    full: ReplicaId,
+    s3: ReplicaId,
+) -> bool {
     let groups = volume
         .map
         .group_of_store(full)
         .zip(volume.map.group_of_store(s3));
     groups.is_some_and(|(full, s3)| volume.map.overlap(full, s3))
-        && state
-            .domain_of(volume)
-            .is_some_and(|domain| domain_of(state, domain, full) == domain_of(state, domain, s3))
+        && state.domain_of(volume).is_some_and(|domain| {
+            domain_of(state, domain, full.real_id()) == domain_of(state, domain, s3.real_id())
+        })
 }
 
 /// Returns whether a full replica is in the failure domain of an S3 slice that has some of the same shards.
-pub(crate) fn is_beside_s3_slice(state: &State, volume: &Volume, full: StoreId) -> bool {
+pub(crate) fn is_beside_s3_slice(state: &State, volume: &Volume, full: ReplicaId) -> bool {
     let mut slices = volume
         .map
         .s3_stores()

@@ -8,15 +8,21 @@ use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::grant::StoreFindings;
 use shardmap::map::ShardGroup;
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
+use shardmap::units::{
+    Epoch, Generation, MembershipSeq, Nsid, ReplicaId, ServerId, StoreId, VolumeId,
+};
 use std::collections::BTreeSet;
 
 fn any_epoch() -> impl Strategy<Value = Epoch> {
     (1u16..3, 0u64..6).prop_map(|(lineage, counter)| Epoch::new(lineage, counter).unwrap())
 }
 
-fn any_isr() -> impl Strategy<Value = BTreeSet<StoreId>> {
+fn any_stores() -> impl Strategy<Value = BTreeSet<StoreId>> {
     proptest::collection::btree_set((0u32..7).prop_map(StoreId), 0..5)
+}
+
+fn any_isr() -> impl Strategy<Value = BTreeSet<ReplicaId>> {
+    any_stores().prop_map(|stores| stores.into_iter().map(StoreId::first_replica).collect())
 }
 
 fn any_generations() -> impl Strategy<Value = VolumeGenerations> {
@@ -203,7 +209,7 @@ fn any_change() -> impl Strategy<Value = Command> {
         Just(VolumeChange::EndRevert),
         (1u64..4, 1u32..4).prop_map(|(epoch, store)| VolumeChange::RecreateReplica {
             epoch: Epoch(epoch),
-            store: StoreId(store),
+            store: ReplicaId(store),
             generation: Generation(1),
         }),
         (0u8..4).prop_map(VolumeChange::MinInSync),
@@ -212,8 +218,8 @@ fn any_change() -> impl Strategy<Value = Command> {
     let change = prop_oneof![
         4 => change,
         1 => (1u32..7, 1u32..7).prop_map(|(from, to)| VolumeChange::Move {
-            from: StoreId(from),
-            to: StoreId(to),
+            from: ReplicaId(from),
+            to: ReplicaId(to),
         }),
         2 => any_replication(),
         2 => any_device(),
@@ -294,15 +300,15 @@ fn any_replication() -> impl Strategy<Value = VolumeChange> {
                 stride,
             }
         }),
-        (1u32..7).prop_map(|store| VolumeChange::DeclareLost(StoreId(store))),
+        (1u32..7).prop_map(|store| VolumeChange::DeclareLost(ReplicaId(store))),
         (1u32..7, 0u8..3, 0u16..6, 1u32..7).prop_map(|(from, replica_set, position, to)| {
             VolumeChange::Split {
-                from: StoreId(from),
+                from: ReplicaId(from),
                 shard_group: ShardGroup {
                     replica_set: ReplicaSet(replica_set),
                     position,
                 },
-                to: StoreId(to),
+                to: ReplicaId(to),
             }
         }),
         (1u32..4).prop_map(|snapshot| VolumeChange::DeleteAndRetain(Generation(snapshot))),
@@ -313,11 +319,11 @@ fn any_replication() -> impl Strategy<Value = VolumeChange> {
                     replica_set: ReplicaSet(replica_set),
                     position,
                 },
-                to: StoreId(to),
+                to: ReplicaId(to),
             }
         }),
         (1u32..7, 0usize..2).prop_map(|(store, part)| {
-            let part = StoreId(store).with_aliases().nth(part);
+            let part = StoreId(store).replica_ids().nth(part);
             VolumeChange::RemoveReplica(part.expect("many"))
         }),
     ]
@@ -347,7 +353,7 @@ fn any_s3_replica() -> impl Strategy<Value = Command> {
         }),
         (any_bucket(), any::<bool>())
             .prop_map(|(problem, idle)| VolumeChange::S3Status { problem, idle }),
-        (0u16..3, store()).prop_map(|(position, to)| {
+        (0u16..3, store().prop_map(StoreId::first_replica)).prop_map(|(position, to)| {
             let shard_group = ShardGroup {
                 replica_set: ReplicaSet::S3,
                 position,
@@ -357,7 +363,8 @@ fn any_s3_replica() -> impl Strategy<Value = Command> {
     ];
     prop_oneof![
         5 => (0u8..4, change).prop_map(|(id, change)| Command::ChangeVolume { volume: VolumeId([id; 16]), change }),
-        1 => (store(), any_isr()).prop_map(|(store, gateways)| Command::ReportRevertedWithGateways { store, gateways }),
+        1 => (store(), any_stores())
+            .prop_map(|(store, gateways)| Command::ReportRevertedWithGateways { store, gateways }),
     ]
 }
 

@@ -12,7 +12,7 @@ use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::TestRunner;
 use serde::Serialize;
 use shardmap::level::{self, Level};
-use shardmap::units::{OpenId, ServerId, StoreId, VolumeId};
+use shardmap::units::{OpenId, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
@@ -109,7 +109,7 @@ impl Recorder {
         let state = self.state.clone();
         for (nsid, slice) in state.slices.iter() {
             let volume = &state.volumes[&slice.volume];
-            let (store, nsid) = (slice.store, *nsid);
+            let (store, nsid) = (slice.store.real_id(), *nsid);
             let size_blocks = volume.growing_to.unwrap_or(volume.map.size_blocks);
             if volume.phase == Phase::Deleting || slice.dropped {
                 self.run(Command::ConfirmSliceGone { store, nsid });
@@ -182,7 +182,7 @@ impl Recorder {
             });
         }
         let stores = || volume.map.slots().map(|(_, store)| store);
-        let all: BTreeSet<StoreId> = stores().collect();
+        let all: BTreeSet<ReplicaId> = stores().collect();
         let new_isr = match (volume.isr == all, volume.leaving.is_empty()) {
             (false, _) => all,
             (true, true) => stores().skip(1).collect(),
@@ -260,7 +260,7 @@ impl Recorder {
             return;
         };
         let (from, bucket) = (volume.map.stores[0], "site".to_owned());
-        let mut stores = self.state.stores.keys().copied();
+        let mut stores = self.state.stores.keys().map(|s| s.first_replica());
         let to = stores.find(|store| volume.map.slot_of(*store).is_none());
         let change = match step % 13 {
             _ if volume.is_restorable() && step.is_multiple_of(2) => {

@@ -97,7 +97,7 @@ impl World {
         let state = self.state.clone();
         for (nsid, slice) in state.slices.iter() {
             let volume = &state.volumes[&slice.volume];
-            let (store, nsid) = (slice.store, *nsid);
+            let (store, nsid) = (slice.store.real_id(), *nsid);
             let size_blocks = volume.growing_to.unwrap_or(volume.map.size_blocks);
             if volume.phase == Phase::Deleting {
                 self.expect(Command::ConfirmSliceGone { store, nsid });
@@ -226,7 +226,7 @@ impl World {
             SliceView {
                 nsid: *nsid,
                 store: slice.store,
-                server: self.state.stores[&slice.store].server,
+                server: self.state.stores[&slice.store.real_id()].server,
                 server_name: String::new(),
                 address: ([127, 0, 0, 1], 4420).into(),
                 position: slice.position,

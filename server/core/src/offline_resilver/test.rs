@@ -36,12 +36,12 @@ fn status(state: StoreState, moves: u64) -> VolumeStatus {
         dirty_blocks: 0,
         outstanding: 0,
     };
-    let first = (StoreId(1), store(StoreState::InSync));
-    let second = (StoreId(2), store(state));
+    let first = (ReplicaId(1), store(StoreState::InSync));
+    let second = (ReplicaId(2), store(state));
     VolumeStatus {
         epoch: Epoch(5),
         seq: MembershipSeq(1),
-        isr: [StoreId(1)].into(),
+        isr: [ReplicaId(1)].into(),
         serving: true,
         regions_to_reconcile: 0,
         resilver_steps: moves,
@@ -133,7 +133,11 @@ fn a_volume_without_progress_is_released_and_retried_after_a_delay() {
 #[test]
 fn a_volume_whose_store_cannot_be_opened_is_released_early() {
     let mut alone = status(StoreState::Out, 0);
-    alone.stores.get_mut(&StoreId(2)).expect("two").incarnation = None;
+    alone
+        .stores
+        .get_mut(&ReplicaId(2))
+        .expect("two")
+        .incarnation = None;
     let pending = vec![with_snapshot((1, 7), SnapshotState::Pending)];
     for (wanted, timeout_ms) in [
         (desired(&[(1, 7)]), OFFLINE_TIMEOUT_MS),

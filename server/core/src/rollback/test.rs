@@ -139,12 +139,12 @@ fn status(isr: &[u32]) -> VolumeStatus {
             dirty_blocks: 0,
             outstanding: 0,
         };
-        (StoreId(id), status)
+        (ReplicaId(id), status)
     };
     VolumeStatus {
         epoch: shardmap::units::Epoch(1),
         seq: shardmap::units::MembershipSeq(1),
-        isr: isr.iter().copied().map(StoreId).collect(),
+        isr: isr.iter().copied().map(ReplicaId).collect(),
         generations: shardmap::generations::VolumeGenerations::default(),
         serving: true,
         regions_to_reconcile: 0,

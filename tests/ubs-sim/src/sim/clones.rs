@@ -18,7 +18,7 @@ use chains::Chains;
 use control_state::{Command, NewSpaceLimits, Origin, Phase, Refusal, RefusalCode, Reply, Volume};
 use flatten::Flattens;
 use reactor::sim::{Prng, SimWorld};
-use shardmap::units::{Generation, Nsid, StoreId, VolumeId};
+use shardmap::units::{Generation, Nsid, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use ubs_verify::Oracle;
 
@@ -246,7 +246,7 @@ impl Sim {
     pub(crate) fn has_failed_in_chain(
         &self,
         volume: &Volume,
-        (store, nsid): (StoreId, Nsid),
+        (store, nsid): (ReplicaId, Nsid),
         block: u64,
         generation: Generation,
     ) -> Result<bool, String> {

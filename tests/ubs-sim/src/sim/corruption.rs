@@ -22,7 +22,7 @@ use crate::sim::metad::{VOLUME, replicas_of};
 use crate::sim::task::{Party, Task};
 use crate::sim::workload::Kind;
 use reactor::sim::{FaultKind, Prng};
-use shardmap::units::{BLOCK_BYTES, Generation, Lba, Nsid, StoreId};
+use shardmap::units::{BLOCK_BYTES, Generation, Lba, Nsid, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use storaged_core::heal::{Replica, Replicas};
 use storaged_shell::ReactorRequest;
@@ -58,7 +58,7 @@ struct CorruptBlock {
 #[derive(Clone, Copy)]
 struct BlockReplica {
     bay: Bay,
-    store: StoreId,
+    store: ReplicaId,
     nsid: Nsid,
     block: u64,
     generation: Generation,
@@ -200,8 +200,9 @@ impl Sim {
         let shown = value(&ours)?;
         let same = members.iter().all(|s| value(s) == Some(shown));
         // A complete snapshot is durable everywhere. A block of the head is durable if it is unmarked or was flushed.
-        let marked =
-            |s: &BlockReplica| self.with_store(s.store, |it| it.is_marked(s.nsid, Lba(block)));
+        let marked = |s: &BlockReplica| {
+            self.with_store(s.store.real_id(), |it| it.is_marked(s.nsid, Lba(block)))
+        };
         let durable = generation.0 > 0
             || members.iter().all(|s| marked(s) == Some(false))
             || self.oracle.is_durable(block, shown);
@@ -258,7 +259,7 @@ impl Sim {
             .iter()
             .flat_map(|g| self.block_replicas(replica.block, *g));
         let location = |s: &BlockReplica| {
-            let location = self.with_store(s.store, |it| {
+            let location = self.with_store(s.store.real_id(), |it| {
                 it.device_offset(s.nsid, Lba(s.block), s.generation)
             });
             location?.ok()?
@@ -343,7 +344,7 @@ impl Sim {
             block,
             generation,
         } = replica;
-        let location = self.with_store(store, |it| {
+        let location = self.with_store(store.real_id(), |it| {
             let known = it.known_checksum(nsid, Lba(block), generation)?;
             let offset = it.device_offset(nsid, Lba(block), generation).ok()??;
             Some((known, offset))
@@ -388,7 +389,7 @@ impl Sim {
         let BlockReplica {
             store, nsid, block, ..
         } = corrupt.replica;
-        let shown = self.with_store(store, |it| {
+        let shown = self.with_store(store.real_id(), |it| {
             let generations = it.generations(nsid)?;
             let mut all = generations.snapshots.keys().chain([&generations.head]);
             let location = |g: &Generation| it.device_offset(nsid, Lba(block), *g).ok().flatten();
@@ -468,7 +469,8 @@ impl Sim {
     /// Undoes corruption whose only good copy may be on a store that is leaving.
     pub(crate) fn undo_last_copy_corruption(&mut self) {
         let volume = self.main_volume().clone();
-        let stays = |store: &StoreId| volume.isr.contains(store) && !volume.leaving.contains(store);
+        let stays =
+            |store: &ReplicaId| volume.isr.contains(store) && !volume.leaving.contains(store);
         let corrupt = self.corruption.corrupt.iter();
         let last_copies = corrupt.filter(|corrupt| {
             let stores = replicas_of(&volume, corrupt.replica.block).map(|(store, _)| store);
@@ -528,7 +530,7 @@ impl Sim {
         let slices = volume.slices_by_slot().map(|(position, store, nsid)| {
             let state = &self.metad.state;
             let store = state
-                .store(store)
+                .store(store.real_id())
                 .expect("the store has a slice of the volume");
             let server = &state.servers[&store.server];
             Replica {

@@ -9,7 +9,7 @@ use crate::sim::task::{Party, Task};
 use host::{DeviceEvent, FrontEnd, Gate};
 use reactor::{Completion, Driver};
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Epoch, Incarnation, StoreId, VolumeId};
+use shardmap::units::{Epoch, Incarnation, ReplicaId, VolumeId};
 use std::collections::BTreeMap;
 use volume::VolumeEvent;
 
@@ -31,7 +31,7 @@ pub(crate) struct Device {
 #[derive(Debug, Default)]
 pub(crate) struct SimFrontEnd {
     /// If the next volume to attach has a surviving device, the store incarnations that may be trusted.
-    pub(crate) takeover: Option<BTreeMap<StoreId, Incarnation>>,
+    pub(crate) takeover: Option<BTreeMap<ReplicaId, Incarnation>>,
     events: Vec<DeviceEvent>,
 }
 
@@ -41,7 +41,7 @@ impl FrontEnd for SimFrontEnd {
     fn reserve(
         &mut self,
         _: &AttachGrant,
-    ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
+    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
         Ok(self.takeover.take())
     }
 
@@ -127,7 +127,7 @@ impl Sim {
         &mut self,
         index: usize,
         held_since: Epoch,
-    ) -> Option<BTreeMap<StoreId, Incarnation>> {
+    ) -> Option<BTreeMap<ReplicaId, Incarnation>> {
         let host = &mut self.hosts[index];
         let device = host.device.as_mut()?;
         let takeover_state = host.takeover_state.as_ref();

@@ -12,7 +12,7 @@ use crate::sim::bay::Bay;
 use crate::sim::task::{FaultEnd, Task};
 use reactor::Errno;
 use reactor::sim::{Fault, FaultKind};
-use shardmap::units::{ShardIndex, StoreId};
+use shardmap::units::{ReplicaId, ShardIndex};
 use storaged_core::Server;
 use uuid::Uuid;
 
@@ -144,7 +144,7 @@ impl Sim {
         volumes.all(|volume| {
             let mut shards = (0..volume.map.shard_count()).map(ShardIndex);
             shards.all(|shard| {
-                let holders: Vec<StoreId> = volume.map.stores_of(shard).collect();
+                let holders: Vec<ReplicaId> = volume.map.stores_of(shard).collect();
                 let (ours, mut others): (Vec<_>, Vec<_>) =
                     holders.into_iter().partition(|s| s.real_id() == store);
                 others.retain(|other| volume.isr.contains(other));

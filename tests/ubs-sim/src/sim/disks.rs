@@ -9,7 +9,7 @@ use crate::sim::losses::Losses;
 use control_state::Domain;
 use reactor::FileKind;
 use reactor::sim::{Disk as Medium, NodeId, Prng};
-use shardmap::units::{ShardIndex, StoreId};
+use shardmap::units::{ReplicaId, ShardIndex, StoreId};
 use std::cell::{Ref, RefMut};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -191,16 +191,14 @@ impl Sim {
     /// Returns the bay of a store, or `None` if no disk is registered with this ID yet.
     pub(crate) fn find_bay(&self, store: StoreId) -> Option<Bay> {
         self.servers.iter().enumerate().find_map(|(server, it)| {
-            let disk = it
-                .disks
-                .iter()
-                .position(|disk| disk.store == Some(store.real_id()))?;
+            let disk = it.disks.iter().position(|disk| disk.store == Some(store))?;
             Some(Bay { server, disk })
         })
     }
 
-    pub(crate) fn bay_of(&self, store: StoreId) -> Bay {
-        self.find_bay(store).expect("every store is in a bay")
+    pub(crate) fn bay_of(&self, replica: ReplicaId) -> Bay {
+        self.find_bay(replica.real_id())
+            .expect("every store is in a bay")
     }
 
     /// Returns whether any server holds several replicas of a shard.

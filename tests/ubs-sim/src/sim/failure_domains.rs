@@ -7,10 +7,10 @@ use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use control_state::{Domain, Phase, Slice, State, Volume};
 use shardmap::map::ShardGroup;
-use shardmap::units::{Nsid, ShardIndex, StoreId};
+use shardmap::units::{Nsid, ReplicaId, ShardIndex};
 
 /// Returns the failure domain of a store under a rule, or `None` if its server lacks the label.
-pub(crate) fn domain_of(state: &State, rule: &Domain, store: StoreId) -> Option<String> {
+pub(crate) fn domain_of(state: &State, rule: &Domain, store: ReplicaId) -> Option<String> {
     let server = state.stores.get(&store.real_id())?.server;
     match rule {
         Domain::Store => Some(store.real_id().to_string()),
@@ -35,7 +35,7 @@ fn violation(state: &State, rule: &Domain, volume: &Volume, slice: &Slice) -> Op
                 // A change of stride replaces all replicas of the other stride.
                 (ours, theirs) => ours.stride_factor() != theirs.stride_factor(),
             };
-            let conflicts = |other: &StoreId| {
+            let conflicts = |other: &ReplicaId| {
                 domain_of(state, rule, *other).as_ref() == Some(&ours)
                     && !volume.leaving.contains(other)
                     && !will_leave(*other)
@@ -50,7 +50,7 @@ fn violation(state: &State, rule: &Domain, volume: &Volume, slice: &Slice) -> Op
 
 /// Returns whether a shard can do without the full replica on `store`, because another store is in sync in its `place`
 /// or because enough other full replicas are. An S3 slice may then be placed in its failure domain.
-fn is_surplus(volume: &Volume, shard: ShardIndex, place: ShardGroup, store: StoreId) -> bool {
+fn is_surplus(volume: &Volume, shard: ShardIndex, place: ShardGroup, store: ReplicaId) -> bool {
     let map = &volume.map;
     let stays =
         |other| other != store && volume.isr.contains(&other) && !volume.leaving.contains(&other);

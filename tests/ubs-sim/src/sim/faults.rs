@@ -8,7 +8,7 @@ use crate::sim::task::{CriticalMoment, FaultEnd, Party, Task};
 use control_state::{Command, Volume};
 use reactor::Errno;
 use reactor::sim::{Fault, FaultKind, NodeId};
-use shardmap::units::StoreId;
+use shardmap::units::ReplicaId;
 use std::collections::BTreeSet;
 use volume::StoreState;
 
@@ -426,7 +426,7 @@ impl Sim {
         let Some(client) = resilverer.or(client) else {
             return;
         };
-        let members: Vec<StoreId> = self.main_volume().isr.iter().copied().collect();
+        let members: Vec<ReplicaId> = self.main_volume().isr.iter().copied().collect();
         let store = members[index(&mut self.fault_prng, members.len())];
         let bay = self.bay_of(store);
         let server = bay.server;
@@ -650,17 +650,17 @@ impl Sim {
     }
 
     /// Returns whether a store reports its slice as incomplete.
-    pub(crate) fn is_incomplete(&self, store: StoreId, nsid: shardmap::units::Nsid) -> bool {
+    pub(crate) fn is_incomplete(&self, store: ReplicaId, nsid: shardmap::units::Nsid) -> bool {
         self.slice_is_incomplete(store, nsid) == Some(true)
     }
 
     /// Returns whether a slice is incomplete, or `None` if it is missing or its store is offline.
     pub(crate) fn slice_is_incomplete(
         &self,
-        store: StoreId,
+        store: ReplicaId,
         nsid: shardmap::units::Nsid,
     ) -> Option<bool> {
-        let slice = self.with_store(store, |s| s.slice(nsid))??;
+        let slice = self.with_store(store.real_id(), |s| s.slice(nsid))??;
         Some(slice.incomplete)
     }
 
@@ -776,6 +776,10 @@ fn has_two_replicas(volume: &Volume) -> bool {
     shards.all(|shard| {
         let stores = volume.map.stores_of(shard);
         let members = stores.filter(|store| volume.isr.contains(store));
-        members.map(StoreId::real_id).collect::<BTreeSet<_>>().len() > 1
+        members
+            .map(ReplicaId::real_id)
+            .collect::<BTreeSet<_>>()
+            .len()
+            > 1
     })
 }

@@ -7,7 +7,7 @@ use control_api::VolumeView;
 use control_api::health::{Health, assess};
 use control_leader::Page;
 use control_state::{Phase, Volume};
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, VolumeId};
 use uuid::Uuid;
 
 const CHECK_EVERY_NS: u64 = 3_000_000_000;
@@ -60,7 +60,7 @@ impl Sim {
     fn lacks_a_replica(&self, volume: &Volume) -> bool {
         let now_ns = self.world.now_ns();
         let notice_ns = (self.leader.config.suspect_after_ms + LATE_MS) * 1_000_000;
-        let counts = |store: StoreId| {
+        let counts = |store: ReplicaId| {
             let down_since_ns = self.servers[self.bay_of(store).server].down_since_ns;
             volume.isr.contains(&store) && down_since_ns.is_none_or(|at| now_ns < at + notice_ns)
         };

@@ -21,7 +21,7 @@ use reactor::{App, Completion, Driver};
 use shardmap::generations::SnapshotReport;
 use shardmap::grant::MembershipRequest;
 use shardmap::map::FREE_SLOT;
-use shardmap::units::{Epoch, Incarnation, StoreId, VolumeId};
+use shardmap::units::{Epoch, Incarnation, ReplicaId, VolumeId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -71,7 +71,7 @@ impl Client {
         io: &mut dyn Driver,
         volume: VolumeId,
         request: Request,
-        takeover: Option<BTreeMap<StoreId, Incarnation>>,
+        takeover: Option<BTreeMap<ReplicaId, Incarnation>>,
     ) {
         self.attached.front_end_mut().takeover = takeover;
         self.attached.request(io, volume, request);
@@ -128,7 +128,7 @@ pub(crate) struct Host {
     /// means that the device must not be taken over.
     pub(crate) takeover_state: Option<TakeoverState>,
     /// The in-sync set as the client last knew it.
-    pub(crate) isr: BTreeSet<StoreId>,
+    pub(crate) isr: BTreeSet<ReplicaId>,
     /// The oracle's era in which the host serves the volume, if it does.
     pub(crate) serving: Option<u32>,
     pub(crate) failed: bool,
@@ -142,8 +142,8 @@ pub(crate) struct Host {
     /// The number of snapshots that remain to be copied to a returning store.
     catching_up: u32,
     /// The store that is being resilvered. `dropped` has the stores whose resilver was aborted in this attachment.
-    resilvering: Option<StoreId>,
-    dropped: BTreeSet<StoreId>,
+    resilvering: Option<ReplicaId>,
+    dropped: BTreeSet<ReplicaId>,
     /// What remains of the current burst; see `workload.rs`.
     pub(crate) burst_left: u32,
     /// The ranges that the host reads before it issues any other request.
@@ -378,7 +378,7 @@ impl Sim {
         index: usize,
         volume: VolumeId,
         request: Request,
-        takeover: Option<BTreeMap<StoreId, Incarnation>>,
+        takeover: Option<BTreeMap<ReplicaId, Incarnation>>,
     ) {
         let submitted = self.on_reactor_of(index, volume, |io, client| {
             client.request(io, volume, request, takeover);
@@ -442,7 +442,11 @@ impl Sim {
         }
     }
 
-    pub(crate) fn verdict(&mut self, reply: Reply, isr: BTreeSet<StoreId>) -> Option<MetadVerdict> {
+    pub(crate) fn verdict(
+        &mut self,
+        reply: Reply,
+        isr: BTreeSet<ReplicaId>,
+    ) -> Option<MetadVerdict> {
         match reply {
             Reply::IsrSet(seq) => Some(MetadVerdict::Committed { seq, isr }),
             Reply::Stale { seq, isr } => Some(MetadVerdict::Stale { seq, isr }),
@@ -646,7 +650,7 @@ impl Sim {
         let volume = self.main_volume();
         let isr = &self.hosts[index].isr;
         let shards = (0..volume.map.shard_count()).map(shardmap::units::ShardIndex);
-        let lost = |store: &StoreId| {
+        let lost = |store: &ReplicaId| {
             let lost_at_ns = self.disk(self.bay_of(*store)).lost_at_ns;
             lost_at_ns.is_some_and(|at| at >= since_ns)
         };

@@ -9,7 +9,7 @@ use control_state::desired_state::{attachments_of_host, policy_of_host};
 use control_state::{Command, Reply};
 use host::{Effect, Event, Request, VolumeEvent};
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Epoch, Incarnation, Moment, StoreId, VolumeId};
+use shardmap::units::{Epoch, Incarnation, Moment, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
 
 /// How long the operator waits for a detach before restarting clientd.
@@ -171,7 +171,7 @@ impl Sim {
         &mut self,
         index: usize,
         grant: &AttachGrant,
-    ) -> Option<BTreeMap<StoreId, Incarnation>> {
+    ) -> Option<BTreeMap<ReplicaId, Incarnation>> {
         let now_ns = self.world.now_ns();
         let host = &mut self.hosts[index];
         if host.device.is_none() {

@@ -197,7 +197,8 @@ impl Sim {
             return matches!(command, Command::DeleteVolume { .. }).then_some(Rare::TrashExpired);
         };
         if let VolumeChange::Move { from, .. } = change {
-            let is_drained = state.admin_state_of(state.store(*from)?) == AdminState::Draining;
+            let is_drained =
+                state.admin_state_of(state.store(from.real_id())?) == AdminState::Draining;
             return Some(if is_drained {
                 Rare::Drained
             } else {

@@ -14,7 +14,7 @@ use crate::sim::task::{LossTask, Task};
 use control_state::{Command, Domain, NewSpaceLimits, Phase, Reply, Volume};
 use reactor::sim::Prng;
 use shardmap::map::Layout;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 const LOSS_SALT: u64 = 0x6c6f_7373_6573_0000;
@@ -139,7 +139,7 @@ impl Sim {
         losses.is_some_and(|it| it.lost_hosts.contains(&host))
     }
 
-    fn is_on_lost_server(&self, store: StoreId) -> bool {
+    fn is_on_lost_server(&self, store: ReplicaId) -> bool {
         self.server_is_lost(self.bay_of(store).server)
     }
 
@@ -260,7 +260,7 @@ impl Sim {
     /// Returns whether every shard keeps an in-sync replica. A replica slot counts only if all its stores remain,
     /// because during a move either of them may be the one that stays.
     fn survives_loss_of(&self, server: usize, volume: &Volume) -> bool {
-        let remains = |store: StoreId| {
+        let remains = |store: ReplicaId| {
             self.bay_of(store).server != server
                 && !self.is_on_lost_server(store)
                 && !volume.leaving.contains(&store)

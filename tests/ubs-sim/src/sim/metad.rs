@@ -10,7 +10,7 @@ use control_state::{
     apply,
 };
 use shardmap::level::Level;
-use shardmap::units::{Epoch, Generation, Lba, Nsid, ServerId, StoreId, VolumeId};
+use shardmap::units::{Epoch, Generation, Lba, Nsid, ReplicaId, ServerId, VolumeId};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
@@ -275,7 +275,7 @@ impl Sim {
         self.rare.add(Rare::RetainedForResilver, kept);
     }
 
-    fn on_isr_change(&mut self, volume: VolumeId, joined: &[StoreId]) {
+    fn on_isr_change(&mut self, volume: VolumeId, joined: &[ReplicaId]) {
         if volume == VOLUME {
             self.script_on_join(joined);
         } else if !self.neighbours.has(volume) {
@@ -431,7 +431,7 @@ impl Sim {
 pub(crate) fn replicas_of(
     volume: &Volume,
     block: u64,
-) -> impl Iterator<Item = (StoreId, Nsid)> + '_ {
+) -> impl Iterator<Item = (ReplicaId, Nsid)> + '_ {
     let map = &volume.map;
     let shard = map.shape.shard_of(Lba(block));
     let parts = volume

@@ -14,7 +14,7 @@ use crate::sim::security::has_same_keys;
 use crate::sim::task::Task;
 use control_state::{Command, Phase, Reply, RollbackEvent, State, Volume};
 use reactor::sim::Prng;
-use shardmap::units::{Nsid, StoreId, VolumeId};
+use shardmap::units::{Nsid, ReplicaId, VolumeId};
 use std::collections::BTreeMap;
 
 const SECOND_NS: u64 = 1_000_000_000;
@@ -117,7 +117,7 @@ impl Sim {
     }
 
     /// Returns whether there is a backup in which this member is not in sync.
-    pub(crate) fn backup_lacks(&self, member: StoreId) -> bool {
+    pub(crate) fn backup_lacks(&self, member: ReplicaId) -> bool {
         let latest = self.backups.as_ref().and_then(|b| b.latest.as_ref());
         latest.is_some_and(|b| !b.state.volumes[&VOLUME].isr.contains(&member))
     }
@@ -130,8 +130,10 @@ impl Sim {
             return true;
         }
         let is_in_backup = backup.volumes.get(&id).is_some_and(|v| v.seq == volume.seq);
-        let stamped = |(_, store, nsid): (u16, StoreId, Nsid)| {
-            let slice = self.with_store(store, |it| it.slice(nsid)).flatten();
+        let stamped = |(_, store, nsid): (u16, ReplicaId, Nsid)| {
+            let slice = self
+                .with_store(store.real_id(), |it| it.slice(nsid))
+                .flatten();
             let intact = slice.filter(|slice| !slice.incomplete);
             let is_current = intact.is_some_and(|s| s.stamp.seq == volume.seq || is_in_backup);
             !volume.isr.contains(&store) || is_current
@@ -196,7 +198,7 @@ impl Sim {
     }
 
     /// Counts whether the membership found on the stores is the restored one or a newer one.
-    pub(crate) fn note_found(&mut self, isr: &std::collections::BTreeSet<StoreId>) {
+    pub(crate) fn note_found(&mut self, isr: &std::collections::BTreeSet<ReplicaId>) {
         let found = if *isr == self.main_volume().isr {
             Rare::FoundAsInBackup
         } else {

@@ -10,7 +10,7 @@ use crate::sim::task::Task;
 use control_api::{MoveStage, MoveView};
 use control_state::{AdminState, Command, Domain, NewSpaceLimits, Reply, VolumeChange};
 use reactor::sim::Prng;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 /// Salts that give moves and drains random streams of their own.
@@ -121,7 +121,7 @@ impl Sim {
         let stores: Vec<StoreId> = self.metad.state.stores.keys().copied().collect();
         let map = &self.main_volume().map;
         let first = map.shape.stride;
-        let ours: Vec<StoreId> = map.slots().map(|(_, store)| store).collect();
+        let ours: Vec<ReplicaId> = map.slots().map(|(_, store)| store).collect();
         let Some(Moves { prng, .. }) = &mut self.moves else {
             return;
         };
@@ -146,7 +146,13 @@ impl Sim {
                 },
             )
         } else {
-            (VolumeChange::Move { from, to }, Rare::Moved)
+            (
+                VolumeChange::Move {
+                    from,
+                    to: to.first_replica(),
+                },
+                Rare::Moved,
+            )
         };
         let command = Command::ChangeVolume {
             volume: VOLUME,

@@ -12,7 +12,7 @@ use control_state::desired_state::offline_resilvers_of_server;
 use control_state::{AttachGrant, Command, RefusalCode, Reply};
 use reactor::sim::Prng;
 use shardmap::generations::{SnapshotReport, SnapshotStep};
-use shardmap::units::{Epoch, Generation, Moment, ServerId, StoreId, VolumeId};
+use shardmap::units::{Epoch, Generation, Moment, ReplicaId, ServerId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use storaged_core::offline_resilver::{AttachmentEnd, ResilverScheduler, Step};
 use storaged_shell::{OfflineResilverEvent, ReactorRequest, offline_resilver};
@@ -353,7 +353,7 @@ impl Sim {
         if let TraceEvent::Propose { .. } = what {
             self.rare.note(Rare::OfflineRemovedBlank);
             let volume = self.main_volume();
-            let is_offline = |store: &StoreId| !self.is_online(*store);
+            let is_offline = |store: &ReplicaId| !self.is_online(*store);
             let for_snapshot = volume.has_unfinished_snapshot() && volume.rollback.is_none();
             if for_snapshot && volume.isr.iter().any(is_offline) {
                 self.rare.note(Rare::OfflineDegraded);
@@ -445,7 +445,7 @@ impl Sim {
             return;
         }
         for block in self.oracle.touched() {
-            let mut first: Option<(StoreId, u64)> = None;
+            let mut first: Option<(ReplicaId, u64)> = None;
             for (store, nsid) in replicas_of(&volume, block) {
                 let is_complete = self.slice_is_incomplete(store, nsid) == Some(false);
                 let failed = self.has_failed(store, nsid, block, Generation(0));

@@ -15,7 +15,7 @@ use self::view::Request;
 use crate::sim::Sim;
 use crate::sim::bay::Bay;
 use clap::ValueEnum;
-use shardmap::units::{Generation, Lba, StoreId};
+use shardmap::units::{Generation, Lba, ReplicaId, StoreId};
 use std::collections::BTreeSet;
 use volume::{StoreState, TraceEvent, VolumeEvent};
 
@@ -94,7 +94,7 @@ impl Sim {
     }
 
     /// Records that a host was granted the volume.
-    pub(crate) fn record_grant(&mut self, host: usize, isr: &BTreeSet<StoreId>) {
+    pub(crate) fn record_grant(&mut self, host: usize, isr: &BTreeSet<ReplicaId>) {
         self.resilver_grant(host, isr);
         self.shard_grant(host, isr);
     }
@@ -127,9 +127,9 @@ impl Sim {
 
     /// Records the value that a store has kept, when it reopens after an unclean stop.
     pub(crate) fn record_crash(&mut self, bay: Bay) {
-        let store = self.disk(bay).store;
+        let store = self.disk(bay).store.map(StoreId::first_replica);
         let value = self.value_on(store);
-        let of_shard = |s: &StoreId| self.trace().is_some_and(|trace| trace.stores.contains(s));
+        let of_shard = |s: &ReplicaId| self.trace().is_some_and(|trace| trace.stores.contains(s));
         if let Some(store) = store.filter(of_shard) {
             match value {
                 Some(value) => {
@@ -142,8 +142,8 @@ impl Sim {
     }
 
     pub(crate) fn record_loss(&mut self, bay: Bay) {
-        let store = self.disk(bay).store;
-        let of_shard = |s: &StoreId| self.trace().is_some_and(|trace| trace.stores.contains(s));
+        let store = self.disk(bay).store.map(StoreId::first_replica);
+        let of_shard = |s: &ReplicaId| self.trace().is_some_and(|trace| trace.stores.contains(s));
         if let Some(store) = store.filter(of_shard) {
             self.resilver_loss(store);
             self.shard_loss(store);
@@ -192,7 +192,7 @@ impl Sim {
     fn client_event_of(&self, what: TraceEvent) -> Option<ClientEvent> {
         let ours = &self.recorder.as_ref()?.trace().stores;
         let all = &self.main_volume().map.stores;
-        let among = |members: volume::core::Members| -> BTreeSet<StoreId> {
+        let among = |members: volume::core::Members| -> BTreeSet<ReplicaId> {
             let stores = members.iter().filter_map(|at| all.get(at.index()).copied());
             stores.filter(|s| ours.contains(s)).collect()
         };
@@ -233,21 +233,21 @@ impl Sim {
         ours.contains(&store).then_some(seen)
     }
 
-    fn stores_of_block(&self) -> Vec<StoreId> {
+    fn stores_of_block(&self) -> Vec<ReplicaId> {
         let block = self.recorder.as_ref().map_or(0, |r| r.trace().block);
         let map = &self.main_volume().map;
         map.stores_of(map.shape.shard_of(Lba(block))).collect()
     }
 
     /// Returns the number of the write that a store holds for the block, if the store can be read.
-    fn value_on(&mut self, store: Option<StoreId>) -> Option<usize> {
+    fn value_on(&mut self, store: Option<ReplicaId>) -> Option<usize> {
         let (trace, store) = (self.recorder.as_ref()?.trace(), store?);
         let volume = self.main_volume();
         let (.., nsid) = volume
             .slices_by_slot()
             .find(|(_, other, _)| *other == store)?;
         let block = trace.block;
-        if self.with_store(store, |it| it.slice(nsid).is_none()) == Some(true) {
+        if self.with_store(store.real_id(), |it| it.slice(nsid).is_none()) == Some(true) {
             return Some(trace.number(0)); // the slice is not recreated yet
         }
         let value = self.peek(store, nsid, block, Generation(0)).ok()?; // the store may be offline
@@ -255,7 +255,7 @@ impl Sim {
     }
 
     /// Returns, as a TLA+ boolean, whether a host considers a store suspect after opening a session with it.
-    fn suspects(&self, host: usize, store: StoreId) -> &'static str {
+    fn suspects(&self, host: usize, store: ReplicaId) -> &'static str {
         let status = self.status_of(host);
         let suspect = status.is_some_and(|s| s.stores[&store].state == StoreState::Suspect);
         if suspect { "TRUE" } else { "FALSE" }

@@ -9,7 +9,7 @@ use crate::sim::bay::Bay;
 use crate::sim::task::Task;
 use control_state::Volume;
 use reactor::sim::{Image, Prng};
-use shardmap::units::{MembershipSeq, StoreId};
+use shardmap::units::{MembershipSeq, ReplicaId};
 use std::collections::BTreeMap;
 use store::Store;
 
@@ -45,17 +45,17 @@ impl Sim {
     }
 
     /// Returns whether a store may just have been reverted. It counts as in sync until that is detected.
-    pub(crate) fn is_revert_undetected(&self, volume: &Volume, store: StoreId) -> bool {
+    pub(crate) fn is_revert_undetected(&self, volume: &Volume, store: ReplicaId) -> bool {
         let disk = self.disk(self.bay_of(store));
         disk.is_reverted || self.wiped_at_seq == Some(volume.seq) && disk.lost_at_ns.is_some()
     }
 
     /// Returns whether a revert has brought back a slice that had been moved or deleted. The store keeps it, because it
     /// never deletes a slice that metad does not know (see docs/known-gaps.md).
-    pub(crate) fn has_slice_left_by_revert(&self, store: StoreId) -> bool {
+    pub(crate) fn has_slice_left_by_revert(&self, store: ReplicaId) -> bool {
         let is_unknown = |nsid| !self.metad.state.slices.contains_key(&nsid);
         let has_unknown = |it: &Store| it.slices().any(|slice| is_unknown(slice.spec.nsid));
-        self.reverts.is_some() && self.with_store(store, has_unknown) == Some(true)
+        self.reverts.is_some() && self.with_store(store.real_id(), has_unknown) == Some(true)
     }
 
     /// Drops the image of a bay that has received another disk, which may be smaller.

@@ -12,7 +12,7 @@ use crate::sim::task::{FaultEnd, Party, Task};
 use crate::sim::workload::{Kind, runs_of};
 use crate::stamp;
 use control_state::Volume;
-use shardmap::units::{Generation, Lba, Nsid, StoreId};
+use shardmap::units::{Generation, Lba, Nsid, ReplicaId};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use volume::StoreState;
 
@@ -215,7 +215,7 @@ impl Sim {
             .map(|(_, store, nsid)| (store, nsid));
         let nsids: std::collections::BTreeMap<_, _> = nsids.collect();
         let mut shards = (0..volume.map.shard_count()).map(shardmap::units::ShardIndex);
-        let blank = |store: &shardmap::units::StoreId| self.is_incomplete(*store, nsids[store]);
+        let blank = |store: &shardmap::units::ReplicaId| self.is_incomplete(*store, nsids[store]);
         let lost = shards.find(|shard| {
             let members = volume.map.stores_of(*shard);
             let mut in_sync = members.filter(|s| volume.isr.contains(s)).peekable();
@@ -368,12 +368,14 @@ impl Sim {
     /// Returns whether a store refuses to read a block, because its write has failed or its backup is lost.
     pub(crate) fn has_failed(
         &self,
-        store: StoreId,
+        store: ReplicaId,
         nsid: Nsid,
         block: u64,
         generation: Generation,
     ) -> bool {
-        let failed = self.with_store(store, |it| it.has_failed(nsid, Lba(block), generation));
+        let failed = self.with_store(store.real_id(), |it| {
+            it.has_failed(nsid, Lba(block), generation)
+        });
         failed == Some(true) || self.has_erased_backups(store, nsid)
     }
 
@@ -428,17 +430,18 @@ impl Sim {
     /// writes in flight.
     pub(crate) fn check_unmarked_equal(&mut self) {
         let volume = self.main_volume();
-        let counts = |(store, nsid): &(StoreId, Nsid)| {
+        let counts = |(store, nsid): &(ReplicaId, Nsid)| {
             volume.isr.contains(store) && self.slice_is_incomplete(*store, *nsid) == Some(false)
         };
         let differs = self.oracle.touched().into_iter().find(|block| {
             let members: Vec<_> = replicas_of(volume, *block).filter(counts).collect();
-            let unmarked = |(store, nsid): &(StoreId, Nsid)| {
-                let marked = self.with_store(*store, |it| it.is_marked(*nsid, Lba(*block)));
+            let unmarked = |(store, nsid): &(ReplicaId, Nsid)| {
+                let marked =
+                    self.with_store(store.real_id(), |it| it.is_marked(*nsid, Lba(*block)));
                 marked == Some(false) && !self.has_failed(*store, *nsid, *block, Generation(0))
             };
             let value =
-                |(store, nsid): &(StoreId, Nsid)| self.peek(*store, *nsid, *block, Generation(0));
+                |(store, nsid): &(ReplicaId, Nsid)| self.peek(*store, *nsid, *block, Generation(0));
             let differs = |m| value(m).is_err() || value(m) != value(&members[0]);
             members.iter().all(unmarked) && members.iter().any(differs)
         });
@@ -481,7 +484,7 @@ impl Sim {
     /// Reads a block of a generation (zero for the head) directly from a store's disk, and returns the ID of its write.
     pub(crate) fn peek(
         &self,
-        store: StoreId,
+        store: ReplicaId,
         nsid: Nsid,
         block: u64,
         generation: Generation,
@@ -493,7 +496,7 @@ impl Sim {
     pub(crate) fn peek_as(
         &self,
         stamped: Generation,
-        (store, nsid): (StoreId, Nsid),
+        (store, nsid): (ReplicaId, Nsid),
         block: u64,
         generation: Generation,
     ) -> Result<u64, String> {
@@ -506,7 +509,7 @@ impl Sim {
     /// Reads the bytes of a block directly from a store's disk, or from the bucket if the block is offloaded.
     pub(crate) fn peek_bytes(
         &self,
-        (store, nsid): (StoreId, Nsid),
+        (store, nsid): (ReplicaId, Nsid),
         block: u64,
         generation: Generation,
     ) -> Result<[u8; 4096], String> {
@@ -514,7 +517,9 @@ impl Sim {
             return offloaded;
         }
         let bay = self.bay_of(store);
-        let location = self.with_store(store, |it| it.device_offset(nsid, Lba(block), generation));
+        let location = self.with_store(store.real_id(), |it| {
+            it.device_offset(nsid, Lba(block), generation)
+        });
         let location = location.ok_or_else(|| format!("server {bay} has no store open"))?;
         let mut bytes = [0; 4096];
         if let Some(offset) = location.map_err(|fault| format!("server {bay}: {fault}"))? {
@@ -547,7 +552,7 @@ impl Sim {
         }
         let volume = self.main_volume();
         let marks = volume.slices_by_slot().filter_map(|(_, store, nsid)| {
-            let slice = self.with_store(store, |it| it.slice(nsid))??;
+            let slice = self.with_store(store.real_id(), |it| it.slice(nsid))??;
             (slice.mark_count > 0).then(|| format!("{store}: {}", slice.mark_count))
         });
         let marks: Vec<String> = marks.collect();

@@ -31,7 +31,7 @@ use crate::sim::task::{S3Task, Task};
 use control_state::{AdminState, Command, Domain, NewVolume, Reply, Volume};
 use reactor::sim::{Prng, SimWorld};
 use shardmap::map::Layout;
-use shardmap::units::{Nsid, StoreId, VolumeId};
+use shardmap::units::{Nsid, ReplicaId, VolumeId};
 use store::{PrepareOptions, Store};
 use uuid::Uuid;
 
@@ -139,7 +139,7 @@ impl S3Replicas {
 }
 
 /// Lists the S3 slices of a volume.
-pub(crate) fn s3_slices_of(volume: &Volume) -> impl Iterator<Item = (StoreId, Nsid)> + '_ {
+pub(crate) fn s3_slices_of(volume: &Volume) -> impl Iterator<Item = (ReplicaId, Nsid)> + '_ {
     let is_s3 = |slot| volume.map.group_of_slot(slot).replica_set.is_s3();
     let slices = volume
         .slices_by_slot()

@@ -22,7 +22,7 @@ use crate::sim::task::{CriticalMoment, Party, Task};
 use crate::sim::workload::Kind;
 use reactor::Errno;
 use reactor::sim::{Fault, FaultKind, Prng};
-use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, Generation, Lba, Nsid, StoreId};
+use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, Generation, Lba, Nsid, ReplicaId};
 use std::collections::BTreeSet;
 use volume::TraceEvent;
 
@@ -219,7 +219,7 @@ impl Sim {
         let block = touched[index(&mut self.scripts.prng, touched.len())];
         let volume = self.main_volume().clone();
         for (store, nsid) in replicas_of(&volume, block) {
-            let location = self.with_store(store, |it| {
+            let location = self.with_store(store.real_id(), |it| {
                 it.device_offset(nsid, Lba(block), Generation(0))
             });
             let Some(Ok(Some(offset))) = location.filter(|_| volume.isr.contains(&store)) else {
@@ -349,8 +349,8 @@ impl Sim {
     /// Returns whether any store of the volume has a write-intent bit set, or cannot be inspected.
     fn has_marks(&self) -> bool {
         let volume = self.main_volume();
-        let marks = |(_, store, nsid): (u16, StoreId, Nsid)| {
-            let slice = self.with_store(store, |it| it.slice(nsid))??;
+        let marks = |(_, store, nsid): (u16, ReplicaId, Nsid)| {
+            let slice = self.with_store(store.real_id(), |it| it.slice(nsid))??;
             Some(slice.mark_count)
         };
         volume.slices_by_slot().any(|part| marks(part) != Some(0))
@@ -390,7 +390,7 @@ impl Sim {
         let volume = self.main_volume();
         volume.slices_by_slot().any(|(_, store, nsid)| {
             let member = volume.isr.contains(&store);
-            let location = self.with_store(store, |it| {
+            let location = self.with_store(store.real_id(), |it| {
                 it.device_offset(nsid, Lba(block), Generation(0))
             });
             member && matches!(location, Some(Ok(Some(_))))
@@ -399,7 +399,7 @@ impl Sim {
 
     /// Handles a join that metad has recorded. A script may now crash the client and the other members, which alone
     /// could report what happened.
-    pub(crate) fn script_on_join(&mut self, joined: &[StoreId]) {
+    pub(crate) fn script_on_join(&mut self, joined: &[ReplicaId]) {
         let [store] = joined else {
             return;
         };
@@ -436,7 +436,7 @@ impl Sim {
     }
 
     /// Leaves a newly joined store as the only member for some seconds, before any older member knows of it.
-    fn leave_alone(&mut self, new_member: StoreId) {
+    fn leave_alone(&mut self, new_member: ReplicaId) {
         if self.new_member_script_is_due() && self.backup_lacks(new_member) {
             let bay = self.bay_of(new_member);
             self.rare.note(Rare::LeftAlone);

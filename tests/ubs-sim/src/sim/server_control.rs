@@ -10,7 +10,7 @@ use crate::sim::metad::{MetadRequest, Purpose, server_index};
 use crate::sim::task::{Party, Task};
 use control_state::desired_state::{known_hosts, policy_of_server, slices_of_server};
 use control_state::{Command, NewServer, RefusalCode, Reply};
-use shardmap::units::{Moment, StoreId};
+use shardmap::units::{Moment, ReplicaId};
 use std::net::SocketAddr;
 use storaged_core::{
     Answer, Effect, Event, Fault, MetadCall, RegisteredStore, Request, Server, ServerConfig,
@@ -343,7 +343,7 @@ impl Sim {
 
     /// Returns whether a store's server is registered and the store has not failed, regardless of what the leader
     /// believes.
-    pub(crate) fn is_online(&self, store: StoreId) -> bool {
+    pub(crate) fn is_online(&self, store: ReplicaId) -> bool {
         let server = &self.servers[self.bay_of(store).server];
         let mut reports = server.control.iter().flat_map(Server::reports);
         let fails = reports.any(|(_, id, failure)| id == store.real_id() && failure.is_some());

@@ -14,7 +14,7 @@ use crate::write_log::WriteLog;
 use control_state::{Command, Reply, Volume};
 use reactor::sim::Prng;
 use shardmap::generations::{SnapshotReport, SnapshotStep, VolumeGenerations};
-use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES, Generation, Lba, Nsid, StoreId, VolumeId};
+use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES, Generation, Lba, Nsid, ReplicaId, VolumeId};
 use std::collections::BTreeMap;
 use ubs_verify::SnapshotCandidates;
 
@@ -102,8 +102,8 @@ impl Sim {
     }
 
     /// Returns the generations of a slice, or `None` while its store is closed.
-    fn generations_of(&self, store: StoreId, nsid: Nsid) -> Option<VolumeGenerations> {
-        self.with_store(store, |it| it.generations(nsid))?
+    fn generations_of(&self, store: ReplicaId, nsid: Nsid) -> Option<VolumeGenerations> {
+        self.with_store(store.real_id(), |it| it.generations(nsid))?
     }
 
     /// Schedules the user's next action.
@@ -272,7 +272,8 @@ impl Sim {
         self.snapshots
             .deleted
             .extend(deleted.map(|snapshot| (generation, snapshot)));
-        let is_offline = |(_, store): (u16, StoreId)| self.with_store(store, |_| ()).is_none();
+        let is_offline =
+            |(_, store): (u16, ReplicaId)| self.with_store(store.real_id(), |_| ()).is_none();
         let volume = self.main_volume();
         if volume.map.slots().any(is_offline) || volume.out_of_sync().next().is_some() {
             self.rare.note(Rare::SnapshotDeletedWithoutAll);
@@ -515,12 +516,12 @@ impl Sim {
         self.read_everything();
     }
 
-    fn used_extents(&self, store: StoreId) -> Option<usize> {
+    fn used_extents(&self, store: ReplicaId) -> Option<usize> {
         let used = |it: &store::Store| {
             let usage = it.usage();
             (usage.capacity_bytes - usage.free_bytes) / u64::from(EXTENT_BYTES)
         };
-        let used = self.with_store(store, used)?;
+        let used = self.with_store(store.real_id(), used)?;
         Some(usize::try_from(used).expect("a small store"))
     }
 }

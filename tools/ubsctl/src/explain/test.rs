@@ -4,7 +4,7 @@ use super::*;
 use control_api::{NotRestored, Resilvers, VolumeReport};
 use shardmap::map::{Layout, Shape, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, VolumeId};
+use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ReplicaId, VolumeId};
 
 /// A context without resilvers or stores.
 pub(crate) const EMPTY_CLUSTER: ClusterContext<'static> = ClusterContext {
@@ -24,7 +24,7 @@ pub(crate) const EMPTY_CLUSTER: ClusterContext<'static> = ClusterContext {
 pub(crate) fn volume(in_sync: [bool; 3]) -> VolumeView {
     let slices = (0u16..).zip(in_sync).map(|(i, in_sync)| SliceView {
         nsid: Nsid(u32::from(i) + 1),
-        store: StoreId(u32::from(i) + 1),
+        store: ReplicaId(u32::from(i) + 1),
         server: ServerId(u32::from(i) + 1),
         server_name: format!("s{}", i + 1),
         address: ([127, 0, 0, 1], 4420).into(),
@@ -55,7 +55,7 @@ pub(crate) fn volume(in_sync: [bool; 3]) -> VolumeView {
         map: VolumeMap {
             size_blocks: 1 << 20,
             shape,
-            stores: (1..=3).map(StoreId).collect(),
+            stores: (1..=3).map(ReplicaId).collect(),
             replica_sets: Vec::new(),
             desired_replicas: 0,
             desired_stride_factor: 0,
@@ -196,7 +196,7 @@ fn the_remedy_for_a_failed_disk_of_a_running_server_is_replacement() {
 fn a_store_with_several_slices_is_named_once_by_its_store_id() {
     let mut v = volume([true, false, false]);
     v.slices[2] = SliceView {
-        store: StoreId(2).with_aliases().nth(1).unwrap(),
+        store: StoreId(2).replica_ids().nth(1).unwrap(),
         position: 2,
         ..v.slices[1].clone()
     };

@@ -121,7 +121,7 @@ fn note(m: &MoveView) -> Option<String> {
 fn row(m: &MoveView) -> Row {
     Row {
         name: match m.from {
-            FREE_SLOT => m.volume_name.clone(),
+            from if from == FREE_SLOT.real_id() => m.volume_name.clone(),
             from => format!("{}/{from}", m.volume_name),
         },
         cells: vec![

@@ -7,7 +7,7 @@ use crate::failure::Failure;
 use crate::output::{Format, or_dash, print_detail, print_line, size, table};
 use input::size::parse;
 use serde_json::{Value, json};
-use shardmap::units::{BLOCK_BYTES, StoreId};
+use shardmap::units::{BLOCK_BYTES, ReplicaId};
 use std::collections::BTreeSet;
 use transfer::compare::{self, Comparison, Finding, Found, replica_name};
 
@@ -106,7 +106,7 @@ fn range_json(found: &Found) -> Value {
     });
     match &found.what {
         Finding::Differs(groups) => {
-            let ids = |stores: &[_]| stores.iter().map(|s: &StoreId| s.0).collect::<Vec<_>>();
+            let ids = |stores: &[_]| stores.iter().map(|s: &ReplicaId| s.0).collect::<Vec<_>>();
             json["holders"] = groups.iter().map(|g| ids(g)).collect();
             json["odd"] = ids(&found.what.minority()).into();
         }

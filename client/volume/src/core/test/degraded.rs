@@ -8,7 +8,7 @@ use crate::core::{
     Answer, Command, CommandId, Effect, Event, Fault, HostFault, HostOpKind, Members, RequestId,
     StoreState, Timer, TraceEvent, Verdict,
 };
-use shardmap::units::{MembershipSeq, StoreId};
+use shardmap::units::{MembershipSeq, ReplicaId};
 
 /// Returns a script in which a member is offline and metad does not answer the removal.
 fn undecided() -> Script {
@@ -211,7 +211,7 @@ fn a_slow_member_is_removed() {
     let (mut script, late) = one_waits();
     let pings = script.timer(Timer::Slow);
     assert_eq!(script.answer_pings(pings), [ask(0, 0, &[0, 1])]);
-    let store = StoreId(3);
+    let store = ReplicaId(3);
     assert!(script.traced.contains(&TraceEvent::Slow { store }));
     let stamps = script.committed(0, 1, &[0, 1]);
     let ended = script.serve(stamps);

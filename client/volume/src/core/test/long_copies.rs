@@ -6,7 +6,7 @@ use super::script::{MS, Script, ask, config, done, grant, is_write, range, write
 use super::snapshots::steps;
 use crate::core::{Command, Effect, Event, HostOpKind, Progress, TraceEvent};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
-use shardmap::units::{BlockRange, Generation, StoreId};
+use shardmap::units::{BlockRange, Generation, ReplicaId};
 
 fn with(snapshots: &[u32]) -> VolumeGenerations {
     VolumeGenerations::of(4, snapshots.iter().map(|s| (*s, SnapshotState::Complete)))
@@ -81,7 +81,7 @@ fn progress_reports_name_the_snapshot_and_the_bytes_copied() {
     let (mut script, held) = copying_first_snapshot();
     script.now += 1_000 * MS;
     let progress = Progress {
-        store: StoreId(2),
+        store: ReplicaId(2),
         generation: Generation(1),
         bytes_total: 8192,
         bytes_done: 4096,

@@ -7,7 +7,7 @@ use crate::core::{
     Answer, Command, CopyId, Effect, Event, Fault, HostOpKind, Members, Payload, RequestId,
     TraceEvent,
 };
-use shardmap::units::{Generation, Lba, MembershipSeq, StoreId};
+use shardmap::units::{Generation, Lba, MembershipSeq, ReplicaId};
 
 const WHERE: fn() -> shardmap::units::BlockRange = || range(40, 2);
 
@@ -58,7 +58,7 @@ fn blocks_that_one_member_cannot_read_are_rewritten_from_the_other() {
     assert_eq!((to, *range, *from, *fua), (bad, WHERE(), into, true));
     assert_eq!(script.answer(write, Answer::Done), [Effect::DropCopy(copy)]);
     let repaired = TraceEvent::Repaired {
-        store: StoreId(u32::try_from(bad + 1).unwrap()),
+        store: ReplicaId(u32::try_from(bad + 1).unwrap()),
         lba: Lba(40),
         blocks: 2,
     };

@@ -13,7 +13,7 @@ use crate::core::{
 use shardmap::generations::{SnapshotState, SnapshotStep, VolumeGenerations};
 use shardmap::grant::StoreFindings;
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{Epoch, Generation, Incarnation, MembershipSeq, RegionIndex, StoreId};
+use shardmap::units::{Epoch, Generation, Incarnation, MembershipSeq, RegionIndex, ReplicaId};
 
 /// Starts a takeover. `trusted` lists the stores that the previous client trusted, with their incarnations.
 fn takeover(stores: u16, trusted: &[(usize, u64)]) -> Script {
@@ -28,7 +28,7 @@ fn takeover(stores: u16, trusted: &[(usize, u64)]) -> Script {
     script
 }
 
-fn suspects(script: &Script) -> Vec<StoreId> {
+fn suspects(script: &Script) -> Vec<ReplicaId> {
     let suspect = |event: &TraceEvent| {
         if let TraceEvent::Suspect { store, .. } = event {
             Some(*store)
@@ -88,7 +88,7 @@ fn a_store_that_restarted_while_the_client_was_down_is_removed_before_anything_i
     script.stores[1].incarnation = 2;
     assert_eq!(script.open(0), []);
     let ping = script.open(1);
-    assert_eq!(suspects(&script), [StoreId(2)]);
+    assert_eq!(suspects(&script), [ReplicaId(2)]);
     let asked = script.answer_pings(ping);
     let (request, seq, isr) = (RequestId(0), MembershipSeq(0), members(&[0]));
     assert_eq!(asked, [Effect::AskMetad { request, seq, isr }]);
@@ -178,7 +178,7 @@ fn a_restart_before_the_takeover_is_complete_counts_too() {
     script.step(Event::PathLost(Members::one(at(0))));
     script.stores[0].incarnation = 2;
     script.open(0);
-    assert_eq!(suspects(&script), [StoreId(1)]);
+    assert_eq!(suspects(&script), [ReplicaId(1)]);
 }
 
 /// Starts an attach whose grant comes from a metadata backup, with version 3 and all stores in sync.
@@ -380,7 +380,7 @@ fn a_snapshot_that_only_an_out_of_sync_store_has_dropped_is_found_and_then_delet
 
     // The holder reports the store for as long as metad lists the snapshot (rule T16).
     script.serve(verified);
-    let missing = Effect::Snapshot(Generation(1), SnapshotStep::Missing(StoreId(2)));
+    let missing = Effect::Snapshot(Generation(1), SnapshotStep::Missing(ReplicaId(2)));
     for _ in 0..2 {
         assert!(script.armed.remove(&Timer::Dropped).is_some());
         assert!(script.timer(Timer::Dropped).contains(&missing));
@@ -460,7 +460,10 @@ fn a_store_unknown_to_metad_can_be_declared_lost_in_a_widened_volume() {
         (grant.map.desired_replicas, grant.map.desired_stride_factor) = (2, 2);
         let layers: Vec<ReplicaSet> = ReplicaSet::with_stride_factor(2).collect();
         for slot in 0..8 {
-            let (store, layer) = (StoreId(1 + u32::from(slot)), layers[usize::from(slot / 4)]);
+            let (store, layer) = (
+                ReplicaId(1 + u32::from(slot)),
+                layers[usize::from(slot / 4)],
+            );
             grant.map.assign_slot(slot, store, layer);
         }
         let mut script = Script::with(config(1), grant);

@@ -5,14 +5,14 @@ use super::script::{
 };
 use crate::core::{Effect, Event};
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::StoreId;
+use shardmap::units::ReplicaId;
 
 /// Builds the event for these occupied replica slots. Store 1 has slot 0.
 fn slots(taken: &[usize], leaving: &[usize]) -> Event {
     let mut map = grant(2, 1).map;
     (0..2).for_each(|slot| map.free_slot(slot));
     for slot in taken {
-        let store = StoreId(u32::try_from(*slot).unwrap() + 1);
+        let store = ReplicaId(u32::try_from(*slot).unwrap() + 1);
         map.assign_slot(u16::try_from(*slot).unwrap(), store, ReplicaSet::FIRST);
     }
     Event::ReplicaSlots {

@@ -11,7 +11,7 @@ use crate::core::{Command, Effect, Event, Fault, Payload, StoreState, Timer};
 use crate::limits::RESTORE_TIMEOUT_MS;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{BlockRange, Generation, StoreId};
+use shardmap::units::{BlockRange, Generation, ReplicaId};
 
 fn is_presence(what: &Command) -> bool {
     matches!(what, Command::ReadPresence { .. })
@@ -275,7 +275,7 @@ fn a_resilver_to_an_s3_slice_does_not_wait_for_the_bucket() {
 #[test]
 fn a_full_replica_is_resilvered_before_an_s3_slice() {
     let mut granted = grant_with_s3(1, &[1]);
-    granted.map.assign_slot(2, StoreId(3), ReplicaSet(1));
+    granted.map.assign_slot(2, ReplicaId(3), ReplicaSet(1));
     granted.isr = members(&[0]);
     let mut script = Script::with(config(1), granted);
     script

@@ -11,7 +11,7 @@ use shardmap::map::{Layout, Shape, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{
     BlockRange, Blocks, EXTENT_BLOCKS, Epoch, Generation, Incarnation, Lba, MembershipSeq, Moment,
-    RegionIndex, StoreId, WriteTick,
+    RegionIndex, ReplicaId, WriteTick,
 };
 use std::collections::BTreeMap;
 
@@ -173,7 +173,7 @@ pub(super) fn grant(stores: u16, shards: u64) -> Grant {
             replicas: u8::try_from(stores).unwrap(),
             layout: Layout::Ring,
         },
-        stores: (1..=u32::from(stores)).map(StoreId).collect(),
+        stores: (1..=u32::from(stores)).map(ReplicaId).collect(),
         replica_sets: Vec::new(),
         desired_replicas: 0,
         desired_stride_factor: 0,
@@ -204,7 +204,7 @@ pub(super) fn grant_with_s3(full: u16, snapshots: &[u32]) -> Grant {
     let mut granted = grant(full, 1);
     granted
         .map
-        .assign_slot(full, StoreId(u32::from(full) + 1), ReplicaSet::S3);
+        .assign_slot(full, ReplicaId(u32::from(full) + 1), ReplicaSet::S3);
     granted.isr.insert(at(full.into()));
     granted.generations = complete_snapshots(snapshots);
     granted

@@ -12,7 +12,7 @@ use crate::limits::VIEW_TIMEOUT_MS;
 use shardmap::dirty::BlockSet;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::map::{Layout, Shape, VolumeMap};
-use shardmap::units::{BlockRange, Generation, Moment, RegionIndex, StoreId};
+use shardmap::units::{BlockRange, Generation, Moment, RegionIndex, ReplicaId};
 
 const SNAPSHOT: Generation = Generation(2);
 const ATTACH_WAIT_MS: u64 = 3_000;
@@ -40,7 +40,7 @@ impl Script {
                 replicas: 2,
                 layout: Layout::Ring,
             },
-            stores: [10, 11, 12].map(StoreId).to_vec(),
+            stores: [10, 11, 12].map(ReplicaId).to_vec(),
             replica_sets: Vec::new(),
             desired_replicas: 0,
             desired_stride_factor: 0,

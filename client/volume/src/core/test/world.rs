@@ -10,7 +10,7 @@ use crate::core::{
 use shardmap::generations::{SnapshotStep, VolumeGenerations};
 use shardmap::grant::StoreFindings;
 use shardmap::map::{Layout, Shape, VolumeMap};
-use shardmap::units::{Epoch, Generation, Incarnation, MembershipSeq, StoreId};
+use shardmap::units::{Epoch, Generation, Incarnation, MembershipSeq, ReplicaId};
 use std::collections::BTreeMap;
 
 /// Adds a line to the log, if logging is enabled.
@@ -139,7 +139,7 @@ enum SimEvent {
         found: Option<StoreFindings>,
         isr: Members,
         /// The stores in these replica slots, as the client knows them.
-        stores: Vec<StoreId>,
+        stores: Vec<ReplicaId>,
     },
     /// The host's outstanding requests are reissued to the new client.
     Reissue(u64),
@@ -235,7 +235,7 @@ pub(super) struct World {
     snapshots: snapshots::Snapshots,
     map: VolumeMap,
     /// The replica slot and the ID of a store that left the volume while it was offline.
-    left_offline: Option<(Position, StoreId)>,
+    left_offline: Option<(Position, ReplicaId)>,
     next_value: u64,
     next_op: u64,
     ops_left: u32,
@@ -267,7 +267,7 @@ impl World {
             layout: Layout::Ring,
         };
         let stores: Vec<_> = (0..u32::from(plan.stores))
-            .map(|s| StoreId(s + 1))
+            .map(|s| ReplicaId(s + 1))
             .collect();
         let mut world = Self {
             plan,

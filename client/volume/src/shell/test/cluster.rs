@@ -19,7 +19,7 @@ use shardmap::grant::IsrResponse;
 use shardmap::map::{Layout, Shape, VolumeMap};
 use shardmap::units::{
     BLOCK_BYTES, BlockRange, Blocks, Epoch, Generation, Incarnation, Lba, MembershipSeq, Nsid,
-    OpenId, RegionIndex, StoreId, VolumeId, WriteTick,
+    OpenId, RegionIndex, ReplicaId, VolumeId, WriteTick,
 };
 use slice::wire::{Opener, opcode};
 use slice::{Presence, Response, SliceStatus, show_ticket};
@@ -395,14 +395,18 @@ impl Cluster {
     }
 
     /// Returns the server, the store ID and the NSID of one store of a volume.
-    pub(super) fn locate(&self, volume: VolumeId, store: usize) -> (usize, StoreId, Nsid) {
+    pub(super) fn locate(&self, volume: VolumeId, store: usize) -> (usize, ReplicaId, Nsid) {
         let index = self.volumes().iter().position(|v| *v == volume).unwrap();
         let number = |n: usize| u32::try_from(n).unwrap();
         if self.servers.len() == 1 {
             let disk = number(index * STORES + store);
-            (0, StoreId(10 + disk), Nsid(1 + disk))
+            (0, ReplicaId(10 + disk), Nsid(1 + disk))
         } else {
-            (store, StoreId(10 + number(store)), Nsid(1 + number(index)))
+            (
+                store,
+                ReplicaId(10 + number(store)),
+                Nsid(1 + number(index)),
+            )
         }
     }
 

@@ -8,7 +8,7 @@ use control_api::{
 };
 use control_node::{Node, NodeConfig, RecoverError, StartError, recover};
 use control_state::{Command, HostId, NewHost, Phase, RefusalCode, Subject};
-use shardmap::units::StoreId;
+use shardmap::units::{ReplicaId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::rc::Rc;
@@ -43,7 +43,9 @@ fn a_volume_is_created_attached_detached_and_deleted() {
         assert!(wanted.volumes[0].wanted && wanted.volumes[0].ready);
         let grant = client.attach(VOLUME, host).await.unwrap();
         assert_eq!(grant.slices.len(), 3);
-        let without: BTreeSet<StoreId> = [servers[0].1, servers[1].1].into();
+        let without: BTreeSet<ReplicaId> = [servers[0].1, servers[1].1]
+            .map(StoreId::first_replica)
+            .into();
         let set = client
             .set_isr(VOLUME, grant.epoch, grant.seq, without.clone())
             .await;
@@ -51,7 +53,12 @@ fn a_volume_is_created_attached_detached_and_deleted() {
             panic!("{set:?}")
         };
         let stale = client
-            .set_isr(VOLUME, grant.epoch, grant.seq, [servers[0].1].into())
+            .set_isr(
+                VOLUME,
+                grant.epoch,
+                grant.seq,
+                [servers[0].1].map(StoreId::first_replica).into(),
+            )
             .await;
         assert_eq!(stale.unwrap(), IsrResponse::Stale { seq, isr: without });
         assert!(client.detach(VOLUME, grant.epoch).await.unwrap());

@@ -4,7 +4,7 @@ use crate::desired_state::slices_of_server;
 use crate::test::{self, TestCluster, VOL, requests};
 use crate::{Command, DesiredSlice, Origin, Phase, RefusalCode, Reply, SliceParent, VolumeChange};
 use shardmap::level::Level;
-use shardmap::units::{Generation, Nsid, ServerId, StoreId, VolumeId};
+use shardmap::units::{Generation, Nsid, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 const CLONE: VolumeId = VolumeId([9; 16]);
@@ -40,7 +40,7 @@ pub(in crate::apply) fn with_snapshot() -> TestCluster {
 fn remain(it: &mut TestCluster, stores: &[u32]) {
     let volume = &it.state.volumes[&VOL];
     let (epoch, seq) = (volume.epoch, volume.seq);
-    it.run(requests::set_isr(VOL, epoch, seq.0, test::stores(stores)));
+    it.run(requests::set_isr(VOL, epoch, seq.0, test::replicas(stores)));
 }
 
 pub(in crate::apply) fn desired(it: &TestCluster, volume: VolumeId) -> Vec<DesiredSlice> {
@@ -87,7 +87,7 @@ fn a_store_that_is_behind_is_not_waited_for_and_gets_an_incomplete_slice() {
     let mut it = with_snapshot();
     remain(&mut it, &[1, 2]);
     it.run(create(CLONE, "c", VOL, 1));
-    let in_sync: BTreeSet<StoreId> = [StoreId(1), StoreId(2)].into();
+    let in_sync: BTreeSet<ReplicaId> = [ReplicaId(1), ReplicaId(2)].into();
     assert_eq!(it.state.volumes[&CLONE].isr, in_sync);
     let slices = desired(&it, CLONE);
     let reported: Vec<bool> = slices.iter().map(|s| s.confirmed).collect();
@@ -113,7 +113,7 @@ fn joining_the_in_sync_set_confirms_the_slice() {
     it.confirm(slices[1].nsid);
     let grant = it.attach_volume(CLONE, 2);
     assert_eq!(grant.view, None);
-    let isr = [1, 2, 3].map(StoreId).into();
+    let isr = [1, 2, 3].map(ReplicaId).into();
     it.run(requests::set_isr(CLONE, grant.epoch, 1, isr));
     assert!(it.state.slices[&slices[2].nsid].confirmed);
 }

@@ -4,10 +4,10 @@
 use crate::apply::clone::test::create;
 use crate::desired_state::slices_of_server;
 use crate::placement::moves::{Move, MoveStatus, PlanInput, moves};
-use crate::test::{TestCluster, VOL, requests, server, store, stores, volume};
+use crate::test::{TestCluster, VOL, replicas, requests, server, store, stores, volume};
 use crate::{Command, NewSpaceLimits, NewVolume, Phase, RefusalCode, Reply, VolumeChange};
 use shardmap::level::Level;
-use shardmap::units::{BLOCK_BYTES, ServerId, StoreId, VolumeId};
+use shardmap::units::{BLOCK_BYTES, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 const CLONE: VolumeId = VolumeId([9; 16]);
@@ -57,7 +57,7 @@ fn confirm_slices(it: &mut TestCluster, seen: &PlanInput) {
     }
 }
 
-fn phase_and_isr(it: &TestCluster, id: VolumeId) -> (Phase, BTreeSet<StoreId>) {
+fn phase_and_isr(it: &TestCluster, id: VolumeId) -> (Phase, BTreeSet<ReplicaId>) {
     let volume = &it.state.volumes[&id];
     (volume.phase, volume.isr.clone())
 }
@@ -83,7 +83,7 @@ fn creating_clone() -> TestCluster {
 }
 
 fn move_replica(volume: VolumeId, from: u32, to: u32) -> Command {
-    let (from, to) = (StoreId(from), StoreId(to));
+    let (from, to) = (ReplicaId(from), ReplicaId(to));
     let change = VolumeChange::Move { from, to };
     Command::ChangeVolume { volume, change }
 }
@@ -91,17 +91,17 @@ fn move_replica(volume: VolumeId, from: u32, to: u32) -> Command {
 /// Removes stores 2 and 3 from the in-sync set of a new volume, as the leader does while they are offline.
 fn keep_only_store_1(it: &mut TestCluster, volume: VolumeId) {
     for store in [2, 3] {
-        let change = VolumeChange::RemoveReplica(StoreId(store));
+        let change = VolumeChange::RemoveReplica(ReplicaId(store));
         it.run(Command::ChangeVolume { volume, change });
     }
-    assert_eq!(phase_and_isr(it, volume), (Phase::Creating, stores(&[1])));
+    assert_eq!(phase_and_isr(it, volume), (Phase::Creating, replicas(&[1])));
 }
 
 #[test]
 fn a_new_volume_is_placed_again_when_its_store_is_offline() {
-    for (replicas, isr) in [(1, &[4][..]), (3, &[2, 3, 4])] {
-        let mut it = creating(replicas);
-        (u32::from(replicas) + 1..=4).for_each(|id| add_server(&mut it, id));
+    for (count, isr) in [(1, &[4][..]), (3, &[2, 3, 4])] {
+        let mut it = creating(count);
+        (u32::from(count) + 1..=4).for_each(|id| add_server(&mut it, id));
         let suspect = PlanInput {
             offline: BTreeSet::new(),
             ..offline(&[1])
@@ -109,7 +109,7 @@ fn a_new_volume_is_placed_again_when_its_store_is_offline() {
         assert_eq!(moves(&it.state, &suspect), [], "it may only be restarting");
         let before = it.state.volumes[&VOL].seq;
         assert_eq!(follow_plan(&mut it, &offline(&[1])), []);
-        assert_eq!(phase_and_isr(&it, VOL), (Phase::Ready, stores(isr)));
+        assert_eq!(phase_and_isr(&it, VOL), (Phase::Ready, replicas(isr)));
         assert!(it.state.volumes[&VOL].seq > before);
         assert!(slices_of_server(&it.state, ServerId(1))[0].remove);
     }
@@ -128,14 +128,17 @@ fn the_new_slice_is_created_complete_and_is_placed_again_if_its_store_fails_too(
     add_server(&mut it, 5);
     add_server(&mut it, 6);
     assert_eq!(follow_plan(&mut it, &offline(&[1, 2, 4])), []);
-    assert_eq!(phase_and_isr(&it, VOL), (Phase::Ready, stores(&[3, 5, 6])));
+    assert_eq!(
+        phase_and_isr(&it, VOL),
+        (Phase::Ready, replicas(&[3, 5, 6]))
+    );
 }
 
 #[test]
 fn without_a_spare_store_a_new_volume_starts_degraded() {
     let mut it = creating(3);
     assert_eq!(follow_plan(&mut it, &offline(&[1])), []);
-    assert_eq!(phase_and_isr(&it, VOL), (Phase::Ready, stores(&[2, 3])));
+    assert_eq!(phase_and_isr(&it, VOL), (Phase::Ready, replicas(&[2, 3])));
     assert!(
         slices_of_server(&it.state, ServerId(1))[0].confirmed,
         "it must be resilvered"
@@ -146,10 +149,10 @@ fn without_a_spare_store_a_new_volume_starts_degraded() {
 fn a_new_volume_keeps_all_replicas_of_a_shard_while_they_are_all_offline() {
     for (mut it, volume) in [(creating(3), VOL), (creating_clone(), CLONE)] {
         follow_plan(&mut it, &offline(&[1, 2, 3]));
-        let waiting = (Phase::Creating, stores(&[1, 2, 3]));
+        let waiting = (Phase::Creating, replicas(&[1, 2, 3]));
         assert_eq!(phase_and_isr(&it, volume), waiting);
         follow_plan(&mut it, &offline(&[1, 3]));
-        assert_eq!(phase_and_isr(&it, volume), (Phase::Ready, stores(&[2])));
+        assert_eq!(phase_and_isr(&it, volume), (Phase::Ready, replicas(&[2])));
     }
 }
 
@@ -159,7 +162,7 @@ fn a_new_volume_keeps_an_offline_replica_while_the_other_replicas_are_suspect() 
     let mut seen = offline(&[1, 2, 3]);
     seen.offline = stores(&[1]);
     follow_plan(&mut it, &seen);
-    assert_eq!(it.state.volumes[&VOL].isr, stores(&[1, 2, 3]));
+    assert_eq!(it.state.volumes[&VOL].isr, replicas(&[1, 2, 3]));
 }
 
 #[test]
@@ -176,7 +179,7 @@ fn the_only_replica_of_a_new_volume_waits_for_a_spare_store() {
         ),
         "{left:?}"
     );
-    let change = VolumeChange::RemoveReplica(StoreId(1));
+    let change = VolumeChange::RemoveReplica(ReplicaId(1));
     assert_eq!(
         it.refused(Command::ChangeVolume {
             volume: VOL,
@@ -186,7 +189,7 @@ fn the_only_replica_of_a_new_volume_waits_for_a_spare_store() {
     );
     add_server(&mut it, 2);
     follow_plan(&mut it, &offline(&[1]));
-    assert_eq!(phase_and_isr(&it, VOL), (Phase::Ready, stores(&[2])));
+    assert_eq!(phase_and_isr(&it, VOL), (Phase::Ready, replicas(&[2])));
 }
 
 #[test]
@@ -194,7 +197,7 @@ fn a_new_clone_starts_without_an_offline_store() {
     let mut it = creating_clone();
     add_server(&mut it, 4);
     follow_plan(&mut it, &offline(&[1]));
-    assert_eq!(phase_and_isr(&it, CLONE), (Phase::Ready, stores(&[2, 3])));
+    assert_eq!(phase_and_isr(&it, CLONE), (Phase::Ready, replicas(&[2, 3])));
 }
 
 #[test]
@@ -216,7 +219,7 @@ fn a_store_that_returns_replaces_the_last_in_sync_store_of_a_new_volume() {
 
         assert_eq!(follow_plan(&mut it, &seen), []);
         let (phase, isr) = phase_and_isr(&it, volume);
-        let isr: BTreeSet<StoreId> = isr.into_iter().map(StoreId::real_id).collect();
+        let isr: BTreeSet<StoreId> = isr.into_iter().map(ReplicaId::real_id).collect();
         assert_eq!((phase, isr), (Phase::Ready, stores(&[2])));
     }
 }
@@ -250,7 +253,7 @@ fn a_new_volume_is_ready_when_the_only_store_that_it_waits_for_is_declared_lost(
     confirm_slices(&mut it, &hung);
     assert_eq!(it.state.volumes[&VOL].phase, Phase::Creating);
     it.run(Command::DeclareStoreLost { store: StoreId(1) });
-    assert_eq!(phase_and_isr(&it, VOL), (Phase::Ready, stores(&[2, 3])));
+    assert_eq!(phase_and_isr(&it, VOL), (Phase::Ready, replicas(&[2, 3])));
 }
 
 /// Builds a new clone whose stores have all failed, and whose parent is in sync on store 4.
@@ -271,7 +274,7 @@ fn clone_behind_its_parent() -> (TestCluster, PlanInput) {
     );
     let parent = &it.state.volumes[&VOL];
     let (epoch, seq) = (parent.epoch, parent.seq.0);
-    it.run(requests::set_isr(VOL, epoch, seq, stores(&[1, 2, 3, 4])));
+    it.run(requests::set_isr(VOL, epoch, seq, replicas(&[1, 2, 3, 4])));
     (it, seen)
 }
 
@@ -279,7 +282,7 @@ fn clone_behind_its_parent() -> (TestCluster, PlanInput) {
 fn a_new_clone_whose_stores_have_all_failed_follows_its_parent() {
     let (mut it, seen) = clone_behind_its_parent();
     follow_plan(&mut it, &seen);
-    assert_eq!(phase_and_isr(&it, CLONE), (Phase::Ready, stores(&[4])));
+    assert_eq!(phase_and_isr(&it, CLONE), (Phase::Ready, replicas(&[4])));
 }
 
 #[test]
@@ -323,7 +326,7 @@ fn the_new_store_of_an_instant_restore_fetches_the_backup() {
             .as_ref()
             .unwrap()
             .stores,
-        stores(&[2, 3, 4])
+        replicas(&[2, 3, 4])
     );
 }
 
@@ -334,8 +337,8 @@ fn a_volume_of_a_restored_metad_keeps_its_stores() {
     add_server(&mut it, 4);
     it.run(Command::BeginLineage { lineage: 2 });
     let change = VolumeChange::Move {
-        from: StoreId(1),
-        to: StoreId(4),
+        from: ReplicaId(1),
+        to: ReplicaId(4),
     };
     assert_eq!(
         it.refused(Command::ChangeVolume {
@@ -345,7 +348,10 @@ fn a_volume_of_a_restored_metad_keeps_its_stores() {
         RefusalCode::NotReady
     );
     follow_plan(&mut it, &offline(&[1]));
-    assert_eq!(phase_and_isr(&it, VOL), (Phase::Ready, stores(&[1, 2, 3])));
+    assert_eq!(
+        phase_and_isr(&it, VOL),
+        (Phase::Ready, replicas(&[1, 2, 3]))
+    );
 }
 
 #[test]
@@ -354,7 +360,7 @@ fn level_12_does_not_place_a_volume_again() {
     it.run(Command::CreateVolume(volume("v")));
     add_server(&mut it, 4);
     assert_eq!(follow_plan(&mut it, &offline(&[1])), []);
-    let (from, to) = (StoreId(1), StoreId(4));
+    let (from, to) = (ReplicaId(1), ReplicaId(4));
     for change in [
         VolumeChange::Move { from, to },
         VolumeChange::RemoveReplica(from),
@@ -385,9 +391,9 @@ fn a_volume_grows_when_its_dead_store_has_been_replaced() {
         ..offline(&[1])
     };
     follow_plan(&mut it, &replaced);
-    it.run_offline_resilver(VOL, |isr| isr.remove(&StoreId(1)));
+    it.run_offline_resilver(VOL, |isr| isr.remove(&ReplicaId(1)));
     assert!(it.state.volumes[&VOL].growing_to.is_some());
-    it.run_offline_resilver(VOL, |isr| isr.insert(StoreId(4)));
+    it.run_offline_resilver(VOL, |isr| isr.insert(ReplicaId(4)));
     let volume = &it.state.volumes[&VOL];
     assert_eq!(
         (volume.growing_to, volume.map.size_blocks),

@@ -1,7 +1,7 @@
 //! Tests of the floors that end tickets, and of the policy of the data path.
 
 use crate::desired_state::{policy_of_host, policy_of_server, slices_of_server};
-use crate::fixtures::{TestCluster, VOL, requests, server, store, stores};
+use crate::fixtures::{TestCluster, VOL, replicas, requests, server, store};
 use crate::*;
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::units::{Epoch, ServerId, VolumeId};
@@ -92,13 +92,13 @@ fn the_ticket_of_an_offline_resilver_ends_with_it() {
     for is_preempted in [false, true] {
         let mut it = secured();
         let host = it.attach(1);
-        it.run(requests::set_isr(VOL, host.epoch, 1, stores(&[1, 2])));
+        it.run(requests::set_isr(VOL, host.epoch, 1, replicas(&[1, 2])));
         detach(&mut it, &host);
         let server = it.state.volumes[&VOL].offline_resilver.unwrap().server;
         let epoch = it
             .granted(requests::begin_offline_resilver(VOL, server))
             .epoch;
-        it.run(requests::set_isr(VOL, epoch, 2, stores(&[1, 2, 3])));
+        it.run(requests::set_isr(VOL, epoch, 2, replicas(&[1, 2, 3])));
         assert!(access(&it).admits_hold(epoch), "it still closes the slices");
         it.run(match is_preempted {
             true => requests::request_attach(VOL, 1),

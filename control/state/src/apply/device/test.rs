@@ -6,7 +6,7 @@ use crate::*;
 use SectorSize::{Bytes512, Bytes4096};
 use shardmap::device::{SectorSize, Via};
 use shardmap::level::Level;
-use shardmap::units::{Generation, StoreId, VolumeId};
+use shardmap::units::{Generation, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 
 const FIRST_SNAPSHOT: Origin = Origin {
@@ -223,7 +223,7 @@ fn front_ends_and_sector_sizes_need_level_13() {
     }
     let plain = Command::CreateVolume(volume("v"));
     assert_eq!(plain.required_level(), Level(11));
-    let (from, to) = (StoreId(1), StoreId(2));
+    let (from, to) = (ReplicaId(1), ReplicaId(2));
     let shard_group = lab().state.volumes[&VOL].map.group_of_slot(0);
     let last_of_12 = change(
         VOL,

@@ -1,7 +1,7 @@
 //! Tests of flattening a clone.
 
 use crate::apply::clone::test::{create, desired, gone, with_snapshot};
-use crate::test::{TestCluster, VOL, requests, stores};
+use crate::test::{TestCluster, VOL, replicas, requests};
 use crate::{Command, RefusalCode, Reply, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::{Generation, VolumeId};
@@ -73,7 +73,7 @@ fn a_store_that_leaves_the_in_sync_set_is_not_awaited() {
     let slots = volume.slices_by_slot().filter(|(_, store, _)| store.0 != 3);
     slots.for_each(|(slot, ..)| report(&mut it, slot.into()));
     assert!(is_clone(&it));
-    let remaining = stores(&[1, 2]);
+    let remaining = replicas(&[1, 2]);
     it.run(requests::set_isr(
         CLONE,
         volume.epoch,

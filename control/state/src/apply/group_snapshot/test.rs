@@ -248,7 +248,10 @@ fn a_storaged_that_is_about_to_detach_does_not_abort_the_group() {
     let first = it.attach_volume(VOL, 1).epoch;
     let nsid = it.state.volumes[&SECOND].slices[0];
     let store = it.state.slices[&nsid].store;
-    it.run(Command::ReportBlankSlice { store, nsid });
+    it.run(Command::ReportBlankSlice {
+        store: store.real_id(),
+        nsid,
+    });
     let (volume, epoch) = (SECOND, begin_offline_resilver(&mut it, SECOND));
     it.run(create());
     it.run(Command::Detach { volume, epoch });

@@ -17,7 +17,7 @@ const fn grow(size_bytes: u64) -> Command {
 fn has(it: &mut TestCluster, nsid: Nsid, size_blocks: u64) {
     let store = it.state.slices[&nsid].store;
     let confirm = Command::ConfirmSlice {
-        store,
+        store: store.real_id(),
         nsid,
         size_blocks,
     };

@@ -3,7 +3,7 @@
 mod lost_commands;
 
 use crate::desired_state::{attachments_of_host, slices_of_server, was_restored_between};
-use crate::test::{TestCluster, VOL, requests, server, stores};
+use crate::test::{TestCluster, VOL, replicas, requests, server};
 use crate::{Command, HostId, RefusalCode, Reply, VolumeChange, limits};
 use shardmap::generations::SnapshotState::{Complete, Pending};
 use shardmap::generations::VolumeGenerations;
@@ -34,7 +34,7 @@ fn verify_with(found: &VolumeGenerations, epoch: Epoch, found_seq: u64, isr: &[u
             seq: MembershipSeq(found_seq),
             generations: found.clone(),
         },
-        isr: stores(isr),
+        isr: replicas(isr),
     }
 }
 
@@ -117,7 +117,7 @@ fn the_holder_of_a_deleted_volume_is_fenced_from_level_13() {
     for level in [Level(12), Level(13)] {
         let mut it = TestCluster::at_level(level, 3);
         let epoch = Epoch::new(1, 1).unwrap();
-        let shrink = requests::set_isr(VOL, epoch, 1, stores(&[1, 2]));
+        let shrink = requests::set_isr(VOL, epoch, 1, replicas(&[1, 2]));
         for request in [shrink, verify(epoch, 4, &[2])] {
             if level == Level(12) {
                 assert_eq!(it.refused(request), RefusalCode::NotFound);
@@ -135,7 +135,7 @@ fn an_unverified_membership_changes_only_by_verification() {
     let is_told_unverified =
         |it: &TestCluster| attachments_of_host(&it.state, HostId(1))[0].unverified;
     assert!(is_told_unverified(&it));
-    let shrink = requests::set_isr(VOL, epoch, 1, stores(&[1, 2]));
+    let shrink = requests::set_isr(VOL, epoch, 1, replicas(&[1, 2]));
     assert_eq!(it.refused(shrink), RefusalCode::NotReady);
     let old = Epoch::new(1, 1).unwrap();
     assert_eq!(it.run(verify(old, 4, &[2])), Reply::Fenced { epoch });
@@ -144,11 +144,11 @@ fn an_unverified_membership_changes_only_by_verification() {
     let new = MembershipSeq(2 << 48);
     assert_eq!(it.run(verify(epoch, 4, &[2])), Reply::IsrSet(new));
     let volume = &it.state.volumes[&VOL];
-    assert_eq!((&volume.isr, volume.verified), (&stores(&[2]), true));
+    assert_eq!((&volume.isr, volume.verified), (&replicas(&[2]), true));
     assert!(!is_told_unverified(&it));
     let lost_answer = it.run(verify(epoch, 4, &[2]));
     assert_eq!(lost_answer, Reply::IsrSet(new));
-    let (seq, isr) = (new, stores(&[2]));
+    let (seq, isr) = (new, replicas(&[2]));
     assert_eq!(
         it.run(verify(epoch, 4, &[1, 2])),
         Reply::Stale { seq, isr },

@@ -6,29 +6,31 @@ mod world;
 use super::super::clone::test::create;
 use crate::desired_state::{slice_addresses, slices_of_server};
 use crate::placement::moves::{Move, MoveStatus, PlanInput, moves};
-use crate::test::{TestCluster, VOL, server, store, stores};
+use crate::test::{TestCluster, VOL, replicas, server, store, stores};
 use crate::*;
 use shardmap::grant::StoreFindings;
 use shardmap::map::FREE_SLOT;
-use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
+use shardmap::units::{
+    Epoch, Generation, MembershipSeq, Nsid, ReplicaId, ServerId, StoreId, VolumeId,
+};
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 const fn move_to(from: u32, to: u32) -> Command {
-    moving(StoreId(from), to)
+    moving(ReplicaId(from), to)
 }
 
-const fn moving(from: StoreId, to: u32) -> Command {
-    let to = StoreId(to);
+const fn moving(from: ReplicaId, to: u32) -> Command {
+    let to = ReplicaId(to);
     let change = VolumeChange::Move { from, to };
     let volume = VOL;
     Command::ChangeVolume { volume, change }
 }
 
 /// Returns the volume's alias of a store.
-fn named(it: &TestCluster, store: u32) -> StoreId {
+fn named(it: &TestCluster, store: u32) -> ReplicaId {
     let mut parts = it.state.volumes[&VOL].aliases_on(StoreId(store));
-    parts.next().unwrap_or(StoreId(store))
+    parts.next().unwrap_or(ReplicaId(store))
 }
 
 /// Builds five servers, and a volume on the first three that is attached to host 1.
@@ -101,7 +103,7 @@ fn the_replacement_joins_before_the_old_store_leaves() {
     let volume = &it.state.volumes[&VOL];
     assert!(volume.leaving.is_empty() && volume.slices.len() == 3);
     let set = &it.state.sets[&volume.set];
-    assert_eq!(set.stores, [1, 4, 3].map(StoreId));
+    assert_eq!(set.stores, [1, 4, 3].map(ReplicaId));
     assert_eq!(it.state.sets.len(), 1);
 
     let old = slices_of_server(&it.state, ServerId(2)).remove(0);
@@ -177,7 +179,7 @@ fn a_volume_that_waits_for_a_dead_store_to_grow_moves_away_from_it_and_grows() {
         size_bytes: 2 << 30,
     });
     let confirm = |it: &mut TestCluster, store| {
-        let of_store = |s: &Slice| s.store == StoreId(store);
+        let of_store = |s: &Slice| s.store == ReplicaId(store);
         let slices = &it.state.slices;
         let nsid = *slices.iter().find(|(_, s)| of_store(s)).unwrap().0;
         let (store, size_blocks) = (StoreId(store), (2 << 30) / 4096);
@@ -291,7 +293,10 @@ fn a_slot_is_not_reused_until_its_slice_is_removed() {
         if turn % 4 == 3 {
             for (nsid, _) in left {
                 let store = it.state.slices[&nsid].store;
-                it.run(Command::ConfirmSliceGone { store, nsid });
+                it.run(Command::ConfirmSliceGone {
+                    store: store.real_id(),
+                    nsid,
+                });
             }
         }
     }
@@ -350,7 +355,10 @@ fn a_deleted_volume_waits_for_stores_that_it_had_left() {
     assert_eq!(slices.len(), 4);
     for (nsid, store) in slices {
         assert!(it.state.volumes.contains_key(&VOL));
-        it.run(Command::ConfirmSliceGone { store, nsid });
+        it.run(Command::ConfirmSliceGone {
+            store: store.real_id(),
+            nsid,
+        });
     }
     assert!(it.state.volumes.is_empty());
 }
@@ -397,8 +405,8 @@ fn a_volume_moves_with_its_clone() {
     let move_clone = Command::ChangeVolume {
         volume: clone,
         change: VolumeChange::Move {
-            from: StoreId(2),
-            to: StoreId(4),
+            from: ReplicaId(2),
+            to: ReplicaId(4),
         },
     };
     let steps = |it: &TestCluster| {
@@ -411,8 +419,8 @@ fn a_volume_moves_with_its_clone() {
         steps.collect::<BTreeMap<_, _>>()
     };
     let (next, running) = (
-        MoveStatus::Next(StoreId(4)),
-        MoveStatus::Running(StoreId(4)),
+        MoveStatus::Next(ReplicaId(4)),
+        MoveStatus::Running(ReplicaId(4)),
     );
     let both = |volume, of_clone| BTreeMap::from([(VOL, volume), (clone, of_clone)]);
 
@@ -442,7 +450,7 @@ fn a_volume_moves_with_its_clone() {
             volume: clone,
             epoch,
             seq,
-            new_isr: stores(isr),
+            new_isr: replicas(isr),
         });
     };
     clone_has(&mut it, &[1, 2, 3, 4]);
@@ -473,7 +481,7 @@ fn a_clone_does_not_follow_to_a_cordoned_or_draining_store() {
             ..PlanInput::default()
         };
         let mut planned = moves(&it.state, &seen).into_iter();
-        let ours = planned.find(|m| (m.volume, m.from) == (clone, StoreId(2)));
+        let ours = planned.find(|m| (m.volume, m.from) == (clone, ReplicaId(2)));
         ours.expect("it leaves").step
     };
     let stands = |it: &mut TestCluster, admin_state| {
@@ -485,12 +493,12 @@ fn a_clone_does_not_follow_to_a_cordoned_or_draining_store() {
     assert!(matches!(step(&it, &[2]), MoveStatus::Stuck(_)));
     stands(&mut it, AdminState::Active);
     let next = step(&it, &[2]);
-    assert_eq!(next, MoveStatus::Next(StoreId(4)));
-    let (from, to) = (StoreId(2), StoreId(4));
+    assert_eq!(next, MoveStatus::Next(ReplicaId(4)));
+    let (from, to) = (ReplicaId(2), ReplicaId(4));
     let change = VolumeChange::Move { from, to };
     let volume = clone;
     it.run(Command::ChangeVolume { volume, change });
-    assert_eq!(step(&it, &[2, 4]), MoveStatus::Running(StoreId(4)));
+    assert_eq!(step(&it, &[2, 4]), MoveStatus::Running(ReplicaId(4)));
 }
 
 /// The first store is lost, and then its replacement, while the clone is still moving there.
@@ -503,7 +511,7 @@ fn a_clone_does_not_block_the_replacement_of_a_lost_target() {
     it.confirm_all();
     it.run(move_to(2, 4));
     set_isr(&mut it, epoch, &[1, 2, 3, 4]);
-    let (from, to) = (StoreId(2), StoreId(4));
+    let (from, to) = (ReplicaId(2), ReplicaId(4));
     let change = VolumeChange::Move { from, to };
     let volume = clone;
     it.run(Command::ChangeVolume { volume, change });
@@ -511,7 +519,7 @@ fn a_clone_does_not_block_the_replacement_of_a_lost_target() {
     assert_eq!(it.run(move_to(2, 5)), Reply::Done);
     let lies_on = |it: &TestCluster, id, store| {
         let volume = &it.state.volumes[&id];
-        volume.map.slot_of(StoreId(store)).is_some()
+        volume.map.slot_of(ReplicaId(store)).is_some()
     };
     for id in [VOL, clone] {
         assert_eq!([2, 4].map(|s| lies_on(&it, id, s)), [true, false]);
@@ -529,7 +537,7 @@ fn a_clone_being_deleted_does_not_block_the_replacement_of_a_lost_target() {
     it.confirm_all();
     it.run(move_to(2, 4));
     set_isr(&mut it, epoch, &[1, 2, 3, 4]);
-    let (from, to) = (StoreId(2), StoreId(4));
+    let (from, to) = (ReplicaId(2), ReplicaId(4));
     let change = VolumeChange::Move { from, to };
     let volume = clone;
     it.run(Command::ChangeVolume { volume, change });
@@ -546,7 +554,7 @@ fn delete_clone(it: &mut TestCluster, clone: VolumeId, gone_from: u32) {
         with_snapshots: false,
     });
     let store = StoreId(gone_from);
-    let its = |s: &Slice| s.volume == clone && s.store == store;
+    let its = |s: &Slice| s.volume == clone && s.store.real_id() == store;
     let found = it.state.slices.iter().find(|(_, s)| its(s));
     let nsid = *found.expect("it has a slice").0;
     it.run(Command::ConfirmSliceGone { store, nsid });
@@ -582,7 +590,7 @@ fn a_joining_store_with_a_clone_is_removed_after_the_clone_has_moved() {
     it.run(create(clone, "c", VOL, 1));
     it.confirm_all();
     let map = &it.state.volumes[&clone].map;
-    assert_eq!(map.slot_of(StoreId(2)), None, "one of two that are out");
+    assert_eq!(map.slot_of(ReplicaId(2)), None, "one of two that are out");
     it.run(move_to(2, 5));
     assert_eq!(slots(&it), [1, 2, 3, 0, 4, 0, 0, 5]);
     set_isr(&mut it, epoch, &[1, 3, 5]);
@@ -593,7 +601,7 @@ fn a_joining_store_with_a_clone_is_removed_after_the_clone_has_moved() {
     };
     let planned = moves(&it.state, &seen);
     let ours = planned.iter().find(|m| m.volume == clone);
-    assert_eq!(ours.map(|m| &m.step), Some(&MoveStatus::Next(StoreId(5))));
+    assert_eq!(ours.map(|m| &m.step), Some(&MoveStatus::Next(ReplicaId(5))));
 }
 
 /// The parent had left the store before, and now uses an alias for it.
@@ -603,14 +611,14 @@ fn a_clone_does_not_wait_for_an_offline_store_that_its_parent_returned_to() {
     with_snapshot(&mut it, epoch);
     moved(&mut it, epoch, 2, 4);
     moved(&mut it, epoch, 4, 2);
-    assert_ne!(named(&it, 2), StoreId(2));
+    assert_ne!(named(&it, 2), ReplicaId(2));
     let clone = VolumeId([9; 16]);
     let mut create = create(clone, "c", VOL, 1);
     if let Command::CreateClone { avoid, .. } = &mut create {
         avoid.insert(StoreId(2));
     }
     it.run(create);
-    assert_eq!(it.state.volumes[&clone].isr, stores(&[1, 3]));
+    assert_eq!(it.state.volumes[&clone].isr, replicas(&[1, 3]));
 }
 
 /// The clone is placed on stores that are not leaving.
@@ -646,7 +654,10 @@ fn moves_on(it: &mut TestCluster, epoch: Epoch, turn: usize) -> u32 {
     let left = it.state.slices.iter().filter(|(_, s)| s.dropped);
     let left: Vec<_> = left.map(|(nsid, s)| (*nsid, s.store)).collect();
     for (nsid, store) in left {
-        it.run(Command::ConfirmSliceGone { store, nsid });
+        it.run(Command::ConfirmSliceGone {
+            store: store.real_id(),
+            nsid,
+        });
     }
     to
 }
@@ -703,7 +714,7 @@ fn verify(it: &mut TestCluster, isr: &[u32]) {
         seq: MembershipSeq(seq.0 + 1),
         generations: head,
     };
-    let (volume, isr) = (VOL, stores(isr));
+    let (volume, isr) = (VOL, replicas(isr));
     let reply = it.run(Command::VerifyMembership {
         volume,
         epoch,
@@ -746,14 +757,14 @@ fn no_replica_of_an_unverified_clone_is_removed_with_that_of_its_parent() {
     it.confirm_all();
     it.run(move_to(2, 4));
     set_isr(&mut it, epoch, &[1, 2, 3, 4]);
-    let (from, to) = (StoreId(2), StoreId(4));
+    let (from, to) = (ReplicaId(2), ReplicaId(4));
     let change = VolumeChange::Move { from, to };
     let volume = clone;
     it.run(Command::ChangeVolume { volume, change });
     it.run(Command::BeginLineage { lineage: 2 });
     verify(&mut it, &[1, 3]);
     assert_eq!(it.run(move_to(2, 5)), Reply::Done);
-    let stays = it.state.volumes[&clone].map.slot_of(StoreId(4));
+    let stays = it.state.volumes[&clone].map.slot_of(ReplicaId(4));
     assert!(stays.is_some());
 }
 

@@ -1,11 +1,11 @@
 //! Tests of assigning and running offline resilvers.
 
 use crate::desired_state::{known_hosts, offline_resilvers_of_server};
-use crate::test::{TestCluster, VOL, requests, store, stores};
+use crate::test::{TestCluster, VOL, replicas, requests, store, stores};
 use crate::{Command, OfflineResilver, RefusalCode, Reply, VolumeChange};
 use shardmap::grant::StoreFindings;
 use shardmap::level::Level;
-use shardmap::units::{Epoch, MembershipSeq, Nsid, ServerId, StoreId};
+use shardmap::units::{Epoch, MembershipSeq, Nsid, ReplicaId, ServerId, StoreId};
 use std::collections::BTreeSet;
 
 /// Builds a detached volume with stores 1 and 3 in sync.
@@ -25,7 +25,7 @@ fn degraded() -> TestCluster {
 }
 
 fn isr(epoch: Epoch, seq: u64, of: &[u32]) -> Command {
-    requests::set_isr(VOL, epoch, seq, stores(of))
+    requests::set_isr(VOL, epoch, seq, replicas(of))
 }
 
 fn offline_resilver(it: &TestCluster) -> Option<OfflineResilver> {
@@ -50,13 +50,18 @@ fn the_grant_of_an_offline_resilver_lists_the_lost_stores_of_the_volume() {
     let mut it = degraded();
     let server = offline_resilver(&it).unwrap().server;
     let isr = it.state.volumes[&VOL].isr.clone();
-    let without: BTreeSet<StoreId> = isr.iter().copied().take(1).chain([StoreId(99)]).collect();
+    let without: BTreeSet<StoreId> = isr
+        .iter()
+        .map(|s| s.real_id())
+        .take(1)
+        .chain([StoreId(99)])
+        .collect();
     let grant = it.granted(Command::BeginOfflineResilver {
         volume: VOL,
         server,
         without: without.clone(),
     });
-    assert_eq!(grant.declared_lost, &isr & &without);
+    assert_eq!(grant.declared_lost, isr.iter().copied().take(1).collect());
     assert_eq!(grant.declared_lost.len(), 1);
 }
 
@@ -94,7 +99,7 @@ fn a_detached_volume_with_a_stale_replica_is_resilvered_and_released() {
 /// Reports that the slice on store 2 is blank.
 fn report(it: &mut TestCluster) {
     let all = &it.state.slices;
-    let of_two = all.iter().find(|(_, slice)| slice.store == StoreId(2));
+    let of_two = all.iter().find(|(_, slice)| slice.store == ReplicaId(2));
     let nsid = *of_two.expect("a slice each").0;
     let (store, blank) = (StoreId(2), Reply::Done);
     assert_eq!(it.run(Command::ReportBlankSlice { store, nsid }), blank);
@@ -255,7 +260,7 @@ fn verify(it: &mut TestCluster, epoch: Epoch) -> Reply {
         epoch,
         seq,
         found,
-        isr: stores(&[1, 2, 3]),
+        isr: replicas(&[1, 2, 3]),
     })
 }
 
@@ -288,7 +293,10 @@ fn after_a_restore_an_offline_store_is_not_treated_as_lost() {
         server,
         without: stores(&[2]),
     });
-    assert_eq!((grant.verified, grant.declared_lost), (false, stores(&[])));
+    assert_eq!(
+        (grant.verified, grant.declared_lost),
+        (false, replicas(&[]))
+    );
 }
 
 #[test]

@@ -230,5 +230,5 @@ fn a_clone_does_not_wait_for_offline_servers_if_others_have_its_data() {
     all_away.run(without(&[1, 2, 3]));
     assert_eq!(all_away.state.volumes[&CLONE].isr.len(), 3);
     it.run(without(&[2]));
-    assert_eq!(it.state.volumes[&CLONE].isr, crate::test::stores(&[1, 3]));
+    assert_eq!(it.state.volumes[&CLONE].isr, crate::test::replicas(&[1, 3]));
 }

@@ -1,12 +1,12 @@
 //! Tests of rolling a volume back.
 
 use crate::desired_state::{attachments_of_host, offline_resilvers_of_server};
-use crate::test::{TestCluster, VOL, requests, server, store, stores};
+use crate::test::{TestCluster, VOL, replicas, requests, server, store};
 use crate::{
     Command, DesiredOfflineResilver, HostId, Phase, RefusalCode, Reply, Rollback, VolumeChange,
 };
 use shardmap::generations::SnapshotState;
-use shardmap::units::{Epoch, Generation, StoreId};
+use shardmap::units::{Epoch, Generation, ReplicaId};
 
 const GOOD: Generation = Generation(1);
 
@@ -180,7 +180,7 @@ fn a_lost_store_is_replaced_during_a_rollback() {
     it.run(server(4));
     it.run(store(4, 4));
     it.run(roll_back(GOOD, "bad"));
-    let (from, to) = (StoreId(3), StoreId(4));
+    let (from, to) = (ReplicaId(3), ReplicaId(4));
     let change = VolumeChange::Move { from, to };
     let replace = Command::ChangeVolume {
         volume: VOL,
@@ -190,7 +190,7 @@ fn a_lost_store_is_replaced_during_a_rollback() {
 
     let epoch = taken(&mut it);
     let seq = it.state.volumes[&VOL].seq.0;
-    it.run(requests::set_isr(VOL, epoch, seq, stores(&[1, 2])));
+    it.run(requests::set_isr(VOL, epoch, seq, replicas(&[1, 2])));
     let due_index = reported(&it).unwrap().due_index;
     assert_eq!(it.run(replace), Reply::Done);
     assert!(reported(&it).unwrap().due_index > due_index);

@@ -9,7 +9,7 @@ use crate::placement::replication::s3_replica::check_domains;
 use crate::query::not_ready;
 use crate::refusal::{Refusal, RefusalCode};
 use shardmap::level::Level;
-use shardmap::units::StoreId;
+use shardmap::units::ReplicaId;
 
 pub(crate) fn check_new_volume(state: &State, new: &NewVolume) -> Result<(), Refusal> {
     if new.s3_replica.is_empty() {
@@ -74,9 +74,9 @@ fn open_access(name: &str) -> Refusal {
 pub(crate) fn check_not_needed_for_s3(
     state: &State,
     volume: &Volume,
-    store: StoreId,
+    store: ReplicaId,
 ) -> Result<(), Refusal> {
-    let (name, on) = (&volume.name, state.store_name(store));
+    let (name, on) = (&volume.name, state.store_name(store.real_id()));
     let (sentence, remedy) = if volume.awaits_s3_replica(store) {
         (
             format!(

@@ -7,10 +7,10 @@ use crate::apply::clone::test::create;
 use crate::desired_state::slices_of_server;
 use crate::fixtures::s3_replica::{BUCKET, backed_up, change, new_volume, set_s3_replica};
 use crate::placement::moves::{MoveStatus, PlanInput, moves};
-use crate::test::{TestCluster, VOL, requests, server, store, stores, volume};
+use crate::test::{TestCluster, VOL, replicas, requests, server, store, stores, volume};
 use crate::*;
 use shardmap::level::Level;
-use shardmap::units::{Generation, ServerId, StoreId, VolumeId};
+use shardmap::units::{Generation, ReplicaId, ServerId, StoreId, VolumeId};
 
 const CLONE: VolumeId = VolumeId([9; 16]);
 
@@ -242,7 +242,7 @@ fn the_bucket_the_stride_and_the_gateway_stay_while_there_is_an_s3_replica() {
         it.refused(change(VOL, VolumeChange::MinInSync(2))),
         RefusalCode::Invalid
     );
-    for store in [1, 2].map(StoreId) {
+    for store in [1, 2].map(ReplicaId) {
         assert_eq!(
             it.refused(change(VOL, VolumeChange::RemoveReplica(store))),
             RefusalCode::LastReplica

@@ -1,7 +1,7 @@
 //! Tests of creating, completing and deleting snapshots.
 
 use crate::desired_state::{attachments_of_host, offline_resilvers_of_server, slices_of_server};
-use crate::test::{TestCluster, VOL, requests, stores};
+use crate::test::{TestCluster, VOL, replicas, requests};
 use crate::{Command, HostId, RefusalCode, Reply, limits};
 use shardmap::generations::{SNAPSHOTS_MAX, SnapshotState, VolumeGenerations};
 use shardmap::grant::StoreFindings;
@@ -169,7 +169,7 @@ fn a_storaged_completes_the_snapshot_of_a_detached_volume() {
 fn a_snapshot_triggers_an_immediate_retry_of_the_offline_resilver() {
     let mut it = ready();
     let epoch = it.attach(1).epoch;
-    it.run(requests::set_isr(VOL, epoch, 1, stores(&[1, 3])));
+    it.run(requests::set_isr(VOL, epoch, 1, replicas(&[1, 3])));
     it.run(Command::ClearDesiredAttachment { volume: VOL });
     it.run(Command::Detach { volume: VOL, epoch });
     let before = it.state.volumes[&VOL].offline_resilver.unwrap();
@@ -193,7 +193,7 @@ fn a_restored_state_drops_and_creates_no_snapshot_before_it_is_verified() {
         None
     );
     let epoch = it.attach(1).epoch;
-    let isr = stores(&[1, 2, 3]);
+    let isr = replicas(&[1, 2, 3]);
     it.run(Command::VerifyMembership {
         volume: VOL,
         epoch,

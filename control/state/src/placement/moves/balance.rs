@@ -8,7 +8,7 @@ use super::{PlanInput, is_moving};
 use crate::model::{AdminState, State, Store, Volume};
 use crate::query::{may_move, may_take, replica_bytes};
 use shardmap::map::ShardGroup;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ const EXAMINED_MAX: usize = 20_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RebalanceMove {
     pub(super) volume: VolumeId,
-    pub(super) from: StoreId,
+    pub(super) from: ReplicaId,
     pub(super) to: StoreId,
     pub(super) bytes: u64,
     /// False while one of the stores may not have reported an earlier move yet.
@@ -166,7 +166,7 @@ impl<'a> Loads<'a> {
         let mut parts: Vec<_> = volume.slices_by_slot().collect();
         parts.sort_unstable_by_key(|(.., nsid)| *nsid);
         let parts = parts.into_iter();
-        let stay: BTreeMap<ShardGroup, StoreId> = parts
+        let stay: BTreeMap<ShardGroup, ReplicaId> = parts
             .map(|(slot, store, _)| (volume.map.group_of_slot(slot), store))
             .collect();
         let has_just_arrived =

@@ -3,7 +3,7 @@
 use super::PlanInput;
 use crate::model::{State, Store, Volume};
 use crate::refusal::{Refusal, RefusalCode};
-use shardmap::units::{StoreId, VolumeId, format_bytes};
+use shardmap::units::{ReplicaId, StoreId, VolumeId, format_bytes};
 use std::iter::Sum;
 use std::ops::Add;
 
@@ -169,7 +169,7 @@ pub(super) fn no_capacity_for_clone(state: &State, clone: &Volume, lacks: &Short
 pub(super) fn no_target(
     state: &State,
     id: VolumeId,
-    leaves: Option<StoreId>,
+    leaves: Option<ReplicaId>,
     own: Need,
     all: Need,
     full: &[Shortfall],
@@ -177,7 +177,7 @@ pub(super) fn no_target(
     const NAMED_MAX: usize = 4;
     let what = match leaves {
         None => "hold another replica".to_owned(),
-        Some(from) => format!("replace {}", state.store_name(from)),
+        Some(from) => format!("replace {}", state.store_name(from.real_id())),
     };
     let named = full
         .iter()

@@ -7,7 +7,7 @@ use crate::query::{clones_on, successor};
 use crate::refusal::Refusal;
 use shardmap::level::Level;
 use shardmap::map::ShardGroup;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Finds the stores that a parent can leave only after its clones have moved. The result is cached for each parent,
@@ -16,12 +16,12 @@ pub(super) struct CloneMoves<'a> {
     pub(super) state: &'a State,
     pub(super) input: &'a PlanInput,
     pub(super) drained: &'a BTreeSet<StoreId>,
-    pub(super) found: BTreeMap<VolumeId, Vec<StoreId>>,
+    pub(super) found: BTreeMap<VolumeId, Vec<ReplicaId>>,
 }
 
 impl CloneMoves<'_> {
     /// Returns the stores that a clone must leave to follow its parent.
-    pub(super) fn stores_of(&mut self, clone: &Volume) -> Vec<StoreId> {
+    pub(super) fn stores_of(&mut self, clone: &Volume) -> Vec<ReplicaId> {
         let (state, input, drained) = (self.state, self.input, self.drained);
         let of = clone.clone_of.map(|of| of.volume);
         let of = of.and_then(|id| Some((id, state.volumes.get(&id)?)));
@@ -32,7 +32,7 @@ impl CloneMoves<'_> {
             let mut left = misplaced(state, input, (id, of));
             left.extend(self.stores_of(of)); // it may be a clone itself
             let is_unwanted = |store| is_unwanted(input, drained, &left, store);
-            let has_replacement = |from: &StoreId| {
+            let has_replacement = |from: &ReplicaId| {
                 let to = target_of_clones(state, (id, of), *from, is_unwanted);
                 to.is_some_and(|to| of.isr.contains(&to))
             };
@@ -40,7 +40,7 @@ impl CloneMoves<'_> {
             self.found.insert(id, found);
         }
         let left = &self.found[&id];
-        let is_awaited = |store: &StoreId| {
+        let is_awaited = |store: &ReplicaId| {
             let below = clone.alias_in(*store, of);
             below.is_some_and(|below| left.contains(&below))
         };
@@ -55,9 +55,9 @@ impl CloneMoves<'_> {
 pub(super) fn target_of_clones(
     state: &State,
     (id, volume): (VolumeId, &Volume),
-    from: StoreId,
-    is_unwanted: impl Fn(StoreId) -> bool,
-) -> Option<StoreId> {
+    from: ReplicaId,
+    is_unwanted: impl Fn(ReplicaId) -> bool,
+) -> Option<ReplicaId> {
     let to = successor(volume, from).filter(|to| !is_unwanted(*to))?;
     let came = |store| {
         let ours = volume.slices_by_slot().find(|(_, s, _)| *s == store);
@@ -80,7 +80,7 @@ pub(super) fn gathering_disk(
     state: &State,
     input: &PlanInput,
     drained: &BTreeSet<StoreId>,
-    (id, from): (VolumeId, StoreId),
+    (id, from): (VolumeId, ReplicaId),
 ) -> Option<StoreId> {
     if state.level() < Level(13) || !drained.contains(&from.real_id()) {
         return None;
@@ -101,15 +101,15 @@ pub(super) fn gathering_disk(
 pub(super) fn split_clones(
     state: &State,
     id: VolumeId,
-    from: StoreId,
-    to: StoreId,
+    from: ReplicaId,
+    to: ReplicaId,
 ) -> Option<Refusal> {
     let volume = &state.volumes[&id];
     let has_own_clone = |here, other| {
         clones_on(state, id, here).any(|clone| volume.alias_in(other, clone).is_none())
     };
     (has_own_clone(from, to) && has_own_clone(to, from)).then(|| {
-        let (from, to) = (state.store_name(from), state.store_name(to));
+        let (from, to) = (state.store_name(from.real_id()), state.store_name(to.real_id()));
         Refusal::invalid(
             format!("the clones of volume {} are split between {from} and {to}, which are both draining", volume.name),
             match state.level() < Level(13) {
@@ -129,7 +129,7 @@ pub(super) fn split_clones(
 pub(super) fn clones_at(
     state: &State,
     id: VolumeId,
-    (shard_group, store): (ShardGroup, StoreId),
+    (shard_group, store): (ShardGroup, ReplicaId),
 ) -> Vec<VolumeId> {
     if shard_group.replica_set.is_s3() {
         return Vec::new();
@@ -148,14 +148,14 @@ pub(super) fn left_for_lost_target(
     state: &State,
     (id, volume): (VolumeId, &Volume),
     drained: &BTreeSet<StoreId>,
-) -> Vec<StoreId> {
+) -> Vec<ReplicaId> {
     if volume.map.has_one_store_per_group() || volume.clone_of.is_some() {
         return Vec::new();
     }
     let mut left_for_lost_target = Vec::new();
     for clone in family(state, id).split_off(1) {
         let clone = &state.volumes[&clone];
-        let is_lost = |to: StoreId| !clone.isr.contains(&to) && drained.contains(&to.real_id());
+        let is_lost = |to: ReplicaId| !clone.isr.contains(&to) && drained.contains(&to.real_id());
         let leaving = clone.leaving.iter().copied();
         let in_vain = leaving.filter(|from| successor(clone, *from).is_some_and(is_lost));
         left_for_lost_target.extend(in_vain.filter_map(|from| clone.alias_in(from, volume)));

@@ -10,19 +10,19 @@ use crate::query::{may_place_again, may_start_without, may_take, next_free_slot,
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::level::Level;
 use shardmap::map::ShardGroup;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 /// Returns whether a new volume may become ready without a store.
-pub(super) fn has_failed(input: &PlanInput, store: StoreId) -> bool {
+pub(super) fn has_failed(input: &PlanInput, store: ReplicaId) -> bool {
     input.offline.contains(&store.real_id()) || input.lost.contains(&store.real_id())
 }
 
 /// Returns whether a new volume should become ready without a failed store. If the other replicas of one of its shards
 /// do not answer either, the volume keeps them all, because any of them may be the one that returns.
-pub(super) fn should_start_without(input: &PlanInput, volume: &Volume, store: StoreId) -> bool {
+pub(super) fn should_start_without(input: &PlanInput, volume: &Volume, store: ReplicaId) -> bool {
     let map = &volume.map;
-    let works = |other: StoreId| {
+    let works = |other: ReplicaId| {
         volume.isr.contains(&other)
             && !volume.reverted_stores.contains(&other)
             && !has_failed(input, other)
@@ -41,14 +41,14 @@ pub(super) fn blocking_stores(
     input: &PlanInput,
     drained: &BTreeSet<StoreId>,
     volume: &Volume,
-) -> Vec<StoreId> {
+) -> Vec<ReplicaId> {
     if volume.phase != Phase::Creating
         || state.level() < Level(13)
         || !enabled(Mechanism::PlaceAgain)
     {
         return Vec::new();
     }
-    let blocks = |store: &StoreId| {
+    let blocks = |store: &ReplicaId| {
         let is_pending = !state.has_slice(volume, *store);
         if !volume.verified {
             return is_pending && has_failed(input, *store);
@@ -62,7 +62,7 @@ pub(super) fn blocking_stores(
 
 /// A new in-sync slice on store `to`, which replaces the slice on `from`. Both may be the same store.
 pub(super) struct Substitute {
-    pub(super) from: StoreId,
+    pub(super) from: ReplicaId,
     pub(super) shard_group: ShardGroup,
     pub(super) to: StoreId,
 }
@@ -73,7 +73,7 @@ pub(super) fn substitutes(
     state: &State,
     input: &PlanInput,
     drained: &BTreeSet<StoreId>,
-    (id, failed): (VolumeId, StoreId),
+    (id, failed): (VolumeId, ReplicaId),
 ) -> Vec<Substitute> {
     let volume = &state.volumes[&id];
     let mut others = &volume.isr - &volume.reverted_stores;
@@ -96,7 +96,7 @@ pub(super) fn substitutes(
             Some(parent) => {
                 let stores = parent.map.stores_of_group(shard_group);
                 let intact = stores.filter(|s| !parent.reverted_stores.contains(s));
-                intact.map(StoreId::real_id).collect()
+                intact.map(ReplicaId::real_id).collect()
             }
             None => vec![from.real_id()],
         };

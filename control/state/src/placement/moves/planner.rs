@@ -17,7 +17,7 @@ use crate::query::{
 use crate::refusal::Refusal;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::map::{FREE_SLOT, ShardGroup};
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +40,7 @@ pub(super) struct Planner<'a> {
     /// The targets chosen so far, by volume.
     placed: BTreeMap<VolumeId, Vec<(ShardGroup, StoreId)>>,
     /// The surplus full replicas of each volume, whose failure domains its S3 slices may use.
-    yielding: BTreeMap<VolumeId, Vec<StoreId>>,
+    yielding: BTreeMap<VolumeId, Vec<ReplicaId>>,
 }
 
 impl<'a> Planner<'a> {
@@ -48,7 +48,7 @@ impl<'a> Planner<'a> {
         state: &'a State,
         input: &'a PlanInput,
         drained: &'a BTreeSet<StoreId>,
-        yielding: BTreeMap<VolumeId, Vec<StoreId>>,
+        yielding: BTreeMap<VolumeId, Vec<ReplicaId>>,
     ) -> Self {
         let provisioned = state.provisioned_bytes();
         let is_target = |id: &StoreId| !input.avoid.contains(id) && !drained.contains(id);
@@ -88,7 +88,7 @@ impl<'a> Planner<'a> {
                     .held
                     .remaining_bytes(volume, (shard_group, store, nsid));
                 let provisioned = 0; // already provisioned
-                self.take(store, Need { provisioned, space });
+                self.take(store.real_id(), Need { provisioned, space });
             }
             self.reserve_for_clones(*id, volume);
         }
@@ -98,7 +98,7 @@ impl<'a> Planner<'a> {
     fn is_stalled(&self, id: VolumeId, volume: &Volume) -> bool {
         let input = self.input;
         // A storaged does not open a detached volume while one of its in-sync stores is unreachable.
-        let is_awaited = |s: &StoreId| {
+        let is_awaited = |s: &ReplicaId| {
             input.avoid.contains(&s.real_id()) && !input.to_drain.contains(&s.real_id())
         };
         let waits = volume.attachment.is_none() && volume.isr.iter().any(is_awaited);
@@ -112,7 +112,9 @@ impl<'a> Planner<'a> {
         }
         // Moves to a lost store do not count either: they would prevent each other from getting a new target.
         let (input, drained) = (self.input, self.drained);
-        for store in joining_replicas(volume).filter(|to| input.can_still_join(*to, drained)) {
+        for store in
+            joining_replicas(volume).filter(|to| input.can_still_join(to.real_id(), drained))
+        {
             let at = volume
                 .map
                 .group_of_store(store)
@@ -120,7 +122,7 @@ impl<'a> Planner<'a> {
             if let Some(from) = successor(volume, store).or_else(|| source(volume, at)) {
                 *self.sending.entry(from.real_id()).or_default() += 1;
             }
-            if let Some(target) = self.capacity_of(store) {
+            if let Some(target) = self.capacity_of(store.real_id()) {
                 target.receiving += 1;
             }
         }
@@ -148,7 +150,7 @@ impl<'a> Planner<'a> {
                 let key = (clone, shard_group, to.real_id());
                 if !is_there && !self.reserved.contains_key(&key) {
                     let need = self.need(of, shard_group);
-                    if let Some(there) = self.capacity_of(to) {
+                    if let Some(there) = self.capacity_of(to.real_id()) {
                         there.reserve(need);
                     }
                     self.reserved.insert(key, need);
@@ -159,21 +161,21 @@ impl<'a> Planner<'a> {
 
     fn capacity_of(&mut self, store: StoreId) -> Option<&mut Capacity> {
         let targets = &mut self.targets;
-        let at = targets.binary_search_by_key(&store.real_id(), |target| target.store);
+        let at = targets.binary_search_by_key(&store, |target| target.store);
         at.ok().map(|at| &mut targets[at])
     }
 
     /// Returns the free capacity of a draining store. It is not a regular target, but clones may gather there.
     fn capacity_of_draining(&self, store: StoreId) -> Option<Capacity> {
-        if !self.drained.contains(&store.real_id()) {
+        if !self.drained.contains(&store) {
             return None;
         }
         self.capacity_outside_targets(store)
     }
 
     /// Computes the free capacity of a store for which the planner keeps no running total.
-    fn capacity_outside_targets(&self, store: StoreId) -> Option<Capacity> {
-        let (state, id) = (self.state, store.real_id());
+    fn capacity_outside_targets(&self, id: StoreId) -> Option<Capacity> {
+        let state = self.state;
         let store = state.store(id)?;
         let slices = state.slices.by_key(SliceKey::Store(id));
         let provisioned = slices.map(|(_, slice)| slice.provisioned_bytes).sum();
@@ -245,7 +247,12 @@ impl<'a> Planner<'a> {
     }
 
     /// Finds another store for a slice of a new volume. Nothing is copied, so the concurrency limits do not apply.
-    fn place_again(&mut self, id: VolumeId, from: StoreId, shard_group: ShardGroup) -> MoveStatus {
+    fn place_again(
+        &mut self,
+        id: VolumeId,
+        from: ReplicaId,
+        shard_group: ShardGroup,
+    ) -> MoveStatus {
         let state = self.state;
         let volume = &state.volumes[&id];
         let need = Need {
@@ -262,14 +269,14 @@ impl<'a> Planner<'a> {
             })
             .and_then(|_| self.choose_target(id, from, shard_group, &[from], need, need));
         match target {
-            Ok((to, _)) => MoveStatus::Next(to),
+            Ok((to, _)) => MoveStatus::Next(to.first_replica()),
             Err(_) if should_start_without(self.input, volume, from) => MoveStatus::Next(FREE_SLOT),
             Err(refusal) => MoveStatus::Stuck(refusal),
         }
     }
 
     /// Plans a new in-sync slice for a new volume that cannot become ready without the store `failed`.
-    fn plan_substitute(&mut self, id: VolumeId, failed: StoreId) -> Option<Move> {
+    fn plan_substitute(&mut self, id: VolumeId, failed: ReplicaId) -> Option<Move> {
         let state = self.state;
         if self.placed.contains_key(&id) {
             return None; // the slice that is already planned may be enough
@@ -287,7 +294,7 @@ impl<'a> Planner<'a> {
                 space: 0,
             };
             // A slice on the same store takes over the space of the old one.
-            if from.real_id() == to.real_id() || self.take_if_room(to, need) {
+            if from.real_id() == to || self.take_if_room(to, need) {
                 self.placed.entry(id).or_default().push((shard_group, to));
                 return Some(Move {
                     volume: id,
@@ -295,7 +302,7 @@ impl<'a> Planner<'a> {
                     shard_group,
                     is_piece: false,
                     bytes,
-                    step: MoveStatus::Next(to),
+                    step: MoveStatus::Next(to.first_replica()),
                 });
             }
         }
@@ -309,7 +316,7 @@ impl<'a> Planner<'a> {
         there.is_some_and(|there| there.take_for_clone(need, Need::default()).is_ok())
     }
 
-    fn leave(&mut self, id: VolumeId, from: StoreId) -> MoveStatus {
+    fn leave(&mut self, id: VolumeId, from: ReplicaId) -> MoveStatus {
         let state = self.state;
         let volume = &state.volumes[&id];
         let shard_group = volume
@@ -323,7 +330,7 @@ impl<'a> Planner<'a> {
         match replacement {
             Some(to) if volume.leaving.contains(&from) => return MoveStatus::Running(to),
             Some(to) if volume.isr.contains(&to) => return self.finish_move(id, from, to),
-            Some(to) if self.input.can_still_join(to, self.drained) => {
+            Some(to) if self.input.can_still_join(to.real_id(), self.drained) => {
                 return MoveStatus::Running(to);
             }
             _ => {}
@@ -335,12 +342,12 @@ impl<'a> Planner<'a> {
         if replacement.is_none() && (!may_begin || self.input.stranded.contains(&id)) {
             return MoveStatus::Waits;
         }
-        let gone: Vec<StoreId> = replacement.into_iter().chain([from]).collect();
+        let gone: Vec<ReplicaId> = replacement.into_iter().chain([from]).collect();
         if let Some(of) = self.parent_to_follow(volume, shard_group) {
             let below = volume.alias_in(from, of);
             let below = below.and_then(|s| successor(of, s));
             let below = below.filter(|to| of.isr.contains(to));
-            let is_there = |replacement: &StoreId| {
+            let is_there = |replacement: &ReplicaId| {
                 below.is_some_and(|to| to.real_id() == replacement.real_id())
             };
             return match replacement.filter(is_there) {
@@ -365,7 +372,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Plans the last step of a move, when `to` is in sync in the shard group of `from`.
-    fn finish_move(&self, id: VolumeId, from: StoreId, to: StoreId) -> MoveStatus {
+    fn finish_move(&self, id: VolumeId, from: ReplicaId, to: ReplicaId) -> MoveStatus {
         let state = self.state;
         if self.drained.contains(&to.real_id()) {
             // In both cases `to` leaves first, and a third store then replaces `from`.
@@ -393,7 +400,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns whether the clones in the volume's family move from `from` to `to` although both are draining.
-    fn gathers_on(&self, id: VolumeId, from: StoreId, to: StoreId) -> bool {
+    fn gathers_on(&self, id: VolumeId, from: ReplicaId, to: ReplicaId) -> bool {
         gathering_disk(self.state, self.input, self.drained, (id, from)) == Some(to.real_id())
     }
 
@@ -415,7 +422,7 @@ impl<'a> Planner<'a> {
         &mut self,
         id: VolumeId,
         shard_group: ShardGroup,
-        piece_of: StoreId,
+        piece_of: ReplicaId,
     ) -> MoveStatus {
         let state = self.state;
         if let Err(refusal) = may_move(state, id) {
@@ -438,13 +445,13 @@ impl<'a> Planner<'a> {
         }
         let mut below = of.map.stores_of_group(shard_group);
         let stays =
-            |to: &StoreId| !of.leaving.contains(to) && !self.drained.contains(&to.real_id());
+            |to: &ReplicaId| !of.leaving.contains(to) && !self.drained.contains(&to.real_id());
         let below = below.find(|to| of.isr.contains(to) && stays(to));
         self.follow(id, from, below, shard_group, &[])
     }
 
     /// Returns whether this store may send another move, and some store may receive one.
-    fn can_send(&self, from: StoreId) -> bool {
+    fn can_send(&self, from: ReplicaId) -> bool {
         let sending = self
             .sending
             .get(&from.real_id())
@@ -461,10 +468,10 @@ impl<'a> Planner<'a> {
     fn follow(
         &mut self,
         id: VolumeId,
-        from: StoreId,
-        below: Option<StoreId>,
+        from: ReplicaId,
+        below: Option<ReplicaId>,
         shard_group: ShardGroup,
-        gone: &[StoreId],
+        gone: &[ReplicaId],
     ) -> MoveStatus {
         let Some(to) = below else {
             return MoveStatus::Waits;
@@ -477,13 +484,13 @@ impl<'a> Planner<'a> {
         {
             return MoveStatus::Waits; // it is just leaving that store
         }
-        if let Err(refusal) = may_take(self.state, clone, shard_group, gone, to) {
+        if let Err(refusal) = may_take(self.state, clone, shard_group, gone, to.real_id()) {
             return MoveStatus::Stuck(refusal);
         }
         let need = self.need(clone, shard_group);
         let kept = self.reserved.remove(&(id, shard_group, to.real_id()));
-        let mut draining = self.capacity_of_draining(to);
-        if let Some(there) = draining.as_mut().or_else(|| self.capacity_of(to))
+        let mut draining = self.capacity_of_draining(to.real_id());
+        if let Some(there) = draining.as_mut().or_else(|| self.capacity_of(to.real_id()))
             && let Err(lacks) = there.take_for_clone(need, kept.unwrap_or_default())
         {
             return MoveStatus::Stuck(no_capacity_for_clone(self.state, clone, &lacks));
@@ -496,9 +503,9 @@ impl<'a> Planner<'a> {
     fn plan_target(
         &mut self,
         id: VolumeId,
-        from: StoreId,
+        from: ReplicaId,
         shard_group: ShardGroup,
-        gone: &[StoreId],
+        gone: &[ReplicaId],
     ) -> MoveStatus {
         let state = self.state;
         let volume = &state.volumes[&id];
@@ -518,7 +525,7 @@ impl<'a> Planner<'a> {
             Ok(_) if next_free_slot(state, id, shard_group).is_none() => {
                 MoveStatus::Stuck(no_free_slot(volume))
             }
-            Ok((to, true)) => self.begin(from, to, volume),
+            Ok((to, true)) => self.begin(from, to.first_replica(), volume),
         }
     }
 
@@ -527,9 +534,9 @@ impl<'a> Planner<'a> {
     fn choose_target(
         &mut self,
         id: VolumeId,
-        from: StoreId,
+        from: ReplicaId,
         shard_group: ShardGroup,
-        gone: &[StoreId],
+        gone: &[ReplicaId],
         own: Need,
         all: Need,
     ) -> Result<(StoreId, bool), Refusal> {
@@ -540,7 +547,7 @@ impl<'a> Planner<'a> {
         let parts = self.slices_per_store(id, shard_group, gone);
         let domains = &self.domains[&domain];
         let is_free = |store: &StoreId| domains.get(store).is_some_and(|d| !taken.contains(d));
-        let stays = |(_, store): &(u16, StoreId)| !gone.contains(store);
+        let stays = |(_, store): &(u16, ReplicaId)| !gone.contains(store);
         let ours = volume.map.slots().filter(stays);
         let ours: BTreeSet<_> = ours
             .filter_map(|(_, s)| domains.get(&s.real_id()))
@@ -596,7 +603,7 @@ impl<'a> Planner<'a> {
         &mut self,
         id: VolumeId,
         shard_group: ShardGroup,
-        gone: &[StoreId],
+        gone: &[ReplicaId],
     ) -> (Domain, BTreeSet<usize>) {
         let volume = &self.state.volumes[&id];
         let wanted = self.input.domain_of(self.state, id, volume);
@@ -629,10 +636,10 @@ impl<'a> Planner<'a> {
         &self,
         id: VolumeId,
         shard_group: ShardGroup,
-        gone: &[StoreId],
+        gone: &[ReplicaId],
     ) -> BTreeMap<StoreId, usize> {
         let volume = &self.state.volumes[&id];
-        let stays = |s: &StoreId| !gone.contains(s) && !volume.leaving.contains(s);
+        let stays = |s: &ReplicaId| !gone.contains(s) && !volume.leaving.contains(s);
         let there = volume.map.slots().filter(|(_, store)| stays(store));
         let there = there.map(|(slot, store)| (volume.map.group_of_slot(slot), store.real_id()));
         let placed = self.placed.get(&id).into_iter().flatten().copied();
@@ -669,7 +676,7 @@ impl<'a> Planner<'a> {
             && takes
             && next_free_slot(self.state, volume, shard_group).is_some()
         {
-            true => self.begin(from, to, of),
+            true => self.begin(from, to.first_replica(), of),
             false => MoveStatus::Waits,
         };
         Move {
@@ -684,7 +691,7 @@ impl<'a> Planner<'a> {
 
     /// Begins a move if the source is not too busy. An out-of-sync source is not read, so only the target's load counts
     /// then.
-    fn begin(&mut self, from: StoreId, to: StoreId, volume: &Volume) -> MoveStatus {
+    fn begin(&mut self, from: ReplicaId, to: ReplicaId, volume: &Volume) -> MoveStatus {
         let sending = self.sending.entry(from.real_id()).or_default();
         if volume.isr.contains(&from) {
             if *sending >= CONCURRENT_MOVES_MAX {
@@ -692,7 +699,7 @@ impl<'a> Planner<'a> {
             }
             *sending += 1;
         }
-        if let Some(target) = self.capacity_of(to) {
+        if let Some(target) = self.capacity_of(to.real_id()) {
             target.receiving += 1;
         }
         MoveStatus::Next(to)
@@ -700,8 +707,8 @@ impl<'a> Planner<'a> {
 }
 
 /// Returns an in-sync store from which some or all shards of a shard group can be copied.
-fn source(volume: &Volume, shard_group: ShardGroup) -> Option<StoreId> {
-    let stays = |store: &StoreId| volume.isr.contains(store) && !volume.leaving.contains(store);
+fn source(volume: &Volume, shard_group: ShardGroup) -> Option<ReplicaId> {
+    let stays = |store: &ReplicaId| volume.isr.contains(store) && !volume.leaving.contains(store);
     let mut slots = volume.map.slots().filter(|(_, store)| stays(store));
     let found = slots.find(|(slot, _)| {
         volume

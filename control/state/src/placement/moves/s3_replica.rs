@@ -8,18 +8,18 @@ use super::{MoveReason, is_unwanted};
 use crate::model::{State, Volume};
 use crate::query::{domain_of, is_beside_s3_slice, is_replaced, shares_domain};
 use shardmap::map::FREE_SLOT;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, VolumeId};
 
 #[derive(Default)]
 pub(super) struct S3Plan {
     /// The S3 slices to add and remove.
     pub(super) parts: Vec<MoveReason>,
     /// The S3 slices that must move to another failure domain.
-    pub(super) misplaced: Vec<StoreId>,
+    pub(super) misplaced: Vec<ReplicaId>,
     /// The surplus and the leaving full replicas. An S3 slice may be placed in their failure domain.
-    pub(super) yielding: Vec<StoreId>,
+    pub(super) yielding: Vec<ReplicaId>,
     /// The surplus replicas that cannot be removed yet.
-    pub(super) held: Vec<StoreId>,
+    pub(super) held: Vec<ReplicaId>,
 }
 
 impl S3Plan {
@@ -58,16 +58,16 @@ impl S3Plan {
     fn for_wanted(spare: &mut Surplus<'_>, id: VolumeId, volume: &Volume) -> Self {
         let (state, input) = (spare.state, spare.input);
         let yielding = spare.stores(id, volume);
-        let answers = |store: StoreId| !input.unreachable.contains(&store.real_id());
+        let answers = |store: ReplicaId| !input.unreachable.contains(&store.real_id());
         let slices = || {
             volume
                 .map
                 .s3_stores()
                 .filter(|store| !volume.leaving.contains(store))
         };
-        let is_readable = |store: &StoreId| volume.isr.contains(store) && answers(*store);
+        let is_readable = |store: &ReplicaId| volume.isr.contains(store) && answers(*store);
         let misplaced = slices().filter(|s3| is_misplaced(state, volume, *s3, &yielding));
-        let mut misplaced: Vec<StoreId> = misplaced.collect();
+        let mut misplaced: Vec<ReplicaId> = misplaced.collect();
         let is_apart = misplaced.is_empty();
         // While a surplus replica is briefly out of sync or offline, another one may be chosen instead when it returns.
         if !yielding
@@ -77,7 +77,7 @@ impl S3Plan {
             misplaced.clear();
         }
         let gateways_answer = slices().all(|s3| answers(s3) || !volume.isr.contains(&s3));
-        let must_wait = |store: &StoreId| {
+        let must_wait = |store: &ReplicaId| {
             let is_needed = !gateways_answer
                 || volume.awaits_s3_replica(*store)
                 || !is_apart && is_readable(store);
@@ -118,9 +118,9 @@ impl S3Plan {
 pub(super) fn would_join_both_kinds(
     state: &State,
     volume: &Volume,
-    from: StoreId,
-    to: StoreId,
-    yielding: &[StoreId],
+    from: ReplicaId,
+    to: ReplicaId,
+    yielding: &[ReplicaId],
 ) -> bool {
     let conflicts = |store| match volume.map.is_s3_store(store) {
         true => is_misplaced(state, volume, store, yielding),
@@ -130,8 +130,8 @@ pub(super) fn would_join_both_kinds(
 }
 
 /// Returns whether an S3 slice has no failure domain, or shares it with a full replica that stays.
-fn is_misplaced(state: &State, volume: &Volume, s3: StoreId, yielding: &[StoreId]) -> bool {
-    let stays = |full: &StoreId| {
+fn is_misplaced(state: &State, volume: &Volume, s3: ReplicaId, yielding: &[ReplicaId]) -> bool {
+    let stays = |full: &ReplicaId| {
         !yielding.contains(full) && !volume.leaving.contains(full) && !is_replaced(volume, *full)
     };
     let mut full = volume
@@ -140,6 +140,6 @@ fn is_misplaced(state: &State, volume: &Volume, s3: StoreId, yielding: &[StoreId
         .map(|(_, store)| store)
         .filter(stays);
     let domain = state.domain_of(volume);
-    domain.is_some_and(|domain| domain_of(state, domain, s3).is_none())
+    domain.is_some_and(|domain| domain_of(state, domain, s3.real_id()).is_none())
         || full.any(|full| shares_domain(state, volume, full, s3))
 }

@@ -9,7 +9,7 @@ use crate::model::{AdminState, Domain, State, Volume};
 use crate::query::{conflicting_stores, domain_of, successor};
 use shardmap::map::ShardGroup;
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::StoreId;
+use shardmap::units::{ReplicaId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) struct Splitter<'a> {
@@ -30,10 +30,10 @@ impl<'a> Splitter<'a> {
 
     /// Returns the draining stores of a volume whose shards must be split among several others. An in-sync store of a
     /// clone waits until the parent is about to leave it.
-    pub(super) fn going(&mut self, volume: &Volume) -> Vec<StoreId> {
+    pub(super) fn going(&mut self, volume: &Volume) -> Vec<ReplicaId> {
         let drained = self.drained;
-        let is_drained = |store: &StoreId| drained.contains(&store.real_id());
-        let goes = |(slot, from): &(u16, StoreId)| {
+        let is_drained = |store: &ReplicaId| drained.contains(&store.real_id());
+        let goes = |(slot, from): &(u16, ReplicaId)| {
             is_drained(from)
                 && !volume.leaving.contains(from)
                 && !volume.joining.contains(from)
@@ -69,7 +69,7 @@ impl<'a> Splitter<'a> {
             return false;
         };
         let domain = |store: StoreId| {
-            let is_there = !drained.contains(&store.real_id());
+            let is_there = !drained.contains(&store);
             domain_of(state, rule, store).filter(|_| is_there)
         };
         let all = self.domains.entry(rule).or_insert_with(|| {
@@ -78,7 +78,7 @@ impl<'a> Splitter<'a> {
             active.filter_map(|(id, _)| domain(*id)).collect()
         });
         let taken: BTreeSet<String> = conflicting_stores(volume, shard_group, &[])
-            .filter_map(domain)
+            .filter_map(|replica| domain(replica.real_id()))
             .collect();
         let has_s3 =
             volume.wanted_s3_replica().is_some() && volume.map.s3_stores().next().is_some();

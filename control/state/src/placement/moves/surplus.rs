@@ -8,7 +8,7 @@ use super::{PlanInput, is_unwanted, misplaced};
 use crate::model::{Phase, State, Volume};
 use crate::query::is_beside_s3_slice;
 use shardmap::map::ShardGroup;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,13 +25,13 @@ impl Surplus<'_> {
     /// Returns the surplus full replicas. Unreachable stores go first, then unwanted ones, then those in the failure
     /// domain of an S3 slice. A replacement has the same rank as the store that it replaces, because it would
     /// otherwise be removed and added again forever.
-    pub(super) fn stores(&mut self, id: VolumeId, volume: &Volume) -> Vec<StoreId> {
+    pub(super) fn stores(&mut self, id: VolumeId, volume: &Volume) -> Vec<ReplicaId> {
         if volume.map.desired_replicas == 0 || volume.has_desired_replication() {
             return Vec::new();
         }
         let misplaced = misplaced(self.state, self.input, (id, volume));
         let is_unwanted = |store| is_unwanted(self.input, self.drained, &misplaced, store);
-        let mut all: Vec<(u16, StoreId)> = volume.map.full_slots().collect();
+        let mut all: Vec<(u16, ReplicaId)> = volume.map.full_slots().collect();
         all.retain(|(_, store)| !volume.leaving.contains(store));
         let clones = self.state.clones_of(id, None);
         let clones: Vec<&Volume> = clones.filter(|v| v.phase != Phase::Deleting).collect();
@@ -54,7 +54,8 @@ impl Surplus<'_> {
             )
         });
         let left = self.groups_parent_leaves(volume);
-        let is_left = |(slot, _): &(u16, StoreId)| left.contains(&volume.map.group_of_slot(*slot));
+        let is_left =
+            |(slot, _): &(u16, ReplicaId)| left.contains(&volume.map.group_of_slot(*slot));
         if all.iter().any(is_left) {
             all.retain(is_left);
         }
@@ -76,7 +77,7 @@ impl Surplus<'_> {
             return left.clone();
         }
         let volume = self.input.as_requested(id, volume);
-        let spared: BTreeSet<StoreId> = self.stores(id, &volume).into_iter().collect();
+        let spared: BTreeSet<ReplicaId> = self.stores(id, &volume).into_iter().collect();
         let goes = &spared | &volume.leaving;
         let places = goes
             .iter()

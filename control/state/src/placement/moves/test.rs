@@ -86,7 +86,9 @@ fn a_new_server_gets_its_share_and_then_rebalancing_stops() {
     assert!(even_out(&mut it) < 9, "each part moves once at most");
     let slices = it.state.slices.values().filter(|s| !s.dropped);
     let mut provisioned = BTreeMap::<StoreId, u64>::new();
-    slices.for_each(|s| *provisioned.entry(s.store).or_default() += s.provisioned_bytes >> 30);
+    slices.for_each(|s| {
+        *provisioned.entry(s.store.real_id()).or_default() += s.provisioned_bytes >> 30
+    });
     let (least, most) = (provisioned.values().min(), provisioned.values().max());
     assert!(
         provisioned.len() == 4 && most.unwrap() - least.unwrap() <= 4,
@@ -126,10 +128,10 @@ fn a_server_is_drained_a_few_volumes_at_a_time() {
     assert!(
         planned
             .iter()
-            .all(|m| m.from == StoreId(2) && m.bytes == 1 << 30)
+            .all(|m| m.from == ReplicaId(2) && m.bytes == 1 << 30)
     );
     assert_eq!(
-        count(&planned, |s| *s == MoveStatus::Next(StoreId(4))),
+        count(&planned, |s| *s == MoveStatus::Next(ReplicaId(4))),
         CONCURRENT_MOVES_MAX
     );
     assert_eq!(
@@ -145,7 +147,7 @@ fn a_server_is_drained_a_few_volumes_at_a_time() {
     }
     let planned = all(&it);
     assert_eq!(
-        count(&planned, |s| *s == MoveStatus::Running(StoreId(4))),
+        count(&planned, |s| *s == MoveStatus::Running(ReplicaId(4))),
         CONCURRENT_MOVES_MAX
     );
     assert_eq!(
@@ -164,7 +166,7 @@ fn volumes_of_an_unresponsive_host_do_not_block_other_moves() {
         it.attach_volume(volume, 1);
     }
     for volume in &stranded[..2] {
-        let (from, to) = (StoreId(2), StoreId(4));
+        let (from, to) = (ReplicaId(2), ReplicaId(4));
         let change = VolumeChange::Move { from, to };
         let volume = *volume;
         it.run(Command::ChangeVolume { volume, change });
@@ -176,7 +178,7 @@ fn volumes_of_an_unresponsive_host_do_not_block_other_moves() {
     let planned = moves(&it.state, &input);
     let begins = planned
         .iter()
-        .filter(|m| m.step == MoveStatus::Next(StoreId(4)));
+        .filter(|m| m.step == MoveStatus::Next(ReplicaId(4)));
     let begins: Vec<VolumeId> = begins.map(|m| m.volume).collect();
     assert_eq!(begins, [4, 5].map(|n| VolumeId([n; 16])));
 }
@@ -190,8 +192,8 @@ fn stalled_moves_occupy_no_slot_and_stalled_volumes_begin_last() {
     };
     for volume in ids(&[1, 2]) {
         let change = VolumeChange::Move {
-            from: StoreId(2),
-            to: StoreId(4),
+            from: ReplicaId(2),
+            to: ReplicaId(4),
         };
         it.run(Command::ChangeVolume { volume, change });
     }
@@ -244,13 +246,15 @@ fn reducing_replicas_keeps_the_reachable_stores() {
         let spared = planned
             .iter()
             .filter(|m| m.step == MoveStatus::Next(FREE_SLOT));
-        let spared: BTreeSet<StoreId> = spared.map(|m| m.from).collect();
+        let spared: BTreeSet<ReplicaId> = spared.map(|m| m.from).collect();
         assert!(
-            !spared.is_disjoint(&stores(dead)),
+            !spared.is_disjoint(&crate::fixtures::replicas(dead)),
             "{dead:?} of {stride}: {spared:?}"
         );
         let map = &it.state.volumes[&VOL].map;
-        let stays = |store: &StoreId| !spared.contains(store) && !input.unreachable.contains(store);
+        let stays = |store: &ReplicaId| {
+            !spared.contains(store) && !input.unreachable.contains(&store.real_id())
+        };
         for shard in map.period() {
             let readable = map.stores_of(shard).filter(stays).count();
             assert!(
@@ -274,7 +278,7 @@ fn one_full_store() -> (TestCluster, BTreeSet<VolumeId>) {
         }));
     }
     it.confirm_all();
-    let on_first = it.state.slices.values().filter(|s| s.store == StoreId(1));
+    let on_first = it.state.slices.values().filter(|s| s.store == ReplicaId(1));
     let written = on_first.map(|slice| slice.volume).collect();
     (it, written)
 }
@@ -369,11 +373,11 @@ fn a_lost_target_is_replaced_or_the_move_is_reported_as_stuck() {
     let mut it = lab();
     it.run(server(5));
     it.run(store(5, 5));
-    let (from, to) = (StoreId(2), StoreId(4));
+    let (from, to) = (ReplicaId(2), ReplicaId(4));
     let change = VolumeChange::Move { from, to };
     let volume = VolumeId([1; 16]);
     it.run(Command::ChangeVolume { volume, change });
-    let lost = BTreeSet::from([to]);
+    let lost = BTreeSet::from([to.real_id()]);
     let step = |it: &TestCluster, lost| {
         let planned = moves(&it.state, &input(lost));
         let ours = planned.into_iter().find(|m| m.volume == volume);
@@ -385,8 +389,8 @@ fn a_lost_target_is_replaced_or_the_move_is_reported_as_stuck() {
         "no move is requested"
     );
     drain(&mut it, 2);
-    assert_eq!(step(&it, &lost), MoveStatus::Next(StoreId(5)));
-    let lost = BTreeSet::from([to, StoreId(5)]);
+    assert_eq!(step(&it, &lost), MoveStatus::Next(ReplicaId(5)));
+    let lost = BTreeSet::from([to.real_id(), StoreId(5)]);
     let MoveStatus::Stuck(reason) = step(&it, &lost) else {
         panic!("no store can take it")
     };
@@ -407,7 +411,7 @@ fn moves_to_a_lost_target_do_not_block_each_other_from_getting_a_new_one() {
     it.run(server(5));
     it.run(store(5, 5));
     let planned = moves(&it.state, &input(&BTreeSet::from([StoreId(4)])));
-    let elsewhere = count(&planned, |step| *step == MoveStatus::Next(StoreId(5)));
+    let elsewhere = count(&planned, |step| *step == MoveStatus::Next(ReplicaId(5)));
     assert_eq!(elsewhere, CONCURRENT_MOVES_MAX, "{planned:?}");
 }
 
@@ -435,17 +439,17 @@ fn a_volume_that_fills_its_target_moves_to_another_store_and_not_back() {
         let change = VolumeChange::Move { from, to };
         it.run(Command::ChangeVolume { volume, change });
     };
-    let from = StoreId(2);
-    go(&mut it, from, first);
+    let from = ReplicaId(2);
+    go(&mut it, from, first.first_replica());
     assert_eq!(joining_replicas_on(&it.state, &full), [(volume, first)]);
     let second = StoreId(5);
     assert_eq!(
         step(&it, &full, &[first]),
-        [(from, MoveStatus::Next(second))]
+        [(from, MoveStatus::Next(second.first_replica()))]
     );
-    go(&mut it, from, second);
+    go(&mut it, from, second.first_replica());
     let full = BTreeSet::from([second]);
-    let back = (second, MoveStatus::Next(from));
+    let back = (second.first_replica(), MoveStatus::Next(from));
     let [(_, MoveStatus::Stuck(_)), goes_back] = &step(&it, &full, &[first, second])[..] else {
         panic!("it has been everywhere")
     };
@@ -463,7 +467,7 @@ fn a_volume_that_fills_its_target_moves_to_another_store_and_not_back() {
 fn a_running_move_stays_in_the_plan_after_the_drain_is_cancelled() {
     let mut it = lab();
     drain(&mut it, 2);
-    let (from, to) = (StoreId(2), StoreId(4));
+    let (from, to) = (ReplicaId(2), ReplicaId(4));
     let change = VolumeChange::Move { from, to };
     let volume = VolumeId([1; 16]);
     it.run(Command::ChangeVolume { volume, change });
@@ -504,7 +508,7 @@ fn the_usage_of_a_volume_decides_where_it_fits() {
     drain(&mut it, 2);
     let large = VolumeId([3; 16]);
     let slices = it.state.slices.iter();
-    let slices = slices.filter(|(_, slice)| slice.store == StoreId(2));
+    let slices = slices.filter(|(_, slice)| slice.store == ReplicaId(2));
     let held = |volume| if volume == large { 4 << 30 } else { 5 << 20 };
     let input = PlanInput {
         usage: BTreeMap::from([
@@ -548,12 +552,12 @@ fn the_usage_of_a_volume_decides_where_it_fits() {
 fn a_move_to_a_draining_store_needs_another_target() {
     let mut it = lab();
     drain(&mut it, 2);
-    let (from, to) = (StoreId(2), StoreId(4));
+    let (from, to) = (ReplicaId(2), ReplicaId(4));
     let change = VolumeChange::Move { from, to };
     let volume = VolumeId([1; 16]);
     it.run(Command::ChangeVolume { volume, change });
     let input = PlanInput {
-        to_drain: BTreeSet::from([to]),
+        to_drain: BTreeSet::from([to.real_id()]),
         ..PlanInput::default()
     };
     let planned = moves(&it.state, &input);
@@ -567,7 +571,7 @@ fn a_move_to_a_draining_store_needs_another_target() {
         ours,
         [
             (to, MoveStatus::Waits),
-            (from, MoveStatus::Next(StoreId(5)))
+            (from, MoveStatus::Next(ReplicaId(5)))
         ]
     );
 }
@@ -581,7 +585,7 @@ fn a_dry_run_of_a_drain_changes_nothing() {
     let before = it.state.clone();
     let stores = it.state.volumes[&VOL].map.stores.clone();
     let input = PlanInput {
-        to_drain: stores[..1].iter().copied().collect(),
+        to_drain: stores[..1].iter().map(|s| s.real_id()).collect(),
         ..PlanInput::default()
     };
     let asked = moves(&it.state, &input);

@@ -6,7 +6,7 @@ use crate::model::{Domain, State, Volume};
 use crate::query::successor;
 use crate::refusal::Refusal;
 use shardmap::map::{FREE_SLOT, ShardGroup};
-use shardmap::units::{Nsid, StoreId, VolumeId};
+use shardmap::units::{Nsid, ReplicaId, StoreId, VolumeId};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,9 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MoveStatus {
     /// The target store is being resilvered.
-    Running(StoreId),
-    /// The move can begin or take its next step, with this target.
-    Next(StoreId),
+    Running(ReplicaId),
+    /// The move can begin or take its next step, with this target. Before the move has begun, only the store of the
+    /// target is significant.
+    Next(ReplicaId),
     /// The move waits for other moves, for example because its stores are busy.
     Waits,
     /// No store can take the replica, or the volume cannot move.
@@ -28,7 +29,7 @@ pub enum MoveStatus {
 pub struct Move {
     pub volume: VolumeId,
     /// The source store, or [`FREE_SLOT`] for a missing replica.
-    pub from: StoreId,
+    pub from: ReplicaId,
     /// The shard group.
     pub shard_group: ShardGroup,
     /// Whether the move covers only some of the source's shards.
@@ -73,25 +74,25 @@ impl Move {
 #[derive(Clone, Copy)]
 pub(super) enum MoveReason {
     /// The replica moves from this store to another one.
-    Leaves(StoreId),
+    Leaves(ReplicaId),
     /// The replica on this store is surplus.
-    Surplus(StoreId),
+    Surplus(ReplicaId),
     /// The store `to` is receiving a missing replica, or some of the shards of `piece_of`.
-    Joining { to: StoreId, piece_of: StoreId },
+    Joining { to: ReplicaId, piece_of: ReplicaId },
     /// The shard group has no store. `piece_of` is the store being split that holds its shards, or [`FREE_SLOT`].
     Missing {
         shard_group: ShardGroup,
-        piece_of: StoreId,
+        piece_of: ReplicaId,
     },
     /// This store has been split or is surplus, and is needed until the other replicas are in sync.
-    Stays(StoreId),
+    Stays(ReplicaId),
     /// The volume is still being created, and should not wait for this store.
-    BlocksCreation(StoreId),
+    BlocksCreation(ReplicaId),
 }
 
 impl MoveReason {
     /// Returns the store that the replica leaves, or [`FREE_SLOT`].
-    pub(super) const fn from(self) -> StoreId {
+    pub(super) const fn from(self) -> ReplicaId {
         match self {
             Self::Leaves(from)
             | Self::Surplus(from)
@@ -154,7 +155,7 @@ impl PlanInput {
     /// Returns whether a joining replica on this store is still expected to get in sync.
     pub(super) fn can_still_join(&self, to: StoreId, drained: &BTreeSet<StoreId>) -> bool {
         let gone = [&self.lost, &self.full, drained];
-        !gone.iter().any(|stores| stores.contains(&to.real_id()))
+        !gone.iter().any(|stores| stores.contains(&to))
     }
 
     /// Returns the volume as it would be with the replication of the dry run.

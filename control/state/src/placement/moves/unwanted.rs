@@ -3,7 +3,7 @@
 
 use super::types::PlanInput;
 use crate::model::{State, Volume};
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 /// Returns the stores that a volume must leave because of their failure domain. A clone follows its parent.
@@ -11,7 +11,7 @@ pub(super) fn misplaced(
     state: &State,
     input: &PlanInput,
     (id, volume): (VolumeId, &Volume),
-) -> Vec<StoreId> {
+) -> Vec<ReplicaId> {
     let of = volume.clone_of.map(|of| of.volume);
     if let Some((id, of)) = of.and_then(|id| Some((id, state.volumes.get(&id)?))) {
         let below = misplaced(state, input, (id, of)).into_iter();
@@ -28,8 +28,8 @@ pub(super) fn misplaced(
 pub(super) fn is_unwanted(
     input: &PlanInput,
     drained: &BTreeSet<StoreId>,
-    misplaced: &[StoreId],
-    store: StoreId,
+    misplaced: &[ReplicaId],
+    store: ReplicaId,
 ) -> bool {
     let disk = store.real_id();
     drained.contains(&disk) || input.lost.contains(&disk) || misplaced.contains(&store)

@@ -4,7 +4,7 @@ use super::PlanInput;
 use crate::model::{State, Volume};
 use crate::query::replica_bytes;
 use shardmap::map::ShardGroup;
-use shardmap::units::{Nsid, StoreId};
+use shardmap::units::{Nsid, ReplicaId, StoreId};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -69,7 +69,7 @@ impl<'a> UsageEstimator<'a> {
     pub(super) fn remaining_bytes(
         &self,
         volume: &Volume,
-        (shard_group, store, nsid): (ShardGroup, StoreId, Nsid),
+        (shard_group, store, nsid): (ShardGroup, ReplicaId, Nsid),
     ) -> u64 {
         let bytes = replica_bytes(self.state.level(), volume, shard_group);
         let has = self.reported(store, nsid).or_else(|| self.rest(store));
@@ -79,7 +79,7 @@ impl<'a> UsageEstimator<'a> {
         })
     }
 
-    fn reported(&self, store: StoreId, nsid: Nsid) -> Option<Ratio> {
+    fn reported(&self, store: ReplicaId, nsid: Nsid) -> Option<Ratio> {
         let held = &self.input.usage.get(&store.real_id())?.held;
         let at = held.binary_search_by_key(&nsid, |(nsid, _)| *nsid).ok()?;
         Some(Ratio {
@@ -89,7 +89,7 @@ impl<'a> UsageEstimator<'a> {
     }
 
     /// Returns a store's usage without the slices that were reported individually.
-    fn rest(&self, store: StoreId) -> Option<Ratio> {
+    fn rest(&self, store: ReplicaId) -> Option<Ratio> {
         let store = store.real_id();
         let fill = self.input.usage.get(&store)?;
         let mut known = self.rest.borrow_mut();

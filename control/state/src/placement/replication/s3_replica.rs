@@ -89,7 +89,7 @@ pub(crate) fn check_layout(
             .full_slots()
             .filter(|(slot, _)| map.overlap(group, map.group_of_slot(*slot)));
         let taken: BTreeSet<String> = full
-            .filter_map(|(_, store)| domain_of(state, domain, store))
+            .filter_map(|(_, store)| domain_of(state, domain, store.real_id()))
             .collect();
         !all.is_subset(&taken)
     };

@@ -2,14 +2,14 @@
 
 use crate::placement::moves::{Move, MoveStatus, PlanInput, moves};
 use crate::query::domain_of;
-use crate::test::{TestCluster, VOL, server, store, stores, volume};
+use crate::test::{TestCluster, VOL, replicas, server, store, stores, volume};
 use crate::{
     AdminState, Command, Domain, NewSpaceLimits, NewVolume, Origin, RefusalCode, Replication,
     Reply, State, VolumeChange,
 };
 use shardmap::level::Level;
 use shardmap::map::{FREE_SLOT, Layout};
-use shardmap::units::{Generation, ServerId, StoreId, VolumeId};
+use shardmap::units::{Generation, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 fn copies(replicas: u8, domain: Domain) -> Command {
@@ -48,8 +48,8 @@ fn in_sync(state: &State) -> Vec<(usize, usize)> {
     let domain = state.domain_of(volume).unwrap();
     let of_shard = |shard| {
         let stores = volume.map.stores_of(shard);
-        let stores: Vec<StoreId> = stores.filter(|s| volume.isr.contains(s)).collect();
-        let domains = stores.iter().map(|s| domain_of(state, domain, *s));
+        let stores: Vec<ReplicaId> = stores.filter(|s| volume.isr.contains(s)).collect();
+        let domains = stores.iter().map(|s| domain_of(state, domain, s.real_id()));
         (stores.len(), domains.collect::<BTreeSet<_>>().len())
     };
     volume.map.period().map(of_shard).collect()
@@ -59,7 +59,7 @@ fn in_sync(state: &State) -> Vec<(usize, usize)> {
 #[test]
 fn a_part_is_copied_only_when_its_own_successor_is_in_sync() {
     let mut it = lab(6, 3);
-    let (from, empty) = (StoreId(2), BTreeSet::from([StoreId(2)]));
+    let (from, empty) = (ReplicaId(2), BTreeSet::from([StoreId(2)]));
     let input = PlanInput {
         to_drain: empty,
         ..PlanInput::default()
@@ -259,15 +259,15 @@ fn an_out_of_sync_replica_is_removed_first() {
         volume: VOL,
         epoch,
         seq,
-        new_isr: stores(&[2, 3]),
+        new_isr: replicas(&[2, 3]),
     });
     it.run(copies(2, Domain::Server));
-    assert_eq!(settle_spared(&mut it), [StoreId(1)]);
+    assert_eq!(settle_spared(&mut it), [ReplicaId(1)]);
     let map = &it.state.volumes[&VOL].map;
-    assert_eq!(map.stores, [FREE_SLOT, StoreId(2), StoreId(3)]);
+    assert_eq!(map.stores, [FREE_SLOT, ReplicaId(2), ReplicaId(3)]);
 }
 
-fn settle_spared(it: &mut TestCluster) -> Vec<StoreId> {
+fn settle_spared(it: &mut TestCluster) -> Vec<ReplicaId> {
     let planned = moves(&it.state, &PlanInput::default());
     for m in &planned {
         let (volume, change) = (m.volume, m.change().unwrap());
@@ -349,7 +349,7 @@ fn invalid_replica_counts_are_refused() {
         panic!("IO would be held until the third replica is there")
     };
     assert_eq!(early.code, RefusalCode::NotReady);
-    let store = VolumeChange::RemoveReplica(StoreId(1));
+    let store = VolumeChange::RemoveReplica(ReplicaId(1));
     let spare = Command::ChangeVolume {
         volume: VOL,
         change: store,
@@ -425,13 +425,13 @@ fn no_clone_is_made_while_the_last_store_in_sync_is_leaving() {
     let mut it = lab(3, 3);
     cloned_as(&mut it, &[]);
     it.run(copies(1, Domain::Server));
-    let change = VolumeChange::RemoveReplica(StoreId(3));
+    let change = VolumeChange::RemoveReplica(ReplicaId(3));
     it.run(Command::ChangeVolume {
         volume: VOL,
         change,
     });
-    it.run_offline_resilver(VOL, |isr| isr.remove(&StoreId(1)));
-    it.run_offline_resilver(VOL, |isr| isr.remove(&StoreId(2)));
+    it.run_offline_resilver(VOL, |isr| isr.remove(&ReplicaId(1)));
+    it.run_offline_resilver(VOL, |isr| isr.remove(&ReplicaId(2)));
     let clone = Command::CreateClone {
         id: VolumeId([8; 16]),
         name: "c".into(),
@@ -510,7 +510,7 @@ fn repeating_the_request_separates_replicas_that_ended_up_on_one_server() {
         ..volume("v")
     };
     let mut it = lab_of(5, new);
-    let ours: Vec<StoreId> = it.state.volumes[&VOL].map.stores.clone();
+    let ours: Vec<ReplicaId> = it.state.volumes[&VOL].map.stores.clone();
     let [one, other] = [ours[0], ours[1]].map(|store| store.0);
     it.run(store(other, one));
     assert_eq!(in_sync(&it.state)[0], (3, 2));
@@ -526,7 +526,7 @@ fn a_leaving_store_that_is_needed_again_stays_from_the_next_attach() {
     let mut it = lab(3, 3);
     it.attach(1);
     it.run(copies(2, Domain::Server));
-    let leaver = StoreId(2);
+    let leaver = ReplicaId(2);
     it.run(Command::ChangeVolume {
         volume: VOL,
         change: VolumeChange::RemoveReplica(leaver),
@@ -550,7 +550,7 @@ fn clones_eventually_leave_the_same_stores_as_their_parent() {
         cloned_as(&mut it, &clones);
         let to = |volume| change(volume, 2, Domain::Server);
         it.run(to(clones[0]));
-        let change = VolumeChange::RemoveReplica(StoreId(out));
+        let change = VolumeChange::RemoveReplica(ReplicaId(out));
         it.run(Command::ChangeVolume {
             volume: clones[0],
             change,
@@ -573,7 +573,7 @@ fn clones_eventually_leave_the_same_stores_as_their_parent() {
 }
 
 /// Returns the volume's aliases of store 2.
-fn names(it: &TestCluster, volume: VolumeId) -> BTreeSet<StoreId> {
+fn names(it: &TestCluster, volume: VolumeId) -> BTreeSet<ReplicaId> {
     let parts = it.state.volumes[&volume].aliases_on(StoreId(2));
     parts.collect()
 }
@@ -676,7 +676,7 @@ fn a_clone_that_cannot_follow_its_parent_reports_the_missing_capacity() {
         server: ServerId(2),
         admin_state: AdminState::Draining,
     });
-    let (from, to) = (StoreId(2), StoreId(4));
+    let (from, to) = (ReplicaId(2), ReplicaId(4));
     let change = VolumeChange::Move { from, to };
     it.run(Command::ChangeVolume {
         volume: VOL,

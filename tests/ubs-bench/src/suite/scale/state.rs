@@ -9,7 +9,7 @@ use control_state::{
 use shardmap::device::SectorSize;
 use shardmap::level::Level;
 use shardmap::map::Layout;
-use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
+use shardmap::units::{Nsid, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 use trust::KeyRing;
 use uuid::Uuid;
@@ -180,7 +180,7 @@ impl StateBuilder {
         let size_blocks = made.map.size_blocks;
         let slices: Vec<(Nsid, StoreId)> = made
             .slices_by_slot()
-            .map(|(_, store, nsid)| (nsid, store))
+            .map(|(_, store, nsid)| (nsid, store.real_id()))
             .collect();
         for (nsid, store) in slices {
             self.run(Command::ConfirmSlice {
@@ -224,6 +224,6 @@ impl StateBuilder {
 
 /// Returns the volumes that have a slice on the first store.
 pub(super) fn on_first_store(state: &State) -> Vec<VolumeId> {
-    let slices = state.slices.values().filter(|s| s.store == StoreId(1));
+    let slices = state.slices.values().filter(|s| s.store == ReplicaId(1));
     slices.map(|s| s.volume).collect()
 }

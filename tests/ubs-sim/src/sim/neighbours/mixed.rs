@@ -8,7 +8,7 @@ use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::losses::{REPLICAS_MAX, draw_domain};
 use control_state::{Command, Domain, NewVolume, Phase, Reply, VolumeChange};
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeMap;
 
 const COUNT: u64 = 8;
@@ -114,10 +114,16 @@ impl Sim {
             };
             (change, Rare::ReplicasChanged)
         } else {
-            let ours: Vec<StoreId> = volume.map.slots().map(|(_, store)| store).collect();
+            let ours: Vec<ReplicaId> = volume.map.slots().map(|(_, store)| store).collect();
             let all: Vec<StoreId> = self.metad.state.stores.keys().copied().collect();
             let (from, to) = (ours[index(prng, ours.len())], all[index(prng, all.len())]);
-            (VolumeChange::Move { from, to }, Rare::Moved)
+            (
+                VolumeChange::Move {
+                    from,
+                    to: to.first_replica(),
+                },
+                Rare::Moved,
+            )
         };
         self.log(format_args!("operator: asks for {change:?} of {id}"));
         let reply = self.execute(Command::ChangeVolume { volume: id, change });

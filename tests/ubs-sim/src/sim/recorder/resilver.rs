@@ -7,22 +7,22 @@ use super::Recorder;
 use super::trace::{ClientEvent, Trace, UNREADABLE};
 use super::view::{Ended, FlushState, Request, Requests};
 use crate::sim::Sim;
-use shardmap::units::StoreId;
+use shardmap::units::ReplicaId;
 use std::collections::{BTreeMap, BTreeSet};
 use volume::{CommandKind, CommandTrace};
 
 #[derive(Debug, Default)]
 struct Client {
     host: usize,
-    isr: BTreeSet<StoreId>,
+    isr: BTreeSet<ReplicaId>,
     /// The smaller in-sync set that the client has requested, if any.
-    proposed: Option<BTreeSet<StoreId>>,
-    open: BTreeSet<StoreId>,
+    proposed: Option<BTreeSet<ReplicaId>>,
+    open: BTreeSet<ReplicaId>,
     /// The client serves the block.
     attached: bool,
     requests: Requests,
-    target: Option<StoreId>,
-    flush_states: BTreeMap<StoreId, FlushState>,
+    target: Option<ReplicaId>,
+    flush_states: BTreeMap<ReplicaId, FlushState>,
 }
 
 /// The recorder for `TraceResilver`.
@@ -45,7 +45,7 @@ impl ResilverRecorder {
     }
 
     /// Records a change of the membership.
-    fn members(&mut self, isr: BTreeSet<StoreId>) {
+    fn members(&mut self, isr: BTreeSet<ReplicaId>) {
         let Some(client) = &mut self.client else {
             return;
         };
@@ -63,7 +63,7 @@ impl ResilverRecorder {
         }
     }
 
-    fn propose(&mut self, isr: BTreeSet<StoreId>) {
+    fn propose(&mut self, isr: BTreeSet<ReplicaId>) {
         let Some(client) = self.client.as_mut().filter(|c| c.isr != isr) else {
             return; // the change concerns only other shards
         };
@@ -74,7 +74,7 @@ impl ResilverRecorder {
         }
     }
 
-    fn disconnected(&mut self, store: StoreId) {
+    fn disconnected(&mut self, store: ReplicaId) {
         let Some(client) = &mut self.client else {
             return;
         };
@@ -89,13 +89,13 @@ impl ResilverRecorder {
         }
     }
 
-    fn sent_flush(&mut self, store: StoreId) {
+    fn sent_flush(&mut self, store: ReplicaId) {
         if let Some(client) = &mut self.client {
             client.flush_states.entry(store).or_default().sends_flush();
         }
     }
 
-    fn flush_answered(&mut self, store: StoreId) {
+    fn flush_answered(&mut self, store: ReplicaId) {
         let Some(client) = &mut self.client else {
             return;
         };
@@ -133,7 +133,7 @@ impl Sim {
             .filter(|r| r.client.as_ref().is_some_and(|c| c.host == host))
     }
 
-    pub(super) fn resilver_grant(&mut self, host: usize, isr: &BTreeSet<StoreId>) {
+    pub(super) fn resilver_grant(&mut self, host: usize, isr: &BTreeSet<ReplicaId>) {
         let stores = self.stores_of_block();
         let Some(recorder) = self.resilver() else {
             return;
@@ -159,14 +159,14 @@ impl Sim {
         }
     }
 
-    pub(super) fn resilver_crash(&mut self, store: StoreId, value: usize) {
+    pub(super) fn resilver_crash(&mut self, store: ReplicaId, value: usize) {
         if let Some(ResilverRecorder { trace, .. }) = self.resilver() {
             let name = trace.name(store);
             trace.log("crash", &format!("s |-> {name}, v |-> {value}"));
         }
     }
 
-    pub(super) fn resilver_loss(&mut self, store: StoreId) {
+    pub(super) fn resilver_loss(&mut self, store: ReplicaId) {
         if let Some(recorder) = self.resilver() {
             recorder.trace.store("loss", store);
         }
@@ -294,7 +294,7 @@ impl Sim {
         }
     }
 
-    fn record_open(&mut self, host: usize, store: StoreId) {
+    fn record_open(&mut self, host: usize, store: ReplicaId) {
         let suspect = self.suspects(host, store);
         if let Some(recorder) = self.resilver() {
             let name = recorder.trace.name(store);

@@ -8,7 +8,7 @@ use crate::sim::Sim;
 use crate::sim::bay::Bay;
 use crate::sim::metad::{VOLUME, replicas_of};
 use control_state::{Change, Reply};
-use shardmap::units::{Epoch, Lba, Nsid, StoreId};
+use shardmap::units::{Epoch, Lba, Nsid, ReplicaId, StoreId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use storaged_shell::{ExecutedCommand, StoreAction};
 use volume::{CommandKind, CommandTrace};
@@ -37,13 +37,13 @@ struct Channel {
 struct Client {
     /// The client's epoch, as the model numbers them.
     epoch: usize,
-    isr: BTreeSet<StoreId>,
-    open: BTreeSet<StoreId>,
+    isr: BTreeSet<ReplicaId>,
+    open: BTreeSet<ReplicaId>,
     /// The client is waiting for metad's answer to a membership change.
     proposed: bool,
     /// The client serves the block.
     serves: bool,
-    target: Option<StoreId>,
+    target: Option<ReplicaId>,
     requests: Requests,
     /// A write has failed, which the model does not represent.
     failed: bool,
@@ -56,19 +56,19 @@ pub(crate) struct ShardRecorder {
     /// The epochs that metad has granted.
     epochs: Vec<Epoch>,
     /// The in-sync set according to metad.
-    isr: BTreeSet<StoreId>,
+    isr: BTreeSet<ReplicaId>,
     /// The epoch of the client behind each association with a store.
-    associations: BTreeMap<(StoreId, u64), usize>,
+    associations: BTreeMap<(ReplicaId, u64), usize>,
     /// The stores on which the block was written since its write-intent bit was last seen clear.
-    marked: BTreeSet<StoreId>,
+    marked: BTreeSet<ReplicaId>,
     /// Indexed by epoch rather than host, because commands outlive their clients.
-    channels: BTreeMap<(usize, StoreId), Channel>,
+    channels: BTreeMap<(usize, ReplicaId), Channel>,
     /// The clients, by host.
     clients: BTreeMap<usize, Client>,
     /// The outcome of each command's reply, by trace line.
     answers: BTreeMap<usize, Answer>,
     /// The trace line of each crash, until the store has reopened and its value can be read.
-    cuts: BTreeMap<StoreId, usize>,
+    cuts: BTreeMap<ReplicaId, usize>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -113,7 +113,7 @@ impl ShardRecorder {
         self.trace.log(action, &fields);
     }
 
-    fn log_store(&mut self, action: &str, epoch: usize, store: StoreId) {
+    fn log_store(&mut self, action: &str, epoch: usize, store: ReplicaId) {
         let fields = format!("s |-> {}", self.trace.name(store));
         self.log(action, epoch, &fields);
     }
@@ -122,7 +122,7 @@ impl ShardRecorder {
     fn log_command(
         &mut self,
         action: &'static str,
-        (epoch, store): (usize, StoreId),
+        (epoch, store): (usize, ReplicaId),
         value: Option<usize>,
     ) {
         let line = self.trace.lines.len();
@@ -137,7 +137,7 @@ impl ShardRecorder {
     }
 
     /// Records a flush of a store, unless the block cannot have had an unflushed write there.
-    fn flushed(&mut self, to: (usize, StoreId)) {
+    fn flushed(&mut self, to: (usize, ReplicaId)) {
         let serves = |c: &Client| c.epoch == to.0 && c.serves && c.target != Some(to.1);
         let serves = self.clients.values().any(serves);
         let channel = self.channels.entry(to).or_default();
@@ -162,7 +162,7 @@ impl ShardRecorder {
         at.map(|at| at + 1)
     }
 
-    fn on_set(&mut self, isr: BTreeSet<StoreId>) {
+    fn on_set(&mut self, isr: BTreeSet<ReplicaId>) {
         if self.isr != isr {
             let set = self.trace.set(&isr);
             self.log("commit", self.epochs.len(), &set);
@@ -171,7 +171,7 @@ impl ShardRecorder {
     }
 
     /// Records a client's request to change the in-sync set.
-    fn propose(&mut self, host: usize, joins: Option<StoreId>, isr: &BTreeSet<StoreId>) {
+    fn propose(&mut self, host: usize, joins: Option<ReplicaId>, isr: &BTreeSet<ReplicaId>) {
         let client = self.clients.get_mut(&host).expect("followed");
         if client.isr == *isr {
             return; // the change concerns only other shards
@@ -191,7 +191,7 @@ impl ShardRecorder {
         }
     }
 
-    fn learn(&mut self, host: usize, isr: &BTreeSet<StoreId>) {
+    fn learn(&mut self, host: usize, isr: &BTreeSet<ReplicaId>) {
         let client = self.clients.get_mut(&host).expect("followed");
         if client.isr == *isr {
             return;
@@ -204,7 +204,7 @@ impl ShardRecorder {
         self.log("learn", epoch, &set);
     }
 
-    fn disconnected(&mut self, host: usize, store: StoreId) {
+    fn disconnected(&mut self, host: usize, store: ReplicaId) {
         let client = self.clients.get_mut(&host).expect("followed");
         client.open.remove(&store);
         let epoch = client.epoch;
@@ -296,7 +296,7 @@ impl Sim {
         }
     }
 
-    pub(super) fn shard_grant(&mut self, host: usize, isr: &BTreeSet<StoreId>) {
+    pub(super) fn shard_grant(&mut self, host: usize, isr: &BTreeSet<ReplicaId>) {
         let epoch = self.hosts[host].attached();
         let Some(shard) = self.shard() else { return };
         let epoch = epoch.and_then(|epoch| shard.number_of(epoch));
@@ -319,7 +319,7 @@ impl Sim {
 
     /// Records that a store has stopped uncleanly.
     pub(crate) fn record_cut(&mut self, bay: Bay) {
-        let store = self.disk(bay).store;
+        let store = self.disk(bay).store.map(StoreId::first_replica);
         let Some(shard) = self.shard() else { return };
         let Some(store) = store.filter(|s| shard.trace.stores.contains(s)) else {
             return;
@@ -330,7 +330,7 @@ impl Sim {
         }
     }
 
-    pub(super) fn shard_crash(&mut self, store: StoreId, value: usize) {
+    pub(super) fn shard_crash(&mut self, store: ReplicaId, value: usize) {
         if let Some(shard) = self.shard()
             && let Some(line) = shard.cuts.remove(&store)
         {
@@ -339,7 +339,7 @@ impl Sim {
     }
 
     /// Turns the crash that was just recorded for this store into a loss of its disk.
-    pub(super) fn shard_loss(&mut self, store: StoreId) {
+    pub(super) fn shard_loss(&mut self, store: ReplicaId) {
         let Some(shard) = self.shard() else { return };
         shard.marked.remove(&store);
         if let Some(line) = shard.cuts.remove(&store) {
@@ -353,7 +353,7 @@ impl Sim {
         let Some(block) = self.shard().map(|shard| shard.trace.block) else {
             return;
         };
-        let ours = |(store, nsid): &(StoreId, Nsid)| {
+        let ours = |(store, nsid): &(ReplicaId, Nsid)| {
             self.bay_of(*store).server == server && *nsid == executed.nsid
         };
         let found = replicas_of(self.main_volume(), block).find(ours);
@@ -384,7 +384,9 @@ impl Sim {
             StoreAction::Stamped => shard.log_store("stamp", epoch, store),
             StoreAction::Completed => shard.log_store("complete", epoch, store),
             StoreAction::Stable => {
-                let marked = self.with_store(store, |it| it.is_marked(executed.nsid, Lba(block)));
+                let marked = self.with_store(store.real_id(), |it| {
+                    it.is_marked(executed.nsid, Lba(block))
+                });
                 if marked == Some(false)
                     && let Some(shard) = self.shard()
                     && shard.marked.remove(&store)
@@ -395,7 +397,7 @@ impl Sim {
         }
     }
 
-    fn shard_wrote(&mut self, to: (usize, StoreId)) {
+    fn shard_wrote(&mut self, to: (usize, ReplicaId)) {
         let value = self.value_on(Some(to.1));
         let Some(shard) = self.shard() else { return };
         let Some(sent) = shard.channels.entry(to).or_default().sent.take() else {

@@ -1,7 +1,7 @@
 //! Accumulates the events of one simulated block as TLA+ records (`Trace`), for validation against the models in
 //! `tla/`. It also defines the events of the replication client that those models represent (`ClientEvent`).
 
-use shardmap::units::{BlockRange, StoreId};
+use shardmap::units::{BlockRange, ReplicaId};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use volume::CommandTrace;
@@ -12,16 +12,16 @@ pub(super) const UNREADABLE: &str = "the contents of a store cannot be read";
 /// A client event that the models represent, restricted to the stores of the block's shard.
 #[derive(Debug)]
 pub(super) enum ClientEvent {
-    Opened(StoreId),
-    Disconnected(StoreId),
-    Proposes(BTreeSet<StoreId>),
-    ProposesJoin(StoreId, BTreeSet<StoreId>),
-    Learned(BTreeSet<StoreId>),
+    Opened(ReplicaId),
+    Disconnected(ReplicaId),
+    Proposes(BTreeSet<ReplicaId>),
+    ProposesJoin(ReplicaId, BTreeSet<ReplicaId>),
+    Learned(BTreeSet<ReplicaId>),
     /// All blocks are equal on all members.
     Serves,
-    StartsResilver(StoreId),
-    Planned(StoreId),
-    DropsTarget(StoreId),
+    StartsResilver(ReplicaId),
+    Planned(ReplicaId),
+    DropsTarget(ReplicaId),
     Stable,
     Sent(CommandTrace),
     Answered(CommandTrace),
@@ -35,7 +35,7 @@ pub(super) struct Trace {
     /// The TLA+ records of the trace, without their closing bracket.
     pub(super) lines: Vec<String>,
     /// The stores of the block's shard.
-    pub(super) stores: Vec<StoreId>,
+    pub(super) stores: Vec<ReplicaId>,
     /// The writes, in the order in which they were first sent.
     pub(super) sent: Vec<u64>,
     pub(super) ended: Option<&'static str>,
@@ -60,17 +60,17 @@ impl Trace {
         self.ended.get_or_insert(reason);
     }
 
-    pub(super) fn name(&self, store: StoreId) -> String {
+    pub(super) fn name(&self, store: ReplicaId) -> String {
         let at = self.stores.iter().position(|s| *s == store);
         format!("\"s{}\"", at.expect("the store holds the shard"))
     }
 
-    pub(super) fn store(&mut self, action: &str, store: StoreId) {
+    pub(super) fn store(&mut self, action: &str, store: ReplicaId) {
         let name = self.name(store);
         self.log(action, &format!("s |-> {name}"));
     }
 
-    pub(super) fn set(&self, members: &BTreeSet<StoreId>) -> String {
+    pub(super) fn set(&self, members: &BTreeSet<ReplicaId>) -> String {
         let names: Vec<_> = members.iter().map(|s| self.name(*s)).collect();
         format!("m |-> {{{}}}", names.join(", "))
     }

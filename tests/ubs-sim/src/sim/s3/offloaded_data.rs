@@ -12,7 +12,7 @@ use backup::format::{BackupError, BackupReader, Job, VolumePrefix};
 use bytes::Bytes;
 use futures::executor::block_on;
 use futures::stream::TryStreamExt as _;
-use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, Generation, Lba, Nsid, StoreId, VolumeId};
+use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, Generation, Lba, Nsid, ReplicaId, VolumeId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -121,12 +121,12 @@ impl Sim {
     /// Returns a block of an S3 slice from the bucket, or `None` if the store itself answers a read of it.
     pub(crate) fn peek_offloaded(
         &self,
-        (store, nsid): (StoreId, Nsid),
+        (store, nsid): (ReplicaId, Nsid),
         block: u64,
         generation: Generation,
     ) -> Option<Result<[u8; 4096], String>> {
         let s3 = self.s3.as_ref()?;
-        let (snapshot, slice) = self.with_store(store, |it| {
+        let (snapshot, slice) = self.with_store(store.real_id(), |it| {
             let snapshot = it.offloaded_to(nsid, Lba(block), generation)?;
             let slice = it.slice(nsid)?;
             Some((snapshot, (slice.spec.volume, slice.offloaded?)))
@@ -143,12 +143,13 @@ impl Sim {
     }
 
     /// Returns the offloaded snapshot of a slice whose store is open.
-    pub(crate) fn offloaded_of(&self, store: StoreId, nsid: Nsid) -> Option<Offloaded> {
-        self.with_store(store, |it| it.slice(nsid))??.offloaded
+    pub(crate) fn offloaded_of(&self, store: ReplicaId, nsid: Nsid) -> Option<Offloaded> {
+        self.with_store(store.real_id(), |it| it.slice(nsid))??
+            .offloaded
     }
 
     /// Returns whether a slice still depends on backups that were lost with the whole bucket.
-    pub(crate) fn has_erased_backups(&self, store: StoreId, nsid: Nsid) -> bool {
+    pub(crate) fn has_erased_backups(&self, store: ReplicaId, nsid: Nsid) -> bool {
         let erased_below = self.s3.as_ref().map(|s3| s3.offloaded.erased_below);
         erased_below.is_some_and(|below| {
             below > Generation(0)
@@ -167,7 +168,7 @@ impl Sim {
     /// Notes the offloaded snapshot of every S3 slice whose store is open.
     pub(super) fn note_offloaded_slices(&mut self) {
         let slices = self.metad.state.volumes.values().flat_map(s3_slices_of);
-        let open = slices.filter(|(store, _)| self.with_store(*store, |_| ()).is_some());
+        let open = slices.filter(|(store, _)| self.with_store(store.real_id(), |_| ()).is_some());
         let found = open.map(|(store, nsid)| (nsid, self.offloaded_of(store, nsid)));
         for (nsid, offloaded) in found.collect::<Vec<_>>() {
             let known = &mut self.s3_mut().offloaded.slices;

@@ -20,7 +20,7 @@ use control_state::{
 use nvmf::proto::host::LostReason;
 use nvmf::proto::status::Status;
 use reactor::sim::{NodeId, Prng, SimCredentials};
-use shardmap::units::{Nsid, StoreId};
+use shardmap::units::{Nsid, ReplicaId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -248,9 +248,9 @@ impl Sim {
     /// Connects to a random slice of the main volume.
     fn connect_intruder(&mut self) {
         let slices = self.main_volume().slices_by_slot();
-        let slices: Vec<(StoreId, Nsid)> = slices.map(|(_, store, nsid)| (store, nsid)).collect();
+        let slices: Vec<(ReplicaId, Nsid)> = slices.map(|(_, store, nsid)| (store, nsid)).collect();
         let (store, nsid) = slices[index(&mut self.intruder().prng, slices.len())];
-        let Some(bay) = self.find_bay(store) else {
+        let Some(bay) = self.find_bay(store.real_id()) else {
             return;
         };
         let (address, server_uuid) = self.target_of(bay);

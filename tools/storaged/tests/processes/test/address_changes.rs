@@ -3,7 +3,7 @@
 
 use super::client::Client;
 use super::offline_resilver::{Cluster, VOLUME, in_sync};
-use shardmap::units::StoreId;
+use shardmap::units::ReplicaId;
 use testcluster::run_in_dir;
 
 #[test]
@@ -18,7 +18,7 @@ fn a_server_that_returns_at_another_address_is_resilvered() {
             it.change_address(3);
             if attached {
                 it.start(3);
-                client.resilvered(StoreId(3)).await;
+                client.resilvered(ReplicaId(3)).await;
                 client.detach().await;
             } else {
                 client.detach().await;
@@ -41,8 +41,8 @@ fn a_disk_that_returns_in_another_server_is_resilvered() {
         it.kill(2);
         it.write(&mut client, 4..12, 2).await;
         it.start_with(2, &[2, 3]);
-        client.resilvered(StoreId(2)).await;
-        client.resilvered(StoreId(3)).await;
+        client.resilvered(ReplicaId(2)).await;
+        client.resilvered(ReplicaId(3)).await;
         client.detach().await;
         let whole = |v: &_| in_sync(v).len() == 3;
         it.metad.volume_until("whole", whole).await;

@@ -8,7 +8,7 @@ use nvmf::initiator;
 use reactor::{App, ArenaConfig, Completion, Driver, Mailbox, Token, UringConfig, UringDriver};
 use shardmap::generations::{SnapshotReport, SnapshotState, VolumeGenerations};
 use shardmap::grant::{MembershipRequest, SliceAddress};
-use shardmap::units::{BlockRange, Blocks, Epoch, Generation, Lba, StoreId, VolumeId};
+use shardmap::units::{BlockRange, Blocks, Epoch, Generation, Lba, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 use std::thread::JoinHandle;
 use testcluster::TIMEOUT;
@@ -44,7 +44,7 @@ enum ClientEvent {
     Done,
     Data(Vec<u8>),
     Ask(MembershipRequest),
-    Resilvered(StoreId),
+    Resilvered(ReplicaId),
     Snapshot(Generation),
     Detached,
     Failed(String),
@@ -172,7 +172,7 @@ pub(super) struct Client {
     pub(super) epoch: Epoch,
     requests: Mailbox<ClientRequest>,
     seen: mpsc::UnboundedReceiver<ClientEvent>,
-    resilvered: BTreeSet<StoreId>,
+    resilvered: BTreeSet<ReplicaId>,
     thread: Option<JoinHandle<()>>,
     steps: Option<mpsc::UnboundedReceiver<SnapshotReport>>,
     following: Vec<AbortHandle>,
@@ -320,7 +320,7 @@ impl Client {
     }
 
     /// Waits until the client has resilvered the store.
-    pub(super) async fn resilvered(&mut self, store: StoreId) {
+    pub(super) async fn resilvered(&mut self, store: ReplicaId) {
         // The event may have arrived during an earlier wait.
         while !self.resilvered.contains(&store) {
             self.until(|seen| matches!(seen, ClientEvent::Resilvered(_)))

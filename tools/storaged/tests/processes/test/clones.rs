@@ -5,7 +5,7 @@ use super::client::Client;
 use super::offline_resilver::{CHUNKS, Cluster, VOLUME, check_chunks, used_bytes};
 use control_api::{StoreView, VolumeView};
 use control_state::{Origin, Phase};
-use shardmap::units::{Generation, StoreId, VolumeId};
+use shardmap::units::{Generation, ReplicaId, VolumeId};
 use std::collections::BTreeMap;
 use testcluster::run_in_dir;
 
@@ -92,8 +92,8 @@ fn a_clone_and_its_parent_diverge_and_both_are_resilvered_to_a_blank_store() {
         write(&mut other, &mut cloned, 4..12, 5).await;
         it.blank(3);
         it.start(3);
-        host.resilvered(StoreId(3)).await;
-        other.resilvered(StoreId(3)).await;
+        host.resilvered(ReplicaId(3)).await;
+        other.resilvered(ReplicaId(3)).await;
         it.write(&mut host, (0..CHUNKS).step_by(7), 6).await;
         write(&mut other, &mut cloned, (0..CHUNKS).step_by(11), 7).await;
         host.detach().await;

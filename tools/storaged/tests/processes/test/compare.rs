@@ -5,7 +5,7 @@ use super::client::{CHUNK_BLOCKS, Client};
 use super::healing::{corrupt, flipped, healed};
 use super::offline_resilver::{CHUNKS, Cluster, VOLUME};
 use control_api::VolumeView;
-use shardmap::units::StoreId;
+use shardmap::units::ReplicaId;
 use testcluster::{run_in_dir, until_async};
 
 /// The exit code, standard output and standard error.
@@ -67,7 +67,7 @@ fn a_comparison_names_the_ranges_and_the_store_that_differ_while_the_volume_is_w
         let of = |chunk: u64| chunk * u64::from(CHUNK_BLOCKS);
         corrupt(dir, 3, (of(9) + 17, 1), &flipped(of(9) + 17, 1));
         it.start(3);
-        client.resilvered(StoreId(3)).await;
+        client.resilvered(ReplicaId(3)).await;
         let whole = |v: &VolumeView| v.slices.iter().all(|s| s.in_sync);
         it.metad.volume_until("whole", whole).await;
         // Store 2 has valid checksums, and detects its corruption.

@@ -4,7 +4,7 @@
 use super::client::{CHUNK_BLOCKS, Client};
 use super::offline_resilver::{CHUNKS, Cluster, VOLUME, check_chunk, check_chunks, in_sync, store};
 use control_api::{Filter, Liveness, SliceView, StoreView, VolumeView};
-use shardmap::units::{Lba, StoreId, VolumeId};
+use shardmap::units::{Lba, ReplicaId, StoreId, VolumeId};
 use std::path::Path;
 use store::OfflineStore;
 use testcluster::run_in_dir;
@@ -100,7 +100,7 @@ fn an_attached_volume_moves_off_a_draining_server() {
         let (mut it, mut client) = begin(dir).await;
         ubsctl(&it, &["server", "drain", "s2"], 0).await;
         it.write(&mut client, 0..CHUNKS / 4, 2).await;
-        client.resilvered(StoreId(4)).await;
+        client.resilvered(ReplicaId(4)).await;
         it.write(&mut client, CHUNKS / 8..CHUNKS / 3, 3).await;
         client.meanwhile(discard(&mut it)).await;
         it.write(&mut client, 0..4, 4).await;

@@ -11,7 +11,7 @@ use control_api::{
     Filter, Reporter, ResilverOutcome, ResilverReport, VolumeHealth, VolumeReport, VolumeView,
 };
 use interface::{Lines, assert_compatible, assert_config_accepted, keys, metrics};
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{ReplicaId, VolumeId};
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -109,7 +109,7 @@ async fn report(it: &Programs, volume: VolumeId) -> ReportHandle {
         }];
         all.resilvers = vec![ResilverReport {
             volume,
-            store: StoreId(1),
+            store: ReplicaId(1),
             started_unix_ms: 1_000,
             done_bytes: 4096,
             total_bytes: 8192,
@@ -156,7 +156,7 @@ async fn populated(dir: &Path) -> (Reader, Client, ReportHandle) {
     let of = |chunk: u64| chunk * u64::from(CHUNK_BLOCKS);
     corrupt(dir, 3, (of(5) + 17, 1), &flipped(of(5) + 17, 1));
     reader.it.start_server(3);
-    host.resilvered(StoreId(3)).await;
+    host.resilvered(ReplicaId(3)).await;
     corrupt(dir, 2, (of(6), 1), &flipped(of(6), 1));
     let reports = report(&reader.it, volume).await;
     (reader, host, reports)

@@ -7,7 +7,7 @@ use control_api::{
 };
 use control_state::NewVolume;
 use shardmap::units::{
-    BlockRange, Blocks, Generation, Lba, MembershipSeq, Nsid, StoreId, VolumeId,
+    BlockRange, Blocks, Generation, Lba, MembershipSeq, Nsid, ReplicaId, VolumeId,
 };
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -307,7 +307,7 @@ fn a_store_that_missed_writes_is_resilvered_while_the_volume_is_detached() {
         let view = it.metad.volume_until("whole", is_fully_replicated).await;
         assert_eq!(view.seq, MembershipSeq(3), "out once, in once");
         let report = it.resilvered().await;
-        assert_eq!((report.volume, report.store), (VOLUME, StoreId(3)));
+        assert_eq!((report.volume, report.store), (VOLUME, ReplicaId(3)));
         assert_eq!(report.outcome, ResilverOutcome::Complete);
         // Only the write-intent bits, of 4 MiB each, record what was missed. Regions that the first writes marked and
         // that were not cleared yet are therefore examined too.
@@ -345,7 +345,7 @@ fn a_replaced_disk_is_resilvered_while_the_volume_is_detached() {
         let report = it.resilvered().await;
         assert_eq!(
             (report.store, report.outcome),
-            (StoreId(2), ResilverOutcome::Complete)
+            (ReplicaId(2), ResilverOutcome::Complete)
         );
         let view = it.metad.volume_until("whole", is_fully_replicated).await;
         assert_eq!(view.seq, MembershipSeq(3), "out once, in once");
@@ -434,7 +434,7 @@ fn a_host_that_attaches_takes_over_and_nothing_is_lost() {
         assert!(client.epoch > before.epoch);
         it.write(&mut client, (0..CHUNKS).step_by(3), 3).await;
         client.flush().await;
-        client.resilvered(StoreId(3)).await;
+        client.resilvered(ReplicaId(3)).await;
         client.detach().await;
         it.metad.volume_until("whole", is_fully_replicated).await;
         let events = it.events().await;

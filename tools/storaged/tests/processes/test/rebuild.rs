@@ -4,7 +4,7 @@ use super::client::Client;
 use control_api::health::{Health, assess};
 use control_api::{Filter, Liveness, StoreView, VolumeView};
 use control_state::{Command as MetadCommand, Content, VolumeChange};
-use shardmap::units::{BlockRange, Blocks, Lba, StoreId, VolumeId};
+use shardmap::units::{BlockRange, Blocks, Lba, ReplicaId, VolumeId};
 use std::process::{Command, Output};
 use store::OfflineStore;
 use testcluster::programs::{Programs, SERVERS};
@@ -103,7 +103,7 @@ async fn moved_and_widened(it: &Programs) -> [VolumeId; 2] {
     let moved = create(it, "moved", "--replicas 1 --stride 1").await;
     write(it, moved, 1).await;
     let from = settled(it, "moved").await.slices[0].store;
-    let to = StoreId(from.0 % 3 + 1);
+    let to = ReplicaId(from.0 % 3 + 1);
     let (volume, change) = (moved, VolumeChange::Move { from, to });
     let command = MetadCommand::ChangeVolume { volume, change };
     it.metad.client.command(command).await.unwrap();

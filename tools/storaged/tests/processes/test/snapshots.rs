@@ -5,7 +5,7 @@ use super::client::Client;
 use super::offline_resilver::{CHUNKS, Cluster, VOLUME};
 use control_api::{Filter, Reporter, VolumeView};
 use control_state::Command;
-use shardmap::units::StoreId;
+use shardmap::units::ReplicaId;
 use testcluster::run_in_dir;
 
 #[test]
@@ -23,7 +23,7 @@ fn snapshots_are_identical_on_all_stores_including_one_that_was_offline() {
         client.snapshot(2).await;
         it.write(&mut client, (0..CHUNKS).step_by(5), 4).await;
         it.start(3);
-        client.resilvered(StoreId(3)).await;
+        client.resilvered(ReplicaId(3)).await;
         it.write(&mut client, (0..CHUNKS).step_by(7), 5).await;
         client.detach().await;
         let head = it.written.clone();

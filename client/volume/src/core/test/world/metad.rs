@@ -4,7 +4,7 @@ use super::{MS, SimEvent, World};
 use crate::core::{Members, RequestId, Verdict};
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::StoreFindings;
-use shardmap::units::{Epoch, MembershipSeq, StoreId};
+use shardmap::units::{Epoch, MembershipSeq, ReplicaId};
 
 #[derive(Debug)]
 pub(super) struct Metad {
@@ -96,7 +96,7 @@ impl World {
         seq: MembershipSeq,
         found: Option<StoreFindings>,
         isr: Members,
-        stores: &[StoreId],
+        stores: &[ReplicaId],
     ) -> Result<(), String> {
         if self.metad.down_until > self.now {
             if self.rng.one_in(2) {

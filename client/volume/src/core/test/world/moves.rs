@@ -4,7 +4,7 @@ use super::{FakeStore, MS, SimEvent, World};
 use crate::core::{Event, Members, Position};
 use shardmap::map::{FREE_SLOT, SLOTS_MAX, ShardGroup};
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::StoreId;
+use shardmap::units::ReplicaId;
 
 impl World {
     /// Returns the occupied replica slots.
@@ -133,7 +133,7 @@ impl World {
         let slot = slots.into_iter().find(free).expect("few are leaving");
         self.coverage.moves += 1;
         self.coverage.spread += u64::from(place.replica_set.stride_factor() > 1);
-        let store = StoreId(1000 + u32::try_from(self.coverage.moves).expect("few"));
+        let store = ReplicaId(1000 + u32::try_from(self.coverage.moves).expect("few"));
         note!(self, "metad: {store} gets replica slot {slot}");
         while self.stores.len() <= usize::from(slot) {
             self.stores.push(FakeStore::removed());

@@ -5,7 +5,7 @@ use crate::core::replicas::trace_of;
 use crate::core::{
     Answer, Command, CommandId, CommandKind, Fault, HostOpKind, Members, Position, TraceEvent,
 };
-use shardmap::units::{Lba, StoreId};
+use shardmap::units::{Lba, ReplicaId};
 use std::fmt::Write as _;
 
 /// The trace recorder. It is off unless a test enables it.
@@ -134,7 +134,7 @@ impl World {
         let Some((to, purpose)) = client.machine.replicas.awaited(id) else {
             return;
         };
-        let trace = trace_of(StoreId::default(), purpose, command);
+        let trace = trace_of(ReplicaId::default(), purpose, command);
         let (Some(trace), Ok(answer)) = (trace, result) else {
             return;
         };

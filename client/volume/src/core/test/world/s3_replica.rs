@@ -5,14 +5,14 @@ use super::{FakeStore, MS, SimEvent, World};
 use crate::core::{Command, Members, Payload, Position};
 use crate::limits::S3_READS_MAX;
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::StoreId;
+use shardmap::units::ReplicaId;
 
 impl World {
     /// Adds a blank S3 slice for each position of the stride.
     pub(super) fn add_s3_replica(&mut self) {
         for slot in self.plan.stores..2 * self.plan.stores {
             self.map
-                .assign_slot(slot, StoreId(u32::from(slot) + 1), ReplicaSet::S3);
+                .assign_slot(slot, ReplicaId(u32::from(slot) + 1), ReplicaSet::S3);
             self.stores.push(FakeStore::s3_slice());
         }
         self.after(0, SimEvent::Gateway);

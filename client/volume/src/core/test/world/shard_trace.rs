@@ -4,7 +4,7 @@
 use super::resilver_trace::set;
 use super::{SentCommand, World};
 use crate::core::{Command, CommandId, HostOpKind, Payload, Position, TraceEvent};
-use shardmap::units::{BlockRange, Lba, StoreId};
+use shardmap::units::{BlockRange, Lba, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
@@ -219,7 +219,7 @@ impl World {
             return;
         };
         self.shard.ended |= self.detaching;
-        let position = |id: StoreId| {
+        let position = |id: ReplicaId| {
             let at = self.map.stores.iter().position(|s| *s == id);
             Position::new(at.expect("of the map"))
         };

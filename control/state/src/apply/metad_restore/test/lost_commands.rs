@@ -4,7 +4,7 @@
 use crate::apply::clone::test::create;
 use crate::desired_state::slices_of_server;
 use crate::limits::RESTORE_HOLD_S;
-use crate::test::{TestCluster, VOL, requests, stores, volume};
+use crate::test::{TestCluster, VOL, replicas, requests, volume};
 use crate::{
     ClientId, Command, Envelope, NewVolume, Origin, Phase, RefusalCode, Reply, VolumeChange,
     apply_restore, fsck,
@@ -69,7 +69,7 @@ fn found(it: &mut TestCluster, generations: VolumeGenerations, size: u64, isr: &
             generations,
             size_blocks: size,
         },
-        isr: stores(isr),
+        isr: replicas(isr),
     }
 }
 
@@ -155,7 +155,7 @@ fn a_growth_does_not_finish_before_the_in_sync_stores_are_verified() {
         assert_eq!(it.run(grow), Reply::Done);
         for (_, store, nsid) in old.slices_by_slot() {
             let confirm = Command::ConfirmSlice {
-                store,
+                store: store.real_id(),
                 nsid,
                 size_blocks: GIB_BLOCKS,
             };

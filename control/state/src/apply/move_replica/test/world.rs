@@ -6,7 +6,7 @@ use crate::desired_state::{DesiredSlice, slice_addresses, slices_of_server};
 use crate::placement::moves::{PlanInput, moves};
 use crate::test::{TestCluster, VOL, requests, server, store, volume};
 use crate::*;
-use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
+use shardmap::units::{Nsid, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of stores, each on its own server. Volumes start on the first ones.
@@ -111,7 +111,7 @@ impl World {
                 slice.store.real_id().0,
                 volume.map.group_of_slot(slice.position),
             );
-            let is = |set: &BTreeSet<StoreId>| !slice.dropped && set.contains(&slice.store);
+            let is = |set: &BTreeSet<ReplicaId>| !slice.dropped && set.contains(&slice.store);
             let stands = match (slice.dropped, is(&volume.isr), is(&volume.leaving)) {
                 (true, ..) => "dropped",
                 (_, true, true) => "leaving",
@@ -142,7 +142,7 @@ impl World {
     }
 
     /// Returns the store and slice of each occupied replica slot.
-    fn slices(&self, volume: VolumeId) -> Vec<(StoreId, Nsid)> {
+    fn slices(&self, volume: VolumeId) -> Vec<(ReplicaId, Nsid)> {
         let parts = self.of(volume).slices_by_slot();
         parts.map(|(_, store, nsid)| (store, nsid)).collect()
     }
@@ -262,20 +262,20 @@ impl World {
 
     /// Returns the in-sync sets that the holder may request. Each adds a store that looks complete, or removes one that
     /// lacks data or that is leaving and no longer needed.
-    fn sets(&self, id: VolumeId) -> Vec<BTreeSet<StoreId>> {
+    fn sets(&self, id: VolumeId) -> Vec<BTreeSet<ReplicaId>> {
         let volume = self.of(id);
         let addresses = slice_addresses(&self.it.state, volume);
         let isr = &volume.isr;
-        let is_whole = |store: &StoreId| {
+        let is_whole = |store: &ReplicaId| {
             let mut slices = addresses.iter();
             slices.any(|s| s.store == *store && isr.contains(store) && self.is_whole(s.nsid))
         };
         let leaving = addresses.iter().filter(|s| s.leaving).map(|s| s.store);
-        let leaving: BTreeSet<StoreId> = leaving.collect();
+        let leaving: BTreeSet<ReplicaId> = leaving.collect();
         let stay = isr - &leaving;
         let map = &volume.map;
         let is_spared = map.period().all(|shard| {
-            let stays = |store: StoreId| stay.contains(&store) && is_whole(&store);
+            let stays = |store: ReplicaId| stay.contains(&store) && is_whole(&store);
             let places = map.groups_of_shard(shard);
             let taken = places.filter(|shard_group| map.stores_of_group(*shard_group).any(stays));
             taken.count() >= self.replicas.into()
@@ -398,7 +398,7 @@ impl World {
         let is_last = |id: &VolumeId| {
             let volume = self.of(*id);
             let stay = &volume.isr - &volume.leaving;
-            let stays = |(other, nsid): &(StoreId, Nsid)| {
+            let stays = |(other, nsid): &(ReplicaId, Nsid)| {
                 other.real_id() != StoreId(store) && stay.contains(other) && self.is_whole(*nsid)
             };
             !self.slices(*id).iter().any(stays)
@@ -431,7 +431,7 @@ impl World {
     fn check_settled(&self) {
         for id in &self.volumes {
             let volume = self.of(*id);
-            let is_well = |(store, nsid): &(StoreId, Nsid)| {
+            let is_well = |(store, nsid): &(ReplicaId, Nsid)| {
                 let may_stay = !self.is_to_be_empty(store.real_id());
                 volume.isr.contains(store) && self.is_whole(*nsid) && may_stay
             };

@@ -71,7 +71,7 @@ fn an_s3_slice_that_is_the_last_copy_is_not_removed_and_cannot_be_cloned() {
     it.advance_moves(&input);
     it.advance_moves(&input);
     assert_eq!(
-        it.refused(change(VOL, VolumeChange::RemoveReplica(StoreId(2)))),
+        it.refused(change(VOL, VolumeChange::RemoveReplica(ReplicaId(2)))),
         RefusalCode::LastReplica
     );
     assert_eq!(kept(&mut it, 2, &[]), 1);
@@ -126,7 +126,7 @@ fn if_both_stores_are_reverted_the_full_replicas_survive_in_either_order() {
         );
         assert_eq!(
             [VOL, CLONE].map(|id| it.state.volumes[&id].reverted_stores.clone()),
-            [stores(&[2]), stores(&[1])]
+            [replicas(&[2]), replicas(&[1])]
         );
     }
 }

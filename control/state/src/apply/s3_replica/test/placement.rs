@@ -15,7 +15,7 @@ fn redundancy(it: &TestCluster) -> usize {
             .stores_of(shard)
             .filter(|s| volume.isr.contains(s));
         in_sync
-            .map(|s| it.state.store(s).unwrap().server)
+            .map(|s| it.state.store(s.real_id()).unwrap().server)
             .collect::<BTreeSet<_>>()
             .len()
     };
@@ -27,7 +27,7 @@ fn assert_nothing_leaves(it: &mut TestCluster) {
     for _ in 0..3 {
         it.advance_moves(&PlanInput::default());
     }
-    assert_eq!(of(it).leaving, stores(&[]));
+    assert_eq!(of(it).leaving, replicas(&[]));
 }
 
 fn drain(it: &mut TestCluster, server: u32) {
@@ -50,7 +50,7 @@ fn the_slice_is_placed_after_the_first_backup_on_another_server_and_reserves_a_t
     };
     let beside = VolumeChange::AddReplica {
         shard_group,
-        to: StoreId(3),
+        to: ReplicaId(3),
     };
     assert_eq!(it.refused(change(VOL, beside)), RefusalCode::Invalid);
     it.settle(&PlanInput::default());
@@ -140,7 +140,7 @@ fn the_removal_of_a_full_replica_pauses_when_the_s3_replica_stops_protecting_it(
     it.back_up(VOL);
     it.advance_moves(&PlanInput::default());
     assert!(!is_told(&it), "the S3 replica is not in sync");
-    let all: BTreeSet<StoreId> = of(&it).map.slots().map(|(_, store)| store).collect();
+    let all: BTreeSet<ReplicaId> = of(&it).map.slots().map(|(_, store)| store).collect();
     it.woken = Woken::default();
     it.run(requests::set_isr(VOL, epoch, 1, all));
     assert!(is_told(&it) && !it.woken.hosts.is_empty());
@@ -236,8 +236,8 @@ fn a_clone_inherits_the_setting_and_gets_s3_slices_of_its_own() {
     it.run(change(
         VOL,
         VolumeChange::Move {
-            from: StoreId(2),
-            to: StoreId(3),
+            from: ReplicaId(2),
+            to: ReplicaId(3),
         },
     ));
     it.settle(&PlanInput::default());
@@ -256,7 +256,7 @@ fn a_clone_inherits_the_setting_and_gets_s3_slices_of_its_own() {
 fn an_s3_slice_is_not_placed_beside_a_full_replica_whose_move_was_reversed() {
     let mut it = TestCluster::awaiting_backup(3);
     it.back_up(VOL);
-    let (old, new) = (StoreId(1), StoreId(2));
+    let (old, new) = (ReplicaId(1), ReplicaId(2));
     let move_replica = |from, to| change(VOL, VolumeChange::Move { from, to });
     assert_eq!(it.run(move_replica(old, new)), Reply::Done);
     it.confirm_all();
@@ -267,5 +267,5 @@ fn an_s3_slice_is_not_placed_beside_a_full_replica_whose_move_was_reversed() {
     let shard_group = it.state.volumes[&VOL].missing_s3_groups().next().unwrap();
     let add = |to| change(VOL, VolumeChange::AddReplica { shard_group, to });
     assert_eq!(it.refused(add(old)), RefusalCode::Invalid);
-    assert_eq!(it.run(add(StoreId(3))), Reply::Done);
+    assert_eq!(it.run(add(ReplicaId(3))), Reply::Done);
 }

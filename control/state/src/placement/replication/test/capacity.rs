@@ -4,7 +4,7 @@ use super::{cloned, cloned_as, copies, lab_of, settle, settle_for};
 use crate::placement::moves::{MoveStatus, PlanInput, Usage, moves};
 use crate::test::{TestCluster, VOL, server, store, stores, volume};
 use crate::{AdminState, Command, Domain, NewSpaceLimits, NewVolume, Reply, VolumeChange};
-use shardmap::units::{ServerId, StoreId, VolumeId};
+use shardmap::units::{ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 /// Store 4 has capacity only for the parent, and store 5 is busy with other moves.
@@ -35,7 +35,7 @@ fn a_volume_goes_where_its_clones_can_follow() {
     }
     it.confirm_all();
     for volume in [21, 22].map(|n| VolumeId([n; 16])) {
-        let (from, to) = (StoreId(1), StoreId(5));
+        let (from, to) = (ReplicaId(1), ReplicaId(5));
         let change = VolumeChange::Move { from, to };
         assert_eq!(
             it.run(Command::ChangeVolume { volume, change }),
@@ -53,7 +53,7 @@ fn a_volume_goes_where_its_clones_can_follow() {
     };
     assert_eq!(step(&it), MoveStatus::Waits);
     it.delete(clone);
-    assert_eq!(step(&it), MoveStatus::Next(StoreId(4)));
+    assert_eq!(step(&it), MoveStatus::Next(ReplicaId(4)));
 }
 
 /// Another volume leaves the same server, and would fit into the capacity that the clone needs.
@@ -94,9 +94,9 @@ fn capacity_next_to_the_parent_is_reserved_for_its_clone() {
             ours.expect("all leave store 2").step.clone()
         })
     };
-    let to = StoreId(4);
+    let to = ReplicaId(4);
     let change = VolumeChange::Move {
-        from: StoreId(2),
+        from: ReplicaId(2),
         to,
     };
     it.run(Command::ChangeVolume {
@@ -120,7 +120,7 @@ fn clones_end_up_together_after_a_move_is_cancelled() {
         cloned_as(&mut it, &clones);
         it.run(server(4));
         it.run(store(4, 4));
-        let (from, to) = (StoreId(2), StoreId(4));
+        let (from, to) = (ReplicaId(2), ReplicaId(4));
         for volume in [VOL].iter().chain(&clones[..moved]) {
             let change = VolumeChange::Move { from, to };
             let volume = *volume;
@@ -133,7 +133,7 @@ fn clones_end_up_together_after_a_move_is_cancelled() {
         for id in [VOL].iter().chain(&clones) {
             let disks = it.state.volumes[id].isr.iter().map(|s| s.real_id());
             let mut wanted = stores(&[1, 3]);
-            wanted.insert(stays);
+            wanted.insert(stays.real_id());
             assert_eq!(
                 disks.collect::<BTreeSet<_>>(),
                 wanted,
@@ -205,7 +205,7 @@ fn recently_used_capacity_is_not_assigned_again() {
     it.confirm_all();
     it.run(server(4));
     it.run(store(4, 4));
-    let (from, to) = (StoreId(2), StoreId(4));
+    let (from, to) = (ReplicaId(2), ReplicaId(4));
     let go = || Command::ChangeVolume {
         volume: VOL,
         change: VolumeChange::Move { from, to },
@@ -220,13 +220,13 @@ fn recently_used_capacity_is_not_assigned_again() {
         admin_state: AdminState::Draining,
     });
     let slices = it.state.slices.iter();
-    let on_first = slices.filter(|(_, slice)| slice.store == StoreId(1));
+    let on_first = slices.filter(|(_, slice)| slice.store == ReplicaId(1));
     let held: Vec<_> = on_first.map(|(nsid, _)| (*nsid, 1 << 30)).collect();
     let fill = |used, free, held| Usage { used, free, held };
     let input = |moved: &[VolumeId]| PlanInput {
         usage: [
             (StoreId(1), fill(2 << 30, 0, held.clone())),
-            (to, fill(0, 3 << 29, Vec::new())),
+            (to.real_id(), fill(0, 3 << 29, Vec::new())),
         ]
         .into(),
         moved: moved.iter().copied().collect(),
@@ -257,7 +257,7 @@ fn clones_that_fit_follow_their_volume_although_not_all_do() {
         server: ServerId(2),
         admin_state: AdminState::Draining,
     });
-    let (from, to) = (StoreId(2), StoreId(4));
+    let (from, to) = (ReplicaId(2), ReplicaId(4));
     let (volume, change) = (VOL, VolumeChange::Move { from, to });
     it.run(Command::ChangeVolume { volume, change });
     it.confirm_all();

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use shardmap::level::Level;
 use shardmap::map::ShardGroup;
-use shardmap::units::{Generation, ServerId, ShardIndex, StoreId, VolumeId};
+use shardmap::units::{Generation, ReplicaId, ServerId, ShardIndex, StoreId, VolumeId};
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -70,8 +70,8 @@ fn any_operation_with_flatten() -> impl Strategy<Value = Operation> {
 /// An action that the leader or a holder can take next.
 enum Work {
     Begin(Move),
-    Join(VolumeId, StoreId),
-    Leave(VolumeId, StoreId),
+    Join(VolumeId, ReplicaId),
+    Leave(VolumeId, ReplicaId),
     /// The next holder keeps a leaving store that is needed again.
     Take(VolumeId),
     /// Make the first backup of an S3 replica.
@@ -153,7 +153,7 @@ impl Model {
     /// Loses a store, unless it has the last in-sync replica of a shard or the only one that is not leaving.
     fn lose(&mut self, store: StoreId) {
         let is_spared = |volume: &Volume| {
-            let stays = |s: StoreId| s.real_id() != store && !volume.leaving.contains(&s);
+            let stays = |s: ReplicaId| s.real_id() != store && !volume.leaving.contains(&s);
             let mut shards = volume.map.period();
             shards.all(|shard| {
                 volume
@@ -226,7 +226,7 @@ impl Model {
         let volumes = &self.it.state.volumes;
         for (id, volume) in volumes.iter() {
             let of = volume.clone_of.map(|of| &volumes[&of.volume]);
-            let can_join = |store: &StoreId| {
+            let can_join = |store: &ReplicaId| {
                 let is_whole = |of: &Volume| {
                     let below = volume.alias_in(*store, of);
                     below.is_some_and(|below| of.isr.contains(&below))
@@ -240,7 +240,8 @@ impl Model {
             work.extend(out.map(|store| Work::Join(*id, store)));
             let leaving = volume.leaving.iter().filter(|s| may_leave(volume, **s));
             work.extend(leaving.map(|store| Work::Leave(*id, *store)));
-            let is_needed = |s: &StoreId| successor(volume, *s).is_none() && !volume.can_spare(*s);
+            let is_needed =
+                |s: &ReplicaId| successor(volume, *s).is_none() && !volume.can_spare(*s);
             work.extend(
                 volume
                     .leaving
@@ -295,7 +296,7 @@ impl Model {
                     .map
                     .stores_of(shard)
                     .filter(|s| volume.isr.contains(s));
-                let servers: BTreeSet<StoreId> = in_sync.map(StoreId::real_id).collect();
+                let servers: BTreeSet<StoreId> = in_sync.map(ReplicaId::real_id).collect();
                 count_groups(volume, shard, |s| volume.isr.contains(&s)).min(servers.len())
             };
             let wanted = |has: usize| has.min(volume.map.replicas().into());
@@ -348,7 +349,7 @@ impl Model {
         }
     }
 
-    fn takes(&self, store: StoreId) -> bool {
+    fn takes(&self, store: ReplicaId) -> bool {
         let state = &self.it.state;
         state.admin_state_of(&state.stores[&store.real_id()]) == AdminState::Active
     }
@@ -441,7 +442,7 @@ impl fmt::Display for Model {
 }
 
 /// Counts the shard groups of a shard that have a store for which `is` holds.
-fn count_groups(volume: &Volume, shard: ShardIndex, is: impl Fn(StoreId) -> bool) -> usize {
+fn count_groups(volume: &Volume, shard: ShardIndex, is: impl Fn(ReplicaId) -> bool) -> usize {
     let has = |shard_group| volume.map.stores_of_group(shard_group).any(&is);
     volume.map.replicas_in_distinct_domains(shard, has)
 }
@@ -457,7 +458,7 @@ fn groups_on_distinct_servers(volume: &Volume, groups: &[ShardGroup], taken: &[S
         .stores_of_group(*first)
         .filter(|s| volume.stays_in_sync(*s));
     let free = in_sync
-        .map(StoreId::real_id)
+        .map(ReplicaId::real_id)
         .filter(|server| !taken.contains(server));
     let with_first = free
         .map(|server| 1 + groups_on_distinct_servers(volume, rest, &[taken, &[server]].concat()));
@@ -466,10 +467,10 @@ fn groups_on_distinct_servers(volume: &Volume, groups: &[ShardGroup], taken: &[S
 
 /// Returns whether a holder would remove a leaving store: each of its shards has enough other in-sync replicas, or the
 /// store has a replacement and all remaining replicas are in sync.
-fn may_leave(volume: &Volume, store: StoreId) -> bool {
+fn may_leave(volume: &Volume, store: ReplicaId) -> bool {
     let shard_group = volume.map.group_of_store(store).unwrap();
-    let stays = |s: StoreId| !volume.leaving.contains(&s);
-    let serves = |s: StoreId| stays(s) && volume.isr.contains(&s);
+    let stays = |s: ReplicaId| !volume.leaving.contains(&s);
+    let serves = |s: ReplicaId| stays(s) && volume.isr.contains(&s);
     let has_replacement = volume.map.stores_of_group(shard_group).any(serves);
     let is_spared = |shard| {
         let there = count_groups(volume, shard, serves);
@@ -496,7 +497,7 @@ fn with_split_clones(level: Level) -> Model {
     let clones = [1, 2].map(|id| VolumeId([id; 16]));
     cloned_as(&mut it, &clones);
     let from = it.state.volumes[&VOL].map.stores[0];
-    let to = StoreId(from.0 % 3 + 1);
+    let to = ReplicaId(from.0 % 3 + 1);
     let mut run_move = |volume| {
         let change = VolumeChange::Move { from, to };
         let reply = it.run(Command::ChangeVolume { volume, change });
@@ -513,7 +514,7 @@ fn with_split_clones(level: Level) -> Model {
     let lost = BTreeSet::new();
     let mut years = Model { it, lost };
     for store in [from, to] {
-        years.change_admin_state(store, AdminState::Draining);
+        years.change_admin_state(store.real_id(), AdminState::Draining);
     }
     years
 }

@@ -4,7 +4,7 @@ use super::{cloned, copies, in_sync, lab, settle, settle_for};
 use crate::placement::moves::{Move, MoveStatus, PlanInput, Usage, moves};
 use crate::test::{TestCluster, VOL, server, store, stores};
 use crate::{AdminState, Command, Domain, VolumeChange};
-use shardmap::units::{ServerId, StoreId};
+use shardmap::units::{ReplicaId, ServerId, StoreId};
 
 fn change_admin_state(it: &mut TestCluster, server: u32, admin_state: AdminState) {
     let server = ServerId(server);
@@ -64,7 +64,7 @@ fn no_more_is_copied_than_the_server_had() {
         ..PlanInput::default()
     };
     let planned = moves(&it.state, &thorough);
-    assert!(planned.iter().all(|m| m.from == StoreId(2) && m.is_piece));
+    assert!(planned.iter().all(|m| m.from == ReplicaId(2) && m.is_piece));
     assert_eq!(planned.iter().map(|m| m.bytes).sum::<u64>(), had);
     assert_eq!(settle(&mut it), 3);
 }
@@ -119,7 +119,7 @@ fn a_piece_without_capacity_is_reported_as_stuck() {
     };
     change_admin_state(&mut it, 2, AdminState::Draining);
     let planned = moves(&it.state, &full);
-    let is_stuck = |m: &Move| m.from == StoreId(2) && matches!(m.step, MoveStatus::Stuck(_));
+    let is_stuck = |m: &Move| m.from == ReplicaId(2) && matches!(m.step, MoveStatus::Stuck(_));
     assert!(
         planned.len() == 3 && planned.iter().all(is_stuck),
         "{planned:?}"

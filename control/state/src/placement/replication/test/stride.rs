@@ -208,7 +208,7 @@ fn a_dry_run_of_a_stride_change_plans_a_full_copy() {
 fn next_joining_store(
     it: &mut TestCluster,
     lost: &BTreeSet<StoreId>,
-) -> Result<Option<StoreId>, Refusal> {
+) -> Result<Option<ReplicaId>, Refusal> {
     let input = PlanInput {
         lost: lost.clone(),
         avoid: lost.clone(),
@@ -232,7 +232,7 @@ fn next_joining_store(
 }
 
 /// Removes a joining replica whose store is lost. Its slice stays on the disk, and so its slot stays occupied.
-fn lose(it: &mut TestCluster, joining_store: StoreId) -> BTreeSet<StoreId> {
+fn lose(it: &mut TestCluster, joining_store: ReplicaId) -> BTreeSet<StoreId> {
     let (volume, change) = (VOL, VolumeChange::RemoveReplica(joining_store));
     assert_eq!(
         it.run(Command::ChangeVolume { volume, change }),

@@ -6,7 +6,7 @@ use control_node::NodeConfig;
 use control_state::Rollback;
 use shardmap::device::Via;
 use shardmap::level::Level;
-use shardmap::units::{Epoch, Generation, MembershipSeq, StoreId, VolumeId};
+use shardmap::units::{Epoch, Generation, MembershipSeq, ReplicaId, VolumeId};
 use std::process::{Command, Output};
 use tempfile::TempDir;
 use testcluster::metad::{Metad, single_member, start_node, stop_node};
@@ -146,7 +146,7 @@ impl Lab {
         let id: Uuid = shown["id"].as_str().unwrap().parse().unwrap();
         let number = |key: &str| shown[key].as_u64().unwrap();
         let slices = shown["slices"].as_array().unwrap().iter();
-        let stores = slices.map(|s| StoreId(s["store"].as_u64().unwrap().try_into().unwrap()));
+        let stores = slices.map(|s| ReplicaId(s["store"].as_u64().unwrap().try_into().unwrap()));
         let isr = stores.filter(|s| s.0 != store).collect();
         self.run(async |client| {
             let (epoch, seq) = (Epoch(number("epoch")), MembershipSeq(number("seq")));
@@ -182,7 +182,7 @@ impl Drop for Lab {
     }
 }
 
-const fn half_done(volume: VolumeId, store: StoreId) -> ResilverReport {
+const fn half_done(volume: VolumeId, store: ReplicaId) -> ResilverReport {
     ResilverReport {
         volume,
         store,

@@ -69,7 +69,7 @@ impl Recorder {
         self.snapshot("moved").await;
         self.write("moved", &[1, 1500]).await;
         let before = self.it.metad.one_until("moved", "listed", |_| true).await;
-        let source = before.slices[0].store;
+        let source = before.slices[0].store.real_id();
         self.it
             .ctl(&format!("store evacuate {source} --wait"))
             .await;
