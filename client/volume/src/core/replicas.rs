@@ -1,6 +1,7 @@
 //! Tracks each replica of a volume from the client's side: what the client knows about the store, its session with that
 //! store, and the commands in flight to it.
 
+mod read;
 mod s3_slices;
 mod sessions;
 mod slow_members;

@@ -1,5 +1,4 @@
-//! Detects slow stores in the in-sync set (*members*), which are removed like failed ones (rules D1 and D9). Also
-//! chooses the fastest replica for a read.
+//! Detects slow stores in the in-sync set (*members*), which are removed like failed ones (rules D1 and D9).
 //!
 //! A member is slow if it leaves a write or flush unanswered for [`Config::slow_ms`](crate::core::Config::slow_ms)
 //! while another member of each of its shards keeps up. If no member keeps up, the cause is not the store. The timer is
@@ -9,11 +8,8 @@
 
 use super::{Eviction, Outstanding, Replica, Replicas};
 use crate::core::{Members, Position, Purpose, Replicator, Step, Timer, TraceEvent};
-use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::Moment;
 
-/// One read in this many ignores the measured latencies, because they may have changed.
-const EXPLORE_EVERY: u64 = 32;
 /// A store that is removed within this time after joining waits longer before it may rejoin.
 const HYSTERESIS_MS: u64 = 60_000;
 
@@ -22,24 +18,6 @@ fn is_timed(purpose: Purpose) -> bool {
 }
 
 impl Replica {
-    pub(in crate::core) fn note_read_time(&mut self, sample_ns: u64) {
-        self.read_ns = if self.read_ns == 0 {
-            sample_ns
-        } else {
-            self.read_ns - self.read_ns / 8 + sample_ns / 8
-        };
-    }
-
-    /// Estimates the latency of a read on this store, to a factor of two. Smaller differences are noise, and the least
-    /// busy store is then the better choice. A store that has served no read yet ranks first.
-    fn read_cost(&self, rotation: u64) -> u32 {
-        if rotation % EXPLORE_EVERY == EXPLORE_EVERY - 1 {
-            return 0;
-        }
-        let cost_ns = self.read_ns.saturating_mul(u64::from(self.outstanding) + 1);
-        cost_ns.checked_ilog2().unwrap_or(0)
-    }
-
     pub(in crate::core) fn note_joined(&mut self, now: Moment) {
         self.joined_at = Some(now);
         self.missed.start_tracking();
@@ -69,38 +47,6 @@ impl Replicas {
         };
         let pause = first.saturating_mul(1 << (replica.slow_exits - 1).min(16));
         replica.retry_at = replica.retry_at.max(now.plus_ms(pause.min(longest)));
-    }
-
-    /// Chooses the store for a read: the fastest one that is not suspect, and among about equally fast ones the least
-    /// busy. Ties are broken round-robin. Members that are about to be removed come after the others, and S3
-    /// slices come last (rule X1).
-    pub(in crate::core) fn choose_reader(
-        &self,
-        readable: Members,
-        tried: Members,
-        rotation: u64,
-    ) -> Option<Position> {
-        let among = if enabled(Mechanism::SuspectRead) {
-            self.usable(readable)
-        } else {
-            self.open(readable)
-        };
-        let among = among.minus(tried);
-        let count = u64::from(among.count().max(1));
-        let start = rotation % count;
-        let rank = |(order, at): &(u64, Position)| {
-            let replica = &self[*at];
-            (
-                replica.is_s3,
-                replica.eviction.is_some(),
-                replica.read_cost(rotation),
-                replica.outstanding,
-                (order + count - start) % count,
-            )
-        };
-        let (_, at) = (0..).zip(among.iter()).min_by_key(rank)?;
-        let waits = self[at].is_s3 && self.expects_full_replica(readable.minus(tried));
-        (!waits).then_some(at)
     }
 
     pub(super) fn arm_slow(&mut self, purpose: Purpose, step: &mut Step) {
