@@ -189,13 +189,13 @@ impl Step<'_> {
             return Err(not_ready(volume));
         }
         if let Some((_, snapshot)) = volume.pending_snapshot() {
-            let (name, of) = (&snapshot.name, &volume.name);
+            let (name, volume_name) = (&snapshot.name, &volume.name);
             return Err(Refusal::new(
                 RefusalCode::NotReady,
-                format!("snapshot {of}@{name} is not complete yet"),
+                format!("snapshot {volume_name}@{name} is not complete yet"),
                 text!(
                     "wait until it is complete; `ubsctl volume explain {name}` shows what it is waiting for",
-                    name = of
+                    name = volume_name
                 ),
             ));
         }
@@ -280,15 +280,15 @@ impl Step<'_> {
     fn set_min_in_sync(&mut self, id: VolumeId, replicas: u8) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
         check_min_in_sync(&volume.name, replicas, volume.map.replicas())?;
-        let there = volume.fewest_replicas();
-        if replicas > volume.min_in_sync && usize::from(replicas) > there {
+        let fewest_replicas = volume.fewest_replicas();
+        if replicas > volume.min_in_sync && usize::from(replicas) > fewest_replicas {
             return Err(Refusal::new(
                 RefusalCode::NotReady,
                 text!(
                     "volume {name} has only {count} replicas of some data, so requiring {replicas} would block its \
                      IO",
                     name = volume.name,
-                    count = there,
+                    count = fewest_replicas,
                     replicas
                 ),
                 text!("wait until the other replicas are in sync (`ubsctl moves`)"),

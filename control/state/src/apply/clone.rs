@@ -34,14 +34,14 @@ impl Step<'_> {
     ) -> Result<Reply, Refusal> {
         check_new_name(self.state, id, &name)?;
         check_limit("volume", self.state.volumes.len(), limits::VOLUMES_MAX)?;
-        let of = complete_snapshot(self.state, origin)?;
-        check_depth(self.state, of, origin)?;
-        check_verified(self.state, of)?;
-        let map = map_for_clone(of);
-        check_not_leaving(of, &map)?;
-        let isr = in_sync_for_clone(of, &map, avoid)?;
-        let content = of.snapshots[&origin.generation].content;
-        let bucket = of.wanted_s3_replica().map(|s3| s3.bucket.clone());
+        let parent = complete_snapshot(self.state, origin)?;
+        check_depth(self.state, parent, origin)?;
+        check_verified(self.state, parent)?;
+        let map = map_for_clone(parent);
+        check_not_leaving(parent, &map)?;
+        let isr = in_sync_for_clone(parent, &map, avoid)?;
+        let content = parent.snapshots[&origin.generation].content;
+        let bucket = parent.wanted_s3_replica().map(|s3| s3.bucket.clone());
         for (slot, store) in map.slots() {
             self.check_overcommit(
                 store.real_id(),
@@ -50,13 +50,13 @@ impl Step<'_> {
             )?;
         }
         let volume = Volume {
-            min_in_sync: of.min_in_sync,
+            min_in_sync: parent.min_in_sync,
             isr,
             clone_of: Some(origin),
             content,
-            last_alias: of.last_alias.clone(), // it inherits the parent's aliases
-            sector_size: of.snapshots[&origin.generation].sector_size,
-            ..Volume::new(name, map, of.set)
+            last_alias: parent.last_alias.clone(), // it inherits the parent's aliases
+            sector_size: parent.snapshots[&origin.generation].sector_size,
+            ..Volume::new(name, map, parent.set)
         };
         let slices = self.add_slices(id, &volume.map);
         self.state.volumes.insert(id, Volume { slices, ..volume });
@@ -87,12 +87,12 @@ impl Step<'_> {
         let Some(origin) = clone_of else {
             return;
         };
-        let of = self.state.volumes.get(&origin.volume);
-        if of.is_some_and(|of| of.phase == Phase::Deleting) {
+        let parent = self.state.volumes.get(&origin.volume);
+        if parent.is_some_and(|parent| parent.phase == Phase::Deleting) {
             self.wake_stores(origin.volume);
         }
-        let of = self.state.volumes.get(&origin.volume);
-        if of.is_none_or(|of| of.s3_base() != Some(origin.generation)) {
+        let parent = self.state.volumes.get(&origin.volume);
+        if parent.is_none_or(|parent| parent.s3_base() != Some(origin.generation)) {
             self.release_snapshot(origin, SnapshotEvent::Released);
         }
     }
@@ -101,22 +101,22 @@ impl Step<'_> {
 /// Returns the volume map of a new clone: the parent's stores, without those that are receiving missing replicas. Such
 /// replicas may never complete, so the clone gets its own after the parent does. Its S3 slices are placed once it
 /// has a backup of its own.
-fn map_for_clone(of: &Volume) -> VolumeMap {
-    let mut map = of.settled_slots();
-    let left_out = of.joining.iter().copied().chain(of.map.s3_stores());
-    let left_out = left_out.filter_map(|store| of.map.slot_of(store));
+fn map_for_clone(parent: &Volume) -> VolumeMap {
+    let mut map = parent.settled_slots();
+    let left_out = parent.joining.iter().copied().chain(parent.map.s3_stores());
+    let left_out = left_out.filter_map(|store| parent.map.slot_of(store));
     left_out.for_each(|slot| map.free_slot(slot));
     map.trim();
     map
 }
 
-fn check_verified(state: &State, of: &Volume) -> Result<(), Refusal> {
-    if !of.verified {
+fn check_verified(state: &State, parent: &Volume) -> Result<(), Refusal> {
+    if !parent.verified {
         return Err(Refusal::new(
             RefusalCode::NotReady,
             format!(
                 "the membership of volume {} was restored and is not verified",
-                of.name
+                parent.name
             ),
             until_verified(state),
         ));
@@ -124,15 +124,18 @@ fn check_verified(state: &State, of: &Volume) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn check_not_leaving(of: &Volume, map: &VolumeMap) -> Result<(), Refusal> {
-    if !map.slots().any(|(_, store)| of.leaving.contains(&store)) {
+fn check_not_leaving(parent: &Volume, map: &VolumeMap) -> Result<(), Refusal> {
+    if !map
+        .slots()
+        .any(|(_, store)| parent.leaving.contains(&store))
+    {
         return Ok(());
     }
     Err(Refusal::new(
         RefusalCode::NotReady,
         text!(
             "volume {name} is moving off a store on which its clone would be placed",
-            name = of.name
+            name = parent.name
         ),
         text!("try again when the replacement store is back online (`ubsctl moves`)"),
     ))
@@ -141,12 +144,12 @@ fn check_not_leaving(of: &Volume, map: &VolumeMap) -> Result<(), Refusal> {
 /// Returns the in-sync set of a new clone. Every in-sync store of the parent has all complete snapshots. Offline stores
 /// are left out if every shard has another replica.
 fn in_sync_for_clone(
-    of: &Volume,
+    parent: &Volume,
     map: &VolumeMap,
     avoid: &BTreeSet<StoreId>,
 ) -> Result<BTreeSet<ReplicaId>, Refusal> {
     let members = map.slots().map(|(_, store)| store);
-    let members: BTreeSet<ReplicaId> = members.filter(|s| of.isr.contains(s)).collect();
+    let members: BTreeSet<ReplicaId> = members.filter(|s| parent.isr.contains(s)).collect();
     let mut present = members.clone();
     present.retain(|store| !avoid.contains(&store.real_id()));
     if shard_without(map, &present).is_none() {
@@ -155,16 +158,20 @@ fn in_sync_for_clone(
     if shard_without(map, &members).is_none() {
         return Ok(members);
     }
-    if of.map.s3_stores().any(|store| of.isr.contains(&store)) {
+    if parent
+        .map
+        .s3_stores()
+        .any(|store| parent.isr.contains(&store))
+    {
         return Err(Refusal::new(
             RefusalCode::NotReady,
             format!(
                 "some data of volume {} has no full replica in sync, and a clone needs one",
-                of.name
+                parent.name
             ),
             format!(
                 "try again when it is in sync (`ubsctl volume explain {}`)",
-                of.name
+                parent.name
             ),
         ));
     }
@@ -172,23 +179,23 @@ fn in_sync_for_clone(
         RefusalCode::NotReady,
         text!(
             "volume {name} is moving off its last in-sync store, and its clone would be placed on the other stores",
-            name = of.name
+            name = parent.name
         ),
         format!(
             "try again when they are in sync (`ubsctl volume explain {}`)",
-            of.name
+            parent.name
         ),
     ))
 }
 
-fn check_depth(state: &State, of: &Volume, origin: Origin) -> Result<(), Refusal> {
-    let parents = state.clone_depth(of) + 1;
+fn check_depth(state: &State, parent: &Volume, origin: Origin) -> Result<(), Refusal> {
+    let parents = state.clone_depth(parent) + 1;
     if parents <= limits::PARENTS_MAX {
         return Ok(());
     }
     let max = limits::PARENTS_MAX;
     let remedy = if state.level() >= Level(13) {
-        let name = &of.name;
+        let name = &parent.name;
         format!(
             "the limit is {max}; run `ubsctl volume flatten {name} --wait`, and clone the snapshot again"
         )
@@ -267,7 +274,7 @@ pub(super) fn check_has_no_clones(
         };
         format!("{}{place}", clone.name)
     });
-    let (of, names) = (state.volume_name(id), Vec::from_iter(names).join(", "));
+    let (volume_name, names) = (state.volume_name(id), Vec::from_iter(names).join(", "));
     let mut remedy = format!("delete them first (`ubsctl volume delete {first}`)");
     if state.level() >= Level(13) {
         remedy.push_str(&format!(
@@ -285,7 +292,7 @@ pub(super) fn check_has_no_clones(
         RefusalCode::StillUsed,
         text!(
             "volume {name} has clones that depend on its snapshots: {names}",
-            name = of,
+            name = volume_name,
             names
         ),
         remedy,

@@ -54,9 +54,9 @@ impl State {
     /// Returns a snapshot's full name, such as `data@monday`, or `data@monday (deleted)` if it is retained. Unknown
     /// names are replaced by IDs.
     pub fn snapshot_name(&self, origin: Origin) -> String {
-        let of = self.volumes.get(&origin.volume);
-        let snapshot = of.and_then(|v| v.snapshots.get(&origin.generation));
-        let kept = of.and_then(|v| v.retained.get(&origin.generation));
+        let volume = self.volumes.get(&origin.volume);
+        let snapshot = volume.and_then(|v| v.snapshots.get(&origin.generation));
+        let kept = volume.and_then(|v| v.retained.get(&origin.generation));
         let name = match (snapshot, kept) {
             (Some(snapshot), _) => snapshot.name.clone(),
             (None, Some(kept)) => format!("{} (deleted)", kept.name),
@@ -431,8 +431,8 @@ fn snapshot(state: &State, id: VolumeId, name: &str, stage: SnapshotEvent) -> De
             text!("is no longer retained, because no resilver needs it"),
         ),
     };
-    let of = state.volume_name(id);
-    let text = format!("snapshot {of}@{name} {what}");
+    let volume_name = state.volume_name(id);
+    let text = format!("snapshot {volume_name}@{name} {what}");
     (Subject::Volume(id), kind, text)
 }
 
@@ -466,15 +466,15 @@ fn grown(state: &State, id: VolumeId, kind: &'static str, what: &str, bytes: u64
 fn of_snapshot(state: &State, id: VolumeId) -> Description {
     let made = state.volumes.get(&id);
     let origin = made.and_then(|v| v.origin.or(v.clone_of));
-    let of = origin.map_or(String::new(), |origin| state.snapshot_name(origin));
+    let origin_name = origin.map_or(String::new(), |origin| state.snapshot_name(origin));
     if made.is_some_and(|v| v.clone_of.is_some()) {
         let what = text!(
             "is a clone of {snapshot}, and waits for its slices",
-            snapshot = of
+            snapshot = origin_name
         );
         volume(state, id, "CloneCreated", &what)
     } else {
-        volume(state, id, "ViewCreated", &format!("shows {of}"))
+        volume(state, id, "ViewCreated", &format!("shows {origin_name}"))
     }
 }
 

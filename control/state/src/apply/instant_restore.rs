@@ -133,10 +133,10 @@ pub(super) fn check_not_restoring(volume: &Volume, generation: Generation) -> Re
     if volume.instant_restore.is_none() || generation != FIRST_GENERATION {
         return Ok(());
     }
-    let of = &volume.name;
+    let name = &volume.name;
     Err(Refusal::new(
         RefusalCode::StillUsed,
-        format!("volume {of} is still being restored, and needs its snapshot {NAME}"),
+        format!("volume {name} is still being restored, and needs its snapshot {NAME}"),
         text!(
             "the snapshot is deleted automatically when the restore completes (`ubsctl resilver ls --watch`)"
         ),

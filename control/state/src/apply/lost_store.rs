@@ -98,9 +98,9 @@ impl Step<'_> {
 /// Refuses to declare the last in-sync replica lost. An unverified volume passes, because its in-sync set is not known
 /// yet.
 fn check_not_last(id: StoreId, volume: &Volume) -> Result<(), Refusal> {
-    let sound = &volume.isr - &volume.reverted_stores;
-    let others: BTreeSet<ReplicaId> = &sound - &volume.aliases_on(id).collect();
-    if !volume.verified || others == sound || shard_without(&volume.map, &others).is_none() {
+    let intact = &volume.isr - &volume.reverted_stores;
+    let others: BTreeSet<ReplicaId> = &intact - &volume.aliases_on(id).collect();
+    if !volume.verified || others == intact || shard_without(&volume.map, &others).is_none() {
         return Ok(());
     }
     Err(Refusal::new(

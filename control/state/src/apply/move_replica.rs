@@ -78,12 +78,12 @@ impl Step<'_> {
                 &volume.yielding_to(shard_group, &gone),
                 to,
             )?;
-            let goes = successor.and_then(|successor| {
+            let abandoned = successor.and_then(|successor| {
                 let clones = clones_joining(self.state, id, successor)?;
                 Some((successor, clones))
             });
             let slot = self.slot_for(id, shard_group, to)?;
-            if let Some((successor, clones)) = goes {
+            if let Some((successor, clones)) = abandoned {
                 for (clone, store) in clones {
                     self.free_slot_of(clone, store);
                     self.wake_holders(clone);
@@ -132,11 +132,11 @@ impl Step<'_> {
             return Ok(Reply::Done);
         }
         replication.apply_to(self.volume(id)?);
-        for of in replication::family(self.state, id) {
-            let volume = self.volume(of)?;
+        for relative in replication::family(self.state, id) {
+            let volume = self.volume(relative)?;
             volume.set_stride(stride);
             volume.map.desired_replicas = volume.map.replicas(); // a clone may have to move too
-            self.assign_stride_set(of, domain);
+            self.assign_stride_set(relative, domain);
         }
         let event = VolumeEvent::Replication(replicas, replication.domain);
         self.emit(Change::VolumeChanged(id, event));
@@ -173,10 +173,10 @@ impl Step<'_> {
         }
         self.add_joining_replica(id, shard_group, to)?;
         // From now on, the replicas of each shard are counted separately.
-        for of in replication::family(self.state, id) {
-            let map = &mut self.volume(of)?.map;
+        for relative in replication::family(self.state, id) {
+            let map = &mut self.volume(relative)?.map;
             map.desired_replicas = map.replicas();
-            self.update_views(of);
+            self.update_views(relative);
         }
         Ok(Reply::Done)
     }
@@ -311,7 +311,7 @@ impl Step<'_> {
         let Some(volume) = volume.filter(|v| v.phase != Phase::Deleting && v.verified) else {
             return;
         };
-        let goes = |store: &ReplicaId| {
+        let has_left = |store: &ReplicaId| {
             let shard_group = volume.map.group_of_store(*store);
             let has_replacement =
                 successor(volume, *store).is_some_and(|s| volume.isr.contains(&s));
@@ -321,7 +321,7 @@ impl Step<'_> {
                     || shard_group.is_some_and(|shard_group| volume.is_group_leaving(shard_group)))
                 || is_replaced(volume, *store) && !has_clones_on(self.state, id, *store)
         };
-        let gone: Vec<ReplicaId> = volume.out_of_sync().filter(goes).collect();
+        let gone: Vec<ReplicaId> = volume.out_of_sync().filter(has_left).collect();
         let any = !gone.is_empty();
         gone.into_iter()
             .for_each(|store| self.remove_replica(id, store));
@@ -371,8 +371,8 @@ impl Step<'_> {
         volume.map.trim();
         let slice = self.state.slices.get_mut(&nsid);
         slice.expect("a volume's slice").dropped = true;
-        if let Some(of) = self.state.volumes[&id].clone_of {
-            self.touch(of.volume); // the parent may have waited for this clone
+        if let Some(origin) = self.state.volumes[&id].clone_of {
+            self.touch(origin.volume); // the parent may have waited for this clone
         }
         self.on_access_changed(id);
         self.wake_store(store.real_id());

@@ -44,15 +44,15 @@ impl Step<'_> {
             false => family(state, id),
         };
         for member in members {
-            let of = &state.volumes[&member];
-            let here = of
+            let relative = &state.volumes[&member];
+            let here = relative
                 .map
                 .stores_of_group(shard_group)
                 .filter(|s| s.real_id() == store.real_id());
             for old in here {
                 check_may_discard(state, member, shard_group, old)?;
-                let slot =
-                    next_free_slot(state, member, shard_group).ok_or_else(|| no_free_slot(of))?;
+                let slot = next_free_slot(state, member, shard_group)
+                    .ok_or_else(|| no_free_slot(relative))?;
                 replicas.push((member, old, slot));
             }
         }

@@ -46,8 +46,8 @@ impl Step<'_> {
         let volumes: BTreeSet<VolumeId> = here.map(|(_, s)| s.volume).collect();
         let (mut kept, mut lost) = (BTreeSet::new(), BTreeSet::new());
         for volume in volumes {
-            let goes = self.state.volumes[&volume].phase == Phase::Deleting;
-            let stays = !goes && self.is_last_copy(id, volume, gateways)?;
+            let is_deleting = self.state.volumes[&volume].phase == Phase::Deleting;
+            let stays = !is_deleting && self.is_last_copy(id, volume, gateways)?;
             let into = if stays { &mut kept } else { &mut lost };
             into.insert(volume);
         }
@@ -56,9 +56,9 @@ impl Step<'_> {
         }
         for volume in &kept {
             self.note_reverted(*volume);
-            let of = self.state.volumes.get_mut(volume).expect("it has slices");
-            let superseded = superseded_s3_slices(of, id, gateways);
-            of.reverted_stores.extend(&superseded);
+            let record = self.state.volumes.get_mut(volume).expect("it has slices");
+            let superseded = superseded_s3_slices(record, id, gateways);
+            record.reverted_stores.extend(&superseded);
             for store in superseded {
                 self.touch(*volume);
                 self.emit(Change::SliceBlank(*volume, store.real_id()));
@@ -66,11 +66,11 @@ impl Step<'_> {
         }
         for volume in lost {
             self.touch(volume);
-            let of = self.state.volumes.get_mut(&volume).expect("it has slices");
-            let parts: BTreeSet<ReplicaId> = of.aliases_on(id).collect();
-            let known = of.reverted_stores.len();
-            of.reverted_stores.extend(&of.isr & &parts);
-            if of.reverted_stores.len() > known {
+            let record = self.state.volumes.get_mut(&volume).expect("it has slices");
+            let parts: BTreeSet<ReplicaId> = record.aliases_on(id).collect();
+            let known = record.reverted_stores.len();
+            record.reverted_stores.extend(&record.isr & &parts);
+            if record.reverted_stores.len() > known {
                 self.emit(Change::SliceBlank(volume, id));
             }
         }
@@ -147,16 +147,16 @@ impl Step<'_> {
             return Ok(true);
         }
         let parts: BTreeSet<ReplicaId> = volume.aliases_on(id).collect();
-        let mut sound = &volume.isr - &volume.reverted_stores;
-        if sound.is_disjoint(&parts) {
+        let mut intact = &volume.isr - &volume.reverted_stores;
+        if intact.is_disjoint(&parts) {
             return Ok(false);
         }
-        sound = &(&sound - &parts) - &superseded_s3_slices(volume, id, gateways);
+        intact = &(&intact - &parts) - &superseded_s3_slices(volume, id, gateways);
         let map = &volume.map;
         let here = map
             .existing_period()
             .filter(|shard| map.stores_of(*shard).any(|s| parts.contains(&s)));
-        let is_elsewhere = |shard| map.stores_of(shard).any(|s| sound.contains(&s));
+        let is_elsewhere = |shard| map.stores_of(shard).any(|s| intact.contains(&s));
         let elsewhere: BTreeSet<bool> = here.map(is_elsewhere).collect();
         if elsewhere.len() < 2 {
             return Ok(elsewhere.contains(&false));
@@ -186,9 +186,9 @@ impl Step<'_> {
         let has_parent = volume
             .aliases_on(id)
             .any(|store| !volume.map.is_s3_store(store));
-        let Some(of) = volume
+        let Some(origin) = volume
             .clone_of
-            .filter(|of| has_parent && lost.contains(&of.volume))
+            .filter(|origin| has_parent && lost.contains(&origin.volume))
         else {
             return Ok(());
         };
@@ -199,7 +199,7 @@ impl Step<'_> {
                  stores have newer data of its parent {parent}",
                 id,
                 name = volume.name,
-                parent = self.state.volumes[&of.volume].name
+                parent = self.state.volumes[&origin.volume].name
             ),
             "bring back another store of the clone, or delete the clone",
         ))
@@ -213,9 +213,9 @@ fn superseded_s3_slices(
     id: StoreId,
     gateways: &BTreeSet<StoreId>,
 ) -> BTreeSet<ReplicaId> {
-    let (map, sound) = (&volume.map, &volume.isr - &volume.reverted_stores);
+    let (map, intact) = (&volume.map, &volume.isr - &volume.reverted_stores);
     let is_full_here = |store: ReplicaId| {
-        store.real_id() == id && sound.contains(&store) && !map.is_s3_store(store)
+        store.real_id() == id && intact.contains(&store) && !map.is_s3_store(store)
     };
     let is_superseded = |s3: &ReplicaId| {
         let mut shards = map
@@ -225,7 +225,7 @@ fn superseded_s3_slices(
     };
     let reverted = map
         .s3_stores()
-        .filter(|s3| volume.verified && sound.contains(s3) && gateways.contains(&s3.real_id()));
+        .filter(|s3| volume.verified && intact.contains(s3) && gateways.contains(&s3.real_id()));
     reverted.filter(is_superseded).collect()
 }
 

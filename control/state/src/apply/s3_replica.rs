@@ -195,15 +195,15 @@ impl Step<'_> {
     /// have offloaded to a backup of the history that was lost, which no resilver would undo (rule V17).
     pub(super) fn discard_stale_s3_slices(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
-        let sound = &volume.isr - &volume.reverted_stores;
+        let intact = &volume.isr - &volume.reverted_stores;
         let stale: BTreeSet<ReplicaId> = volume
             .map
             .s3_stores()
-            .filter(|store| !sound.contains(store))
+            .filter(|store| !intact.contains(store))
             .collect();
         if stale.is_empty()
             || volume.phase == Phase::Deleting
-            || shard_without(&volume.map, &sound).is_some()
+            || shard_without(&volume.map, &intact).is_some()
         {
             return;
         }

@@ -65,8 +65,8 @@ pub fn moves(state: &State, input: &PlanInput) -> Vec<Move> {
         }
         let s3 = S3Plan::new(&mut spare, *id, &input.as_requested(*id, volume));
         let mut parts =
-            || replicas_to_move(&mut spare, &mut awaited, (*id, volume), &s3, even, &gone);
-        if s3.is_empty() && needs_no_move(state, input, &drained, (*id, volume)) {
+            || replicas_to_move(&mut spare, &mut awaited, *id, volume, &s3, even, &gone);
+        if s3.is_empty() && needs_no_move(state, input, &drained, *id, volume) {
             debug_assert!(parts().is_empty(), "volume {} moves", volume.name);
             continue;
         }
@@ -122,18 +122,19 @@ fn needs_no_move(
     state: &State,
     input: &PlanInput,
     drained: &BTreeSet<StoreId>,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
 ) -> bool {
     let is_asked_about = input.replication.as_ref().is_some_and(|c| c.volume == id);
     let mut disks = volume.map.slots().map(|(_, store)| store.real_id());
-    let of = volume.clone_of.map(|of| of.volume);
-    let of = of.and_then(|id| Some((id, state.volumes.get(&id)?)));
+    let parent = volume.clone_of.map(|origin| origin.volume);
+    let parent = parent.and_then(|id| Some((id, state.volumes.get(&id)?)));
     volume.map.desired_replicas == 0
         && !is_asked_about
         && volume.leaving.is_empty()
         && !is_moving(volume)
         && !disks.any(|disk| drained.contains(&disk))
-        && of.is_none_or(|of| needs_no_move(state, input, drained, of))
+        && parent.is_none_or(|(id, parent)| needs_no_move(state, input, drained, id, parent))
 }
 
 /// Returns the replicas of a volume that need a move. `even` enables rebalancing, and `gone` holds the stores that are
@@ -141,27 +142,29 @@ fn needs_no_move(
 fn replicas_to_move(
     spare: &mut Surplus<'_>,
     awaited: &mut CloneMoves<'_>,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
     s3: &S3Plan,
     even: bool,
     gone: &BTreeSet<StoreId>,
 ) -> Vec<MoveReason> {
     let (state, input, drained) = (spare.state, spare.input, spare.drained);
-    let mut misplaced = misplaced(state, input, (id, volume));
+    let mut misplaced = misplaced(state, input, id, volume);
     misplaced.extend(&s3.misplaced);
     let is_unwanted = |store| is_unwanted(input, drained, &misplaced, store);
     let mut parts = changed(
         spare,
-        (id, &input.as_requested(id, volume)),
+        id,
+        &input.as_requested(id, volume),
         &s3.held,
         is_unwanted,
     );
     parts.extend(&s3.parts);
     let mut awaited = awaited.stores_of(volume);
-    awaited.extend(left_for_lost_target(state, (id, volume), drained));
+    awaited.extend(left_for_lost_target(state, id, volume, drained));
     let is_planned = |store: &ReplicaId| parts.iter().any(|part| part.from() == *store);
     let is_left = |store| is_unwanted(store) || awaited.contains(&store);
-    let surplus = surplus(state, (id, volume), is_left, gone);
+    let surplus = surplus(state, id, volume, is_left, gone);
     let stores = volume.map.slots().map(|(_, store)| store);
     // A move that has begun continues, even if it is no longer requested.
     let gets_replacement = |store: &ReplicaId| {
@@ -199,12 +202,13 @@ pub fn joining_replicas_on(state: &State, stores: &BTreeSet<StoreId>) -> Vec<(Vo
 /// split. The surplus replicas in `held` wait for the S3 replica.
 fn changed(
     spare: &mut Surplus<'_>,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
     held: &[ReplicaId],
     is_unwanted: impl Fn(ReplicaId) -> bool,
 ) -> Vec<MoveReason> {
-    let mut going = spare.pieces.going(volume);
-    if volume.map.desired_replicas == 0 && going.is_empty() {
+    let mut splitting = spare.pieces.replicas_to_split(volume);
+    if volume.map.desired_replicas == 0 && splitting.is_empty() {
         return Vec::new();
     }
     let mut spared = spare.stores(id, volume);
@@ -226,16 +230,20 @@ fn changed(
         };
         into.push(store);
     }
-    let of = volume
+    let parent = volume
         .clone_of
-        .and_then(|of| spare.state.volumes.get(&of.volume));
+        .and_then(|origin| spare.state.volumes.get(&origin.volume));
     let left = spare.groups_parent_leaves(volume);
     let can_be_taken = |shard_group| spare.pieces.can_be_taken(volume, shard_group);
-    let lacks = volume.missing_groups(of.map(|of| (of, &left)), &going, can_be_taken);
-    going.retain(|store| !spared.contains(store));
+    let lacks = volume.missing_groups(
+        parent.map(|parent| (parent, &left)),
+        &splitting,
+        can_be_taken,
+    );
+    splitting.retain(|store| !spared.contains(store));
     let whole = |shard_group| {
-        let mut going = going.iter().copied();
-        going
+        let mut splitting = splitting.iter().copied();
+        splitting
             .find(|s| volume.is_piece_of(*s, shard_group))
             .unwrap_or(FREE_SLOT)
     };
@@ -258,8 +266,8 @@ fn changed(
     };
     let mut parts: Vec<MoveReason> = spared.into_iter().map(surplus).collect();
     parts.extend(stay.into_iter().map(comes).chain(lacks));
-    going.retain(|store| parts.iter().all(|part| part.from() != *store));
-    parts.extend(going.into_iter().map(MoveReason::Stays));
+    splitting.retain(|store| parts.iter().all(|part| part.from() != *store));
+    parts.extend(splitting.into_iter().map(MoveReason::Stays));
     parts
 }
 
@@ -267,7 +275,8 @@ fn changed(
 /// and may stay.
 fn surplus(
     state: &State,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
     is_unwanted: impl Fn(ReplicaId) -> bool,
     lost: &BTreeSet<StoreId>,
 ) -> Option<ReplicaId> {

@@ -62,24 +62,24 @@ impl Volume {
     }
 
     /// Returns the unoccupied shard groups that would give shards their missing replicas. A clone can use only groups
-    /// that its parent has and is not leaving. Stores in `going` do not count as replicas.
+    /// that its parent has and is not leaving. Stores in `splitting` do not count as replicas.
     pub(crate) fn missing_groups(
         &self,
         beside: Option<(&Self, &BTreeSet<ShardGroup>)>,
-        going: &[ReplicaId],
+        splitting: &[ReplicaId],
         mut can_be_taken: impl FnMut(ShardGroup) -> bool,
     ) -> Vec<ShardGroup> {
         let stays_beside = beside.is_none_or(|(_, left)| left.is_empty());
         if stays_beside
             && self.leaving.is_empty()
-            && going.is_empty()
+            && splitting.is_empty()
             && self.has_desired_replication()
         {
             return Vec::new();
         }
         let is_left = |shard_group| beside.is_some_and(|(_, left)| left.contains(&shard_group));
         let stays = self.map.slots();
-        let stays = stays.filter(|(_, s)| !self.leaving.contains(s) && !going.contains(s));
+        let stays = stays.filter(|(_, s)| !self.leaving.contains(s) && !splitting.contains(s));
         let mut has: BTreeSet<ShardGroup> = stays
             .map(|(slot, _)| self.map.group_of_slot(slot))
             .collect();
@@ -91,8 +91,9 @@ impl Volume {
             has.count() < usize::from(self.map.replicas())
         };
         let can_be = |shard_group: &ShardGroup| {
-            let is_there =
-                beside.is_none_or(|(of, _)| of.map.stores_of_group(*shard_group).next().is_some());
+            let is_there = beside.is_none_or(|(parent, _)| {
+                parent.map.stores_of_group(*shard_group).next().is_some()
+            });
             self.is_free(*shard_group) && is_there && !is_left(*shard_group)
         };
         let positions = |replica_set| {
@@ -231,16 +232,16 @@ impl Volume {
         })
     }
 
-    /// Returns the surplus stores, considering them in the given order. Stores in `going` do not count as replicas, and
-    /// a readable replica is never removed in favour of one on an `unreachable` store.
+    /// Returns the surplus stores, considering them in the given order. Stores in `splitting` do not count as replicas,
+    /// and a readable replica is never removed in favour of one on an `unreachable` store.
     pub(crate) fn spared(
         &self,
         in_order: impl Iterator<Item = ReplicaId>,
-        going: &[ReplicaId],
+        splitting: &[ReplicaId],
         unreachable: &BTreeSet<StoreId>,
     ) -> Vec<ReplicaId> {
         let (mut leaving, mut spared) = (self.leaving.clone(), Vec::new());
-        leaving.extend(going);
+        leaving.extend(splitting);
         let mut unreadable = self.isr.clone();
         unreadable.retain(|store| unreachable.contains(&store.real_id()));
         for store in in_order {
@@ -368,11 +369,11 @@ pub(crate) fn check_with_s3(
 /// Returns a volume and all of its direct and indirect clones. They are placed on the same stores.
 pub(crate) fn family(state: &State, id: VolumeId) -> Vec<VolumeId> {
     let (mut family, mut examined) = (vec![id], 0);
-    while let Some(of) = family.get(examined).copied() {
+    while let Some(parent) = family.get(examined).copied() {
         examined += 1;
-        let volumes = state.volumes.by_key(VolumeKey::Origin(of));
+        let volumes = state.volumes.by_key(VolumeKey::Origin(parent));
         let clones = volumes.filter(|(_, v)| {
-            v.phase != Phase::Deleting && v.clone_of.is_some_and(|o| o.volume == of)
+            v.phase != Phase::Deleting && v.clone_of.is_some_and(|o| o.volume == parent)
         });
         family.extend(clones.map(|(clone, _)| *clone));
     }
@@ -384,26 +385,26 @@ pub(crate) fn family(state: &State, id: VolumeId) -> Vec<VolumeId> {
 fn check_family(state: &State, volume: &Volume, replication: &Replication) -> Result<(), Refusal> {
     let (name, replicas) = (&volume.name, replication.replicas);
     let still_used = |sentence, remedy| Err(Refusal::new(RefusalCode::StillUsed, sentence, remedy));
-    if let Some(of) = volume.clone_of.and_then(|o| state.volumes.get(&o.volume)) {
-        let has = of.map.replicas();
+    if let Some(parent) = volume.clone_of.and_then(|o| state.volumes.get(&o.volume)) {
+        let has = parent.map.replicas();
         if replicas > has {
             return still_used(
                 format!(
                     "volume {name} is a clone of {}, which has {has} replicas",
-                    of.name
+                    parent.name
                 ),
-                format!("change {} first", of.name),
+                format!("change {} first", parent.name),
             );
         }
-        let is_spread_otherwise = replication.stride_of(volume) != of.map.stride();
+        let is_spread_otherwise = replication.stride_of(volume) != parent.map.stride();
         if is_spread_otherwise || state.domain_of(volume) != Some(&replication.domain) {
             return still_used(
                 text!(
                     "volume {name} is a clone of {parent}, and is placed on the same stores",
                     name,
-                    parent = of.name
+                    parent = parent.name
                 ),
-                format!("change {} instead: its clones follow", of.name),
+                format!("change {} instead: its clones follow", parent.name),
             );
         }
     }

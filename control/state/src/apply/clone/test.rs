@@ -61,8 +61,8 @@ pub(in crate::apply) fn gone(it: &mut TestCluster, volume: VolumeId) {
 fn a_clone_has_its_slices_on_the_stores_of_its_parent() {
     let mut it = with_snapshot();
     assert_eq!(it.run(create(CLONE, "c", VOL, 1)), Reply::Volume(CLONE));
-    let (of, clone) = (&it.state.volumes[&VOL], &it.state.volumes[&CLONE]);
-    assert_eq!((&clone.map, clone.phase), (&of.map, Phase::Creating));
+    let (parent, clone) = (&it.state.volumes[&VOL], &it.state.volumes[&CLONE]);
+    assert_eq!((&clone.map, clone.phase), (&parent.map, Phase::Creating));
     let slices = desired(&it, CLONE);
     assert_eq!(slices.len(), 3);
     for slice in slices {
@@ -134,10 +134,10 @@ fn only_complete_snapshots_are_cloned_and_not_too_deep() {
         it.refused(create(CLONE, "v", VOL, 1)),
         RefusalCode::NameTaken
     );
-    let mut of = VOL;
+    let mut parent = VOL;
     for depth in 0..9u8 {
         let id = VolumeId([10 + depth; 16]);
-        let command = create(id, &format!("c{depth}"), of, 1);
+        let command = create(id, &format!("c{depth}"), parent, 1);
         if depth == 8 {
             assert_eq!(it.refused(command), RefusalCode::Limit);
             break;
@@ -147,7 +147,7 @@ fn only_complete_snapshots_are_cloned_and_not_too_deep() {
         it.run(requests::snapshot(&[id], "s"));
         let epoch = it.attach_volume(id, 2).epoch;
         it.run(requests::complete(id, epoch, 1));
-        of = id;
+        parent = id;
     }
 }
 

@@ -24,8 +24,8 @@ fn degraded() -> TestCluster {
     it
 }
 
-fn isr(epoch: Epoch, seq: u64, of: &[u32]) -> Command {
-    requests::set_isr(VOL, epoch, seq, replicas(of))
+fn isr(epoch: Epoch, seq: u64, ids: &[u32]) -> Command {
+    requests::set_isr(VOL, epoch, seq, replicas(ids))
 }
 
 fn offline_resilver(it: &TestCluster) -> Option<OfflineResilver> {

@@ -14,7 +14,7 @@ use shardmap::units::{Generation, ReplicaId, ServerId, StoreId, VolumeId};
 
 const CLONE: VolumeId = VolumeId([9; 16]);
 
-fn of(it: &TestCluster) -> &Volume {
+fn volume_of(it: &TestCluster) -> &Volume {
     &it.state.volumes[&VOL]
 }
 
@@ -271,14 +271,14 @@ fn the_bucket_the_stride_and_the_gateway_stay_while_there_is_an_s3_replica() {
 #[test]
 fn an_s3_replica_adds_a_schedule_that_cannot_be_ended() {
     let mut it = TestCluster::awaiting_backup(2);
-    let backups = of(&it).backups[BUCKET];
+    let backups = volume_of(&it).backups[BUCKET];
     assert_eq!((backups.every_s, backups.keep), (300, 24));
     assert_eq!(it.refused(own_schedule(0)), RefusalCode::StillUsed);
     it.run(own_schedule(600));
     it.run(set_s3_replica(VOL, ""));
-    assert_eq!(of(&it).s3_replica, None, "it had no slices");
+    assert_eq!(volume_of(&it).s3_replica, None, "it had no slices");
     it.run(set_s3_replica(VOL, BUCKET));
-    assert_eq!(of(&it).backups[BUCKET].every_s, 600);
+    assert_eq!(volume_of(&it).backups[BUCKET].every_s, 600);
     it.run(set_s3_replica(VOL, ""));
     assert_eq!(it.run(own_schedule(0)), Reply::Done);
 }
@@ -289,7 +289,7 @@ fn a_named_schedule_does_not_replace_the_schedule_of_an_s3_replica() {
     it.run(label("gold"));
     it.run(named_schedule(false));
     it.run(set_s3_replica(VOL, BUCKET));
-    assert_eq!(of(&it).backups[BUCKET].every_s, 300);
+    assert_eq!(volume_of(&it).backups[BUCKET].every_s, 300);
     assert_eq!(it.refused(own_schedule(0)), RefusalCode::StillUsed);
     let name = "gold".into();
     let delete = Command::DeleteSchedule { name };
@@ -310,7 +310,7 @@ fn a_volume_that_leaves_the_trash_has_the_schedule_of_its_s3_replica() {
     ));
     it.run(own_schedule(0));
     it.run(change(VOL, VolumeChange::Restore(String::new())));
-    assert_eq!(of(&it).backups[BUCKET].every_s, 300);
+    assert_eq!(volume_of(&it).backups[BUCKET].every_s, 300);
 }
 
 #[test]
@@ -350,14 +350,17 @@ fn the_snapshot_of_the_newest_backup_is_retained_but_keeps_no_deleted_volume() {
     it.run(requests::delete_snapshot(VOL, first.0));
     it.run(requests::delete_snapshot(VOL, second.0));
     it.delete(CLONE);
-    assert_eq!(of(&it).retained.keys().collect::<Vec<_>>(), [&second]);
+    assert_eq!(
+        volume_of(&it).retained.keys().collect::<Vec<_>>(),
+        [&second]
+    );
 
     let third = it.back_up(VOL);
     it.run(requests::delete_snapshot(VOL, third.0));
     it.run(change(VOL, VolumeChange::DropRetained(second)));
-    assert_eq!(of(&it).s3_base(), Some(third));
+    assert_eq!(volume_of(&it).s3_base(), Some(third));
     it.run(change(VOL, VolumeChange::Retire));
-    assert_eq!(of(&it).phase, Phase::Deleting);
+    assert_eq!(volume_of(&it).phase, Phase::Deleting);
 }
 
 #[test]
@@ -372,14 +375,14 @@ fn only_the_schedule_of_the_s3_replica_is_idle_and_it_restarts_when_the_volume_c
     };
     assert_eq!(it.run(change(VOL, begin)), Reply::Done);
     let ages_ms = |it: &TestCluster| {
-        let runs = [of(it).s3_run().unwrap(), &of(it).runs["gold"]];
+        let runs = [volume_of(it).s3_run().unwrap(), &volume_of(it).runs["gold"]];
         runs.map(|run| run.age_ms(1_000_001, Timing::Every(60)))
     };
     assert_eq!(ages_ms(&it), [1_000_000; 2]);
     let events = it.state.events.len();
     it.run(status("", true));
     assert_eq!(ages_ms(&it), [0, 1_000_000]);
-    assert!(of(&it).backups[BUCKET].idle);
+    assert!(volume_of(&it).backups[BUCKET].idle);
     let envelope = Envelope {
         level: Level::NEWEST,
         client: ClientId(uuid::Uuid::from_u128(5)),
@@ -390,13 +393,13 @@ fn only_the_schedule_of_the_s3_replica_is_idle_and_it_restarts_when_the_volume_c
     let index = it.state.applied_index + 1;
     apply(&mut it.state, index, envelope);
     assert_eq!(
-        (ages_ms(&it), of(&it).backups[BUCKET].since_unix_ms),
+        (ages_ms(&it), volume_of(&it).backups[BUCKET].since_unix_ms),
         ([100_000, 1_000_000], 900_001)
     );
     assert_eq!(it.state.events.len(), events);
     it.run(status("", true));
     it.run(set_s3_replica(VOL, ""));
-    assert!(!of(&it).backups[BUCKET].idle);
+    assert!(!volume_of(&it).backups[BUCKET].idle);
 }
 
 #[test]

@@ -175,7 +175,7 @@ impl<'a> Loads<'a> {
             if let Some(load) = self.stores.get_mut(&store.real_id()) {
                 let bytes = replica_bytes(self.state.level(), volume, shard_group);
                 let used_bytes = match self.usage_matters {
-                    true => self.held.of(volume, shard_group, bytes),
+                    true => self.held.estimate(volume, shard_group, bytes),
                     false => 0,
                 };
                 load.provisioned_bytes += bytes;
@@ -249,7 +249,7 @@ impl<'a> Loads<'a> {
                 && !self.input.too_small.contains(&(id, to))
                 && volume.aliases_on(to).next().is_none()
                 && is_improvement(measure, (source, target), *candidate, used_range)
-                && target.has_capacity(bytes, self.held.of(volume, shard_group, bytes))
+                && target.has_capacity(bytes, self.held.estimate(volume, shard_group, bytes))
                 && may_take(self.state, volume, shard_group, &[part], to).is_ok()
             {
                 let is_certain = !source.is_uncertain && !target.is_uncertain;
@@ -286,7 +286,9 @@ impl<'a> Loads<'a> {
             .map
             .group_of_store(rebalance_move.from)
             .expect("the store has a replica slot");
-        let held_bytes = self.held.of(volume, shard_group, rebalance_move.bytes);
+        let held_bytes = self
+            .held
+            .estimate(volume, shard_group, rebalance_move.bytes);
         let target = self
             .stores
             .get_mut(&rebalance_move.to)

@@ -53,10 +53,11 @@ pub(super) struct Capacity {
 }
 
 impl Capacity {
-    pub(super) fn of(
+    pub(super) fn new(
         state: &State,
         input: &PlanInput,
-        (id, store): (StoreId, &Store),
+        id: StoreId,
+        store: &Store,
         provisioned: u64,
     ) -> Self {
         let provisionable = state.provisionable_bytes(store.size_bytes);

@@ -23,25 +23,26 @@ impl CloneMoves<'_> {
     /// Returns the stores that a clone must leave to follow its parent.
     pub(super) fn stores_of(&mut self, clone: &Volume) -> Vec<ReplicaId> {
         let (state, input, drained) = (self.state, self.input, self.drained);
-        let of = clone.clone_of.map(|of| of.volume);
-        let of = of.and_then(|id| Some((id, state.volumes.get(&id)?)));
-        let Some((id, of)) = of.filter(|(_, of)| !of.map.has_one_store_per_group()) else {
+        let parent = clone.clone_of.map(|origin| origin.volume);
+        let parent = parent.and_then(|id| Some((id, state.volumes.get(&id)?)));
+        let Some((id, parent)) = parent.filter(|(_, parent)| !parent.map.has_one_store_per_group())
+        else {
             return Vec::new();
         };
         if !self.found.contains_key(&id) {
-            let mut left = misplaced(state, input, (id, of));
-            left.extend(self.stores_of(of)); // it may be a clone itself
+            let mut left = misplaced(state, input, id, parent);
+            left.extend(self.stores_of(parent)); // it may be a clone itself
             let is_unwanted = |store| is_unwanted(input, drained, &left, store);
             let has_replacement = |from: &ReplicaId| {
-                let to = target_of_clones(state, (id, of), *from, is_unwanted);
-                to.is_some_and(|to| of.isr.contains(&to))
+                let to = target_of_clones(state, id, parent, *from, is_unwanted);
+                to.is_some_and(|to| parent.isr.contains(&to))
             };
-            let found = of.isr.iter().copied().filter(has_replacement).collect();
+            let found = parent.isr.iter().copied().filter(has_replacement).collect();
             self.found.insert(id, found);
         }
         let left = &self.found[&id];
         let is_awaited = |store: &ReplicaId| {
-            let below = clone.alias_in(*store, of);
+            let below = clone.alias_in(*store, parent);
             below.is_some_and(|below| left.contains(&below))
         };
         let stores = clone.map.slots().map(|(_, store)| store);
@@ -54,7 +55,8 @@ impl CloneMoves<'_> {
 /// store.
 pub(super) fn target_of_clones(
     state: &State,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
     from: ReplicaId,
     is_unwanted: impl Fn(ReplicaId) -> bool,
 ) -> Option<ReplicaId> {
@@ -64,8 +66,8 @@ pub(super) fn target_of_clones(
         ours.map(|(.., nsid)| nsid)
     };
     let stays = |clone: &Volume| {
-        let there = volume.alias_in(to, clone);
-        there.is_some_and(|there| !clone.leaving.contains(&there))
+        let replica = volume.alias_in(to, clone);
+        replica.is_some_and(|replica| !clone.leaving.contains(&replica))
     };
     let are_split = || came(from) < came(to) && clones_on(state, id, to).any(stays);
     (is_unwanted(from) || are_split()).then_some(to)
@@ -80,7 +82,8 @@ pub(super) fn gathering_disk(
     state: &State,
     input: &PlanInput,
     drained: &BTreeSet<StoreId>,
-    (id, from): (VolumeId, ReplicaId),
+    id: VolumeId,
+    from: ReplicaId,
 ) -> Option<StoreId> {
     if state.level() < Level(13) || !drained.contains(&from.real_id()) {
         return None;
@@ -88,9 +91,9 @@ pub(super) fn gathering_disk(
     let volume = &state.volumes[&id];
     if let Some(origin) = volume.clone_of {
         let below = volume.alias_in(from, state.volumes.get(&origin.volume)?)?;
-        return gathering_disk(state, input, drained, (origin.volume, below));
+        return gathering_disk(state, input, drained, origin.volume, below);
     }
-    let to = target_of_clones(state, (id, volume), from, |_| false)?;
+    let to = target_of_clones(state, id, volume, from, |_| false)?;
     let can_take = volume.isr.contains(&to) && !input.lost.contains(&to.real_id());
     (can_take && volume.isr.contains(&from) && drained.contains(&to.real_id()))
         .then_some(to.real_id())
@@ -129,15 +132,16 @@ pub(super) fn split_clones(
 pub(super) fn clones_at(
     state: &State,
     id: VolumeId,
-    (shard_group, store): (ShardGroup, ReplicaId),
+    shard_group: ShardGroup,
+    store: ReplicaId,
 ) -> Vec<VolumeId> {
     if shard_group.replica_set.is_s3() {
         return Vec::new();
     }
     let mut clones = family(state, id).split_off(1);
     clones.retain(|clone| {
-        let mut there = state.volumes[clone].map.stores_of_group(shard_group);
-        there.any(|s| s.real_id() == store.real_id())
+        let mut replicas = state.volumes[clone].map.stores_of_group(shard_group);
+        replicas.any(|s| s.real_id() == store.real_id())
     });
     clones
 }
@@ -146,7 +150,8 @@ pub(super) fn clones_at(
 /// stay, so the whole family moves to a third store.
 pub(super) fn left_for_lost_target(
     state: &State,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
     drained: &BTreeSet<StoreId>,
 ) -> Vec<ReplicaId> {
     if volume.map.has_one_store_per_group() || volume.clone_of.is_some() {

@@ -73,7 +73,8 @@ pub(super) fn substitutes(
     state: &State,
     input: &PlanInput,
     drained: &BTreeSet<StoreId>,
-    (id, failed): (VolumeId, ReplicaId),
+    id: VolumeId,
+    failed: ReplicaId,
 ) -> Vec<Substitute> {
     let volume = &state.volumes[&id];
     let mut others = &volume.isr - &volume.reverted_stores;
@@ -81,7 +82,9 @@ pub(super) fn substitutes(
     let Some(shard) = shard_without(&volume.map, &others) else {
         return Vec::new();
     };
-    let parent = volume.clone_of.and_then(|of| state.volumes.get(&of.volume));
+    let parent = volume
+        .clone_of
+        .and_then(|origin| state.volumes.get(&origin.volume));
     let mut found = Vec::new();
     for shard_group in volume.map.groups_of_shard(shard) {
         let Some(from) = volume.map.stores_of_group(shard_group).next() else {

@@ -57,7 +57,7 @@ impl<'a> Planner<'a> {
             stores.filter(|(id, s)| is_target(id) && state.admin_state_of(s) == AdminState::Active);
         let target = |(id, store): (&StoreId, &Store)| {
             let provisioned = provisioned.get(id).copied().unwrap_or(0);
-            Capacity::of(state, input, (*id, store), provisioned)
+            Capacity::new(state, input, *id, store, provisioned)
         };
         let targets = active.map(target).collect();
         let mut planner = Self {
@@ -84,9 +84,7 @@ impl<'a> Planner<'a> {
             self.count_work(*id, volume);
             for (slot, store, nsid) in volume.slices_by_slot() {
                 let shard_group = volume.map.group_of_slot(slot);
-                let space = self
-                    .held
-                    .remaining_bytes(volume, (shard_group, store, nsid));
+                let space = self.held.remaining_bytes(volume, shard_group, store, nsid);
                 let provisioned = 0; // already provisioned
                 self.take(store.real_id(), Need { provisioned, space });
             }
@@ -134,24 +132,24 @@ impl<'a> Planner<'a> {
         if volume.map.has_one_store_per_group() || state.clones_of(id, None).next().is_none() {
             return;
         }
-        let misplaced = misplaced(state, input, (id, volume));
+        let misplaced = misplaced(state, input, id, volume);
         let is_unwanted = |store| is_unwanted(input, drained, &misplaced, store);
         for (slot, from, _) in volume.slices_by_slot() {
-            let Some(to) = target_of_clones(state, (id, volume), from, is_unwanted) else {
+            let Some(to) = target_of_clones(state, id, volume, from, is_unwanted) else {
                 continue;
             };
             let shard_group = volume.map.group_of_slot(slot);
-            for clone in clones_at(state, id, (shard_group, from)) {
-                let of = &state.volumes[&clone];
-                let is_there = of
+            for clone in clones_at(state, id, shard_group, from) {
+                let record = &state.volumes[&clone];
+                let is_there = record
                     .map
                     .stores_of_group(shard_group)
                     .any(|s| s.real_id() == to.real_id());
                 let key = (clone, shard_group, to.real_id());
                 if !is_there && !self.reserved.contains_key(&key) {
-                    let need = self.need(of, shard_group);
-                    if let Some(there) = self.capacity_of(to.real_id()) {
-                        there.reserve(need);
+                    let need = self.need(record, shard_group);
+                    if let Some(capacity) = self.capacity_of(to.real_id()) {
+                        capacity.reserve(need);
                     }
                     self.reserved.insert(key, need);
                 }
@@ -179,7 +177,7 @@ impl<'a> Planner<'a> {
         let store = state.store(id)?;
         let slices = state.slices.by_key(SliceKey::Store(id));
         let provisioned = slices.map(|(_, slice)| slice.provisioned_bytes).sum();
-        Some(Capacity::of(state, self.input, (id, store), provisioned))
+        Some(Capacity::new(state, self.input, id, store, provisioned))
     }
 
     fn take(&mut self, store: StoreId, need: Need) {
@@ -192,7 +190,7 @@ impl<'a> Planner<'a> {
         let provisioned = replica_bytes(self.state.level(), volume, shard_group);
         Need {
             provisioned,
-            space: self.held.of(volume, shard_group, provisioned),
+            space: self.held.estimate(volume, shard_group, provisioned),
         }
     }
 
@@ -281,7 +279,7 @@ impl<'a> Planner<'a> {
         if self.placed.contains_key(&id) {
             return None; // the slice that is already planned may be enough
         }
-        let all = substitutes(state, self.input, self.drained, (id, failed));
+        let all = substitutes(state, self.input, self.drained, id, failed);
         for Substitute {
             from,
             shard_group,
@@ -312,8 +310,8 @@ impl<'a> Planner<'a> {
     /// Takes capacity on a store that need not be a regular target. Returns false if the store has too little.
     fn take_if_room(&mut self, store: StoreId, need: Need) -> bool {
         let mut other = self.capacity_outside_targets(store);
-        let there = self.capacity_of(store).or(other.as_mut());
-        there.is_some_and(|there| there.take_for_clone(need, Need::default()).is_ok())
+        let capacity = self.capacity_of(store).or(other.as_mut());
+        capacity.is_some_and(|capacity| capacity.take_for_clone(need, Need::default()).is_ok())
     }
 
     fn leave(&mut self, id: VolumeId, from: ReplicaId) -> MoveStatus {
@@ -343,10 +341,10 @@ impl<'a> Planner<'a> {
             return MoveStatus::Waits;
         }
         let gone: Vec<ReplicaId> = replacement.into_iter().chain([from]).collect();
-        if let Some(of) = self.parent_to_follow(volume, shard_group) {
-            let below = volume.alias_in(from, of);
-            let below = below.and_then(|s| successor(of, s));
-            let below = below.filter(|to| of.isr.contains(to));
+        if let Some(parent) = self.parent_to_follow(volume, shard_group) {
+            let below = volume.alias_in(from, parent);
+            let below = below.and_then(|s| successor(parent, s));
+            let below = below.filter(|to| parent.isr.contains(to));
             let is_there = |replacement: &ReplicaId| {
                 below.is_some_and(|to| to.real_id() == replacement.real_id())
             };
@@ -401,19 +399,20 @@ impl<'a> Planner<'a> {
 
     /// Returns whether the clones in the volume's family move from `from` to `to` although both are draining.
     fn gathers_on(&self, id: VolumeId, from: ReplicaId, to: ReplicaId) -> bool {
-        gathering_disk(self.state, self.input, self.drained, (id, from)) == Some(to.real_id())
+        gathering_disk(self.state, self.input, self.drained, id, from) == Some(to.real_id())
     }
 
     /// Returns the move that cancels a stuck move whose target is full, to free the space that it has used there.
-    pub(super) fn cancel_if_full(&self, of: &Move) -> Option<Move> {
-        let volume = &self.state.volumes[&of.volume];
-        let is_stuck = matches!(of.step, MoveStatus::Stuck(_)) && volume.isr.contains(&of.from);
-        let joining_store = successor(volume, of.from).filter(|_| is_stuck)?;
+    pub(super) fn cancel_if_full(&self, stuck: &Move) -> Option<Move> {
+        let volume = &self.state.volumes[&stuck.volume];
+        let is_stuck =
+            matches!(stuck.step, MoveStatus::Stuck(_)) && volume.isr.contains(&stuck.from);
+        let joining_store = successor(volume, stuck.from).filter(|_| is_stuck)?;
         let is_full = self.input.full.contains(&joining_store.real_id());
         (is_full && !volume.isr.contains(&joining_store)).then(|| Move {
             from: joining_store,
-            step: MoveStatus::Next(of.from),
-            ..of.clone()
+            step: MoveStatus::Next(stuck.from),
+            ..stuck.clone()
         })
     }
 
@@ -434,7 +433,7 @@ impl<'a> Planner<'a> {
         if !may_begin || self.input.stranded.contains(&id) {
             return MoveStatus::Waits;
         }
-        let Some(of) = self.parent_to_follow(volume, shard_group) else {
+        let Some(parent) = self.parent_to_follow(volume, shard_group) else {
             return self.plan_target(id, from, shard_group, &[]);
         };
         if piece_of == FREE_SLOT
@@ -443,10 +442,10 @@ impl<'a> Planner<'a> {
         {
             return MoveStatus::Waits; // it leaves another store first
         }
-        let mut below = of.map.stores_of_group(shard_group);
+        let mut below = parent.map.stores_of_group(shard_group);
         let stays =
-            |to: &ReplicaId| !of.leaving.contains(to) && !self.drained.contains(&to.real_id());
-        let below = below.find(|to| of.isr.contains(to) && stays(to));
+            |to: &ReplicaId| !parent.leaving.contains(to) && !self.drained.contains(&to.real_id());
+        let below = below.find(|to| parent.isr.contains(to) && stays(to));
         self.follow(id, from, below, shard_group, &[])
     }
 
@@ -490,8 +489,8 @@ impl<'a> Planner<'a> {
         let need = self.need(clone, shard_group);
         let kept = self.reserved.remove(&(id, shard_group, to.real_id()));
         let mut draining = self.capacity_of_draining(to.real_id());
-        if let Some(there) = draining.as_mut().or_else(|| self.capacity_of(to.real_id()))
-            && let Err(lacks) = there.take_for_clone(need, kept.unwrap_or_default())
+        if let Some(capacity) = draining.as_mut().or_else(|| self.capacity_of(to.real_id()))
+            && let Err(lacks) = capacity.take_for_clone(need, kept.unwrap_or_default())
         {
             return MoveStatus::Stuck(no_capacity_for_clone(self.state, clone, &lacks));
         }
@@ -515,7 +514,7 @@ impl<'a> Planner<'a> {
             return MoveStatus::Stuck(refusal);
         }
         let leaves = (!gone.is_empty()).then_some(from);
-        let clones = leaves.map_or_else(Vec::new, |from| clones_at(state, id, (shard_group, from)));
+        let clones = leaves.map_or_else(Vec::new, |from| clones_at(state, id, shard_group, from));
         let clones = clones.iter().map(|clone| &state.volumes[clone]);
         let own = self.need(volume, shard_group);
         let all = own + clones.map(|clone| self.need(clone, shard_group)).sum();
@@ -640,11 +639,12 @@ impl<'a> Planner<'a> {
     ) -> BTreeMap<StoreId, usize> {
         let volume = &self.state.volumes[&id];
         let stays = |s: &ReplicaId| !gone.contains(s) && !volume.leaving.contains(s);
-        let there = volume.map.slots().filter(|(_, store)| stays(store));
-        let there = there.map(|(slot, store)| (volume.map.group_of_slot(slot), store.real_id()));
+        let staying = volume.map.slots().filter(|(_, store)| stays(store));
+        let staying =
+            staying.map(|(slot, store)| (volume.map.group_of_slot(slot), store.real_id()));
         let placed = self.placed.get(&id).into_iter().flatten().copied();
         let mut parts = BTreeMap::new();
-        for (at, store) in there.chain(placed) {
+        for (at, store) in staying.chain(placed) {
             if at.replica_set.stride_factor() == shard_group.replica_set.stride_factor() {
                 *parts.entry(store).or_default() += 1;
             }
@@ -660,23 +660,23 @@ impl<'a> Planner<'a> {
             bytes,
             is_certain,
         } = rebalance_move;
-        let of = &self.state.volumes[&volume];
-        let shard_group = of
+        let record = &self.state.volumes[&volume];
+        let shard_group = record
             .map
             .group_of_store(from)
             .expect("the store has a replica slot");
-        let need = self.need(of, shard_group);
-        let there = self.capacity_of(to);
-        let takes = there.is_some_and(|there| {
-            let takes = there.receiving < CONCURRENT_MOVES_MAX && there.has(need);
-            there.take(need);
+        let need = self.need(record, shard_group);
+        let capacity = self.capacity_of(to);
+        let takes = capacity.is_some_and(|capacity| {
+            let takes = capacity.receiving < CONCURRENT_MOVES_MAX && capacity.has(need);
+            capacity.take(need);
             takes
         });
         let step = match is_certain
             && takes
             && next_free_slot(self.state, volume, shard_group).is_some()
         {
-            true => self.begin(from, to.first_replica(), of),
+            true => self.begin(from, to.first_replica(), record),
             false => MoveStatus::Waits,
         };
         Move {

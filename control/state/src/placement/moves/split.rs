@@ -30,10 +30,10 @@ impl<'a> Splitter<'a> {
 
     /// Returns the draining stores of a volume whose shards must be split among several others. An in-sync store of a
     /// clone waits until the parent is about to leave it.
-    pub(super) fn going(&mut self, volume: &Volume) -> Vec<ReplicaId> {
+    pub(super) fn replicas_to_split(&mut self, volume: &Volume) -> Vec<ReplicaId> {
         let drained = self.drained;
         let is_drained = |store: &ReplicaId| drained.contains(&store.real_id());
-        let goes = |(slot, from): &(u16, ReplicaId)| {
+        let must_split = |(slot, from): &(u16, ReplicaId)| {
             is_drained(from)
                 && !volume.leaving.contains(from)
                 && !volume.joining.contains(from)
@@ -41,8 +41,8 @@ impl<'a> Splitter<'a> {
                 && successor(volume, *from).is_none_or(|replacement| is_drained(&replacement))
                 && !self.can_be_taken(volume, volume.map.group_of_slot(*slot))
         };
-        let going = volume.map.full_slots().filter(goes);
-        going.map(|(_, store)| store).collect()
+        let splitting = volume.map.full_slots().filter(must_split);
+        splitting.map(|(_, store)| store).collect()
     }
 
     /// Returns whether a single store may hold a shard group. A clone can have the group only where its parent has it,
@@ -51,10 +51,10 @@ impl<'a> Splitter<'a> {
         let Some(origin) = volume.clone_of else {
             return !self.needs_split(volume, shard_group);
         };
-        let of = self.state.volumes.get(&origin.volume);
-        of.is_none_or(|of| {
-            let mut there = of.map.stores_of_group(shard_group);
-            there.any(|store| !self.drained.contains(&store.real_id()))
+        let parent = self.state.volumes.get(&origin.volume);
+        parent.is_none_or(|parent| {
+            let mut replicas = parent.map.stores_of_group(shard_group);
+            replicas.any(|store| !self.drained.contains(&store.real_id()))
         })
     }
 

@@ -29,7 +29,7 @@ impl Surplus<'_> {
         if volume.map.desired_replicas == 0 || volume.has_desired_replication() {
             return Vec::new();
         }
-        let misplaced = misplaced(self.state, self.input, (id, volume));
+        let misplaced = misplaced(self.state, self.input, id, volume);
         let is_unwanted = |store| is_unwanted(self.input, self.drained, &misplaced, store);
         let mut all: Vec<(u16, ReplicaId)> = volume.map.full_slots().collect();
         all.retain(|(_, store)| !volume.leaving.contains(store));
@@ -37,17 +37,18 @@ impl Surplus<'_> {
         let clones: Vec<&Volume> = clones.filter(|v| v.phase != Phase::Deleting).collect();
         all.sort_by_cached_key(|(slot, store)| {
             let shard_group = volume.map.group_of_slot(*slot);
-            let there = || volume.map.stores_of_group(shard_group);
+            let replicas = || volume.map.stores_of_group(shard_group);
             let is_there =
                 |clone: &&Volume| clone.map.stores_of_group(shard_group).next().is_some();
             let clones = clones.iter().copied().filter(is_there).count();
-            let stays = there().all(|store| volume.isr.contains(&store) && !is_unwanted(store));
-            let answers = there().any(|store| !self.input.unreachable.contains(&store.real_id()));
+            let stays = replicas().all(|store| volume.isr.contains(&store) && !is_unwanted(store));
+            let answers =
+                replicas().any(|store| !self.input.unreachable.contains(&store.real_id()));
             (
                 clones,
                 answers,
                 stays,
-                !there().any(|store| is_beside_s3_slice(self.state, volume, store)),
+                !replicas().any(|store| is_beside_s3_slice(self.state, volume, store)),
                 Reverse(shard_group),
                 volume.isr.contains(store),
                 Reverse(*slot),
@@ -59,18 +60,18 @@ impl Surplus<'_> {
         if all.iter().any(is_left) {
             all.retain(is_left);
         }
-        let going = self.pieces.going(volume);
+        let splitting = self.pieces.replicas_to_split(volume);
         volume.spared(
             all.into_iter().map(|(_, store)| store),
-            &going,
+            &splitting,
             &self.input.unreachable,
         )
     }
 
     /// Returns the shard groups that a clone's parent is about to leave.
     pub(super) fn groups_parent_leaves(&mut self, clone: &Volume) -> BTreeSet<ShardGroup> {
-        let (state, of) = (self.state, clone.clone_of.map(|of| of.volume));
-        let Some((id, volume)) = of.and_then(|id| Some((id, state.volumes.get(&id)?))) else {
+        let (state, parent) = (self.state, clone.clone_of.map(|origin| origin.volume));
+        let Some((id, volume)) = parent.and_then(|id| Some((id, state.volumes.get(&id)?))) else {
             return BTreeSet::new();
         };
         if let Some(left) = self.left.get(&id) {
@@ -78,15 +79,15 @@ impl Surplus<'_> {
         }
         let volume = self.input.as_requested(id, volume);
         let spared: BTreeSet<ReplicaId> = self.stores(id, &volume).into_iter().collect();
-        let goes = &spared | &volume.leaving;
-        let places = goes
+        let leaving = &spared | &volume.leaving;
+        let places = leaving
             .iter()
             .filter_map(|store| volume.map.group_of_store(*store));
         let left = places.filter(|shard_group| {
             volume
                 .map
                 .stores_of_group(*shard_group)
-                .all(|s| goes.contains(&s))
+                .all(|s| leaving.contains(&s))
         });
         let left: BTreeSet<ShardGroup> = left.collect();
         self.left.insert(id, left.clone());

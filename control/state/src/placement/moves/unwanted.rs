@@ -10,13 +10,14 @@ use std::collections::BTreeSet;
 pub(super) fn misplaced(
     state: &State,
     input: &PlanInput,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
 ) -> Vec<ReplicaId> {
-    let of = volume.clone_of.map(|of| of.volume);
-    if let Some((id, of)) = of.and_then(|id| Some((id, state.volumes.get(&id)?))) {
-        let below = misplaced(state, input, (id, of)).into_iter();
+    let parent = volume.clone_of.map(|origin| origin.volume);
+    if let Some((id, parent)) = parent.and_then(|id| Some((id, state.volumes.get(&id)?))) {
+        let below = misplaced(state, input, id, parent).into_iter();
         return below
-            .filter_map(|store| of.alias_in(store, volume))
+            .filter_map(|store| parent.alias_in(store, volume))
             .collect();
     }
     let domain = input.domain_of(state, id, volume);

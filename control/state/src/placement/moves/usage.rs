@@ -27,7 +27,7 @@ struct Ratio {
 
 impl Ratio {
     /// Returns the usage of `bytes` provisioned bytes at this ratio.
-    fn of(self, bytes: u64) -> u64 {
+    fn scale(self, bytes: u64) -> u64 {
         let provisioned = u128::from(self.provisioned.max(1));
         let used = u128::from(bytes) * u128::from(self.used) / provisioned;
         u64::try_from(used).unwrap_or(u64::MAX)
@@ -50,7 +50,7 @@ impl<'a> UsageEstimator<'a> {
 
     /// Estimates the usage of a new replica of a shard group, with `bytes` provisioned, from that of the existing
     /// replicas.
-    pub(super) fn of(&self, volume: &Volume, shard_group: ShardGroup, bytes: u64) -> u64 {
+    pub(super) fn estimate(&self, volume: &Volume, shard_group: ShardGroup, bytes: u64) -> u64 {
         let map = &volume.map;
         let same = |slot| {
             map.is_s3_slot(slot) == shard_group.replica_set.is_s3()
@@ -60,8 +60,8 @@ impl<'a> UsageEstimator<'a> {
         let in_sync = parts().filter(|(_, store, _)| volume.isr.contains(store));
         let reported = in_sync.filter_map(|(_, store, nsid)| self.reported(store, nsid));
         let average = || parts().filter_map(|(_, store, _)| self.rest(store));
-        let most = reported.map(|part| part.of(bytes)).max();
-        let most = most.or_else(|| average().map(|part| part.of(bytes)).max());
+        let most = reported.map(|part| part.scale(bytes)).max();
+        let most = most.or_else(|| average().map(|part| part.scale(bytes)).max());
         most.unwrap_or(0)
     }
 
@@ -69,13 +69,15 @@ impl<'a> UsageEstimator<'a> {
     pub(super) fn remaining_bytes(
         &self,
         volume: &Volume,
-        (shard_group, store, nsid): (ShardGroup, ReplicaId, Nsid),
+        shard_group: ShardGroup,
+        store: ReplicaId,
+        nsid: Nsid,
     ) -> u64 {
         let bytes = replica_bytes(self.state.level(), volume, shard_group);
         let has = self.reported(store, nsid).or_else(|| self.rest(store));
         has.map_or(0, |has| {
-            let wanted = self.of(volume, shard_group, bytes);
-            wanted.saturating_sub(has.of(bytes))
+            let wanted = self.estimate(volume, shard_group, bytes);
+            wanted.saturating_sub(has.scale(bytes))
         })
     }
 

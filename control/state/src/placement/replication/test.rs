@@ -463,8 +463,8 @@ fn a_clone_created_during_a_resilver_does_not_pin_a_dead_store() {
         ..PlanInput::default()
     };
     let planned = moves(&it.state, &input);
-    let goes = planned.iter().find(|m| (m.volume, m.from) == (VOL, dead));
-    assert_eq!(goes.map(|m| &m.step), Some(&MoveStatus::Next(FREE_SLOT)));
+    let removal = planned.iter().find(|m| (m.volume, m.from) == (VOL, dead));
+    assert_eq!(removal.map(|m| &m.step), Some(&MoveStatus::Next(FREE_SLOT)));
 
     // The store returns, and the clone gets its additional replicas too.
     settle(&mut it);

@@ -126,9 +126,9 @@ impl World {
                 Some(Medium::Whole) => "whole",
                 Some(Medium::Blank) => "blank",
             };
-            let (of, position) = (name_of(slice.volume), shard_group.position + 1);
+            let (volume_name, position) = (name_of(slice.volume), shard_group.position + 1);
             format!(
-                "<<{nsid}, \"{of}\", {store}, {position}, \"{stands}\", \"{medium}\">>",
+                "<<{nsid}, \"{volume_name}\", {store}, {position}, \"{stands}\", \"{medium}\">>",
                 nsid = nsid.0
             )
         });
@@ -137,13 +137,13 @@ impl World {
         self.recorded.push(line);
     }
 
-    fn of(&self, volume: VolumeId) -> &Volume {
+    fn volume(&self, volume: VolumeId) -> &Volume {
         &self.it.state.volumes[&volume]
     }
 
     /// Returns the store and slice of each occupied replica slot.
     fn slices(&self, volume: VolumeId) -> Vec<(ReplicaId, Nsid)> {
-        let parts = self.of(volume).slices_by_slot();
+        let parts = self.volume(volume).slices_by_slot();
         parts.map(|(_, store, nsid)| (store, nsid)).collect()
     }
 
@@ -170,10 +170,10 @@ impl World {
         let slices = self.slices(volume).into_iter();
         let leaves = slices.filter(|(store, _)| *store == from);
         let leaves = numbers(leaves.map(|(_, nsid)| nsid));
-        let (last_ids, before) = (self.it.state.last_ids.nsid, self.of(volume).clone());
+        let (last_ids, before) = (self.it.state.last_ids.nsid, self.volume(volume).clone());
         let change = VolumeChange::Move { from, to };
         let reply = self.it.run(Command::ChangeVolume { volume, change });
-        let has_begun = reply == Reply::Done && *self.of(volume) != before;
+        let has_begun = reply == Reply::Done && *self.volume(volume) != before;
         assert!(
             has_begun,
             "{volume} cannot go from {from} to {to}: {reply:?} after {:#?}",
@@ -238,7 +238,7 @@ impl World {
     pub(super) fn fill(&mut self, which: usize) -> bool {
         let mut lacking = Vec::new();
         for id in &self.volumes {
-            let isr = &self.of(*id).isr;
+            let isr = &self.volume(*id).isr;
             let (members, others): (Vec<_>, Vec<_>) = {
                 let slices = self.slices(*id).into_iter();
                 slices.partition(|(store, _)| isr.contains(store))
@@ -263,7 +263,7 @@ impl World {
     /// Returns the in-sync sets that the holder may request. Each adds a store that looks complete, or removes one that
     /// lacks data or that is leaving and no longer needed.
     fn sets(&self, id: VolumeId) -> Vec<BTreeSet<ReplicaId>> {
-        let volume = self.of(id);
+        let volume = self.volume(id);
         let addresses = slice_addresses(&self.it.state, volume);
         let isr = &volume.isr;
         let is_whole = |store: &ReplicaId| {
@@ -288,8 +288,8 @@ impl World {
                 let joins = matches!(medium, Some(Medium::Whole | Medium::Blank));
                 sets.extend(joins.then(|| isr | &store));
             } else if (isr - &store).iter().any(is_whole) {
-                let goes = !self.is_whole(slice.nsid) || slice.leaving && is_spared;
-                sets.extend(goes.then(|| isr - &store));
+                let may_leave = !self.is_whole(slice.nsid) || slice.leaving && is_spared;
+                sets.extend(may_leave.then(|| isr - &store));
             }
         }
         sets
@@ -308,7 +308,7 @@ impl World {
         let meant = self.slices(id).into_iter();
         let meant = meant.filter(|(store, _)| set.contains(store));
         let meant = numbers(meant.map(|(_, nsid)| nsid));
-        let volume = self.of(id);
+        let volume = self.volume(id);
         let command = requests::set_isr(id, volume.epoch, volume.seq.0, set);
         self.asked.insert(id, command);
         let what = format!("v |-> \"{}\", x |-> {meant}, ", name_of(id));
@@ -322,7 +322,7 @@ impl World {
         let Some(id) = pick(asked, which) else {
             return false;
         };
-        let (before, slices) = (self.of(id).isr.clone(), self.slices(id));
+        let (before, slices) = (self.volume(id).isr.clone(), self.slices(id));
         let command = self.asked.remove(&id).expect("just seen");
         let what = format!("v |-> \"{}\", ", name_of(id));
         let reply = self.it.run(command);
@@ -331,7 +331,7 @@ impl World {
             self.note("unseated", &what);
             return true;
         }
-        let left = &before - &self.of(id).isr;
+        let left = &before - &self.volume(id).isr;
         for (_, nsid) in slices.iter().filter(|(store, _)| left.contains(store)) {
             let medium = self.media.get_mut(nsid);
             // It misses writes from now on.
@@ -346,7 +346,7 @@ impl World {
     /// Moves the volume to the other host. A pending request of the old holder arrives too late.
     pub(super) fn take(&mut self, which: usize) {
         let id = self.volumes[which % self.volumes.len()];
-        let host = self.of(id).attachment.expect("a host has it").host.0;
+        let host = self.volume(id).attachment.expect("a host has it").host.0;
         self.it.run(Command::ForceDetach { volume: id });
         self.it.attach_volume(id, 3 - host);
         if let Some(late) = self.asked.remove(&id) {
@@ -392,11 +392,11 @@ impl World {
 
     /// Replaces a store's disk with a blank one.
     pub(super) fn lose(&mut self, store: u32) {
-        let there = |store: StoreId, nsid: &Nsid| {
+        let is_on_store = |store: StoreId, nsid: &Nsid| {
             self.it.state.slices[nsid].store.real_id() == store && self.media.contains_key(nsid)
         };
         let is_last = |id: &VolumeId| {
-            let volume = self.of(*id);
+            let volume = self.volume(*id);
             let stay = &volume.isr - &volume.leaving;
             let stays = |(other, nsid): &(ReplicaId, Nsid)| {
                 other.real_id() != StoreId(store) && stay.contains(other) && self.is_whole(*nsid)
@@ -404,7 +404,9 @@ impl World {
             !self.slices(*id).iter().any(stays)
         };
         let slices = self.it.state.slices.keys().copied();
-        let lost: Vec<Nsid> = slices.filter(|nsid| there(StoreId(store), nsid)).collect();
+        let lost: Vec<Nsid> = slices
+            .filter(|nsid| is_on_store(StoreId(store), nsid))
+            .collect();
         if lost.is_empty() || self.volumes.iter().any(is_last) {
             return;
         }
@@ -430,7 +432,7 @@ impl World {
 
     fn check_settled(&self) {
         for id in &self.volumes {
-            let volume = self.of(*id);
+            let volume = self.volume(*id);
             let is_well = |(store, nsid): &(ReplicaId, Nsid)| {
                 let may_stay = !self.is_to_be_empty(store.real_id());
                 volume.isr.contains(store) && self.is_whole(*nsid) && may_stay

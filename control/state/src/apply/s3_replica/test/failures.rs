@@ -41,7 +41,10 @@ fn two_servers_rebuild_either_replica_on_a_replacement_disk() {
         it.settle(&PlanInput::default());
         let input = lose(&mut it, disk);
         let other = 3 - disk;
-        assert_eq!(of(&it).offline_resilver.unwrap().server, ServerId(other));
+        assert_eq!(
+            volume_of(&it).offline_resilver.unwrap().server,
+            ServerId(other)
+        );
         assert_eq!(
             it.refused(Command::DeclareStoreLost {
                 store: StoreId(other)
@@ -134,7 +137,7 @@ fn if_both_stores_are_reverted_the_full_replicas_survive_in_either_order() {
 #[test]
 fn accepting_a_reverted_full_replica_replaces_the_s3_slices_after_a_new_backup() {
     let mut it = TestCluster::with_s3_replica(2);
-    let old = of(&it).slices[1];
+    let old = volume_of(&it).slices[1];
     assert_eq!(kept(&mut it, 1, &[2]), 1);
     it.run(change(
         VOL,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 /// Returns the lowest number of servers that have an in-sync replica of some shard.
 fn redundancy(it: &TestCluster) -> usize {
-    let volume = of(it);
+    let volume = volume_of(it);
     let servers = |shard| {
         let in_sync = volume
             .map
@@ -27,7 +27,7 @@ fn assert_nothing_leaves(it: &mut TestCluster) {
     for _ in 0..3 {
         it.advance_moves(&PlanInput::default());
     }
-    assert_eq!(of(it).leaving, replicas(&[]));
+    assert_eq!(volume_of(it).leaving, replicas(&[]));
 }
 
 fn drain(it: &mut TestCluster, server: u32) {
@@ -92,13 +92,13 @@ fn two_full_replicas_become_one_and_an_s3_replica_and_back_on_two_servers() {
 
     assert_eq!(it.run(replication_with_s3(2, "")), Reply::Done);
     assert_nothing_leaves(&mut it);
-    assert!(of(&it).s3_replica.is_some());
+    assert!(volume_of(&it).s3_replica.is_some());
     it.settle(&PlanInput::default());
     assert_eq!(
         (it.disks_of(VOL), redundancy(&it)),
         ((vec![1, 2], vec![]), 2)
     );
-    assert_eq!(of(&it).s3_replica, None);
+    assert_eq!(volume_of(&it).s3_replica, None);
 }
 
 #[test]
@@ -119,16 +119,22 @@ fn the_replica_count_and_the_s3_replica_can_be_changed_in_either_order() {
             it.back_up(VOL);
             it.settle(&PlanInput::default());
             assert_eq!(redundancy(&it), 2);
-            assert!(of(&it).has_desired_replication() || of(&it).s3_replica.is_some());
+            assert!(
+                volume_of(&it).has_desired_replication() || volume_of(&it).s3_replica.is_some()
+            );
             assert_eq!(moves(&it.state, &PlanInput::default()), []);
         }
-        assert_eq!(of(&it).s3_replica, None);
+        assert_eq!(volume_of(&it).s3_replica, None);
     }
 }
 
 #[test]
 fn the_removal_of_a_full_replica_pauses_when_the_s3_replica_stops_protecting_it() {
-    let is_told = |it: &TestCluster| slice_addresses(&it.state, of(it)).iter().any(|s| s.leaving);
+    let is_told = |it: &TestCluster| {
+        slice_addresses(&it.state, volume_of(it))
+            .iter()
+            .any(|s| s.leaving)
+    };
     let mut it = with_replicas(2, 2);
     let epoch = it.attach(1).epoch;
     it.run(replication(1, 0));
@@ -140,7 +146,7 @@ fn the_removal_of_a_full_replica_pauses_when_the_s3_replica_stops_protecting_it(
     it.back_up(VOL);
     it.advance_moves(&PlanInput::default());
     assert!(!is_told(&it), "the S3 replica is not in sync");
-    let all: BTreeSet<ReplicaId> = of(&it).map.slots().map(|(_, store)| store).collect();
+    let all: BTreeSet<ReplicaId> = volume_of(&it).map.slots().map(|(_, store)| store).collect();
     it.woken = Woken::default();
     it.run(requests::set_isr(VOL, epoch, 1, all));
     assert!(is_told(&it) && !it.woken.hosts.is_empty());

@@ -132,14 +132,14 @@ impl Model {
         *volumes.keys().nth(at % volumes.len()).unwrap()
     }
 
-    fn there(&self) -> Vec<StoreId> {
+    fn remaining_stores(&self) -> Vec<StoreId> {
         let stores = self.it.state.stores.keys().copied();
         stores.filter(|store| !self.lost.contains(store)).collect()
     }
 
     fn store_at(&self, at: usize) -> StoreId {
-        let there = self.there();
-        there[at % there.len()]
+        let remaining_stores = self.remaining_stores();
+        remaining_stores[at % remaining_stores.len()]
     }
 
     fn change_admin_state(&mut self, store: StoreId, admin_state: AdminState) {
@@ -179,15 +179,15 @@ impl Model {
     }
 
     /// Creates a clone and snapshots it, so that it can be cloned in turn.
-    fn make_clone(&mut self, of: VolumeId) {
+    fn make_clone(&mut self, parent: VolumeId) {
         let count = self.it.state.volumes.len();
         let id = VolumeId([u8::try_from(count).unwrap(); 16]);
         let clone = Command::CreateClone {
             id,
             name: format!("c{count}"),
             origin: Origin {
-                volume: of,
-                generation: Generation(self.it.state.volumes[&of].head.0 - 1),
+                volume: parent,
+                generation: Generation(self.it.state.volumes[&parent].head.0 - 1),
             },
             avoid: self.lost.clone(),
         };
@@ -225,14 +225,14 @@ impl Model {
         let mut work: Vec<Work> = plan.map(Work::Begin).collect();
         let volumes = &self.it.state.volumes;
         for (id, volume) in volumes.iter() {
-            let of = volume.clone_of.map(|of| &volumes[&of.volume]);
+            let parent = volume.clone_of.map(|origin| &volumes[&origin.volume]);
             let can_join = |store: &ReplicaId| {
-                let is_whole = |of: &Volume| {
-                    let below = volume.alias_in(*store, of);
-                    below.is_some_and(|below| of.isr.contains(&below))
+                let is_whole = |parent: &Volume| {
+                    let below = volume.alias_in(*store, parent);
+                    below.is_some_and(|below| parent.isr.contains(&below))
                 };
                 !self.lost.contains(&store.real_id())
-                    && (volume.map.is_s3_store(*store) || of.is_none_or(is_whole))
+                    && (volume.map.is_s3_store(*store) || parent.is_none_or(is_whole))
             };
             let lacks_backup = volume.wanted_s3_replica().is_some() && volume.s3_base().is_none();
             work.extend(lacks_backup.then_some(Work::BackUp(*id)));
@@ -336,12 +336,13 @@ impl Model {
         let stuck: BTreeSet<VolumeId> = stuck.map(|m| m.volume).collect();
         assert!(plan.is_empty() || !stuck.is_empty(), "all wait{self}");
         for (id, clone) in volumes.iter() {
-            let of = clone.clone_of.map(|of| &volumes[&of.volume]);
-            let Some(of) = of.filter(|_| !stuck.contains(id)) else {
+            let parent = clone.clone_of.map(|origin| &volumes[&origin.volume]);
+            let Some(parent) = parent.filter(|_| !stuck.contains(id)) else {
                 continue;
             };
             for shard in clone.map.period() {
-                let can_have = count_groups(of, shard, |s| of.isr.contains(&s) && self.takes(s));
+                let can_have =
+                    count_groups(parent, shard, |s| parent.isr.contains(&s) && self.takes(s));
                 let can_have = can_have.min(clone.map.replicas().into());
                 let has = count_groups(clone, shard, |s| clone.isr.contains(&s));
                 assert!(has >= can_have, "{shard} of a clone lacks a copy{self}");
@@ -358,7 +359,7 @@ impl Model {
     /// replicated.
     fn end(&mut self) {
         self.rest();
-        for store in self.there() {
+        for store in self.remaining_stores() {
             if self.it.state.servers[&ServerId(store.0)].admin_state == AdminState::Cordoned {
                 self.change_admin_state(store, AdminState::Active);
             }
@@ -405,10 +406,12 @@ impl fmt::Display for Model {
         let admin_states: Vec<_> = state.servers.values().map(|s| s.admin_state).collect();
         write!(f, "\n  {admin_states:?}, lost: {:?}", self.lost)?;
         for volume in state.volumes.values() {
-            let of = volume.clone_of.map(|of| state.volume_name(of.volume));
+            let parent = volume
+                .clone_of
+                .map(|origin| state.volume_name(origin.volume));
             write!(
                 f,
-                "\n  {} of {of:?} wants {}:",
+                "\n  {} of {parent:?} wants {}:",
                 volume.name, volume.map.desired_replicas
             )?;
             for (slot, store) in volume.map.slots() {
@@ -473,9 +476,9 @@ fn may_leave(volume: &Volume, store: ReplicaId) -> bool {
     let serves = |s: ReplicaId| stays(s) && volume.isr.contains(&s);
     let has_replacement = volume.map.stores_of_group(shard_group).any(serves);
     let is_spared = |shard| {
-        let there = count_groups(volume, shard, serves);
-        there >= volume.map.replicas().into()
-            || has_replacement && there == count_groups(volume, shard, stays)
+        let serving = count_groups(volume, shard, serves);
+        serving >= volume.map.replicas().into()
+            || has_replacement && serving == count_groups(volume, shard, stays)
     };
     let mut shards = volume
         .map
