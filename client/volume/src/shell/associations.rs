@@ -13,7 +13,7 @@ use nvmf::initiator::{AssociationId, Initiator, Request};
 use nvmf::proto::host::{LostReason, QueueId};
 use reactor::{Driver, TimerId, Token};
 use shardmap::map::FREE_SLOT;
-use shardmap::units::{Nsid, ReplicaId};
+use shardmap::units::{Nsid, ReplicaId, StoreId};
 use slice::wire::opcode;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -78,7 +78,7 @@ impl CommandClass {
 /// The commands of all volumes to one store.
 #[derive(Debug)]
 struct StoreQueues {
-    store: ReplicaId,
+    store: StoreId,
     /// Per [`CommandClass`]: the number of commands submitted to the initiator (`in_flight`), and those still queued
     /// (`waiting`).
     in_flight: [usize; CommandClass::ALL.len()],
@@ -87,7 +87,7 @@ struct StoreQueues {
 }
 
 impl StoreQueues {
-    fn new(store: ReplicaId) -> Self {
+    fn new(store: StoreId) -> Self {
         Self {
             store,
             in_flight: Default::default(),
@@ -116,7 +116,7 @@ pub(super) struct Server {
     pub(super) address: SocketAddr,
     pub(super) subsystem_nqn: String,
     /// The isolated store, if this association is only for that store.
-    pub(super) isolated: Option<ReplicaId>,
+    pub(super) isolated: Option<StoreId>,
     pub(super) link: Link,
     /// The protection of the association. Its peer is known once the link is ready.
     pub(super) protection: Protection,
@@ -126,7 +126,7 @@ pub(super) struct Server {
     /// the server lets every reconnect succeed.
     pub(super) timeout: Option<LostReason>,
     /// The stores that are used here, by the volume's slot and the store's position in the volume.
-    pub(super) users: BTreeMap<(u32, Position), ReplicaId>,
+    pub(super) users: BTreeMap<(u32, Position), StoreId>,
     /// One lane per store that is in use or still has outstanding commands. There are few.
     stores: Vec<StoreQueues>,
     /// The number of queued commands in all lanes.
@@ -143,7 +143,7 @@ impl Server {
     pub(super) fn new(
         address: SocketAddr,
         subsystem_nqn: String,
-        isolated: Option<ReplicaId>,
+        isolated: Option<StoreId>,
     ) -> Self {
         Self {
             address,
@@ -224,7 +224,7 @@ impl Server {
         &mut self,
         io: &mut dyn Driver,
         initiator: &mut Initiator,
-        store: ReplicaId,
+        store: StoreId,
         user: u64,
         request: Request,
     ) {
@@ -243,7 +243,7 @@ impl Server {
         }
     }
 
-    fn queues_of(&mut self, store: ReplicaId) -> usize {
+    fn queues_of(&mut self, store: StoreId) -> usize {
         let known = self.stores.iter().position(|queues| queues.store == store);
         known.unwrap_or_else(|| {
             self.stores.push(StoreQueues::new(store));
@@ -292,12 +292,7 @@ impl Server {
     }
 
     /// Records the end of a command that was submitted to the initiator.
-    pub(super) fn on_done(
-        &mut self,
-        store: ReplicaId,
-        request: &Request,
-        answered_ns: Option<u64>,
-    ) {
+    pub(super) fn on_done(&mut self, store: StoreId, request: &Request, answered_ns: Option<u64>) {
         let index = self.queues_of(store);
         let queues = &mut self.stores[index];
         queues.in_flight[CommandClass::of(request) as usize] -= 1;
@@ -365,13 +360,13 @@ impl Server {
     }
 
     /// Returns whether any other store has answered since this time.
-    pub(super) fn others_answered(&self, store: ReplicaId, since_ns: u64) -> bool {
+    pub(super) fn others_answered(&self, store: StoreId, since_ns: u64) -> bool {
         let mut others = self.stores.iter().filter(|queues| queues.store != store);
         others.any(|queues| queues.answered_ns.is_some_and(|at| at >= since_ns))
     }
 
     /// Removes and returns all users of a store, so that they can move to another association.
-    pub(super) fn take_users(&mut self, store: ReplicaId) -> Vec<(u32, Position)> {
+    pub(super) fn take_users(&mut self, store: StoreId) -> Vec<(u32, Position)> {
         let wanted = self.users.iter().filter(|(_, of)| **of == store);
         let moved: Vec<_> = wanted.map(|(by, _)| *by).collect();
         moved

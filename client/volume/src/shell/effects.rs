@@ -215,7 +215,7 @@ impl Volumes {
         let path = pending.path;
         self.commands.insert(user, pending);
         let server = &mut self.servers[path.server];
-        server.submit(io, &mut self.initiator, path.store, user, request);
+        server.submit(io, &mut self.initiator, path.store.real_id(), user, request);
     }
 
     /// Starts queued copy reads in order, as far as buffers are available. A volume without a copy buffer gets the one
@@ -279,7 +279,7 @@ impl Volumes {
                 let answered = !matches!(result, Err(Failure::ConnectionLost));
                 let answered_ns = answered.then(|| io.now_ns());
                 let server = &mut self.servers[pending.path.server];
-                server.on_done(pending.path.store, &request, answered_ns);
+                server.on_done(pending.path.store.real_id(), &request, answered_ns);
                 self.on_ended(io, pending, request, result);
             }
             InitiatorEvent::Lost {

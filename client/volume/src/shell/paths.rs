@@ -9,7 +9,7 @@ use nvmf::initiator::{AssociationId, Failure};
 use nvmf::proto::host::{LostReason, QueueId};
 use reactor::{Driver, Token};
 use shardmap::map::{FREE_SLOT, VolumeMap};
-use shardmap::units::{Nsid, ReplicaId, VolumeId};
+use shardmap::units::{Nsid, ReplicaId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
@@ -35,7 +35,7 @@ impl Volumes {
     /// in use yet but soon will be.
     pub(super) fn path_of(&mut self, store: ReplicaId, to: &SlicePath, new: &[Path]) -> Path {
         let same = |s: &Server| s.address == to.address && s.subsystem_nqn == to.subsystem_nqn;
-        let isolated = |s: &Server| s.isolated == Some(store) && !s.users.is_empty();
+        let isolated = |s: &Server| s.isolated == Some(store.real_id()) && !s.users.is_empty();
         let mut servers = self.servers.iter();
         let known = servers.position(|s| same(s) && isolated(s)).or_else(|| {
             self.servers
@@ -87,7 +87,7 @@ impl Volumes {
             .expect("the volume exists");
         let path = entry.paths[at.index()];
         let server = &mut self.servers[path.server];
-        server.users.insert((slot, at), path.store);
+        server.users.insert((slot, at), path.store.real_id());
         match server.link {
             Link::Ready(_) => {
                 if server.admits(path.nsid, (slot, at)) {
@@ -229,7 +229,7 @@ impl Volumes {
         now_ns: u64,
         index: usize,
         reason: &LostReason,
-    ) -> Option<ReplicaId> {
+    ) -> Option<StoreId> {
         let LostReason::Deadline { queue, nsid, .. } = reason else {
             return None;
         };
@@ -251,7 +251,7 @@ impl Volumes {
     }
 
     /// Isolates a store on an association of its own. No command is in flight to it.
-    fn isolate(&mut self, index: usize, store: ReplicaId) -> usize {
+    fn isolate(&mut self, index: usize, store: StoreId) -> usize {
         let server = &self.servers[index];
         let (address, nqn) = (server.address, server.subsystem_nqn.clone());
         tracing::warn!(

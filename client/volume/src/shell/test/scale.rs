@@ -165,6 +165,37 @@ fn a_stuck_disk_breaks_the_shared_association_only_once() {
 }
 
 #[test]
+fn a_stuck_disk_is_isolated_for_a_volume_that_knows_it_by_an_alias() {
+    let mut cluster = Cluster::new(15, 1, 2);
+    let other = cluster.volumes()[1];
+    let (_, stuck, _) = cluster.locate(VOLUME, 1);
+    let alias = stuck.real_id().replica_ids().nth(1).unwrap();
+    let mut grant = cluster.grant(other);
+    let replaced = std::mem::replace(&mut grant.map.stores[1], alias);
+    let slice = grant.slices.remove(&replaced).unwrap();
+    grant.slices.insert(alias, slice);
+    grant.isr = grant.map.stores.iter().copied().collect();
+    let app = cluster.app.clone();
+    for grant in [cluster.grant(VOLUME), grant] {
+        cluster.world.on(cluster.client, |io| {
+            app.borrow_mut().volumes.attach(io, &grant).unwrap()
+        });
+        cluster.wait(|e| matches!(e, VolumeEvent::Attached { .. }));
+    }
+
+    cluster.media(VOLUME)[1].borrow_mut().is_stuck = true;
+    for second in 0..90 {
+        cluster.write(second * 8, 8, 1);
+        cluster.run_for(SECOND_NS);
+    }
+    let volumes = &app.borrow().volumes;
+    let entry = volumes.slots[volumes.by_id[&other] as usize].entry.as_ref();
+    let paths = entry.unwrap().paths.iter();
+    let isolated: Vec<_> = paths.map(|p| volumes.servers[p.server].isolated).collect();
+    assert_eq!(isolated, [None, Some(stuck.real_id()), None]);
+}
+
+#[test]
 fn waiting_requests_leave_buffers_for_reconciliation() {
     let mut cluster = Cluster::new(16, STORES, 1);
     for (n, medium) in (1..).zip(cluster.media(VOLUME)) {
