@@ -106,11 +106,39 @@ fn range_json(found: &Found) -> Value {
     });
     match &found.what {
         Finding::Differs(groups) => {
-            let ids = |stores: &[_]| stores.iter().map(|s: &ReplicaId| s.0).collect::<Vec<_>>();
+            let ids = |stores: &[_]| {
+                stores
+                    .iter()
+                    .map(|s: &ReplicaId| s.real_id().0)
+                    .collect::<Vec<_>>()
+            };
             json["holders"] = groups.iter().map(|g| ids(g)).collect();
             json["odd"] = ids(&found.what.minority()).into();
         }
-        Finding::Unreadable(store) => json["unreadableOn"] = store.0.into(),
+        Finding::Unreadable(store) => json["unreadableOn"] = store.real_id().0.into(),
     }
     json
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use shardmap::units::{Lba, StoreId};
+
+    #[test]
+    fn the_json_of_a_finding_names_stores_and_not_their_aliases() {
+        let alias = StoreId(3).replica_ids().nth(1).unwrap();
+        let json = |what| {
+            range_json(&Found {
+                start: Lba(0),
+                blocks: 1,
+                what,
+            })
+        };
+        let groups = vec![vec![ReplicaId(1), ReplicaId(2)], vec![alias]];
+        let differs = json(Finding::Differs(groups));
+        assert_eq!(differs["holders"], json!([[1, 2], [3]]));
+        assert_eq!(differs["odd"], json!([3]));
+        assert_eq!(json(Finding::Unreadable(alias))["unreadableOn"], 3);
+    }
 }
