@@ -5,17 +5,9 @@ CARGO ?= cargo
 PROFILE ?= dev
 SCRIPT ?= tests/vm/scripts/smoke.sh
 export CARGO
-# The first build omits incremental state and debug information, to save time. Running cargo directly keeps both.
-ifeq ($(wildcard $(or $(CARGO_TARGET_DIR),target)/debug/incremental/*),)
-export CARGO_INCREMENTAL ?= 0
-export CARGO_PROFILE_DEV_DEBUG ?= 0
-export CARGO_PROFILE_DEV_CODEGEN_UNITS ?= 2
-endif
-# The programs of a cluster and its benchmark. They are always built with the features of the workspace, so that the
-# demo, the benchmark and the VM use the same binaries.
-PROGRAMS = metad storaged clientd ubsctl ubs-bench
+TARGET = $(or $(CARGO_TARGET_DIR),target)
 # Builds a program with the features of the workspace, as the tests are built, and runs it.
-RUN = run() { $(CARGO) build -q --workspace --bin $$1 && $(or $(CARGO_TARGET_DIR),target)/debug/"$$@"; }; run
+RUN = run() { $(CARGO) build -q --workspace --bin $$1 && $(TARGET)/debug/"$$@"; }; run
 
 .PHONY: help
 help: ## List the targets
@@ -26,21 +18,26 @@ deps: ## Install the Debian packages that are missing (root or sudo)
 	@tests/ci/deps.sh
 
 .PHONY: build
-build: ## Build all programs (PROFILE=release for optimized ones)
+build: ## Build the programs (PROFILE=release for the optimized ones that are shipped)
 	@tests/ci/deps.sh --for build
-	$(CARGO) build --workspace --bins --profile $(PROFILE)
+	$(if $(filter dev,$(PROFILE)),$(CARGO) build --workspace --bins,deploy/build.sh $(PROFILE))
 
 .PHONY: packages
 packages: ## Build Debian packages into target/packages (PROFILE=dev for quick ones)
 	@PROFILE=$(if $(filter file,$(origin PROFILE)),release,$(PROFILE)) deploy/packages.sh
+
+.PHONY: check
+check: ## After an edit: format, layers, and the unit tests of the changed crates (BASE= compares with that commit)
+	@tests/ci/deps.sh --for build
+	@tests/ci/check.sh $(BASE)
 
 .PHONY: test
 test: deps ## Run the Rust tests, the demo, NBD clients and the simulator; no VM
 	@tests/ci/test.sh
 
 .PHONY: test-deep
-test-deep: deps ## Run the tests that take hours; PART="NAME..." for some (tests/ci/test-deep.sh --list)
-	@tests/ci/test-deep.sh $(if $(SECONDS_LEFT),--for $(SECONDS_LEFT)) $(PART)
+test-deep: deps ## Run the tests that take hours; GROUP=N or PART="NAME..." for some (tests/ci/deep-parts.txt)
+	@tests/ci/test-deep.sh $(if $(filter command,$(origin GROUP)),--group $(GROUP),$(PART))
 
 .PHONY: test-kubernetes
 test-kubernetes: ## Test the Helm chart on real kubelets, in namespaces (root; SCENARIO="NAME..." for some)
@@ -61,7 +58,7 @@ lint: ## Check the sources: rustfmt, clippy, shellcheck, ruff, mypy, manifests, 
 	@tests/ci/test.sh lint
 
 .PHONY: verify
-verify: ## Run test and lint without installing Debian packages
+verify: deps ## Run test and lint
 	@tests/ci/test.sh verify
 
 .PHONY: fix
@@ -91,7 +88,8 @@ FIRST ?= 1
 .PHONY: sim
 sim: deps ## Simulate SEEDS= clusters under faults, from seed FIRST=
 	$(CARGO) build -q --profile sim --workspace --bin ubs-sim
-	@$(or $(CARGO_TARGET_DIR),target)/sim/ubs-sim run --seeds $(SEEDS) --first $(FIRST) --file tests/ubs-sim/seeds.txt
+	@$(TARGET)/sim/ubs-sim run --seeds $(SEEDS) --first $(FIRST) \
+	    --file tests/ubs-sim/seeds.txt --file tests/ubs-sim/deep-seeds.txt
 
 .PHONY: sim-canary
 sim-canary: deps ## Disable one mechanism at a time; the simulator must detect each (NAME= for one)
@@ -99,23 +97,23 @@ sim-canary: deps ## Disable one mechanism at a time; the simulator must detect e
 
 .PHONY: bench-store
 bench-store: deps ## Measure snapshots, generations and opening of one store into target/bench/store.json
-	$(CARGO) build --release --workspace --bin ubs-bench
-	$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench store $(if $(QUICK),--quick)
+	deploy/build.sh release
+	$(TARGET)/release/ubs-bench store $(if $(QUICK),--quick)
 
 .PHONY: bench-bucket
 bench-bucket: deps ## Measure backups and S3 replicas against MinIO into target/bench/bucket.json (ONLY=GROUP)
-	$(CARGO) build --release --workspace $(PROGRAMS:%=--bin %)
-	UBS_S3_RUN='$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench bucket $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))' tests/conform/s3.sh minio
+	deploy/build.sh release
+	UBS_S3_RUN='$(TARGET)/release/ubs-bench bucket $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))' tests/conform/s3.sh minio
 
 .PHONY: bench-metad
 bench-metad: deps ## Measure metad with thousands of simulated daemons, and data moves, into target/bench/metad.json
-	$(CARGO) build --release --workspace --bin ubs-bench --bin metad --bin storaged --bin ubsctl
-	$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench scale $(if $(QUICK),--quick)
+	deploy/build.sh release
+	$(TARGET)/release/ubs-bench scale $(if $(QUICK),--quick)
 
 .PHONY: bench-nbd
 bench-nbd: deps ## Measure the NBD front end
-	$(CARGO) build --release --workspace $(PROGRAMS:%=--bin %)
-	UBS_PROGRAMS=$(or $(CARGO_TARGET_DIR),target)/release tests/nbd/bench.sh
+	deploy/build.sh release
+	UBS_PROGRAMS=$(TARGET)/release tests/nbd/bench.sh
 
 STATES ?= 1000000
 .PHONY: crash
@@ -158,7 +156,7 @@ trace: deps ## Check traces of the code against the models; faulty traces must b
 
 .PHONY: bench
 bench: deps ## Measure performance against its budgets into target/bench/report.json (QUICK=1, ONLY=T6,T16)
-	$(CARGO) build --release --workspace $(PROGRAMS:%=--bin %)
-	$(if $(ONLY),,$(CARGO) build -q -p vmtest)
-	$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench suite $(if $(QUICK),--quick) \
+	deploy/build.sh release
+	$(if $(ONLY),,$(CARGO) build -q --workspace --bin vmtest)
+	$(TARGET)/release/ubs-bench suite $(if $(QUICK),--quick) \
 	    $(if $(ONLY),--only '$(ONLY)') $(if $(CASE),--case '$(CASE)')

@@ -2,7 +2,7 @@
 # Builds Debian packages into target/packages. PROFILE= and CARGO_TARGET_DIR= are passed to cargo.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-tests/ci/deps.sh debhelper help2man
+tests/ci/deps.sh --for build debhelper help2man
 
 # The commit that last changed deploy/debian/changelog has that file's version. The Nth commit after it has VERSION+N.gCOMMIT.
 version=$(dpkg-parsechangelog --file deploy/debian/changelog --show-field Version)
@@ -13,6 +13,7 @@ if [ -e .git ] && released=$(git log -1 --format=%H -- deploy/debian/changelog) 
     [ "$later" = 0 ] || version+="+$later.g$(git rev-parse --short=7 HEAD)"
 fi
 
+deploy/build.sh "${PROFILE:-release}"
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 export CARGO_TARGET_DIR
 packages=$CARGO_TARGET_DIR/packages

@@ -2,19 +2,18 @@
 # Runs the long tests, which are divided into the parts listed in tests/ci/deep-parts.txt.
 #   tests/ci/test-deep.sh                 all parts at full length, which takes hours
 #   tests/ci/test-deep.sh PART...         these parts at full length
-#   tests/ci/test-deep.sh --short PART... these parts with the settings that shorten them in CI
+#   tests/ci/test-deep.sh --short PART... these parts with the settings that shorten them
+#   tests/ci/test-deep.sh --group N       the parts of a group, shortened; N may be `next`
+#   tests/ci/test-deep.sh --ci            the parts of tests/ci/selection.sh, shortened
 #   tests/ci/test-deep.sh --list          the names of all parts
-#   tests/ci/test-deep.sh --plan          the parts that CI takes for the current commit
-#   tests/ci/test-deep.sh --for SECONDS   run those, and others if time remains; stop after SECONDS
 set -uo pipefail
 cd "$(dirname "$0")/../.." || exit
 . tests/ci/steps.sh
-. tests/ci/plan.sh
+. tests/ci/selection.sh
 table=tests/ci/deep-parts.txt
 
-names() { table_rows < $table | cut -d' ' -f1; }
-plan_of_commit() { plan "$(git rev-parse HEAD 2> /dev/null || echo 00000000000000)" < $table; }
-own_parts() { plan_of_commit | awk '$1 == "own" { print $2 }' | paste -s -d' '; }
+rows() { grep -vE '^(#|$)' $table; }
+names() { rows | cut -d' ' -f1; }
 
 # cargo reports success when a filter matches no test, so this checks that at least one ran.
 unit_tests() { # unit_tests ARGUMENTS_OF_THE_TEST_PROGRAMS...
@@ -42,7 +41,6 @@ storaged_process_tests() {
         "$cargo" test -p storaged --test processes
     fi
 }
-needs_root() { [ "$(id -u)" = 0 ] || { echo "needs root"; return 77; }; }
 needs_mmdebstrap() { needs_root && tests/ci/deps.sh mmdebstrap; }
 
 run_part() {
@@ -50,11 +48,13 @@ run_part() {
         tla-*) program xtask tla --only "${1#tla-}" ;;
         trace) program xtask trace ;;
         crash) UBS_CRASH_STATES=${UBS_CRASH_STATES:-40000} unit_tests every_crash_state --nocapture ;;
-        sim) simulate 300 "${UBS_SIM_SECONDS:-360}" ;;
+        sim) program ubs-sim run --first $first_seed --seeds "${UBS_SIM_SEEDS:-200}" ;;
+        sim-regressions) program ubs-sim run --seeds 0 --file tests/ubs-sim/deep-seeds.txt ;;
         sim-canary) program ubs-sim canary --all --known tests/ubs-sim/canaries.txt ;;
-        histories) PROPTEST_CASES=${PROPTEST_CASES:-2000} UBS_SEEDS=${UBS_SEEDS:-3000} unit_tests histor crash survive seed possible ;;
-        fuzz) UBS_FUZZ_SECONDS=${UBS_FUZZ_SECONDS:-120} unit_tests fuzz ;;
-        metad-cuts) UBS_CUTS_MAX=${UBS_CUTS_MAX:-200} UBS_CUTS_OFFSET=${UBS_CUTS_OFFSET:-$((16#$(git rev-parse --short=7 HEAD)))} \
+        histories) PROPTEST_RNG_SEED=$first_seed PROPTEST_CASES=${PROPTEST_CASES:-2000} UBS_SEEDS=${UBS_SEEDS:-3000} \
+            unit_tests histor crash survive seed possible ;;
+        fuzz) UBS_FUZZ_ROUNDS=${UBS_FUZZ_ROUNDS:-50} unit_tests fuzz ;;
+        metad-cuts) UBS_CUTS_MAX=${UBS_CUTS_MAX:-200} UBS_CUTS_OFFSET=${UBS_CUTS_OFFSET:-$first_seed} \
             unit_tests --ignored --nocapture in_every_cut ;;
         upgrade-*) tests/upgrade/run.sh "${1#upgrade-}" ;;
         install) tests/install/run.sh ;;
@@ -93,15 +93,18 @@ run_short_part() {
     run_part "$1"
 }
 
-run_plan() { # run_plan DEADLINE
-    local rows row kind part seconds
-    echo "deep tests of this commit; to repeat them: tests/ci/test-deep.sh --short $(own_parts)"
-    mapfile -t rows < <(plan_of_commit)
-    for row in "${rows[@]}"; do
-        read -r kind part seconds <<< "$row"
-        [ "$kind" = own ] || [ $((SECONDS + seconds)) -le "$1" ] || continue
-        step --until "$1" "$part" tests/ci/test-deep.sh --child "$part"
-    done
+# A part that hangs fails. The limit leaves room for a slow machine.
+run_limited_part() {
+    timeout --kill-after=20 "$(awk -v name="$1" '$1 == name { print 3 * $3 + 300 }' $table)" tests/ci/test-deep.sh --child "$1"
+}
+run_group() { # run_group NUMBER
+    local group=$1 groups parts
+    groups=$(rows | awk '$2 > max { max = $2 } END { print max }')
+    [ "$group" != next ] || group=$((last_group % groups + 1))
+    mapfile -t parts < <(rows | awk -v group="$group" '$2 == group { print $1 }')
+    [ ${#parts[@]} -gt 0 ] || { echo "test-deep: there is no group '$group'; use 1 to $groups, or next" >&2; exit 2; }
+    echo "group $group: ${parts[*]}"
+    run_named run_short_part "${parts[@]}"
 }
 run_named() { # run_named FUNCTION [PART...]
     local runner=$1 part wanted=("${@:2}") all
@@ -115,13 +118,10 @@ run_named() { # run_named FUNCTION [PART...]
 
 case ${1:-} in
     --list) names; exit ;;
-    --plan) own_parts; exit ;;
-    # `timeout` needs a program, so run_plan starts each part this way. The exit code is that of the part.
+    # `timeout` needs a program, so run_limited_part starts each part this way. The exit code is that of the part.
     --child) run_short_part "$2"; exit ;;
-    --for)
-        [[ ${2:-} =~ ^[0-9]+$ ]] || { echo "test-deep: --for '${2:-}': use a whole number of seconds" >&2; exit 2; }
-        run_plan "$2"
-        ;;
+    --ci) run_named run_limited_part "${ci_parts[@]}" ;;
+    --group) run_group "${2:-}" ;;
     --short) run_named run_short_part "${@:2}" ;;
     *) run_named run_part "$@" ;;
 esac

@@ -8,28 +8,45 @@ cd "$(dirname "$0")/../.." || exit
 . tests/ci/steps.sh
 wanted=${1:-test}
 
-# The number of random histories: a quarter of the default of `cargo test`, and a thirtieth of the deep tests.
-export PROPTEST_CASES=${PROPTEST_CASES:-64}
 rust_tests() {
-    # Tests start daemons of other packages, but cargo builds a program only for the tests of its own package.
-    "$cargo" build --workspace --bin metad --bin storaged --bin clientd --bin ubsctl || return
     if has cargo-nextest; then
         # Many tests wait for processes, so run more tests than there are cores.
-        "$cargo" nextest run --workspace --no-fail-fast --test-threads $((2 * $(nproc))) -E 'not binary(vm)'
+        "$cargo" nextest run --workspace --no-fail-fast --test-threads $((4 * $(nproc))) -E 'not binary(vm)'
     else
         "$cargo" test --workspace --exclude vmtest --lib --bins --tests --no-fail-fast &&
             "$cargo" test -p vmtest --lib --bins
     fi
 }
+ignored_tests() { # ignored_tests MODULE [WRAPPER...]
+    if has cargo-nextest; then
+        "${@:2}" "$cargo" nextest run --workspace --no-fail-fast --run-ignored only -E "test($1::) and not binary(vm)"
+    else
+        "${@:2}" "$cargo" test -q --workspace --exclude vmtest --tests --no-fail-fast -- --ignored "$1::"
+    fi
+}
+root_tests() {
+    needs_root || return
+    { unshare --mount true && losetup --find > /dev/null; } || { echo "needs mount namespaces and loop devices"; return 77; }
+    ignored_tests as_root unshare --mount
+}
+user_namespace_tests() {
+    unshare --map-root-user --mount true || { echo "needs user namespaces"; return 77; }
+    ignored_tests needs_user_namespaces
+}
 tests() {
+    # Tests start daemons of other packages, but cargo builds a program only for the tests of its own package.
+    step build "$cargo" build --workspace --bins --tests --examples
+    [ ${#failed[@]} = 0 ] || return 0
     step tests rust_tests
+    step root-tests root_tests
+    step user-namespace-tests user_namespace_tests
+    step sim program ubs-sim run --seeds 0 --file tests/ubs-sim/seeds.txt
     step demo tests/demo/run.sh
     step nbd-clients tests/nbd/clients.sh
     step layers program xtask layers
-    step rotation tests/ci/rotation.sh
+    step test-runner tests/ci/test-runner.sh
     step units tests/deploy/units.sh
     step monitoring tests/deploy/monitoring.sh
-    step sim simulate 30 60 --file tests/ubs-sim/seeds.txt
 }
 lint() {
     if has cargo-fmt; then step fmt "$cargo" fmt --all --check; else skip fmt "rustfmt is not installed"; fi

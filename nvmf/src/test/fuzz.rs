@@ -1,11 +1,10 @@
 //! The parts that the fuzz tests share: the loop over seeds, and the mutation of PDUs.
 //!
-//! `UBS_FUZZ_SECONDS` runs cases for that long instead of a fixed number. `UBS_FUZZ_SEED` sets the first seed.
+//! `UBS_FUZZ_ROUNDS` multiplies the number of cases. `UBS_FUZZ_SEED` sets the first seed.
 
 use crate::proto::pdu::{FLAG_DDGST, FLAG_HDGST, digest};
 use reactor::sim::Prng;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::{Duration, Instant};
 
 const CASES: u64 = 200;
 /// Values at the edges of the protocol's lengths, counts and identifiers.
@@ -47,21 +46,17 @@ pub(super) fn for_each_seed(test: &str, mut run_case: impl FnMut(u64)) -> bool {
             .ok()
             .map(|value| value.parse::<u64>().expect(name))
     };
-    let end =
-        setting("UBS_FUZZ_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds));
+    let cases = CASES * setting("UBS_FUZZ_ROUNDS").unwrap_or(1);
     let first = setting("UBS_FUZZ_SEED").unwrap_or(1);
-    let mut cases = 0;
-    while end.map_or(cases < CASES, |end| Instant::now() < end) {
-        let seed = first + cases;
+    for seed in first..first + cases {
         let ran = catch_unwind(AssertUnwindSafe(|| run_case(seed)));
         assert!(
             ran.is_ok(),
             "again: UBS_FUZZ_SEED={seed} cargo test -p nvmf --lib {test}"
         );
-        cases += 1;
     }
     println!("{test}: {cases} cases from seed {first}");
-    first == 1 && cases >= CASES
+    first == 1
 }
 
 /// Corrupts some of the PDUs of one stream.

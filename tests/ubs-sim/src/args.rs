@@ -12,18 +12,15 @@ pub(crate) struct Many {
     /// Start at this seed; S3 replicas add 10^13 to a seed, and security adds 7 * 10^13
     #[arg(long, default_value_t = 1)]
     pub(crate) first: u64,
-    /// Also run the seeds in this file, one per line; text after the number is a comment
+    /// Also run the seeds in this file, one per line; text after the number is a comment (repeatable)
     #[arg(long)]
-    pub(crate) file: Option<std::path::PathBuf>,
+    pub(crate) file: Vec<std::path::PathBuf>,
     /// Choose only seeds with S3 replicas
     #[arg(long)]
     pub(crate) s3_replicas: bool,
     /// Choose only seeds with security
     #[arg(long)]
     pub(crate) secure: bool,
-    /// Start no further seed after this many seconds, except those of the file
-    #[arg(long)]
-    pub(crate) seconds: Option<u64>,
     /// Use this many threads [default: one per core]
     #[arg(long)]
     pub(crate) jobs: Option<usize>,

@@ -2,7 +2,7 @@
 
 use crate::args::{Many, Record};
 use crate::rare_paths::{Counts, Rare, SeedKind};
-use crate::seeds::{may_start, regression_seeds, seeds_to_run};
+use crate::seeds::seeds_to_run;
 use crate::sim::run::{Outcome, run};
 use crate::sim::s3::has_s3_replicas;
 use crate::sim::security::has_security;
@@ -76,6 +76,8 @@ struct Summary {
     virtual_ns: u64,
     faults: u64,
     ops: u64,
+    /// The digests of all timelines, combined regardless of their order.
+    digest: u64,
     rare: Counts,
     failed: Vec<(u64, String)>,
 }
@@ -88,6 +90,7 @@ impl Summary {
         self.virtual_ns += outcome.virtual_ns;
         self.faults += outcome.faults;
         self.ops += outcome.ops;
+        self.digest ^= outcome.digest;
         self.rare.merge(&outcome.rare);
         if let Some(found) = &outcome.finding {
             self.failed.push((outcome.seed, found.clone()));
@@ -116,7 +119,7 @@ impl Summary {
 
 /// Runs many seeds and prints a summary. Returns true if nothing was found and no required rare path is missing.
 pub(crate) fn run_many(many: &Many) -> Result<bool> {
-    let (seeds, regressions) = (seeds_to_run(many)?, regression_seeds(many)?);
+    let seeds = seeds_to_run(many)?;
     let began = Instant::now();
     let next = AtomicUsize::new(0);
     let summary = Mutex::new(Summary::default());
@@ -126,9 +129,6 @@ pub(crate) fn run_many(many: &Many) -> Result<bool> {
         for _ in 0..jobs {
             scope.spawn(|| {
                 while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    if !may_start(many, &regressions, *seed, began.elapsed().as_secs()) {
-                        continue;
-                    }
                     let outcome = run(*seed, false);
                     if let Some(found) = &outcome.finding {
                         eprintln!("seed {seed}: {found}\n    replay: {}", replay(*seed));
@@ -209,6 +209,7 @@ fn print_json(summary: &Summary, missing: &[&str], elapsed_s: f64) {
         "elapsed_s": elapsed_s,
         "faults": summary.faults,
         "ops": summary.ops,
+        "digest": format!("{:016x}", summary.digest),
         "rare": serde_json::Map::from_iter(rare),
         "never": missing,
         "failed": failed.collect::<Vec<_>>(),

@@ -10,19 +10,12 @@ const S3_PERIOD: usize = 4;
 /// One new seed in this many is replaced by a seed with security.
 const SECURE_PERIOD: u64 = 3;
 
-/// Returns the seeds of the file.
-pub(crate) fn regression_seeds(many: &Many) -> Result<Vec<u64>> {
-    many.file.as_deref().map_or(Ok(Vec::new()), load_seeds)
-}
-
-/// Returns whether a seed still runs after `elapsed_s`. The time limit never skips a regression seed.
-pub(crate) fn may_start(many: &Many, regressions: &[u64], seed: u64, elapsed_s: u64) -> bool {
-    many.seconds.is_none_or(|limit| elapsed_s < limit) || regressions.contains(&seed)
-}
-
-/// Returns the seeds of the file, followed by the requested number of new ones.
+/// Returns the seeds of the files, followed by the requested number of new ones.
 pub(crate) fn seeds_to_run(many: &Many) -> Result<Vec<u64>> {
-    let from_file = regression_seeds(many)?;
+    let mut from_files = Vec::new();
+    for file in &many.file {
+        from_files.extend(load_seeds(file)?);
+    }
     let s3_count = if many.s3_replicas {
         many.seeds
     } else {
@@ -40,10 +33,10 @@ pub(crate) fn seeds_to_run(many: &Many) -> Result<Vec<u64>> {
         .take(many.seeds - s3_count)
         .map(with_security);
     let s3 = s3_seeds(many.first).take(s3_count).map(with_security);
-    Ok(interleave(from_file.into_iter().chain(new), s3))
+    Ok(interleave(from_files.into_iter().chain(new), s3))
 }
 
-/// Puts a seed with S3 replicas at every fourth position, so that a run which reaches its time limit has its share.
+/// Puts a seed with S3 replicas at every fourth position, so that an interrupted run has its share.
 fn interleave(mut others: impl Iterator<Item = u64>, s3: impl Iterator<Item = u64>) -> Vec<u64> {
     let mut seeds = Vec::new();
     for seed in s3 {
@@ -78,21 +71,12 @@ mod test {
         Many {
             seeds,
             first,
-            file: None,
+            file: Vec::new(),
             s3_replicas: false,
             secure: false,
-            seconds: None,
             jobs: None,
             json: false,
         }
-    }
-
-    #[test]
-    fn the_time_limit_skips_only_new_seeds() {
-        let mut limited = many(1, 9);
-        limited.seconds = Some(60);
-        let starts = |seed, elapsed_s| may_start(&limited, &[7], seed, elapsed_s);
-        assert!(starts(1, 59) && !starts(1, 60) && starts(7, 60));
     }
 
     #[test]
@@ -117,7 +101,7 @@ mod test {
         let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds.txt");
         let from_file = load_seeds(&file).unwrap();
         let many = Many {
-            file: Some(file),
+            file: vec![file],
             ..many(1_000_000, 4)
         };
         let mut seeds = seeds_to_run(&many).unwrap();

@@ -1,13 +1,12 @@
 //! Seeded fuzzing. In each case two clients send damaged streams while a third one checks every reply that it gets.
 //!
-//! `UBS_FUZZ_SECONDS` runs cases for that long instead of a fixed number. `UBS_FUZZ_SEED` sets the first seed.
+//! `UBS_FUZZ_ROUNDS` multiplies the number of cases. `UBS_FUZZ_SEED` sets the first seed.
 
 use super::client::*;
 use super::rig::{Rig, SIZE_BYTES};
 use crate::{Fault, Transport};
 use reactor::sim::Prng;
 use reactor::{Arena, ArenaConfig};
-use std::time::{Duration, Instant};
 
 const CASES: u64 = 300;
 /// The offset from which the well-behaved client reads. Sectors that another client has overwritten are not compared.
@@ -190,22 +189,18 @@ fn fuzzed_clients_cause_no_panic_no_leak_and_no_wrong_reply_to_others() {
             .ok()
             .map(|value| value.parse::<u64>().expect(name))
     };
-    let end =
-        setting("UBS_FUZZ_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds));
+    let cases = CASES * setting("UBS_FUZZ_ROUNDS").unwrap_or(1);
     let first = setting("UBS_FUZZ_SEED").unwrap_or(1);
     // In the small arena most large reads are streamed.
     let arenas =
         [[8, 16, 8], [256, 64, 64]].map(|slots| Arena::new(&ArenaConfig::of(slots)).unwrap());
-    let mut cases = 0;
-    while end.map_or(cases < CASES, |end| Instant::now() < end) {
-        let seed = first + cases;
+    for seed in first..first + cases {
         let arena = &arenas[usize::from(seed % 2 == 0)];
         let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run_case(seed, arena)));
         assert!(
             ran.is_ok(),
             "again: UBS_FUZZ_SEED={seed} cargo test -p nbd --lib fuzz"
         );
-        cases += 1;
     }
     println!("{cases} cases from seed {first}");
 }

@@ -1,6 +1,6 @@
 //! Handshakes without IO, and seeded fuzzing of their input.
 //!
-//! `UBS_FUZZ_SEED` sets the first seed. With `UBS_FUZZ_SECONDS`, the test continues for that time. A seed determines the
+//! `UBS_FUZZ_SEED` sets the first seed. `UBS_FUZZ_ROUNDS` multiplies the number of cases. A seed determines the
 //! damage and the segmentation. The keys of each handshake are random.
 
 use super::*;
@@ -9,7 +9,6 @@ use crate::handshake::{Handshake, Outcome, Progress, is_same_machine};
 use crate::input::Input;
 use crate::pool::Pool;
 use fastrand::Rng;
-use std::time::{Duration, Instant};
 
 const CASES: u64 = 600;
 
@@ -122,11 +121,11 @@ fn a_damaged_handshake_fails_or_has_the_same_result() {
         Some(value.parse::<u64>().expect(name))
     };
     let first = setting("UBS_FUZZ_SEED").unwrap_or(1);
-    let end = Instant::now() + Duration::from_secs(setting("UBS_FUZZ_SECONDS").unwrap_or(0));
+    let cases = CASES * setting("UBS_FUZZ_ROUNDS").unwrap_or(1);
     let ends = [[true, false], [false, true]]
         .map(|asks| [credentials(SERVER, asks[0]), credentials(HOST, asks[1])]);
     let mut refused = 0;
-    for seed in (first..).take_while(|seed| seed - first < CASES || Instant::now() < end) {
+    for seed in first..first + cases {
         let case = std::panic::AssertUnwindSafe(|| {
             let mut rng = Rng::with_seed(seed);
             let (ends, damaged) = (ends[rng.usize(..2)].each_ref(), rng.usize(..4));

@@ -1,12 +1,10 @@
 //! Seeded fuzzing of the parsers. Damaged input must be refused, or have the same meaning as the original.
 //!
-//! `UBS_FUZZ_SEED` sets the first seed. With `UBS_FUZZ_SECONDS`, each test continues for a tenth of that time, because
-//! these parsers are much smaller than those of the protocols.
+//! `UBS_FUZZ_SEED` sets the first seed. `UBS_FUZZ_ROUNDS` multiplies the number of cases.
 
 use super::{HOST, claims, ring};
 use crate::{Identity, KeyRing, PrivateKey, Token, saved_text, text};
 use fastrand::Rng;
-use std::time::{Duration, Instant};
 
 const CASES: u64 = 3000;
 
@@ -17,8 +15,8 @@ fn run_cases(case: impl Fn(&mut Rng)) {
             .map(|value| value.parse::<u64>().expect(name))
     };
     let first = setting("UBS_FUZZ_SEED").unwrap_or(1);
-    let end = Instant::now() + Duration::from_secs(setting("UBS_FUZZ_SECONDS").unwrap_or(0)) / 10;
-    for seed in (first..).take_while(|seed| seed - first < CASES || Instant::now() < end) {
+    let cases = CASES * setting("UBS_FUZZ_ROUNDS").unwrap_or(1);
+    for seed in first..first + cases {
         let run = std::panic::AssertUnwindSafe(|| case(&mut Rng::with_seed(seed)));
         assert!(
             std::panic::catch_unwind(run).is_ok(),

@@ -595,56 +595,6 @@ impl Sim {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::sim::Sim;
-
-    /// Returns the timeline's digest and the number of requests after the first minute of faults.
-    fn first_minute(seed: u64) -> (u64, u64) {
-        let mut sim = Sim::new(seed, false);
-        assert!(sim.set_up());
-        sim.schedule(0, Task::Fault);
-        sim.run_for(60);
-        assert_eq!(sim.finding, None);
-        (sim.timeline.digest(), sim.ops_count)
-    }
-
-    #[test]
-    fn the_same_seed_gives_the_same_run() {
-        let (digest, ops) = first_minute(1);
-        assert!(ops > 50, "{ops} requests in a minute");
-        assert_eq!(first_minute(1), (digest, ops));
-        assert_ne!(first_minute(3).0, digest);
-    }
-
-    #[test]
-    fn the_same_seed_gives_the_same_run_with_s3_replicas() {
-        let two_minutes = || {
-            let mut sim = Sim::new(crate::sim::s3::FIRST_S3_SEED + 1, false);
-            assert!(sim.set_up());
-            sim.schedule(0, Task::Fault);
-            sim.begin_s3_replicas();
-            sim.run_for(120);
-            assert_eq!(sim.finding, None);
-            assert!(sim.rare.of(Rare::Offloaded) > 0);
-            sim.timeline.digest()
-        };
-        assert_eq!(two_minutes(), two_minutes());
-    }
-
-    #[test]
-    fn the_same_seed_gives_the_same_run_with_security() {
-        let two_minutes = || {
-            let mut sim = Sim::new(crate::sim::security::FIRST_SECURE_SEED + 1, false);
-            assert!(sim.set_up());
-            sim.schedule(0, Task::Fault);
-            sim.begin_security();
-            sim.run_for(120);
-            assert_eq!(sim.finding, None);
-            let handshakes = sim.world.handshake_counts();
-            assert!(handshakes.encrypted + handshakes.clear > 0);
-            (sim.timeline.digest(), handshakes)
-        };
-        assert_eq!(two_minutes(), two_minutes());
-    }
 
     #[test]
     fn blocks_are_read_in_runs() {

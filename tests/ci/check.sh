@@ -1,0 +1,57 @@
+#!/usr/bin/env bash
+# The quick check after an edit: format, layers, and the unit tests of the crates that have changed.
+#   tests/ci/check.sh                      the uncommitted changes, or the last commit if there are none
+#   tests/ci/check.sh BASE                 the changes since that commit
+#   tests/ci/check.sh --crates-of FILE...  only prints the crates to which the files belong
+set -uo pipefail
+cd "$(dirname "$0")/../.." || exit
+. tests/ci/steps.sh
+
+changed_files() { git diff --name-only --no-renames "$1" -- && git ls-files --others --exclude-standard; }
+# Reads file names, and prints the folder of each crate that contains one.
+crate_folders() {
+    local path
+    while read -r path; do
+        while [[ $path == */* ]]; do
+            path=${path%/*}
+            if [ -f "$path/Cargo.toml" ]; then echo "$path" && break; fi
+        done
+    done | sort -u
+}
+crate_name() { awk -F'"' '/^name = / { print $2; exit }' "$1/Cargo.toml"; }
+
+cargo_test() {
+    if has cargo-nextest; then
+        "$cargo" nextest run --no-fail-fast --no-tests=warn --status-level=slow "$@"
+    else
+        "$cargo" test -q --no-fail-fast "$@"
+    fi
+}
+# `--workspace --lib` would compile the tests of all libraries, and `--package` alone would compile dependencies again
+# with fewer features. Selecting the crates without a library too adds their features, but nothing to compile.
+library_tests() { # library_tests CRATE...
+    local folder crates=("$@")
+    for folder in $(git ls-files '*/Cargo.toml' | crate_folders); do
+        [ -f "$folder/src/lib.rs" ] || crates+=("$(crate_name "$folder")")
+    done
+    cargo_test --lib "${crates[@]/#/--package=}"
+}
+
+if [ "${1:-}" = --crates-of ]; then
+    for folder in $(printf '%s\n' "${@:2}" | crate_folders); do crate_name "$folder"; done | sort
+    exit
+fi
+files=$(changed_files "${1:-HEAD}") || { echo "check: cannot compare the tree with '${1:-HEAD}'; set BASE to a commit" >&2; exit 2; }
+[ -n "$files${1:-}" ] || files=$(git show --name-only --no-renames --format= HEAD)
+libraries=() programs=()
+for folder in $(crate_folders <<< "$files"); do
+    [ ! -f "$folder/src/lib.rs" ] || libraries+=("$(crate_name "$folder")")
+    [ ! -f "$folder/src/main.rs" ] || programs+=("$(crate_name "$folder")")
+done
+
+step fmt "$cargo" fmt --all --check
+step layers program xtask layers
+[ ${#libraries[@]} = 0 ] || step "libraries: ${libraries[*]}" library_tests "${libraries[@]}"
+[ ${#programs[@]} = 0 ] || step "programs: ${programs[*]}" cargo_test --workspace "${programs[@]/#/--bin=}"
+[ -n "${libraries[*]}${programs[*]}" ] || skip tests "no crate has changed"
+report

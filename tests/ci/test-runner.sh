@@ -1,0 +1,55 @@
+#!/usr/bin/env bash
+# Tests the scripts that run the tests: the list of deep parts is complete, and only a success is reported as passed.
+set -uo pipefail
+export LC_ALL=C
+cd "$(dirname "$0")/../.." || exit
+. tests/ci/steps.sh
+. tests/ci/selection.sh
+table=tests/ci/deep-parts.txt
+rows=$(grep -vE '^(#|$)' $table)
+names=$(cut -d' ' -f1 <<< "$rows")
+ci_seconds_max=600
+
+errors=0
+error() {
+    echo "test-runner: FAILED: $*"
+    errors=$((errors + 1))
+}
+same() { [ "$2" = "$3" ] || error "$1: expected '$2', found '$3'"; } # same WHAT EXPECTED FOUND
+listed() { grep -qxF -- "$1" <<< "$names" || error "add the part $1 to $table"; }
+
+same "malformed rows" '' "$(grep -vE '^\S+ +[1-9] +[0-9]+ (measured|derived|guess)( +[A-Z_]+=\S+)*$' <<< "$rows")"
+same "parts listed twice" '' "$(sort <<< "$names" | uniq -d)"
+
+# The parts of CI exist and fit.
+for part in "${ci_parts[@]}"; do listed "$part"; done
+ci_seconds=$(awk -v parts=" ${ci_parts[*]} " 'index(parts, " " $1 " ") { sum += $3 } END { print sum }' <<< "$rows")
+[ "$ci_seconds" -le $ci_seconds_max ] || error "the parts in tests/ci/selection.sh take $ci_seconds s, above $ci_seconds_max s"
+
+# Every model and every VM script belongs to a part, and every part of the VM has a script.
+while read -r module; do listed "tla-$module"; done < <(awk '$2 == "small" { print $1 }' tla/checks.txt | sort -u)
+for script in tests/vm/long/*.sh; do listed "long-$(basename "$script" .sh)"; done
+filters=$(sed -n 's/^vm-//p' <<< "$names")
+vm_tests=$(basename -s .sh tests/vm/scripts/*.sh; echo harness_fails_what_must_fail)
+same "VM scripts without a vm- part in $table" '' "$(grep -vF "$filters" <<< "$vm_tests")"
+for filter in $filters; do grep -qF "$filter" <<< "$vm_tests" || error "the part vm-$filter matches no script"; done
+
+# `make check` finds the crate of a file, also where one crate is inside the folder of another.
+same "crates of files" 'nvmf slice volume' \
+    "$(tests/ci/check.sh --crates-of README.md nvmf/src/lib.rs nvmf/slice/src/removed/file.rs client/volume/{Cargo.toml,src/lib.rs} | xargs)"
+
+# Only a command that ends by itself with exit code 0 counts as passed.
+outcome() { # outcome COMMAND...: prints its word in the report, and the exit code of the run
+    (
+        step part "$@" > /dev/null
+        report | awk '$2 ~ /^part/ { printf "%s ", $1 }'
+        echo $?
+    )
+}
+same "a success" 'passed 0' "$(outcome true)"
+same "a failure" 'FAILED 1' "$(outcome false)"
+same "a skip" 'skipped 0' "$(outcome sh -c 'exit 77')"
+same "a part that exits with 0 when it is stopped" 'FAILED 1' "$(outcome timeout 1 sh -c 'trap "exit 0" TERM; sleep 600 & wait')"
+
+[ $errors = 0 ] || exit 1
+echo "test-runner: ok"
