@@ -227,6 +227,8 @@ impl Core {
             out.push(Effect::Flush { io });
         } else {
             self.commit_run(out);
+            // The run may now wait only for a shorter failed-block list. No IO is in flight whose end would write it.
+            self.start_list(out);
         }
     }
 

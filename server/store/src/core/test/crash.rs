@@ -98,6 +98,20 @@ pub(super) fn stop_and_start(world: &mut World) {
     world.check_after_restart();
 }
 
+#[test]
+fn a_write_through_store_stops_after_a_failed_block_was_overwritten() {
+    let mut world = World::new(32 << 20, BLOCKS);
+    world.disable_cache();
+    world.ok(1, write(0, 8, true));
+    world.submit_if_free(1, write(0, 8, false));
+    world.tear(0, coin_of(1));
+    world.settle();
+    world.ok(1, write(0, 8, false));
+    assert!(!world.core.failed.list().is_empty());
+    stop_and_start(&mut world);
+    assert!(world.core.failed.list().is_empty());
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases * 5 / 8))]
 
