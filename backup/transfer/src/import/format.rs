@@ -183,8 +183,7 @@ fn other_file(head: &[u8]) -> Option<Format> {
     found.map(|(_, name, remedy)| Format::Other { name, remedy })
 }
 
-/// Recognizes a list of checksums, and short text that ends within a sector. Other text may be a disk that is filled with
-/// a test pattern. `head` consists of whole sectors unless it is the entire input.
+/// Recognizes a list of checksums, and an HTTP error such as `404: Not Found`. Other text may be a test pattern.
 fn text_file(head: &[u8]) -> Option<Format> {
     let bytes = saved_text::to_utf8(head);
     let text = str::from_utf8(&bytes).ok()?;
@@ -196,7 +195,10 @@ fn text_file(head: &[u8]) -> Option<Format> {
             && digest.bytes().all(|byte| byte.is_ascii_hexdigit())
             && rest.starts_with([' ', '*'])
     });
-    let found = is_text && (lists_checksums || !head.len().is_multiple_of(512));
+    let is_http_error = text
+        .split_once([' ', ':'])
+        .is_some_and(|(status, _)| head.len() < 512 && matches!(status.parse(), Ok(400..600_u16)));
+    let found = is_text && (lists_checksums || is_http_error);
     found.then_some(Format::Other {
         name: "text",
         remedy: "Read it: it may be the wrong file, or the error message of a failed download.",
@@ -381,9 +383,9 @@ mod test {
     }
 
     #[test]
-    fn whole_sectors_of_text_are_an_image_unless_they_list_checksums() {
+    fn text_is_an_image_unless_it_lists_checksums() {
         assert_eq!(detect(&b"data".repeat(128)), None);
-        assert!(detect(&b"data".repeat(127)).is_some());
+        assert_eq!(detect(b"some data"), None);
         let sums = format!("{}  disk.raw\n", "0f".repeat(32)).repeat(512);
         assert!(detect(sums.as_bytes()).is_some());
     }
