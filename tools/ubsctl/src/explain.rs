@@ -37,13 +37,19 @@ pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), F
         admission: &admission,
     };
     let moves = if context.client.cluster().await?.level >= Level(12) {
-        context.client.moves(BTreeSet::new(), false).await?
+        context.client.moves(BTreeSet::new(), false).await
     } else {
-        Vec::new()
+        Ok(Vec::new())
+    };
+    let moves_of = |v| match &moves {
+        Ok(moves) => stuck_moves(v, moves),
+        Err(error) => vec![format!(
+            "cannot check whether a replica needs another store: {error}"
+        )],
     };
     let explanations = volumes
         .iter()
-        .map(|v| (v, [lines(v, cluster), stuck_moves(v, &moves)].concat()));
+        .map(|v| (v, [lines(v, cluster), moves_of(v)].concat()));
     if context.format == Format::Json {
         let body = |(v, lines): (&VolumeView, Vec<String>)| {
             let mut body = json!({ "name": v.name, "state": state(v), "explanation": lines });
