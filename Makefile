@@ -157,6 +157,6 @@ trace: deps ## Check traces of the code against the models; faulty traces must b
 .PHONY: bench
 bench: deps ## Measure performance against its budgets into target/bench/report.json (QUICK=1, ONLY=T6,T16)
 	deploy/build.sh release
-	$(if $(ONLY),,$(CARGO) build -q --workspace --bin vmtest)
+	$(if $(ONLY),,$(CARGO) build -q -p vmtest)
 	$(TARGET)/release/ubs-bench suite $(if $(QUICK),--quick) \
 	    $(if $(ONLY),--only '$(ONLY)') $(if $(CASE),--case '$(CASE)')

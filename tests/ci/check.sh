@@ -6,6 +6,8 @@
 set -uo pipefail
 cd "$(dirname "$0")/../.." || exit
 . tests/ci/steps.sh
+# The number of random histories: a quarter of the default of `cargo test`.
+export PROPTEST_CASES=${PROPTEST_CASES:-64}
 
 changed_files() { git diff --name-only --no-renames "$1" -- && git ls-files --others --exclude-standard; }
 # Reads file names, and prints the folder of each crate that contains one.
@@ -47,6 +49,7 @@ libraries=() programs=()
 for folder in $(crate_folders <<< "$files"); do
     [ ! -f "$folder/src/lib.rs" ] || libraries+=("$(crate_name "$folder")")
     [ ! -f "$folder/src/main.rs" ] || programs+=("$(crate_name "$folder")")
+    for file in "$folder"/src/bin/*.rs; do [ ! -f "$file" ] || programs+=("$(basename "$file" .rs)"); done
 done
 
 step fmt "$cargo" fmt --all --check

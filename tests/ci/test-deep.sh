@@ -47,13 +47,13 @@ run_part() {
     case $1 in
         tla-*) program xtask tla --only "${1#tla-}" ;;
         trace) program xtask trace ;;
-        crash) UBS_CRASH_STATES=${UBS_CRASH_STATES:-40000} unit_tests every_crash_state --nocapture ;;
-        sim) program ubs-sim run --first $first_seed --seeds "${UBS_SIM_SEEDS:-200}" ;;
+        crash) UBS_CRASH_FIRST=${first_seed}000 UBS_CRASH_STATES=${UBS_CRASH_STATES:-40000} unit_tests every_crash_state --nocapture ;;
+        sim) program ubs-sim run --first $first_seed --seeds "${UBS_SIM_SEEDS:-300}" ;;
         sim-regressions) program ubs-sim run --seeds 0 --file tests/ubs-sim/deep-seeds.txt ;;
         sim-canary) program ubs-sim canary --all --known tests/ubs-sim/canaries.txt ;;
         histories) PROPTEST_RNG_SEED=$first_seed PROPTEST_CASES=${PROPTEST_CASES:-2000} UBS_SEEDS=${UBS_SEEDS:-3000} \
-            unit_tests histor crash survive seed possible ;;
-        fuzz) UBS_FUZZ_ROUNDS=${UBS_FUZZ_ROUNDS:-50} unit_tests fuzz ;;
+            UBS_FIRST=${first_seed}000 unit_tests histor crash survive seed possible ;;
+        fuzz) UBS_FUZZ_SEED=${first_seed}000 UBS_FUZZ_ROUNDS=${UBS_FUZZ_ROUNDS:-50} unit_tests fuzz ;;
         metad-cuts) UBS_CUTS_MAX=${UBS_CUTS_MAX:-200} UBS_CUTS_OFFSET=${UBS_CUTS_OFFSET:-$first_seed} \
             unit_tests --ignored --nocapture in_every_cut ;;
         upgrade-*) tests/upgrade/run.sh "${1#upgrade-}" ;;

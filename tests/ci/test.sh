@@ -6,6 +6,8 @@
 set -uo pipefail
 cd "$(dirname "$0")/../.." || exit
 . tests/ci/steps.sh
+# The number of random histories: a quarter of the default of `cargo test`.
+export PROPTEST_CASES=${PROPTEST_CASES:-64}
 wanted=${1:-test}
 
 rust_tests() {

@@ -22,6 +22,7 @@ if [ ! -e "$old/built" ]; then
     # The releases share a build directory. With the commit's timestamps, cargo would consider older sources already
     # built.
     git archive "$commit" | tar -x --touch -C "$work/source"
+    export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=2
     (cd "$work/source" && CARGO_TARGET_DIR=$work/build "${CARGO:-cargo}" build -q --workspace "${programs[@]/#/--bin=}")
     for program in "${programs[@]}"; do cp "$work/build/debug/$program" "$old/"; done
     touch "$old/built"

@@ -9,10 +9,13 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{LazyLock, Mutex};
 use tokio::net::TcpListener;
 
-/// The kernel takes the source ports of outgoing connections from here upwards.
-const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+/// Daemons listen below this port, and mock servers have the ports up to 32 768, where the ephemeral ones begin.
+pub(crate) const FIRST_MOCK_PORT: u16 = 30_000;
 /// Leaves room for the additional ports of a storaged with several reactors.
 const PORT_STEP: u16 = 8;
+
+/// The daemons of a test share one address, like those of a development cluster.
+pub(crate) static PROCESS_IP: LazyLock<Ipv4Addr> = LazyLock::new(reserve_ip);
 
 /// Reserves an address in 127.64.0.0/10 until this process exits. Connections to it come from 127.0.0.1.
 ///
@@ -38,14 +41,13 @@ pub fn reserve_ip() -> Ipv4Addr {
 /// Returns an `ip:port` that no other call returns, in this process or a concurrent one. It refuses connections until
 /// the caller binds it.
 pub fn free_address() -> String {
-    static IP: LazyLock<Ipv4Addr> = LazyLock::new(reserve_ip);
     static NEXT_PORT: AtomicU16 = AtomicU16::new(12_001);
     let port = NEXT_PORT.fetch_add(PORT_STEP, Ordering::Relaxed);
     assert!(
-        port < FIRST_EPHEMERAL_PORT,
+        port < FIRST_MOCK_PORT,
         "this process has used all its ports"
     );
-    format!("{}:{port}", *IP)
+    format!("{}:{port}", *PROCESS_IP)
 }
 
 /// Listens at a [`free_address`]. It must be called within a runtime.

@@ -34,11 +34,12 @@ impl Cluster {
 
     /// Prepares members without starting them, and returns their listeners.
     pub fn prepare(count: u64) -> (Self, Vec<TcpListener>) {
+        Self::prepare_at((0..count).map(|_| listen()).collect())
+    }
+
+    /// Like [`Self::prepare`], with one member for each listener.
+    pub fn prepare_at(listeners: Vec<TcpListener>) -> (Self, Vec<TcpListener>) {
         let dir = TempDir::new().unwrap();
-        let mut listeners = Vec::new();
-        for _ in 0..count {
-            listeners.push(listen());
-        }
         let addresses: Vec<String> = listeners
             .iter()
             .map(|l| l.local_addr().unwrap().to_string())

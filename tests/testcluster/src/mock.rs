@@ -1,6 +1,7 @@
 //! Mock daemons, which follow metad's desired state at once and store no data.
 
-use crate::{reserve_ip, until_async};
+use crate::loopback::{FIRST_MOCK_PORT, PROCESS_IP};
+use crate::until_async;
 use control_api::client::{MetadClient, MetadError, ReportHandle};
 use control_api::{Filter, Liveness, Reporter, StoreReport, VolumeHealth, VolumeReport};
 use control_state::{CLIENTD_NQN_PREFIX, DesiredAttachment, HostId, NewHost, NewServer, NewStore};
@@ -9,8 +10,7 @@ use shardmap::device::Via;
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Epoch, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::LazyLock;
+use std::net::SocketAddr;
 use tokio::task::{JoinHandle, spawn_local};
 use uuid::Uuid;
 
@@ -18,8 +18,7 @@ pub const STORE_BYTES: u64 = 64 << 30;
 
 /// Returns the address of a mock server, which refuses connections. It is constant, so a registration can be repeated.
 pub fn server_address(number: u16) -> SocketAddr {
-    static IP: LazyLock<Ipv4Addr> = LazyLock::new(reserve_ip);
-    (*IP, 14_420 + number).into()
+    (*PROCESS_IP, FIRST_MOCK_PORT + number).into()
 }
 
 /// Registers the server `sNUMBER` with one store.

@@ -247,7 +247,8 @@ mod test {
             .unwrap();
         runtime.block_on(async {
             let at: SocketAddr = {
-                let probe = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+// No other test uses this address, so the port stays free.
+let probe = std::net::TcpListener::bind("127.63.0.1:0").unwrap();
                 probe.local_addr().unwrap()
             };
             let gather = || async {

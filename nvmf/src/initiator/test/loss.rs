@@ -178,7 +178,8 @@ fn an_abort_during_setup_ends_the_association() {
 
 #[test]
 fn a_refused_connection_is_reported_with_its_errno() {
-    let at = TcpListener::bind("127.0.0.1:0")
+    // No other test uses this address, so the port stays closed.
+    let at = TcpListener::bind("127.63.0.2:0")
         .unwrap()
         .local_addr()
         .unwrap();

@@ -171,10 +171,7 @@ fn parts_are_summed_and_errors_are_reported_for_each_slice() {
         ((4, 0), ([0, 0, 9], None, 0)),
     ]);
     let (address, thread) = start_mock(script);
-    let closed_address = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    let closed_address = testcluster::free_address().parse().unwrap();
     let slices = [1, 2, 3, 4].map(|nsid| (nsid, address));
     let questions: Vec<_> = slices.into_iter().chain([(9, closed_address)]).collect();
     let answers = run_queries(&questions, Duration::from_secs(60));

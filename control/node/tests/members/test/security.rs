@@ -42,7 +42,13 @@ fn stored_key(cluster: &Cluster, i: usize) -> KeyRing {
 
 /// Starts a cluster whose members all have the key, and returns a client that has it too.
 async fn begin_secure(count: u64) -> (Cluster, KeyRing, MetadClient) {
-    let ((mut cluster, listeners), ring) = (Cluster::prepare(count), new_ring());
+    begin_secure_at((0..count).map(|_| testcluster::listen()).collect()).await
+}
+
+async fn begin_secure_at(
+    listeners: Vec<tokio::net::TcpListener>,
+) -> (Cluster, KeyRing, MetadClient) {
+    let ((mut cluster, listeners), ring) = (Cluster::prepare_at(listeners), new_ring());
     for (i, listener) in listeners.into_iter().enumerate() {
         give_key(&cluster, i, &ring);
         cluster.start(i, listener).await;

@@ -7,6 +7,7 @@ use backup::format::{BackupError, BackupSource, SizeLimits};
 use bucket::{Bucket as _, Part};
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
+use reactor::sim::Prng;
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba};
 use uuid::Uuid;
@@ -16,7 +17,7 @@ const GETS_IN_FLIGHT: usize = 8;
 
 pub(super) struct Dense {
     image: Vec<u8>,
-    random: u64,
+    random: Prng,
     /// The blocks of the last overwrite.
     changed: BlockSet,
 }
@@ -45,13 +46,6 @@ impl BackupSource for Dense {
     }
 }
 
-/// Advances a xorshift generator by one step. `state` must not be zero.
-pub(super) const fn next_random(mut state: u64) -> u64 {
-    state ^= state << 13;
-    state ^= state >> 7;
-    state ^ (state << 17)
-}
-
 fn offset(block: u64) -> usize {
     usize::try_from(block * u64::from(BLOCK_BYTES)).expect("the image is in memory")
 }
@@ -60,7 +54,7 @@ impl Dense {
     pub(super) fn new(size_bytes: u64) -> Self {
         let mut volume = Self {
             image: vec![0; offset(size_bytes / u64::from(BLOCK_BYTES))],
-            random: 0x9e37_79b9_7f4a_7c15,
+            random: Prng::new(1),
             changed: BlockSet::new(),
         };
         volume.overwrite_all();
@@ -79,20 +73,15 @@ impl Dense {
     pub(super) fn overwrite_scattered(&mut self, count: u64) -> u64 {
         self.changed.clear();
         for _ in 0..count {
-            let block = self.next_random() % self.size_blocks();
+            let block = self.random.next_u64() % self.size_blocks();
             self.write(block);
         }
         self.changed.len_blocks() * u64::from(BLOCK_BYTES)
     }
 
-    fn next_random(&mut self) -> u64 {
-        self.random = next_random(self.random);
-        self.random
-    }
-
     fn write(&mut self, block: u64) {
         for word in (offset(block)..offset(block + 1)).step_by(8) {
-            let bytes = self.next_random().to_le_bytes();
+            let bytes = self.random.next_u64().to_le_bytes();
             self.image[word..word + 8].copy_from_slice(&bytes);
         }
         let range = BlockRange::new(Lba(block), Blocks(1));

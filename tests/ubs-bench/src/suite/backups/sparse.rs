@@ -1,9 +1,9 @@
 //! Test data for the backup benchmarks. `Sparse` is a very large synthetic volume that takes no memory: its data blocks
 //! are evenly spread, and their contents are computed when they are read.
 
-use super::dense::next_random;
 use backup::format::{BackupError, BackupSource};
 use futures::stream::{self, Stream};
+use reactor::sim::Prng;
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba};
 
@@ -33,10 +33,9 @@ impl Sparse {
     pub(super) fn contents(&self, block: Lba) -> Vec<u8> {
         let mut bytes = vec![0xa5; BLOCK_BYTES as usize];
         let random_bytes = if self.compressible { 8 } else { bytes.len() };
-        let mut random = block.0 + 1;
+        let mut random = Prng::new(block.0);
         for word in bytes[..random_bytes].chunks_exact_mut(8) {
-            random = next_random(random);
-            word.copy_from_slice(&random.to_le_bytes());
+            word.copy_from_slice(&random.next_u64().to_le_bytes());
         }
         bytes
     }

@@ -2,12 +2,14 @@
 
 use super::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 
 #[test]
 fn unfinished_handshakes_neither_stay_nor_keep_members_out() {
     run(async {
-        let (cluster, ring, root) = begin_secure(1).await;
+        // A member's connections must come from its address, and those on loopback come from 127.0.0.1.
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (cluster, ring, root) = begin_secure_at(vec![listener]).await;
         let (address, began) = (&cluster.addresses[0], Instant::now());
         let mut stalled = vec![TcpStream::connect(address).await.unwrap()];
         for _ in 0..32 {
