@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2034
-# The deep tests that CI runs for this tree. Whoever finishes a feature advances these values (docs/internals/ci.md).
+# The deep tests that CI runs for this tree. Advance these values after each feature (docs/internals/ci.md).
 
 # The group of tests/ci/deep-parts.txt that was last run as a whole.
 last_group=9
