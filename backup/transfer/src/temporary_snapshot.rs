@@ -110,7 +110,7 @@ async fn until_none_pending(cluster: Cluster<'_>, volume: VolumeId) -> Result<()
     .await
 }
 
-/// Calls [`poll`], and adds to a timeout error why the snapshot cannot complete, if that is known.
+/// Calls `poll`, and adds to a timeout error why the snapshot cannot complete, if that is known.
 async fn poll_snapshot<T>(
     cluster: Cluster<'_>,
     volume: VolumeId,
