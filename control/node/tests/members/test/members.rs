@@ -497,8 +497,7 @@ fn a_member_that_was_removed_says_where_the_cluster_is() {
         let later = MetadClient::new(named(&cluster.addresses[3]));
         let began = Instant::now();
         let error = later.cluster().await.unwrap_err().to_string();
-        // Without the timeout for the first contact, the request would take 30 s.
-        assert!(began.elapsed().as_secs() < 25, "{error}");
+        assert!(began.elapsed().as_secs() < 10, "{error}");
         assert!(
             error.contains("is no longer a member of the cluster; the current members are at")
                 && error.contains(&cluster.addresses[1]),

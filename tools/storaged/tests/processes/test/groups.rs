@@ -184,7 +184,7 @@ fn detached_volumes_of_a_group_do_not_block_each_other() {
         snapshots_until(&metad, whole).await;
         // A stalled volume would take longer: a storaged polls every 5 s, and releases it only after a minute.
         let took = began.elapsed();
-        assert!(took < Duration::from_secs(50), "{took:?}");
+        assert!(took < Duration::from_secs(20), "{took:?}");
         it.stop();
     });
 }

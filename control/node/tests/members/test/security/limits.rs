@@ -28,7 +28,7 @@ fn unfinished_handshakes_neither_stay_nor_keep_members_out() {
             assert_eq!(stream.read(&mut [0]).await.unwrap_or(0), 0);
         }
         assert!(
-            (10..30).contains(&began.elapsed().as_secs()),
+            (10..15).contains(&began.elapsed().as_secs()),
             "{:?}",
             began.elapsed()
         );

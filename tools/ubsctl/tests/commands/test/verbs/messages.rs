@@ -22,7 +22,7 @@ fn without_metad_a_command_fails_in_seconds_and_lists_the_addresses_tried() {
     let took = started.elapsed();
     assert_eq!(ended.status.code(), Some(1));
     assert!(
-        took > Duration::from_secs(3) && took < Duration::from_secs(25),
+        took > Duration::from_secs(3) && took < Duration::from_secs(8),
         "{took:?}"
     );
     let message = message(&ended);
