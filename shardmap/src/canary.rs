@@ -64,6 +64,12 @@ mechanisms! {
     OwnPresence = "own-presence";
     /// Hazard: data that an earlier resilver attempt left on the target is assumed to match the source.
     CompareExisting = "kept-digests";
+    /// Hazard: a resilver copies every region with a write-intent bit, although only a few of its blocks differ.
+    CompareFirst = "compare-first";
+    /// Hazard: a busy host slows a resilver down so much that the volume stays degraded for days.
+    ResilverShare = "resilver-share";
+    /// Hazard: one slow replica delays every write for as long as it is slow.
+    RemoveSlow = "remove-slow";
     /// Hazard: a resilver target joins the in-sync set while the copied data is only in its cache. Model: `FJoinFl`.
     JoinFlush = "join-flush";
     /// Hazard: a blank store is mistaken for one that has all the data. Model: `FBlank`.
