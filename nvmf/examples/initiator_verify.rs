@@ -210,6 +210,7 @@ impl Verify {
                 self.stage = Stage::Over;
             }
             InitiatorEvent::NamespacesChanged { .. } => eprintln!("namespaces changed"),
+            InitiatorEvent::Stopping { .. } => eprintln!("the target is stopping"),
         }
     }
 

@@ -128,6 +128,8 @@ pub enum InitiatorEvent {
     },
     /// The controller reported that its namespaces have changed.
     NamespacesChanged { association: AssociationId },
+    /// The target has announced that it is about to stop.
+    Stopping { association: AssociationId },
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

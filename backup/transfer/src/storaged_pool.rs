@@ -312,7 +312,7 @@ impl Shell {
                     }
                 }
             }
-            InitiatorEvent::NamespacesChanged { .. } => {}
+            InitiatorEvent::NamespacesChanged { .. } | InitiatorEvent::Stopping { .. } => {}
         }
     }
 }

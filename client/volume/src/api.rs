@@ -140,6 +140,9 @@ pub struct VolumeOptions {
     /// How long a member may take for a write or flush that the other members have completed before it is removed, in
     /// milliseconds. Zero disables the timeout.
     pub slow_ms: u64,
+    /// Whether a store that persistently delays writes is reported as slow, and removed if enough replicas remain.
+    /// False suits a volume with a deliberately distant replica. It has no effect if `slow_ms` is zero.
+    pub remove_slow: bool,
     /// Whether members that do not answer are always removed from the in-sync set. False for a volume that no host
     /// uses: they are then removed only to complete a pending snapshot (rule H3).
     pub may_shrink: bool,
@@ -158,6 +161,7 @@ impl Default for VolumeOptions {
             degrade_grace_ms: 300,
             attach_wait_ms: 3_000,
             slow_ms: 3_000,
+            remove_slow: true,
             may_shrink: true,
             resilver_bytes_per_s_max: 0,
             stable_period_ms: 45_000,
@@ -390,6 +394,9 @@ pub struct StoreStatus {
     /// The number of blocks that the store is known to have missed.
     pub dirty_blocks: u64,
     pub outstanding: u32,
+    /// The store has delayed writes, and has not been fast for long enough since. It may be in any state, because the
+    /// volume keeps a slow store that it needs.
+    pub slow: bool,
 }
 
 /// How the associations of one reactor are protected.
@@ -418,6 +425,8 @@ pub struct VolumeCounters {
     pub written_bytes: u64,
     /// Reads that failed on one replica. Each is retried on another replica, if there is one.
     pub read_failovers: u64,
+    /// Reads that were repeated on another replica, because the first one did not answer in time.
+    pub reads_repeated: u64,
     pub degrades: u64,
     pub resilvered_bytes: u64,
     pub metad_requests: u64,

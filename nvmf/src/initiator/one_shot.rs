@@ -73,7 +73,7 @@ impl OneShot {
             InitiatorEvent::Lost { reason, .. } => {
                 self.result.get_or_insert(Err(OneShotError::Lost(reason)));
             }
-            InitiatorEvent::NamespacesChanged { .. } => {}
+            InitiatorEvent::NamespacesChanged { .. } | InitiatorEvent::Stopping { .. } => {}
         }
     }
 }

@@ -80,7 +80,8 @@ impl ClientApp {
                 );
                 history.lost = Some(reason);
             }
-            InitiatorEvent::NamespacesChanged { association } => _ = self.history(association),
+            InitiatorEvent::NamespacesChanged { association }
+            | InitiatorEvent::Stopping { association } => _ = self.history(association),
         }
     }
 }

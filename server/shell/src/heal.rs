@@ -261,7 +261,8 @@ impl Healer {
             InitiatorEvent::Ready { .. }
             | InitiatorEvent::Done { .. }
             | InitiatorEvent::Lost { .. }
-            | InitiatorEvent::NamespacesChanged { .. } => None,
+            | InitiatorEvent::NamespacesChanged { .. }
+            | InitiatorEvent::Stopping { .. } => None,
         };
         self.carry_out(io, slices, step);
     }

@@ -18,6 +18,8 @@ pub struct Config {
     /// How long a member may take for a write or flush that the other members have completed. Zero disables the
     /// timeout.
     pub slow_ms: u64,
+    /// Whether a store that persistently delays writes counts as slow (rule D10). It has no effect if `slow_ms` is zero.
+    pub remove_slow: bool,
     /// The initial and the maximum time that a member stays out after it was removed for being slow.
     pub slow_return_ms: (u64, u64),
     /// Whether members that do not answer are always removed. If false, a member is removed only if it was declared
@@ -49,6 +51,7 @@ impl Default for Config {
             metad_retry_ms: 2_000,
             reopen_ms: (100, 10_000),
             slow_ms: 3_000,
+            remove_slow: true,
             slow_return_ms: (10_000, 300_000),
             may_shrink: true,
             resilver_bytes_per_s_max: 0,

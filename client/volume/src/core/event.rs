@@ -225,6 +225,8 @@ pub enum Event {
         /// See [`Config::min_in_sync`](super::Config::min_in_sync). Zero leaves it unchanged.
         min_in_sync: u8,
     },
+    /// Changes [`Config::remove_slow`](super::Config::remove_slow).
+    RemoveSlow(bool),
     /// Finishes the outstanding requests and releases the volume.
     Detach,
     /// Releases the volume at once, as a crash would. Outstanding writes may or may not have been applied, and the
@@ -438,8 +440,12 @@ pub enum TraceEvent {
         seq: MembershipSeq,
         isr: Members,
     },
-    /// A member delays writes that the other members have completed.
+    /// A store delays writes that the other members have completed.
     Slow {
+        store: ReplicaId,
+    },
+    /// A slow store is fast again, or has lost its connection.
+    NoLongerSlow {
         store: ReplicaId,
     },
     /// Read repair rewrote blocks that a member could not read.

@@ -16,6 +16,7 @@ use super::members::{Members, Position};
 use super::missed_blocks::Missed;
 use super::purpose::{Purpose, SessionStep};
 use super::step::Step;
+use crate::latency::Latencies;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::RegionSet;
 use shardmap::generations::VolumeGenerations;
@@ -98,6 +99,8 @@ pub(super) struct Replica {
     pub(super) missed: Missed,
     /// The moving average of the read latency. Zero before the first read.
     read_ns: u64,
+    /// The latencies of the commands that the store has completed for the host.
+    latencies: Latencies,
     /// How many times the store was removed for being slow.
     slow_exits: u32,
     /// The number of consecutive failures, for the backoff.

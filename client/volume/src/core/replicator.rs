@@ -121,6 +121,7 @@ impl Replicator {
                 self.replica_slots.set_desired(map, leaving);
                 step.wake_waiting = true;
             }
+            Event::RemoveSlow(remove) => self.config.remove_slow = remove,
             Event::Detach => self.on_detach(step),
             Event::Abandon => self.on_abandon(step),
             Event::PrepareExit => self.on_prepare_exit(step),
@@ -193,6 +194,7 @@ impl Replicator {
             Err(fault) => self.on_fault(at, purpose, fault, step),
             Ok(answer) => {
                 self.replicas[at].note_answer(id);
+                self.note_latency(&command, step);
                 // Write-intent bits arrive in pages. Only the last page counts as the answer.
                 let partial = matches!(answer, Answer::Marks(_, Some(_)));
                 if let Some(trace) = command.trace.as_deref()

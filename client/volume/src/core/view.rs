@@ -157,7 +157,10 @@ impl View {
             Event::Detach | Event::Abandon => return self.end(step),
             Event::PrepareExit => return step.trace(TraceEvent::ReadyToExit { cleared: true }),
             Event::ReplicaSlots { map, .. } => self.on_replica_slots(&map, step),
-            Event::Metad { .. } | Event::Generations(_) | Event::Grown { .. } => {
+            Event::Metad { .. }
+            | Event::Generations(_)
+            | Event::Grown { .. }
+            | Event::RemoveSlow(_) => {
                 unreachable!("a view receives no updates from metad")
             }
         }

@@ -286,7 +286,7 @@ impl Volumes {
                 association,
                 reason,
             } => self.on_lost(io, association, &reason),
-            InitiatorEvent::NamespacesChanged { .. } => {} // the sessions report all relevant changes
+            InitiatorEvent::NamespacesChanged { .. } | InitiatorEvent::Stopping { .. } => {} // the sessions report all relevant changes
         }
     }
 

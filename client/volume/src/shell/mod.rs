@@ -260,6 +260,7 @@ impl Volumes {
             degrade_grace_ms: options.degrade_grace_ms,
             attach_wait_ms: options.attach_wait_ms,
             slow_ms: options.slow_ms,
+            remove_slow: options.remove_slow,
             may_shrink: options.may_shrink,
             resilver_bytes_per_s_max: options.resilver_bytes_per_s_max,
             stable_period_ms: options.stable_period_ms,
@@ -384,6 +385,26 @@ impl Volumes {
         true
     }
 
+    /// Changes [`crate::VolumeOptions::remove_slow`]. Returns false for an unknown volume or a view.
+    pub fn set_remove_slow(&mut self, io: &mut dyn Driver, volume: VolumeId, remove: bool) -> bool {
+        if self.replicator(volume).is_none() {
+            return false;
+        }
+        self.step(io, self.by_id[&volume], Event::RemoveSlow(remove));
+        true
+    }
+
+    /// Returns the state and the core of a volume, or `None` for an unknown volume or a view.
+    fn replicator(&self, volume: VolumeId) -> Option<(&VolumeState, &Replicator)> {
+        let entry = self.slots[*self.by_id.get(&volume)? as usize]
+            .entry
+            .as_deref()?;
+        match &entry.core {
+            Core::Volume(core) => Some((entry, core)),
+            Core::View(_) => None,
+        }
+    }
+
     /// Grows a volume whose slices have already grown. Returns false for an unknown volume or a view.
     pub fn grow(&mut self, io: &mut dyn Driver, volume: VolumeId, size_blocks: u64) -> bool {
         let Some(slot) = self.by_id.get(&volume).copied() else {
@@ -487,6 +508,7 @@ impl Volumes {
                 incarnation,
                 dirty_blocks,
                 outstanding,
+                slow: core.is_slow(at),
             };
             (entry.store(at), status)
         });
@@ -508,6 +530,19 @@ impl Volumes {
     pub fn latencies(&self, volume: VolumeId) -> Option<&Latencies> {
         let slot = &self.slots[*self.by_id.get(&volume)? as usize];
         slot.entry.as_ref().map(|entry| &entry.latencies)
+    }
+
+    /// Returns the latencies of the successful commands to each store of a volume. A view has none.
+    pub fn store_latencies(
+        &self,
+        volume: VolumeId,
+    ) -> impl Iterator<Item = (ReplicaId, &Latencies)> {
+        self.replicator(volume)
+            .into_iter()
+            .flat_map(|(entry, core)| {
+                let slots = core.replica_slots().iter();
+                slots.map(move |at| (entry.store(at), core.store_latencies(at)))
+            })
     }
 
     pub fn list(&self) -> impl Iterator<Item = VolumeId> + '_ {

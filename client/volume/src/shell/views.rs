@@ -38,6 +38,7 @@ impl Volumes {
                 incarnation: None,
                 dirty_blocks: 0,
                 outstanding,
+                slow: false,
             };
             (entry.store(at), status)
         });

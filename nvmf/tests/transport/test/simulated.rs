@@ -129,7 +129,8 @@ fn ready(pair: &Pair) -> AssociationId {
         InitiatorEvent::Ready { association, .. } => association,
         InitiatorEvent::Done { .. }
         | InitiatorEvent::Lost { .. }
-        | InitiatorEvent::NamespacesChanged { .. } => panic!("not ready"),
+        | InitiatorEvent::NamespacesChanged { .. }
+        | InitiatorEvent::Stopping { .. } => panic!("not ready"),
     }
 }
 

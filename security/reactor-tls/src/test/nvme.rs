@@ -180,7 +180,9 @@ impl Client {
         match self.events(1).remove(0) {
             InitiatorEvent::Ready { association, info } => Ok((association, info.protection)),
             InitiatorEvent::Lost { reason, .. } => Err(reason),
-            other @ (InitiatorEvent::Done { .. } | InitiatorEvent::NamespacesChanged { .. }) => {
+            other @ (InitiatorEvent::Done { .. }
+            | InitiatorEvent::NamespacesChanged { .. }
+            | InitiatorEvent::Stopping { .. }) => {
                 panic!("{other:?}")
             }
         }

@@ -35,6 +35,7 @@ fn status(state: StoreState, moves: u64) -> VolumeStatus {
         incarnation: Some(Incarnation(1)),
         dirty_blocks: 0,
         outstanding: 0,
+        slow: false,
     };
     let first = (ReplicaId(1), store(StoreState::InSync));
     let second = (ReplicaId(2), store(state));

@@ -138,6 +138,7 @@ fn status(isr: &[u32]) -> VolumeStatus {
             incarnation: None,
             dirty_blocks: 0,
             outstanding: 0,
+            slow: false,
         };
         (ReplicaId(id), status)
     };

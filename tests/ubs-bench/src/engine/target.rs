@@ -104,7 +104,7 @@ impl TargetEngine {
                     out.push(EngineEvent::Stopped);
                 }
             }
-            InitiatorEvent::NamespacesChanged { .. } => {}
+            InitiatorEvent::NamespacesChanged { .. } | InitiatorEvent::Stopping { .. } => {}
         }
     }
 

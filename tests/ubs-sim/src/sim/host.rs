@@ -176,6 +176,7 @@ pub(crate) fn critical_moment_of(what: TraceEvent) -> Option<CriticalMoment> {
         | TraceEvent::Suspect { .. }
         | TraceEvent::Verify { .. }
         | TraceEvent::Slow { .. }
+        | TraceEvent::NoLongerSlow { .. }
         | TraceEvent::Repaired { .. }
         | TraceEvent::Lost { .. }
         | TraceEvent::Stamp { .. }
@@ -728,6 +729,7 @@ impl Sim {
             | TraceEvent::Planned { .. }
             | TraceEvent::RsFlush { .. }
             | TraceEvent::Slow { .. }
+            | TraceEvent::NoLongerSlow { .. }
             | TraceEvent::HeadBegun { .. }
             | TraceEvent::SnapshotDurable { .. }
             | TraceEvent::CatchUp { .. }

@@ -216,6 +216,7 @@ impl Sim {
             TraceEvent::Suspect { .. }
             | TraceEvent::Verify { .. }
             | TraceEvent::Slow { .. }
+            | TraceEvent::NoLongerSlow { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::ReadyToExit { .. }
             | TraceEvent::Lost { .. }

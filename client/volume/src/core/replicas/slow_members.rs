@@ -8,6 +8,7 @@
 
 use super::{Eviction, Outstanding, Replica, Replicas};
 use crate::core::{Members, Position, Purpose, Replicator, Step, Timer, TraceEvent};
+use crate::latency::Latencies;
 use shardmap::units::Moment;
 
 /// A store that is removed within this time after joining waits longer before it may rejoin.
@@ -82,6 +83,27 @@ impl Replicas {
 }
 
 impl Replicator {
+    pub fn is_slow(&self, at: Position) -> bool {
+        self.replicas[at].eviction == Some(Eviction::Slow)
+    }
+
+    pub fn store_latencies(&self, at: Position) -> &Latencies {
+        &self.replicas[at].latencies
+    }
+
+    /// Records the latency of a successful command.
+    pub(in crate::core) fn note_latency(&mut self, command: &Outstanding, step: &mut Step) {
+        let took_ns = step.now.since_ns(command.sent_at);
+        let latencies = &mut self.replicas[command.to].latencies;
+        if let Purpose::HostRead(_) = command.purpose {
+            latencies.reads.record(took_ns);
+        } else if let Purpose::HostWrite(_) = command.purpose {
+            latencies.writes.record(took_ns);
+        } else if command.purpose == Purpose::Flush {
+            latencies.flushes.record(took_ns);
+        }
+    }
+
     pub(in crate::core) fn on_slow_timer(&mut self, step: &mut Step) {
         let Some(due) = self.replicas.slow_due.take() else {
             return;

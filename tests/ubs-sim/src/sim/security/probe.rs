@@ -120,7 +120,7 @@ impl Probe {
             InitiatorEvent::Lost { reason, .. } => {
                 (self.is_ready, self.lost) = (false, Some(reason))
             }
-            InitiatorEvent::NamespacesChanged { .. } => {}
+            InitiatorEvent::NamespacesChanged { .. } | InitiatorEvent::Stopping { .. } => {}
         }
     }
 }

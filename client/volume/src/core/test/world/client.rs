@@ -219,6 +219,7 @@ impl World {
                 self.coverage.pending_copied += u64::from(pending);
             }
             TraceEvent::Slow { .. }
+            | TraceEvent::NoLongerSlow { .. }
             | TraceEvent::Open { .. }
             | TraceEvent::ConnBreak { .. }
             | TraceEvent::ViewSource { .. }

@@ -221,6 +221,7 @@ impl World {
             | TraceEvent::RsFlush { .. }
             | TraceEvent::Verify { .. }
             | TraceEvent::Slow { .. }
+            | TraceEvent::NoLongerSlow { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::ReadyToExit { .. }
             | TraceEvent::Lost { .. }

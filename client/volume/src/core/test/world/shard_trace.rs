@@ -262,6 +262,7 @@ impl World {
             | TraceEvent::RsFlush { .. }
             | TraceEvent::Verify { .. }
             | TraceEvent::Slow { .. }
+            | TraceEvent::NoLongerSlow { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::Lost { .. }
             | TraceEvent::HeadBegun { .. }

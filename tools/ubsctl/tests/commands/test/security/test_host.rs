@@ -208,7 +208,9 @@ impl Connection {
         loop {
             match self.app.app_mut().events.pop_front() {
                 None => self.driver.run_once(&mut self.app),
-                Some(InitiatorEvent::NamespacesChanged { .. }) => {}
+                Some(
+                    InitiatorEvent::NamespacesChanged { .. } | InitiatorEvent::Stopping { .. },
+                ) => {}
                 Some(event) => return event,
             }
         }
