@@ -201,6 +201,7 @@ struct VolumeChange {
     s3Status :group { problem @60 :Text; idle @61 :Bool; }  # sent by the leader
     flatten @62 :Void;
     sliceFlattened @63 :UInt32;        # the NSID of a slice that has no parent
+    keepSlowReplicas @64 :Bool;        # level 14
   }
 }
 
@@ -302,6 +303,7 @@ struct NewVolume {
   avoid @10 :List(UInt32);
   sectorSize @11 :SectorSize; # level 13; an earlier metad ignores it, so clients check the level first
   s3Replica @12 :Text;       # the bucket of its S3 replica; empty: none. Level 13
+  keepSlowReplicas @13 :Bool; # level 14
 }
 
 struct Command {
@@ -380,6 +382,7 @@ struct Command {
     reportRevertedWithGateways :group { store @109 :UInt32; gateways @110 :List(UInt32); }  # level 13
     initSecureCluster :group { uuid @111 :Uuid; name @112 :Text; key @113 :UInt64; }        # level 13
     security @114 :Security.SecurityChange;                                                          # level 13
+    evacuateSlowStore @115 :UInt32;  # sent by the leader; level 14
   }
 }
 
@@ -458,6 +461,7 @@ struct DesiredAttachment {
   content @9 :Content;
   unverified @10 :Bool;      # `generations` come from a metadata backup
   ticket @11 :List(UInt8);   # for `epoch`; empty: none
+  keepSlowReplicas @12 :Bool;
 }
 
 struct DesiredMaintenance {
@@ -566,6 +570,11 @@ struct ResilverReport {
 
 enum ResilverOutcome { running @0; complete @1; failed @2; }
 
+struct SlowReplica {
+  volume @0 :Uuid;
+  store @1 :UInt32;
+}
+
 struct Report {
   from @0 :Reporter;
   run @1 :Uuid;              # identifies the reporting process
@@ -577,6 +586,7 @@ struct Report {
   client @7 :Uuid;           # the client ID with which the process sends commands; nil: not reported
   dataPath @8 :Security.DataPathReport;
   bootId @9 :Uuid;           # identifies the machine until it reboots; nil: not reported
+  slowReplicas @10 :List(SlowReplica);
 }
 
 # ---- views -------------------------------------------------------------------------------------
@@ -676,6 +686,17 @@ struct StoreView {
   address @13 :Text;         # empty: the server's address
   isReplaced @14 :Bool;      # it is offline, and its replicas will be replaced
   replacedInS @15 :UInt64;   # seconds until then; 0: the replacement has begun
+  isSlow @16 :Bool;          # `slow` is set
+  slow @17 :SlowStoreView;
+}
+
+struct SlowStoreView {
+  hostCount @0 :UInt32;      # the hosts that report the store
+  hosts @1 :List(Text);      # the first few of them
+  evacuated @2 :Bool;        # metad has begun to evacuate it
+  willBeEvacuated @3 :Bool;  # `evacuatedInS` is set
+  evacuatedInS @4 :UInt64;
+  obstacle @5 :Text;         # why metad does not evacuate it; empty: nothing prevents that
 }
 
 struct HostView {
@@ -753,6 +774,8 @@ struct VolumeView {
   cloneDepth @43 :UInt8;     # the number of parent volumes; 0: not a clone
   isFlattening @44 :Bool;    # `flatten` is set
   flatten @45 :FlattenView;
+  keepSlowReplicas @46 :Bool;
+  slowStores @47 :List(UInt32);  # as its host reports them
 }
 
 enum S3ReplicaState { waitingForBackup @0; unplaced @1; syncing @2; inSync @3; offline @4; removing @5; }

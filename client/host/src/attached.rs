@@ -117,6 +117,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             Request::Ticket(ticket) => {
                 self.volumes_mut().set_ticket(io, volume, ticket);
             }
+            Request::KeepSlowReplicas(keep) => {
+                self.volumes_mut().set_remove_slow(io, volume, !keep);
+            }
         }
         self.process_events(io);
     }
@@ -406,9 +409,11 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                 connection_error: error.map(|(server, reason)| (server, reason.to_string())),
             }
         });
+        let slow = status.stores.iter().filter(|(_, store)| store.slow);
         let event = HostEvent::Status {
             serving: status.serving,
             out_of_sync: out.collect(),
+            slow: slow.map(|(store, _)| store.real_id()).collect(),
             to_reconcile: status.regions_to_reconcile,
         };
         self.notify(volume, event);

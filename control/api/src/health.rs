@@ -58,6 +58,7 @@ pub enum Cause {
     Restoring,
     Unverified,
     NotReported,
+    SlowReplica,
 }
 
 impl Cause {
@@ -77,7 +78,8 @@ impl Cause {
             | Self::StoreFull
             | Self::Restoring
             | Self::Unverified
-            | Self::NotReported => Health::Degraded,
+            | Self::NotReported
+            | Self::SlowReplica => Health::Degraded,
         }
     }
 }
@@ -104,6 +106,7 @@ impl fmt::Display for Cause {
             Self::Restoring => "it is being restored, and some data is still only in the bucket",
             Self::Unverified => "its replicas have not been verified since metad was restored, so an attach may wait or fail",
             Self::NotReported => "a server has not reported its store to the leader of metad yet",
+            Self::SlowReplica => "a replica is on a slow store, which delays every write",
         })
     }
 }
@@ -236,9 +239,15 @@ fn degraded_cause(volume: &VolumeView, available: u8, possible: u8) -> Option<Ca
         Some(Cause::Restoring)
     } else if volume.unverified.is_some() {
         Some(Cause::Unverified)
+    } else if available < wanted || volume.slices.iter().any(is_unreported) {
+        Some(Cause::NotReported)
     } else {
-        (available < wanted || volume.slices.iter().any(is_unreported))
-            .then_some(Cause::NotReported)
+        let is_slow = |s: &SliceView| s.in_sync && volume.slow_stores.contains(&s.store.real_id());
+        volume
+            .slices
+            .iter()
+            .any(is_slow)
+            .then_some(Cause::SlowReplica)
     }
 }
 

@@ -19,6 +19,7 @@ mod question;
 pub mod resolver;
 mod s3_replica;
 mod security;
+mod slow_stores;
 mod upgrade;
 pub mod wall_clock;
 mod wire;
@@ -33,6 +34,7 @@ pub use security::{
     DaemonView, DataPathPeer, DataPathReport, HostSecrets, IdentityView, Issued, NewToken,
     PlaintextDataPeer, PlaintextPeer, Secret, SecurityView,
 };
+pub use slow_stores::{SlowReplica, SlowStoreView};
 pub use upgrade::{ProgramKind, ProgramView, UpgradeView};
 
 use control_state::{
@@ -349,6 +351,8 @@ pub struct ReportContents {
     /// Running and recently ended resilvers.
     pub resilvers: Vec<ResilverReport>,
     pub data_path: DataPathReport,
+    /// The slow stores of the volumes that a clientd has attached.
+    pub slow_replicas: Vec<SlowReplica>,
 }
 
 /// A report or a heartbeat.
@@ -362,7 +366,7 @@ pub struct Report {
     #[wire(name = turn)]
     pub version: u64,
     /// `Normal` for a heartbeat, which confirms that the contents of this version are still current.
-    #[wire(flag = contents, flat(stores, volumes, resilvers, data_path))]
+    #[wire(flag = contents, flat(stores, volumes, resilvers, data_path, slow_replicas))]
     pub contents: Option<ReportContents>,
     /// The [boot ID](machine::boot_id) of the daemon's machine. Releases up to 0.3 report nil.
     pub boot_id: Uuid,
@@ -451,6 +455,8 @@ pub struct StoreView {
     /// For an offline store, the seconds until its replicas are replaced. 0 means that the replacement has begun.
     #[wire(flag = is_replaced)]
     pub replaced_in_s: Option<u64>,
+    #[wire(flag = is_slow)]
+    pub slow: Option<SlowStoreView>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
@@ -575,6 +581,10 @@ pub struct VolumeView {
     /// Set while a clone is being flattened.
     #[wire(flag = is_flattening)]
     pub flatten: Option<FlattenView>,
+    /// Whether the volume keeps a replica that is much slower than the others, such as a distant one.
+    pub keep_slow_replicas: bool,
+    /// The stores that its host reports as slow, whether they are still in sync or not.
+    pub slow_stores: BTreeSet<StoreId>,
 }
 
 /// The named schedules of the cluster. Their progress is in [`VolumeView::runs`].

@@ -303,6 +303,7 @@ impl<'a> Rules<'a> {
             | Command::SetLevel { .. }
             | Command::DeclareStoreLost { .. }
             | Command::SetStoreAdminState { .. }
+            | Command::EvacuateSlowStore { .. }
             | Command::SetMember { .. }
             | Command::SetMaintenanceMode { .. }
             | Command::RestoreVolume { .. }
@@ -350,6 +351,7 @@ impl<'a> Rules<'a> {
             | VolumeChange::SnapshotOwner { .. }
             | VolumeChange::AcceptReverted(_)
             | VolumeChange::EndRevert
+            | VolumeChange::KeepSlowReplicas(_)
             | VolumeChange::S3Replica { .. }
             | VolumeChange::ReplicationWithS3 { .. }
             | VolumeChange::S3Status { .. } => false,

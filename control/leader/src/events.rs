@@ -3,7 +3,7 @@
 
 use crate::Leader;
 use control_api::{Liveness, Reporter, ResilverOutcome, ResilverReport};
-use control_state::{Command, State, Subject};
+use control_state::{Command, HostId, State, Subject};
 use shardmap::units::{ServerId, StoreId};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +18,9 @@ pub(crate) enum Event {
     CopyRefused(StoreId, ServerId),
     /// The automatic replacement of a store began.
     StoreReplacementBegan(StoreId),
+    /// Hosts began to report a store as slow, and this is one of them.
+    StoreSlow(StoreId, HostId),
+    StoreNoLongerSlow(StoreId),
 }
 
 impl Leader {
@@ -59,6 +62,18 @@ fn describe(state: &State, event: &Event) -> (Subject, String) {
             let text = format!(
                 "{name} has been offline for too long: its replicas are being replaced on other stores"
             );
+            (Subject::Store(*store), text)
+        }
+        Event::StoreSlow(store, host) => {
+            let (name, host) = (state.store_name(*store), state.host_name(*host));
+            let text = format!(
+                "{name} is slow, as reported by host {host}: check its disk and its network, or move its replicas \
+                 with `ubsctl store evacuate {store}`"
+            );
+            (Subject::Store(*store), text)
+        }
+        Event::StoreNoLongerSlow(store) => {
+            let text = format!("{} is no longer reported as slow", state.store_name(*store));
             (Subject::Store(*store), text)
         }
         Event::ResilverBegan(r) => {

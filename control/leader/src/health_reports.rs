@@ -4,12 +4,13 @@
 use crate::Program;
 use crate::events::Event;
 use crate::move_progress::MoveProgress;
+use crate::slow_time::SlowTime;
 use crate::store_outages::Outages;
 use control_api::{
     DataPathPeer, DataPathReport, Liveness, Report, ReportContents, Reporter, ResilverOutcome,
-    ResilverReport, StoreHealth, StoreReport, VolumeReport,
+    ResilverReport, SlowReplica, StoreHealth, StoreReport, VolumeReport,
 };
-use control_state::{ClientId, limits};
+use control_state::{ClientId, HostId, limits};
 use shardmap::units::{Generation, Moment, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -89,6 +90,7 @@ pub(crate) struct HealthReports {
     /// Which server offered a copy of a store that another server serves, and when.
     copies: BTreeMap<StoreId, (ServerId, Moment)>,
     pub(crate) outages: Outages,
+    pub(crate) slow_time: SlowTime,
     pub(crate) move_progress: MoveProgress,
     /// When a store last had no free capacity for a volume that was moving to it.
     too_small: BTreeMap<(VolumeId, StoreId), Moment>,
@@ -209,6 +211,12 @@ impl HealthReports {
             return Ok(());
         };
         check_data_path(&c.data_path)?;
+        let (slow, max) = (c.slow_replicas.len(), SlowReplica::REPORTED_MAX);
+        if slow > max {
+            return Err(format!(
+                "the report has {slow} slow replicas; the maximum is {max}"
+            ));
+        }
         let restore_failures = || c.stores.iter().flat_map(|s| &s.not_restored);
         let s3_slices = || c.stores.iter().flat_map(|s| &s.s3_slices);
         if s3_slices().count() > REPORT_S3_SLICES_MAX {
@@ -516,6 +524,13 @@ impl HealthReports {
             .volumes
             .iter()
             .find(|v| v.volume == volume)
+    }
+
+    /// Returns the slow replicas in a host's last report, unless the host is offline.
+    pub(crate) fn slow_replicas(&self, host: HostId) -> &[SlowReplica] {
+        let last = self.reports.get(&Reporter::Host(host));
+        let current = last.filter(|last| last.liveness != Liveness::Offline);
+        current.map_or(&[], |last| &last.contents.slow_replicas)
     }
 
     pub(crate) fn running_resilvers(&self) -> impl Iterator<Item = &ResilverReport> {

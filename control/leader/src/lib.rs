@@ -17,6 +17,7 @@
 //!
 //! A store is replaced in three steps. `store_outages.rs` measures how long it has been offline, `store_replacement.rs`
 //! decides when that is too long, and `moves.rs` then moves its replicas to other stores.
+//! For a store that is slow, `slow_time.rs` measures and `slow_stores.rs` decides.
 
 pub mod access;
 mod command_admission;
@@ -39,6 +40,8 @@ mod periodic_duties;
 mod retained_snapshots;
 mod reverted_stores;
 mod s3_replicas;
+mod slow_stores;
+mod slow_time;
 mod store_outages;
 mod store_replacement;
 pub mod tickets;

@@ -139,6 +139,7 @@ impl LeaderView<'_> {
         });
         let (stores, next) = page.select(stores.map(|(id, s)| (*id, s)), |_| 1)?;
         let replaced_in_ns = self.ns_until_replacement();
+        let slow_reports = self.slow_reports();
         let view = |(id, s): (StoreId, &Store)| {
             let here = || self.state.slices.by_key(SliceKey::Store(id));
             StoreView {
@@ -155,6 +156,7 @@ impl LeaderView<'_> {
                 admin_state: s.admin_state,
                 address: self.state.address_of(s),
                 replaced_in_s: replaced_in_ns.get(&id).map(|ns| ns.div_ceil(1_000_000_000)),
+                slow: self.slow_store_view(id, &slow_reports),
             }
         };
         Some((stores.into_iter().map(view).collect(), next))
@@ -227,6 +229,7 @@ impl LeaderView<'_> {
         let host_or_server = user.map(Reporter::Host);
         let reporter = host_or_server.or(resilver_server.map(Reporter::Server));
         let domain = self.state.domain_of(volume);
+        let restore = volume.instant_restore.as_ref();
         VolumeView {
             id,
             name: volume.name.clone(),
@@ -270,11 +273,7 @@ impl LeaderView<'_> {
             published_on: volume.published.map(host).unwrap_or_default(),
             begins_with: volume.clone_of,
             domain: domain.map(ToString::to_string).unwrap_or_default(),
-            restores_from: volume
-                .instant_restore
-                .as_ref()
-                .map(|arriving| arriving.backup.clone())
-                .unwrap_or_default(),
+            restores_from: restore.map(|r| r.backup.clone()).unwrap_or_default(),
             backups: volume.backups.iter().map(backup_view).collect(),
             unverified: self.verification_blockers(id, volume),
             via: volume.via,
@@ -284,6 +283,8 @@ impl LeaderView<'_> {
             s3_replica: self.s3_replica(id, volume),
             clone_depth: u8::try_from(self.state.clone_depth(volume)).unwrap_or(u8::MAX),
             flatten: self.flatten_progress(volume),
+            keep_slow_replicas: volume.keep_slow_replicas,
+            slow_stores: self.slow_stores_of(id, volume),
         }
     }
 

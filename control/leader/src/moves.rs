@@ -107,7 +107,7 @@ impl LeaderView<'_> {
         Ok(all.iter().map(|m| self.move_view(m, &seen.full)).collect())
     }
 
-    fn plan_input(&self) -> PlanInput {
+    pub(crate) fn plan_input(&self) -> PlanInput {
         let reports = self.health.stores();
         let held = |r: &StoreReport| {
             let slices = r.held.iter().take(HELD_SLICES_MAX);
@@ -127,7 +127,7 @@ impl LeaderView<'_> {
         let replaced = self.stores_to_replace();
         PlanInput {
             lost: lost.copied().chain(replaced.iter().copied()).collect(),
-            avoid: self.stores_to_avoid(),
+            avoid: &self.stores_to_avoid() | &self.slow_stores_to_avoid(),
             rebalance: false,
             replication: None,
             thorough: false,

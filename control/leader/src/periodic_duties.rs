@@ -3,7 +3,7 @@
 //! Most duties scan all volumes, and the leader has one thread. Each tick therefore runs one duty only, and the driver
 //! serves clients between two ticks.
 
-use crate::{Leader, Time, store_replacement};
+use crate::{Leader, Time, slow_stores, store_replacement};
 use control_state::{Command, State};
 use shardmap::units::Moment;
 
@@ -22,6 +22,7 @@ enum Duty {
     DropRetainedSnapshots,
     EndMaintenanceMode,
     TrackOfflineStores,
+    TrackSlowStores,
     RecordS3Status,
     TrackMoves,
     AdvanceMoves,
@@ -33,6 +34,7 @@ const ROUND: &[Duty] = &[
     Duty::DropRetainedSnapshots,
     Duty::EndMaintenanceMode,
     Duty::TrackOfflineStores,
+    Duty::TrackSlowStores,
     Duty::RecordS3Status,
     Duty::TrackMoves,
     Duty::AdvanceMoves,
@@ -160,6 +162,10 @@ impl Leader {
                 let events = store_replacement::track_offline_stores(&mut self.health, state, now);
                 self.events.extend(events);
                 Vec::new()
+            }
+            Duty::TrackSlowStores => {
+                let (health, events) = (&mut self.health, &mut self.events);
+                Vec::from_iter(slow_stores::track_slow_stores(health, state, now, events))
             }
             Duty::RecordS3Status => self.view(state, now).record_s3_status(),
             Duty::TrackMoves => {

@@ -117,6 +117,9 @@ pub struct NewVolume {
     /// The bucket of the volume's S3 replica, or empty if it has none.
     #[serde(with = "Since::<13>")]
     pub s3_replica: String,
+    /// Whether the volume keeps a replica that is much slower than the others, such as a distant one.
+    #[serde(with = "Since::<14>")]
+    pub keep_slow_replicas: bool,
 }
 
 impl NewVolume {
@@ -136,6 +139,7 @@ impl NewVolume {
             avoid: BTreeSet::new(),
             sector_size: SectorSize::default(),
             s3_replica: String::new(),
+            keep_slow_replicas: false,
         }
     }
 }
@@ -443,6 +447,10 @@ pub enum Command {
     },
     /// Change the security mode, the identities or the cluster keys.
     Security(SecurityChange),
+    /// Drain a store that hosts have reported as slow for too long. The leader proposes this.
+    EvacuateSlowStore {
+        store: StoreId,
+    },
 }
 
 /// The change that [`Command::ChangeVolume`] makes. Append new variants.
@@ -613,6 +621,8 @@ pub enum VolumeChange {
     Flatten,
     /// A storaged reports that this slice of a clone has no parent.
     SliceFlattened(Nsid),
+    /// Choose whether the volume keeps a replica that is much slower than the others.
+    KeepSlowReplicas(bool),
 }
 
 /// The requested replication of a volume: the number of replicas, their failure domain and the stride.
@@ -754,6 +764,8 @@ pub enum Change {
     VolumeChanged(VolumeId, VolumeEvent),
     /// The operator changed a store's admin state.
     StoreAdminState(StoreId, AdminState),
+    /// The leader began to evacuate a slow store.
+    SlowStoreDraining(StoreId),
     Schedule(String, ScheduleEvent),
     /// The security state changed: the kind of the event, and its text.
     Security(&'static str, String),
@@ -819,6 +831,8 @@ pub enum VolumeEvent {
     Flattened(String),
     /// A restored metad has found that the stores no longer have the snapshot of which the volume was a clone.
     ParentMissing(String),
+    /// The volume now keeps its slow replicas, or no longer does.
+    KeepSlowReplicas(bool),
 }
 
 /// A stage of a rollback.

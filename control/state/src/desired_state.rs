@@ -122,6 +122,8 @@ pub struct DesiredAttachment {
     pub unverified: bool,
     /// The ticket for `epoch`, or empty. The leader adds it for a host that has proved its identity.
     pub ticket: Vec<u8>,
+    /// Whether the volume keeps a replica that is much slower than the others, such as a distant one.
+    pub keep_slow_replicas: bool,
 }
 
 impl DesiredAttachment {
@@ -328,6 +330,7 @@ pub fn attachments_of_host(state: &State, host: HostId) -> Vec<DesiredAttachment
                 generations: volume.generations(),
                 unverified: !volume.verified,
                 ticket: Vec::new(),
+                keep_slow_replicas: volume.keep_slow_replicas,
             })
         })
         .collect()

@@ -212,6 +212,9 @@ pub struct Store {
     /// The store's own address, if it differs from its server's because the server has several reactors.
     #[serde(with = "Since::<12>")]
     pub address: Option<SocketAddr>,
+    /// The leader set it to draining because it was slow. Cleared when the operator sets its admin state.
+    #[serde(with = "Since::<14>")]
+    pub evacuated_as_slow: bool,
 }
 
 /// The prefix of a clientd's NQN, which is followed by its UUID. No other host may use this prefix.

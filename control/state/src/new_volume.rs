@@ -53,6 +53,7 @@ impl Volume {
             s3_replica: None,
             flatten: None,
             reads: ReadNumbers::default(),
+            keep_slow_replicas: false,
         }
     }
 }

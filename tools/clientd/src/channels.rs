@@ -176,6 +176,7 @@ mod test {
         let status = VolumeEvent::Status {
             serving,
             out_of_sync,
+            slow: [].into(),
             to_reconcile: 0,
         };
         Notice::Volume(VOLUME, status)

@@ -424,6 +424,7 @@ impl Control {
         reporter.update(ReportContents {
             volumes,
             resilvers: self.resilvers.reports(),
+            slow_replicas: self.host.slow_replicas(),
             ..ReportContents::default()
         });
     }

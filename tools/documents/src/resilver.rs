@@ -4,12 +4,12 @@
 use control_api::{ResilverOutcome, ResilverReport, ResilverView};
 use serde_json::{Value, json};
 
-/// Estimates the remaining seconds from the rate so far. Returns `None` if the resilver is not running or has no rate
-/// yet.
+/// Estimates the remaining seconds from the recent rate, rounded up. Returns `None` if the resilver is not running or
+/// has no rate.
 pub fn eta_s(report: &ResilverReport) -> Option<u64> {
     let left = report.total_bytes.saturating_sub(report.done_bytes);
     let running = report.outcome == ResilverOutcome::Running;
-    left.checked_div(report.bytes_per_s).filter(|_| running)
+    (running && report.bytes_per_s > 0).then(|| left.div_ceil(report.bytes_per_s))
 }
 
 /// Returns `running`, `complete` or `failed`.

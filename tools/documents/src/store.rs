@@ -37,6 +37,13 @@ pub fn to_json(s: &StoreView) -> Value {
         "cordoned": s.admin_state != AdminState::Active,
         "draining": s.admin_state == AdminState::Draining,
         "replacedInSeconds": s.replaced_in_s,
+        "slow": s.slow.as_ref().map(|slow| json!({
+            "hostCount": slow.host_count,
+            "hosts": slow.hosts,
+            "evacuated": slow.evacuated,
+            "evacuatedInSeconds": slow.evacuated_in_s,
+            "obstacle": Some(&slow.obstacle).filter(|text| !text.is_empty()),
+        })),
         "scrub": s.report.as_ref().map(|r| json!({
             "passBytes": r.scrub.pass_bytes,
             "passedUnixMs": r.scrub.passed_unix_ms,

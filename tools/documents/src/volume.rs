@@ -122,6 +122,7 @@ pub fn to_json(v: &VolumeView) -> Value {
                 "joining": s.joining,
                 "leaving": s.leaving,
                 "full": s.full,
+                "slow": v.slow_stores.contains(&s.store.real_id()),
                 "s3": s.layer.is_s3(),
                 "serverLiveness": format!("{:?}", s.liveness).to_lowercase(),
             })
@@ -135,6 +136,7 @@ pub fn to_json(v: &VolumeView) -> Value {
         "sectorSize": v.sector_size.bytes(),
         "replicas": v.map.replicas(),
         "minInSync": v.min_in_sync,
+        "slowReplicas": slow_replicas(v),
         "stride": v.map.stride(),
         "domain": v.domain,
         "layout": format!("{:?}", v.map.shape.layout).to_lowercase(),
@@ -166,6 +168,15 @@ pub fn to_json(v: &VolumeView) -> Value {
     add_flatten(&mut document, v);
     add_health(&mut document, v);
     document
+}
+
+/// Returns what the volume does with a slow replica: `keep` or `remove`.
+pub const fn slow_replicas(v: &VolumeView) -> &'static str {
+    if v.keep_slow_replicas {
+        "keep"
+    } else {
+        "remove"
+    }
 }
 
 fn add_flatten(document: &mut Value, v: &VolumeView) {

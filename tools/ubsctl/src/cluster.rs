@@ -33,8 +33,8 @@ pub(crate) enum Verb {
         /// Keep deleted volumes in the trash for this long, such as 7d. With 0s, they are deleted immediately.
         #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
         keep_deleted: Option<u64>,
-        /// Rebuild a store's replicas elsewhere after it has been offline or faulted for this long, such as 1h. With
-        /// 0s, stores are never replaced automatically.
+        /// Rebuild a store's replicas elsewhere after it has been offline, faulted or slow for this long, such as 1h.
+        /// With 0s, stores are never replaced automatically.
         #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
         replace_after: Option<u64>,
     },

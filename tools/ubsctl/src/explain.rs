@@ -11,6 +11,7 @@ use crate::output::{Format, document, print_line, size, time};
 use crate::problem::Problem;
 use crate::recovery::{how_to_delete, verification_problems};
 use crate::s3_replica;
+use crate::slow_stores::replica_problem;
 use crate::volume::flatten;
 use control_api::health::{assess, awaits_acceptance, blocking_growth, in_sync_replicas};
 use control_api::{
@@ -372,7 +373,11 @@ fn replica_problems(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<Problem>
             let problems = problems
                 .chain(not_served(v, cluster))
                 .chain(full_stores(v, cluster));
-            problems.chain(on_one_server(v)).collect()
+            let slow = v
+                .slices
+                .iter()
+                .filter_map(|s| replica_problem(v, s, cluster.stores));
+            problems.chain(slow).chain(on_one_server(v)).collect()
         }
         // A host that waits to attach the volume is expected here, and is not a problem.
         Phase::RollingBack => {
@@ -639,6 +644,9 @@ pub(crate) fn out_of_sync(v: &VolumeView, s: &SliceView, cluster: ClusterContext
     if let Some(r) = running {
         let percent = r.report.done_bytes * 100 / r.report.total_bytes.max(1);
         return Problem::new(who, format!("its resilver is at {percent} %"));
+    }
+    if let Some(slow) = replica_problem(v, s, cluster.stores) {
+        return slow;
     }
     match s.liveness {
         Liveness::Online if v.held_by.is_empty() && v.resilver_server.is_empty() => {

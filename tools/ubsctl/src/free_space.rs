@@ -96,6 +96,7 @@ pub(crate) mod test {
             admin_state: AdminState::Active,
             address: None,
             replaced_in_s: None,
+            slow: None,
         }
     }
 

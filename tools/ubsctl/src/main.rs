@@ -38,6 +38,7 @@ mod s3_replica;
 mod schedule;
 mod security;
 mod server;
+mod slow_stores;
 mod snapshot;
 mod space;
 mod status;

@@ -9,7 +9,9 @@ use crate::lookup::named;
 use crate::output::{Format, Row, print_line, print_list, size, time};
 use crate::s3_replica;
 use clap::Subcommand;
-use control_api::{Filter, ResilverOutcome, ResilverView, Resilvers, SliceView, VolumeView};
+use control_api::{
+    Filter, ResilverOutcome, ResilverReport, ResilverView, Resilvers, SliceView, VolumeView,
+};
 use control_state::Phase;
 use documents::resilver::{eta_s, state, to_json};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -73,6 +75,12 @@ pub(crate) fn eta(s: u64) -> String {
         (0, min, s) => format!("{min} min {s} s"),
         (h, min, _) => format!("{h} h {min} min"),
     }
+}
+
+/// Formats the rate of a resilver and its remaining time, if that is known.
+pub(crate) fn rate_and_eta(report: &ResilverReport) -> String {
+    let left = eta_s(report).map(|s| format!(", {} left", eta(s)));
+    format!("{}/s{}", size(report.bytes_per_s), left.unwrap_or_default())
 }
 
 /// Identifies a resilver by its volume, its target store and its start time.
@@ -365,10 +373,7 @@ impl ResilverDisplay {
 
     fn update(&mut self, r: &ResilverView) {
         let report = r.report;
-        let mut rate = format!("{}/s", size(report.bytes_per_s));
-        if let Some(left) = eta_s(&report) {
-            rate += &format!(", {} left", eta(left));
-        }
+        let rate = rate_and_eta(&report);
         if let Some(bar) = &self.bar {
             bar.set_length(report.total_bytes);
             bar.set_position(report.done_bytes);
@@ -416,7 +421,7 @@ mod test {
             let running = vec![ResilverView {
                 volume_name: "v".into(),
                 store_name: "store-1 on s1".into(),
-                report: control_api::ResilverReport {
+                report: ResilverReport {
                     volume: VolumeId([1; 16]),
                     store: ReplicaId(1),
                     started_unix_ms,
@@ -437,6 +442,33 @@ mod test {
         assert!(!has_copied(1, 20), "stalled");
         assert!(!has_copied(2, 0), "restarted");
         assert!(has_copied(2, 5));
+    }
+
+    #[test]
+    fn only_a_resilver_that_advances_has_a_remaining_time() {
+        for (outcome, bytes_per_s, cell, seconds) in [
+            (ResilverOutcome::Running, 10, "1 min 31 s", Some(91)),
+            (ResilverOutcome::Running, 0, "-", None),
+            (ResilverOutcome::Failed, 10, "-", None),
+        ] {
+            let row = row(&ResilverView {
+                volume_name: "v".into(),
+                store_name: "store-1 on s1".into(),
+                report: ResilverReport {
+                    volume: VolumeId([1; 16]),
+                    store: ReplicaId(1),
+                    started_unix_ms: 1,
+                    done_bytes: 99,
+                    total_bytes: 1000,
+                    bytes_per_s,
+                    outcome,
+                    ended_unix_ms: 0,
+                    generation: shardmap::units::Generation(0),
+                },
+            });
+            assert_eq!(row.cells[6], cell);
+            assert_eq!(row.json["etaSeconds"].as_u64(), seconds);
+        }
     }
 
     #[test]

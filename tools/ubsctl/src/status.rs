@@ -7,6 +7,7 @@ use crate::doctor::{self, Finding, Level};
 use crate::failure::Failure;
 use crate::listings::{Listings, MemberReply, check_access};
 use crate::output::{Format, document, print_line, size};
+use crate::resilver::rate_and_eta;
 use crate::security;
 use control_api::Liveness;
 use control_api::health::{Health, assess};
@@ -238,10 +239,10 @@ fn print(summary: &Summary) {
     }
     for r in &s.resilvers.running {
         let percent = r.report.done_bytes * 100 / r.report.total_bytes.max(1);
-        let rate = size(r.report.bytes_per_s);
+        let rate = rate_and_eta(&r.report);
         let (volume, store) = (&r.volume_name, &r.store_name);
         print_line(&format!(
-            "resilver  {volume} to {store}: {percent} %, {rate}/s"
+            "resilver  {volume} to {store}: {percent} %, {rate}"
         ));
     }
     print_findings(&summary.findings);

@@ -358,6 +358,10 @@ fn detail(s: &StoreView) -> Detail {
         ),
         ("provisioned", size(s.provisioned_bytes)),
         ("slices", s.slices.to_string()),
+        (
+            "slow",
+            crate::slow_stores::summary(s).unwrap_or_else(|| "-".into()),
+        ),
         ("scrub", s.report.as_ref().map_or_else(|| "-".into(), scrub)),
         ("note", or_dash(s.report.as_ref().map_or("", |r| &r.note))),
     ];

@@ -4,7 +4,8 @@
 use control_state::{DataPathPolicy, DesiredAttachment};
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::{AttachGrant, SliceAddress};
-use shardmap::units::{Epoch, ReplicaId, VolumeId};
+use shardmap::units::{Epoch, ReplicaId, StoreId, VolumeId};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use volume::PathPolicy;
 
@@ -56,6 +57,8 @@ pub enum VolumeEvent {
     Status {
         serving: bool,
         out_of_sync: Vec<OutOfSync>,
+        /// The stores that are much slower than the others, whether they are in sync or not.
+        slow: BTreeSet<StoreId>,
         /// The number of regions that must be reconciled before stores are resilvered.
         to_reconcile: u64,
     },
@@ -110,4 +113,6 @@ pub enum Request {
     Slices(Vec<SliceAddress>),
     /// A ticket that replaces the one in the grant, after security has begun or the cluster key was rotated.
     Ticket(Vec<u8>),
+    /// Whether to keep a replica that is much slower than the others. A new attachment does not.
+    KeepSlowReplicas(bool),
 }

@@ -6,7 +6,7 @@ use super::placement;
 use super::planned_stop::PlannedStop;
 use super::security::Security;
 use super::volume_state::{Attachment, Stage, VolumeState};
-use control_api::{VolumeHealth, VolumeReport, connection_errors};
+use control_api::{SlowReplica, VolumeHealth, VolumeReport, connection_errors};
 use control_state::DesiredAttachment;
 use shardmap::grant::AttachGrant;
 use shardmap::units::{Epoch, Moment, ReplicaId, VolumeId};
@@ -93,6 +93,16 @@ impl Host {
             note: state.note(),
         };
         self.volumes.iter().map(report).collect()
+    }
+
+    /// Returns the slow replicas of the attached volumes, for the report to metad.
+    pub fn slow_replicas(&self) -> Vec<SlowReplica> {
+        let all = self.volumes.keys().flat_map(|&volume| {
+            let working = self.attachment_of(volume).filter(|a| !a.failed);
+            let stores = working.into_iter().flat_map(|a| &a.slow_stores);
+            stores.map(move |&store| SlowReplica { volume, store })
+        });
+        all.take(SlowReplica::REPORTED_MAX).collect()
     }
 
     pub fn attached(&self, volume: VolumeId) -> Option<Epoch> {
@@ -231,7 +241,7 @@ impl Host {
         self.pass_ticket(volume, out);
     }
 
-    /// Passes metad's changes of snapshots, slices, ticket and size to an attached volume.
+    /// Passes metad's changes of snapshots, slices, ticket, settings and size to an attached volume.
     fn pass_changes(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
         self.pass_generations(volume, out);
         self.pass_slices(volume, out);
@@ -239,6 +249,10 @@ impl Host {
         let Some((desired, attachment)) = self.attachment(volume) else {
             return;
         };
+        let keep = desired.keep_slow_replicas;
+        if std::mem::replace(&mut attachment.keep_slow_replicas, keep) != keep {
+            out.push(Effect::Request(volume, Request::KeepSlowReplicas(keep)));
+        }
         if attachment.size_blocks < desired.size_blocks {
             attachment.size_blocks = desired.size_blocks;
             attachment.not_grown = None;
@@ -435,8 +449,12 @@ impl Host {
             VolumeEvent::Status {
                 serving,
                 out_of_sync,
+                slow,
                 to_reconcile,
             } => {
+                if let Some(attachment) = state.attachment() {
+                    attachment.slow_stores = slow;
+                }
                 // While the host retries an attach, the note keeps the reason of the last failure.
                 let is_attaching = !serving && state.health == VolumeHealth::Attaching;
                 if !state.has_failed() && !is_attaching {

@@ -16,6 +16,7 @@ mod placement;
 mod planned_stop;
 mod readiness;
 mod security;
+mod slow_stores;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
 const EPOCH: Epoch = Epoch(1);
@@ -35,6 +36,7 @@ fn desired(wanted: bool) -> DesiredAttachment {
         generations: VolumeGenerations::default(),
         unverified: false,
         ticket: Vec::new(),
+        keep_slow_replicas: false,
     }
 }
 
@@ -211,6 +213,7 @@ fn the_reason_of_a_failed_attach_is_reported_until_the_volume_serves() {
         fixture.on(VolumeEvent::Status {
             serving,
             out_of_sync: vec![],
+            slow: [].into(),
             to_reconcile: 0,
         });
         assert_eq!(fixture.note(), note);
@@ -432,6 +435,7 @@ fn the_reason_for_a_missing_device_is_reported_until_the_next_attempt() {
     fixture.on(VolumeEvent::Status {
         serving: true,
         out_of_sync: vec![],
+        slow: [].into(),
         to_reconcile: 0,
     });
     fixture.on(VolumeEvent::Detached);
@@ -449,6 +453,7 @@ fn the_connection_error_of_a_store_that_is_out_of_sync_is_reported() {
             store: ReplicaId(3),
             connection_error,
         }],
+        slow: [].into(),
         to_reconcile: 0,
     });
     assert_eq!(
@@ -485,6 +490,7 @@ fn a_failed_resize_is_reported_whenever_there_is_no_other_note() {
         fixture.on(VolumeEvent::Status {
             serving: true,
             out_of_sync,
+            slow: [].into(),
             to_reconcile: 0,
         });
         assert_eq!(fixture.note(), note);
@@ -556,6 +562,7 @@ fn a_failed_device_is_reported_as_failed_regardless_of_its_stores() {
     fixture.on(VolumeEvent::Status {
         serving: false,
         out_of_sync: vec![],
+        slow: [].into(),
         to_reconcile: 0,
     });
     let report = fixture.report();

@@ -4,7 +4,8 @@
 use control_api::VolumeHealth;
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::{AttachGrant, SliceAddress};
-use shardmap::units::{Epoch, Moment};
+use shardmap::units::{Epoch, Moment, StoreId};
+use std::collections::BTreeSet;
 
 /// The backoff before a failed attach is retried.
 const ATTACH_BACKOFF: Backoff = Backoff::new(500, 30_000);
@@ -60,6 +61,9 @@ pub(crate) struct Attachment {
     pub(crate) slices: Vec<SliceAddress>,
     /// Empty if there is none.
     pub(crate) ticket: Vec<u8>,
+    pub(crate) keep_slow_replicas: bool,
+    /// The stores that the volume currently finds slow.
+    pub(crate) slow_stores: BTreeSet<StoreId>,
     /// The device returns errors, regardless of the state of the stores.
     pub(crate) failed: bool,
     /// Why the detach was refused, for as long as it is still wanted.
@@ -77,6 +81,8 @@ impl Attachment {
             size_blocks: granted.map.size_blocks,
             slices: granted.slices.clone(),
             ticket: granted.ticket.clone(),
+            keep_slow_replicas: false,
+            slow_stores: BTreeSet::new(),
             failed: false,
             refusal: None,
             not_grown: None,

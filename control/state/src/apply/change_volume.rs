@@ -116,6 +116,7 @@ impl Step<'_> {
             V::S3Status { problem, idle } => self.set_s3_status(id, problem, idle),
             V::Flatten => self.flatten(id),
             V::SliceFlattened(nsid) => self.slice_flattened(id, nsid),
+            V::KeepSlowReplicas(keep) => self.keep_slow_replicas(id, keep),
         }
     }
 
@@ -332,6 +333,7 @@ fn used_by(command: &Command) -> Vec<VolumeId> {
             VolumeChange::Rename(_)
             | VolumeChange::Label(_)
             | VolumeChange::MinInSync(_)
+            | VolumeChange::KeepSlowReplicas(_)
             | VolumeChange::Replication { .. }
             | VolumeChange::ReplicationWithS3 { .. }
             | VolumeChange::S3Replica { .. }

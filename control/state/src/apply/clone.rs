@@ -51,6 +51,7 @@ impl Step<'_> {
         }
         let volume = Volume {
             min_in_sync: parent.min_in_sync,
+            keep_slow_replicas: parent.keep_slow_replicas,
             isr,
             clone_of: Some(origin),
             content,

@@ -213,6 +213,7 @@ impl Step<'_> {
                 open_id: OpenId::default(),
                 admin_state: AdminState::Active,
                 address: new.address,
+                evacuated_as_slow: false,
             };
             self.state.stores.insert(id, store);
             self.emit(Change::StoreRegistered(id));
@@ -365,6 +366,7 @@ impl Step<'_> {
         let Some(found) = self.state.stores.get_mut(&store) else {
             return Err(Refusal::not_found("store", store));
         };
+        found.evacuated_as_slow = false;
         if std::mem::replace(&mut found.admin_state, admin_state) != admin_state {
             self.emit(Change::StoreAdminState(store, admin_state));
         }

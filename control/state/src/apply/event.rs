@@ -89,6 +89,7 @@ fn describe(state: &State, change: &Change) -> Description {
             let ([_, kind], what) = admin_state_event(*admin_state);
             store(state, *id, kind, what)
         }
+        Change::SlowStoreDraining(id) => slow_store_draining(state, *id),
         Change::StoreRegistered(id) => store(state, *id, "StoreRegistered", "joined"),
         Change::StoreChanged(id) => store(state, *id, "StoreChanged", "changed"),
         Change::HostRegistered(id) => host(state, *id, "HostRegistered", "joined"),
@@ -332,8 +333,22 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
             format!("no longer depends on {snapshot}"),
         ),
         VolumeEvent::ParentMissing(snapshot) => parent_missing(snapshot),
+        VolumeEvent::KeepSlowReplicas(keep) => keep_slow_replicas(*keep),
     };
     volume(state, id, kind, &what)
+}
+
+fn keep_slow_replicas(keep: bool) -> (&'static str, String) {
+    let verb = if keep { "keeps" } else { "removes" };
+    ("VolumeSlowReplicas", format!("now {verb} slow replicas"))
+}
+
+fn slow_store_draining(state: &State, id: StoreId) -> Description {
+    let what = format!(
+        "has been slow for too long: its replicas are moving to other stores; `ubsctl store uncordon {id}` returns \
+         it to service"
+    );
+    store(state, id, "SlowStoreDraining", &what)
 }
 
 fn parent_missing(snapshot: &str) -> (&'static str, String) {

@@ -33,6 +33,7 @@ mod rollback;
 mod s3_replica;
 mod schedule;
 mod security;
+mod slow_stores;
 mod snapshot;
 mod snapshot_owner;
 mod view;
@@ -334,6 +335,7 @@ impl Step<'_> {
                 self.init_secure_cluster(uuid, name, key, level)
             }
             Command::Security(change) => self.change_security(change),
+            Command::EvacuateSlowStore { store } => self.evacuate_slow_store(store),
         }
     }
 

@@ -296,6 +296,7 @@ impl Step<'_> {
         let volume = Volume {
             slices,
             min_in_sync: new.min_in_sync,
+            keep_slow_replicas: new.keep_slow_replicas,
             open_access: new.open_access,
             content,
             sector_size: new.sector_size,

@@ -241,6 +241,9 @@ pub struct Volume {
     pub flatten: Option<BTreeSet<Nsid>>,
     #[serde(with = "Since::<13>")]
     pub reads: ReadNumbers,
+    /// Whether the volume keeps a replica that is much slower than the others, such as a distant one.
+    #[serde(with = "Since::<14>")]
+    pub keep_slow_replicas: bool,
 }
 
 /// The schedule and the latest backup of a volume in one bucket.

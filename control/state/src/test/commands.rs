@@ -207,6 +207,7 @@ fn any_change() -> impl Strategy<Value = Command> {
         proptest::collection::btree_set((1u32..4).prop_map(Generation), 0..3)
             .prop_map(VolumeChange::AcceptReverted),
         Just(VolumeChange::EndRevert),
+        any::<bool>().prop_map(VolumeChange::KeepSlowReplicas),
         (1u64..4, 1u32..4).prop_map(|(epoch, store)| VolumeChange::RecreateReplica {
             epoch: Epoch(epoch),
             store: ReplicaId(store),
@@ -383,6 +384,7 @@ fn any_removal() -> impl Strategy<Value = Command> {
     prop_oneof![
         (0u32..6).prop_map(|h| Command::RemoveHost { host: HostId(h) }),
         (0u32..7).prop_map(|s| Command::RemoveStore { store: StoreId(s) }),
+        (0u32..7).prop_map(|s| Command::EvacuateSlowStore { store: StoreId(s) }),
         (0u32..6).prop_map(|s| Command::RemoveServer {
             server: ServerId(s)
         }),

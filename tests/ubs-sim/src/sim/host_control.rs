@@ -155,6 +155,7 @@ impl Sim {
                 Request::Detach
                 | Request::PrepareExit
                 | Request::Generations(_)
+                | Request::KeepSlowReplicas(_)
                 | Request::Ticket(_),
                 _,
             ) => {}

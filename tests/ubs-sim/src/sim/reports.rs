@@ -150,6 +150,7 @@ impl Sim {
                     volumes: host.control.reports(),
                     resilvers: host.reporting.resilvers.reports(),
                     data_path: control_api::DataPathReport::default(),
+                    slow_replicas: host.control.slow_replicas(),
                 };
                 Some((Reporter::Host(host.id?), contents))
             }
@@ -190,6 +191,7 @@ impl Sim {
             volumes: volumes.collect(),
             resilvers: server.reporting.resilvers.reports(),
             data_path: self.data_path_report(index),
+            slow_replicas: Vec::new(),
         };
         Some((from, contents))
     }

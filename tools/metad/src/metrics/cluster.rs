@@ -2,7 +2,7 @@
 //! them.
 
 use control_api::health::Health;
-use control_api::{Liveness, MoveStage, ServerView, StoreHealth, StoreView};
+use control_api::{Liveness, MoveStage, ServerView, SlowStoreView, StoreHealth, StoreView};
 use control_node::ClusterHealth;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -46,15 +46,11 @@ pub(super) fn register(registry: &mut Registry, cluster: &ClusterHealth) {
     );
 
     let store = |s: &StoreView| {
-        let labels = vec![
-            ("store", s.id.to_string()),
-            ("server", s.server_name.clone()),
-        ];
         let is_faulted = s
             .report
             .as_ref()
             .is_some_and(|r| r.health == StoreHealth::Faulted);
-        (labels, usize::from(is_faulted))
+        (store_labels(s), usize::from(is_faulted))
     };
     let help = "Whether the store's server cannot use its disk";
     add(
@@ -80,7 +76,37 @@ pub(super) fn register(registry: &mut Registry, cluster: &ClusterHealth) {
         "Moves of replicas to other stores",
         moves,
     );
+    register_slow_stores(registry, &cluster.stores);
     register_volumes(registry, cluster);
+}
+
+fn store_labels(store: &StoreView) -> Labels {
+    vec![
+        ("store", store.id.to_string()),
+        ("server", store.server_name.clone()),
+    ]
+}
+
+fn register_slow_stores(registry: &mut Registry, stores: &[StoreView]) {
+    let series = |value: fn(&SlowStoreView) -> usize| {
+        stores
+            .iter()
+            .map(move |s| (store_labels(s), s.slow.as_ref().map_or(0, value)))
+    };
+    let help = "The number of hosts that report the store as slow";
+    add(
+        registry,
+        "store_slow_hosts",
+        help,
+        series(|slow| slow.host_count as usize),
+    );
+    let help = "Whether metad has set the store to draining because it was slow";
+    add(
+        registry,
+        "store_slow_evacuated",
+        help,
+        series(|slow| slow.evacuated.into()),
+    );
 }
 
 fn register_volumes(registry: &mut Registry, cluster: &ClusterHealth) {
@@ -146,9 +172,11 @@ mod test {
             wanted: 3,
             cause: Some(Cause::NoReplica),
         };
+        let mut slow = store(2, StoreHealth::Online, 0);
+        slow.slow.get_or_insert_default().host_count = 3;
         let cluster = ClusterHealth {
             servers: vec![server(1, Liveness::Online), server(2, Liveness::Suspect)],
-            stores: vec![store(1, StoreHealth::Faulted, 0)],
+            stores: vec![store(1, StoreHealth::Faulted, 0), slow],
             volumes: vec![(VolumeId([0; 16]), "data".into(), lost)],
             with_s3_replica: Vec::new(),
             moves: Vec::new(),
@@ -161,6 +189,8 @@ mod test {
             r#"ubs_metad_server_online{server="s1"} 1"#,
             r#"ubs_metad_server_online{server="s2"} 0"#,
             r#"ubs_metad_store_faulted{store="store-1",server="s1"} 1"#,
+            r#"ubs_metad_store_slow_hosts{store="store-1",server="s1"} 0"#,
+            r#"ubs_metad_store_slow_hosts{store="store-2",server="s2"} 3"#,
             r#"ubs_metad_volumes{kind="unavailable"} 1"#,
             r#"ubs_metad_volume_health{volume="data",uuid="00000000-0000-0000-0000-000000000000"} 2"#,
             r#"ubs_metad_volume_replicas{volume="data",kind="wanted"} 3"#,

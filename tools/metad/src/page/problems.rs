@@ -106,8 +106,8 @@ pub(super) fn of(cluster: &Cluster) -> Vec<Problem> {
             "`ubsctl moves` shows the cause.",
         ),
     ];
-    let problems = problems.into_iter().chain([no_servers(cluster)]);
-    problems.flatten().collect()
+    let others = [slow_stores(cluster), no_servers(cluster)];
+    problems.into_iter().chain(others).flatten().collect()
 }
 
 /// Returns the online stores whose report satisfies `has`.
@@ -116,6 +116,17 @@ fn stores_where(cluster: &Cluster, has: &dyn Fn(&StoreReport) -> bool) -> Affect
     let online = stores.filter(|s| s.liveness == Liveness::Online);
     let found = online.filter(|s| s.report.as_ref().is_some_and(has));
     Affected::all(found.map(|s| format!("{} on {}", s.id, s.server_name)))
+}
+
+fn slow_stores(cluster: &Cluster) -> Option<Problem> {
+    let slow = cluster.stores.iter().filter(|s| s.slow.is_some());
+    let slow = Affected::all(slow.map(|s| format!("{} on {}", s.id, s.server_name)));
+    slow.are(
+        Level::Attention,
+        "store",
+        "slow",
+        "`ubsctl doctor` shows the remedy.",
+    )
 }
 
 fn no_servers(cluster: &Cluster) -> Option<Problem> {
@@ -232,6 +243,7 @@ pub(crate) mod test {
             admin_state: AdminState::Active,
             address: None,
             replaced_in_s: None,
+            slow: None,
         }
     }
 

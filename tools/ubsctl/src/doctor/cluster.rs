@@ -189,6 +189,11 @@ pub(crate) fn check_listings(listings: &Listings) -> Vec<Finding> {
             .iter()
             .filter_map(|s| store(s, mark, admission)),
     );
+    let slow = listings
+        .stores
+        .iter()
+        .filter_map(crate::slow_stores::store_problem);
+    found.extend(slow.map(|p| Finding::new(Level::Warning, "store", p.description, p.remedy)));
     found.extend(listings.hosts.iter().filter_map(|h| host(h, admission)));
     let cluster = listings.cluster_context();
     let (mut volumes, mut others) = (Vec::new(), Vec::new());

@@ -110,6 +110,7 @@ mod test {
             admin_state: Default::default(),
             address: None,
             replaced_in_s: None,
+            slow: None,
         };
         let missing: Vec<StoreView> = (1..).zip(stores).map(store).collect();
         let empty = ["a", "b"]

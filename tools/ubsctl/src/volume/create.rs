@@ -37,6 +37,9 @@ pub(crate) struct Create {
     /// backups in the bucket of /etc/ublkstor/buckets/BUCKET.toml.
     #[arg(long, value_name = "BUCKET", value_parser = NonEmptyStringValueParser::new())]
     pub(super) s3_replica: Option<String>,
+    /// Choose what happens to a replica that is much slower than the others.
+    #[arg(long, value_name = "ACTION", value_enum, default_value_t = SlowReplicas::Remove)]
+    slow_replicas: SlowReplicas,
     /// Expose the volume directly to standard NVMe/TCP hosts, without clientd. Needs --replicas 1 --stride 1.
     #[arg(long)]
     pub(super) open_access: bool,
@@ -111,6 +114,14 @@ enum LayoutArg {
     Block,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum SlowReplicas {
+    /// Report it, continue without it if enough replicas remain, and eventually move it to another store.
+    Remove,
+    /// Wait for it at every write. Use this for a deliberately distant replica.
+    Keep,
+}
+
 impl Create {
     /// Validates the labels. A second command sets them, so they must be checked before the volume is created.
     pub(super) fn check_labels(&self) -> Result<(), Failure> {
@@ -131,6 +142,7 @@ impl Create {
             min_in_sync: given.min_in_sync.unwrap_or(default.min_in_sync),
             domain: given.domain.unwrap_or_else(|| default.domain.clone()),
             open_access: self.open_access,
+            keep_slow_replicas: self.slow_replicas == SlowReplicas::Keep,
             s3_replica: self.s3_replica.clone().unwrap_or_default(),
             sector_size: given.sector_size.unwrap_or_default(),
             ..default

@@ -1,7 +1,7 @@
 //! `ubsctl volume set`: changes a volume's number of replicas, S3 replica, failure domain, stride (the number of stores
-//! that it is spread over), minimum of in-sync replicas or sector size.
+//! that it is spread over), minimum of in-sync replicas, sector size or treatment of slow replicas.
 
-use super::create::domain;
+use super::create::{SlowReplicas, domain};
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -58,12 +58,20 @@ struct Changes {
         conflicts_with_all = ["replicas", "s3_replica", "no_s3_replica", "domain", "stride", "min_in_sync", "dry_run",
             "partly"])]
     sector_size: Option<SectorSize>,
+    /// Choose what happens to a replica that is much slower than the others.
+    #[arg(long, value_name = "ACTION", value_enum,
+        conflicts_with_all = ["replicas", "s3_replica", "no_s3_replica", "domain", "stride", "min_in_sync", "dry_run",
+            "partly", "sector_size"])]
+    slow_replicas: Option<SlowReplicas>,
 }
 
 pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     let volume = context.volume(&set.volume).await?;
     if let Some(size) = set.what.sector_size {
         return set_sector_size(context, &volume, size, set.yes).await;
+    }
+    if let Some(action) = set.what.slow_replicas {
+        return set_slow_replicas(context, &volume, action).await;
     }
     let (lower_min, higher_min): (Option<u8>, Option<u8>) = match set.what.min_in_sync {
         Some(min) if min < volume.min_in_sync => (Some(min), None),
@@ -226,6 +234,22 @@ fn check_new_minimum(
              --min-in-sync later"
         )));
     }
+    Ok(())
+}
+
+async fn set_slow_replicas(
+    context: &Context,
+    volume: &VolumeView,
+    action: SlowReplicas,
+) -> Result<(), Failure> {
+    let keep = action == SlowReplicas::Keep;
+    let change = VolumeChange::KeepSlowReplicas(keep);
+    context.client.change_volume(volume.id, change).await?;
+    let verb = if keep { "keeps" } else { "removes" };
+    print_success(
+        context.format,
+        &format!("volume {} {verb} slow replicas", volume.name),
+    );
     Ok(())
 }
 

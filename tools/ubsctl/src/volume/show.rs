@@ -6,7 +6,7 @@ use crate::output::{Format, document, or_dash, print_detail, print_line, size, t
 use crate::s3_replica;
 use control_api::{SliceView, VolumeView};
 pub(crate) use documents::volume::to_json;
-use documents::volume::{health, replicas, state};
+use documents::volume::{health, replicas, slow_replicas, state};
 use serde_json::{Value, json};
 use shardmap::units::BLOCK_BYTES;
 use std::collections::BTreeMap;
@@ -88,6 +88,7 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("health", health(v).into()),
         ("replicas", replicas(v)),
         ("min in sync", v.min_in_sync.to_string()),
+        ("slow replicas", slow_replicas(v).into()),
     ];
     pairs.extend(s3_replica::details(v));
     pairs.extend([
@@ -143,8 +144,10 @@ fn print_slices(v: &VolumeView) {
             (false, _, false) => "out of sync",
         };
         let made = if s.confirmed { sync } else { "not created yet" };
+        let is_slow = v.slow_stores.contains(&s.store.real_id());
+        let made = format!("{made}{}", if is_slow { ", slow" } else { "" });
         let (server, nsid) = (s.server_name.clone(), s.nsid.0.to_string());
-        let mut cells = vec![s.store.to_string(), server, live, nsid, made.into()];
+        let mut cells = vec![s.store.to_string(), server, live, nsid, made];
         let kind = if s.layer.is_s3() { "S3" } else { "full" };
         cells.extend(has_s3_slices.then(|| kind.to_owned()));
         cells

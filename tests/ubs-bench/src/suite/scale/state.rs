@@ -175,6 +175,7 @@ impl StateBuilder {
             avoid: BTreeSet::new(),
             sector_size: SectorSize::default(),
             s3_replica: String::new(),
+            keep_slow_replicas: false,
         }))?;
         let made = &self.state.volumes[&volume];
         let size_blocks = made.map.size_blocks;
