@@ -18,6 +18,8 @@ tests:
       - {series: 'ubs_metad_server_online{server="s2"}', values: 0x130}
       - {series: 'ubs_metad_server_maintenance{server="s2"}', values: 1x130}
       - {series: 'ubs_metad_store_faulted{store="store-1"}', values: 0x130}
+      - {series: 'ubs_metad_store_slow_hosts{store="store-2"}', values: 0x130}
+      - {series: 'ubs_metad_store_slow_evacuated{store="store-2"}', values: 0x130}
       - {series: 'ubs_metad_moves{kind="running"}', values: 2x130}
       - {series: 'ubs_metad_moves{kind="stuck"}', values: 0x130}
       - {series: 'ubs_store_bytes{kind="free",store="s"}', values: 20x130}
@@ -45,6 +47,8 @@ tests:
       - {series: 'ubs_metad_server_online{server="s1"}', values: 0x90}
       - {series: 'ubs_metad_server_maintenance{server="s1"}', values: 0x90}
       - {series: 'ubs_metad_store_faulted{store="store-1"}', values: 1x90}
+      - {series: 'ubs_metad_store_slow_hosts{store="store-2"}', values: 1x90}
+      - {series: 'ubs_metad_store_slow_evacuated{store="store-2"}', values: 1x90}
       - {series: 'ubs_metad_moves{kind="stuck"}', values: 1x90}
       - {series: 'ubs_store_bytes{kind="free",store="s"}', values: 2x90}
       - {series: 'ubs_store_bytes{kind="capacity",store="s"}', values: 100x90}
@@ -60,6 +64,8 @@ tests:
           - {labels: '{alertname="UblkstorMetadNoQuorum"}', value: 1}
           - {labels: '{alertname="UblkstorServerOffline"}', value: 1}
           - {labels: '{alertname="UblkstorStoreFaulted"}', value: 1}
+          - {labels: '{alertname="UblkstorStoreSlow"}', value: 1}
+          - {labels: '{alertname="UblkstorSlowStoreEvacuated"}', value: 1}
           - {labels: '{alertname="UblkstorVolumeUnavailable"}', value: 1}
           - {labels: '{alertname="UblkstorMetadWithoutLeader"}', value: 1}
           - {labels: '{alertname="UblkstorMetadBucketLag"}', value: 1}
@@ -75,6 +81,8 @@ tests:
           - {labels: '{alertname="UblkstorServerOffline"}', value: 1}
           - {labels: '{alertname="UblkstorStoreFaulted"}', value: 1}
           - {labels: '{alertname="UblkstorVolumeUnavailable"}', value: 1}
+          - {labels: '{alertname="UblkstorStoreSlow"}', value: 1}
+          - {labels: '{alertname="UblkstorSlowStoreEvacuated"}', value: 1}
           - {labels: '{alertname="UblkstorMoveStuck"}', value: 1}
           - {labels: '{alertname="UblkstorMetadWithoutLeader"}', value: 1}
           - {labels: '{alertname="UblkstorMetadMemberMissing"}', value: 1}

@@ -98,6 +98,20 @@ groups:
           summary: "{{ $labels.store }} on {{ $labels.server }} is faulted"
           description: "`ubsctl store show {{ $labels.store }}` shows the cause, the device and its serial number."
 
+      - alert: UblkstorStoreSlow
+        expr: max without (instance) (ubs_metad_store_slow_hosts) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.store }} on {{ $labels.server }} is slow"
+          description: "Check its disk and its network, or run `ubsctl store evacuate {{ $labels.store }}`."
+
+      - alert: UblkstorSlowStoreEvacuated
+        expr: max without (instance) (ubs_metad_store_slow_evacuated) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.store }} on {{ $labels.server }} was set to draining because it was slow"
+          description: "Repair it and run `ubsctl store uncordon {{ $labels.store }}`, or remove it."
+
       - alert: UblkstorMoveStuck
         expr: max without (instance, kind) (ubs_metad_moves{kind="stuck"}) > 0
         for: 15m
