@@ -7,8 +7,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
-use shardmap::units::VolumeId;
+use shardmap::units::{ReplicaId, VolumeId};
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use volume::latency::{Histogram, Latencies};
 use volume::{SecurityStatus, VolumeStatus, Volumes};
@@ -18,6 +19,7 @@ use volume::{SecurityStatus, VolumeStatus, Volumes};
 pub(crate) struct ReactorMetrics {
     statuses: BTreeMap<VolumeId, VolumeStatus>,
     latencies: BTreeMap<VolumeId, Latencies>,
+    store_latencies: BTreeMap<(VolumeId, ReplicaId), Latencies>,
     security: SecurityStatus,
     counters: reactor::Counters,
 }
@@ -26,9 +28,15 @@ impl ReactorMetrics {
     pub(crate) fn of(volumes: &Volumes, counters: reactor::Counters) -> Self {
         let status = |id| Some((id, volumes.status(id)?));
         let latencies = |id| Some((id, *volumes.latencies(id)?));
+        let of_stores = |id| {
+            volumes
+                .store_latencies(id)
+                .map(move |(store, of)| ((id, store), *of))
+        };
         Self {
             statuses: volumes.list().filter_map(status).collect(),
             latencies: volumes.list().filter_map(latencies).collect(),
+            store_latencies: volumes.list().flat_map(of_stores).collect(),
             security: volumes.security_status(),
             counters,
         }
@@ -47,6 +55,14 @@ struct ReplicaKind {
     store: u32,
 }
 
+const fn by_kind(of: &Latencies) -> [(&'static str, Histogram); 3] {
+    [
+        ("reads", of.reads),
+        ("writes", of.writes),
+        ("flushes", of.flushes),
+    ]
+}
+
 /// A copy of the histograms that the data path keeps.
 #[derive(Debug)]
 struct Histograms(Vec<(VolumeKind, Histogram)>);
@@ -55,12 +71,7 @@ impl Histograms {
     fn of(reactors: &[ReactorMetrics]) -> Self {
         let timed: BTreeMap<_, _> = reactors.iter().flat_map(|r| &r.latencies).collect();
         let all = timed.into_iter().flat_map(|(id, of)| {
-            let kinds = [
-                ("reads", of.reads),
-                ("writes", of.writes),
-                ("flushes", of.flushes),
-            ];
-            kinds.map(|(kind, histogram)| {
+            by_kind(of).map(|(kind, histogram)| {
                 (
                     VolumeKind {
                         volume: id.to_string(),
@@ -119,6 +130,7 @@ pub(crate) fn registry(reactors: &[ReactorMetrics], tls: reactor_tls::Counters) 
             ("read_bytes", c.read_bytes),
             ("written_bytes", c.written_bytes),
             ("read_failovers", c.read_failovers),
+            ("reads_repeated", c.reads_repeated),
             ("degrades", c.degrades),
             ("resilvered_bytes", c.resilvered_bytes),
             ("metad_requests", c.metad_requests),
@@ -157,10 +169,36 @@ pub(crate) fn registry(reactors: &[ReactorMetrics], tls: reactor_tls::Counters) 
     registry.register("volume_redundancy", help, redundancy);
     let help = "Duration of the successful requests of a volume";
     registry.register("volume_latency_seconds", help, Histograms::of(reactors));
+    register_store_latencies(&mut registry, reactors);
     register_reactors(&mut registry, reactors);
     register_security(&mut registry, reactors);
     daemon::metrics::register_tls(&mut registry, tls);
     registry
+}
+
+/// Registers the number and the total duration of the requests to each store. Histograms would add hundreds of series
+/// for each volume.
+fn register_store_latencies(registry: &mut Registry, reactors: &[ReactorMetrics]) {
+    type Labels = [(&'static str, String); 3];
+    let requests = Family::<Labels, Counter>::default();
+    let seconds = Family::<Labels, Counter<f64, AtomicU64>>::default();
+    let all: BTreeMap<_, _> = reactors.iter().flat_map(|r| &r.store_latencies).collect();
+    for ((volume, store), latencies) in all {
+        for (kind, histogram) in by_kind(latencies) {
+            let labels = [
+                ("volume", volume.to_string()),
+                ("store", store.real_id().to_string()),
+                ("kind", kind.to_owned()),
+            ];
+            let sum = Duration::from_nanos(histogram.sum_ns());
+            requests.get_or_create(&labels).inc_by(histogram.count());
+            seconds.get_or_create(&labels).inc_by(sum.as_secs_f64());
+        }
+    }
+    let help = "Successful requests of a volume to one of its stores";
+    registry.register("replica_requests", help, requests);
+    let help = "Total duration of the successful requests of a volume to one of its stores";
+    registry.register("replica_request_seconds", help, seconds);
 }
 
 /// Registers the reactor of each volume, and the sum of the reactors' counters.
@@ -290,6 +328,9 @@ mod test {
         for line in [
             "ubs_reactor_events_total{kind=\"turns\"} 9\n".to_owned(),
             format!("ubs_volume_reactor{{volume=\"{two}\"}} 1\n"),
+            format!(
+                "ubs_replica_request_seconds_total{{volume=\"{two}\",store=\"store-1\",kind=\"writes\"}} 0"
+            ),
         ] {
             assert!(text.contains(&line), "{text}");
         }

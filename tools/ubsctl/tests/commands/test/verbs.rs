@@ -17,6 +17,7 @@ mod refusals;
 mod rollbacks;
 mod s3_replicas;
 mod schedules;
+mod slow_stores;
 mod snapshots;
 mod upgrades;
 mod volumes;
