@@ -56,6 +56,8 @@ pub struct Config {
     pub admin_deadline_ms: u32,
     /// How long an association may take to become ready.
     pub connect_timeout_ms: u32,
+    /// Whether the caller handles [`InitiatorEvent::Stopping`]. Otherwise the initiator lets a target stop at once.
+    pub reports_stop: bool,
 }
 
 impl Config {
@@ -71,6 +73,7 @@ impl Config {
             command_deadline_ms: 10_000,
             admin_deadline_ms: 10_000,
             connect_timeout_ms: 10_000,
+            reports_stop: false,
         }
     }
 
@@ -89,6 +92,7 @@ impl Config {
             io_deadline_ns: ns(self.command_deadline_ms),
             admin_deadline_ns: ns(self.admin_deadline_ms),
             connect_timeout_ns: ns(self.connect_timeout_ms),
+            reports_stop: self.reports_stop,
         }
     }
 }
@@ -128,7 +132,8 @@ pub enum InitiatorEvent {
     },
     /// The controller reported that its namespaces have changed.
     NamespacesChanged { association: AssociationId },
-    /// The target has announced that it is about to stop.
+    /// The target has announced that it is about to stop. It serves until [`Initiator::acknowledge_stop`], but for at
+    /// most two seconds. Reported only with [`Config::reports_stop`].
     Stopping { association: AssociationId },
 }
 
@@ -260,6 +265,43 @@ impl Initiator {
             self.dirty.push(association.index);
         }
         taken
+    }
+
+    /// Returns a read and its buffer without waiting for the target. Its [`InitiatorEvent::Done`] has the status
+    /// "aborted by request". The event is appended to `events` at once, unless a receive into the buffer must be
+    /// cancelled first.
+    ///
+    /// The command keeps its slot and its deadline until the target answers, and its data is discarded. The call is
+    /// ignored unless `user` is a read in flight.
+    pub fn cancel_read(
+        &mut self,
+        io: &mut dyn Driver,
+        association: AssociationId,
+        user: u64,
+        events: &mut Vec<InitiatorEvent>,
+    ) {
+        if let Some(found) = find(&mut self.slots, association) {
+            found.cancel_read(io, user, events);
+        }
+    }
+
+    /// Returns the number of cancelled reads that still occupy slots of the IO queue.
+    pub fn cancelled_reads(&self, association: AssociationId) -> usize {
+        self.get(association)
+            .map_or(0, |found| found.cancelled_reads)
+    }
+
+    /// Lets the target stop. Call it once for each [`InitiatorEvent::Stopping`]. A stale ID is ignored.
+    pub fn acknowledge_stop(&mut self, io: &mut dyn Driver, association: AssociationId) {
+        if let Some(found) = find(&mut self.slots, association) {
+            let mut context = Context {
+                events: &mut Vec::new(),
+                counters: &mut self.counters,
+                loans: &mut self.loans,
+            };
+            found.step(io, HostEvent::AcknowledgeStop, &mut context);
+            self.dirty.push(association.index);
+        }
     }
 
     /// Aborts an association with a TCP reset. Its requests are returned, and then [`InitiatorEvent::Lost`] follows. A

@@ -1,6 +1,7 @@
 //! Performs the IO of one association (the admin and IO connections to one target). It turns the effects of the host
 //! state machine (`proto/host.rs`) into socket operations on the reactor, and their completions into events.
 
+mod cancel;
 mod setup;
 
 use super::connection::{Connection, Pending, Socket};
@@ -77,6 +78,8 @@ pub(super) struct Association {
     pub(super) dirty: bool,
     /// The header that violated the protocol, to be quoted in the terminate request.
     offending_header: Vec<u8>,
+    /// The number of reads that were returned to the caller and that the target has not answered.
+    pub(super) cancelled_reads: usize,
 }
 
 impl Association {
@@ -94,6 +97,7 @@ impl Association {
             ending: None,
             dirty: false,
             offending_header: Vec::new(),
+            cancelled_reads: 0,
         }
     }
 
@@ -176,6 +180,12 @@ impl Association {
             Effect::NamespacesChanged => {
                 tracing::info!(association = %self.id, to = %self.to, "namespaces changed");
                 context.events.push(InitiatorEvent::NamespacesChanged {
+                    association: self.id,
+                });
+            }
+            Effect::Stopping => {
+                tracing::info!(association = %self.id, to = %self.to, "the server is stopping");
+                context.events.push(InitiatorEvent::Stopping {
                     association: self.id,
                 });
             }
@@ -266,9 +276,12 @@ impl Association {
     fn complete(&mut self, slot: SlotId, outcome: Outcome, context: &mut Context<'_>) {
         let connection = &mut self.connections[slot.queue.index()];
         let index = usize::from(slot.index);
-        let pending = connection.pending[index].take();
-        let Pending { user, request, .. } =
-            pending.expect("initiator: completion of a command that is not in flight");
+        let Some(Pending { user, request, .. }) = connection.pending[index].take() else {
+            let left = self.cancelled_reads.checked_sub(1);
+            self.cancelled_reads =
+                left.expect("initiator: completion of a command that is not in flight");
+            return;
+        };
         connection.pending_reads.remove(&request);
         let mut data = Vec::new();
         if slot.queue == QueueId::Admin && outcome.received_bytes > 0 {
@@ -397,9 +410,14 @@ impl Association {
         if self.ending.is_some() {
             return;
         }
+        let cancelled = self.connections[queue.index()].cancelling.take();
+        if let Some(index) = cancelled {
+            self.return_cancelled(index, context.events);
+        }
         let is_overfull = self.connections[queue.index()].sender().is_overfull();
         let lost = match result {
             Ok(Done::Bytes(0)) => Some(LostReason::PeerClosed { queue }),
+            Err(Errno::CANCELED) if cancelled.is_some() => None,
             Err(Errno(errno)) => Some(LostReason::Socket { queue, errno }),
             Ok(_) => is_overfull.then_some(LostReason::UnreadCommands { queue }),
         };
@@ -423,10 +441,8 @@ impl Association {
         }
         let into = connection.lend();
         context.counters.receives += 1;
-        io.submit(
-            self.token(queue, Purpose::Receive),
-            Op::Recv { socket, into },
-        );
+        let token = self.token(queue, Purpose::Receive);
+        self.connections[queue.index()].receive = Some(io.submit(token, Op::Recv { socket, into }));
     }
 
     /// Parses PDUs from the staging buffer until it needs more bytes.
@@ -531,7 +547,8 @@ impl Association {
         };
         let received = u32::from_le_bytes(*received);
         connection.receiver().consume(DIGEST_BYTES);
-        let intact = digest_matches(received, connection.data_digest(&incoming));
+        let intact = connection.discards(&incoming)
+            || digest_matches(received, connection.data_digest(&incoming));
         context.counters.wrong_digests += u64::from(!intact);
         self.data_received(io, queue, incoming, intact, context);
         true

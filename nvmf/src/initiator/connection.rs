@@ -38,6 +38,10 @@ pub(super) struct Connection {
     pub(super) pending_reads: PendingReadBytes,
     /// The data received for admin commands, by slot index.
     pub(super) collected: Vec<Vec<u8>>,
+    /// The most recent receive.
+    pub(super) receive: Option<OpId>,
+    /// The slot of a cancelled read whose buffer that receive still holds.
+    pub(super) cancelling: Option<usize>,
 }
 
 #[derive(Debug)]
@@ -67,6 +71,8 @@ impl Connection {
             pending: Vec::new(),
             pending_reads: PendingReadBytes::default(),
             collected: Vec::new(),
+            receive: None,
+            cancelling: None,
         }
     }
 
@@ -92,12 +98,28 @@ impl Connection {
         self.receiver().expect = Expect::Data(incoming);
     }
 
+    /// Returns whether a payload belongs to a cancelled read.
+    pub(super) fn discards(&self, incoming: &Incoming) -> bool {
+        incoming.slot.queue == QueueId::Io
+            && self.pending[usize::from(incoming.slot.index)].is_none()
+    }
+
+    /// Returns the receive in flight, if it writes directly into the buffer of the read in this slot.
+    pub(super) fn receive_into(&self, index: usize) -> Option<OpId> {
+        let (_, receiver) = self.halves.as_ref()?;
+        let is_direct = matches!(receiver.expect, Expect::Data(incoming) if usize::from(incoming.slot.index) == index);
+        self.receive.filter(|_| is_direct)
+    }
+
     /// Returns the windows for the next receive: the rest of the expected read payload, if any, and
     /// then the staging buffer.
     pub(super) fn lend(&mut self) -> (BufMut, Option<BufMut>) {
         let free = self.receiver().lend();
-        match self.receiver().expect {
-            Expect::Data(incoming) if incoming.slot.queue == QueueId::Io => {
+        let expected = self.receiver().expect;
+        match expected {
+            Expect::Data(incoming)
+                if incoming.slot.queue == QueueId::Io && !self.discards(&incoming) =>
+            {
                 let window = read_window(&mut self.pending, incoming.slot.index);
                 let head = window.split_to(incoming.at_bytes());
                 let direct = window.split_to(incoming.left_bytes());
@@ -134,6 +156,9 @@ impl Connection {
 
     /// Copies `take` payload bytes from the staging buffer to the command's buffer.
     pub(super) fn move_data(&mut self, incoming: &Incoming, take: u32) {
+        if self.discards(incoming) {
+            return self.receiver().consume(take);
+        }
         let (_, receiver) = self.halves.as_mut().expect("initiator: not open");
         let bytes = &receiver.unparsed()[..take as usize];
         let index = incoming.slot.index;

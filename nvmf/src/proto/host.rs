@@ -98,6 +98,8 @@ pub struct HostConfig {
     pub admin_deadline_ns: u64,
     /// The time allowed from [`Event::Start`] to [`Effect::Ready`].
     pub connect_timeout_ns: u64,
+    /// Whether the notice of a stop is reported as [`Effect::Stopping`]. Otherwise it is acknowledged at once.
+    pub reports_stop: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,6 +163,8 @@ pub enum Event<'a> {
     },
     /// A connection was lost, or the caller aborts the association.
     Disconnected(LostReason),
+    /// The caller is ready for the stop that [`Effect::Stopping`] has reported.
+    AcknowledgeStop,
     /// The timer of the last [`Effect::Arm`] has fired.
     Timer,
 }
@@ -213,6 +217,8 @@ pub enum Effect {
     Ready(AssociationInfo),
     /// Namespaces were added, removed or changed.
     NamespacesChanged,
+    /// The controller is about to stop; answer once with [`Event::AcknowledgeStop`].
+    Stopping,
     /// Arm the timer, replacing the previous one.
     Arm { at_ns: u64 },
     /// The association has ended. Send a terminate request if possible, close both connections, and
@@ -523,6 +529,7 @@ impl Host {
             }
             Event::ProtocolViolation { queue, fatal } => self.violation(queue, fatal, out),
             Event::Disconnected(reason) => self.end_association(reason, None, out),
+            Event::AcknowledgeStop => self.request_async_event(now_ns, out),
             Event::Timer => self.on_timer(now_ns, out),
         }
         assert!(

@@ -4,6 +4,10 @@
 use super::sqe::Direction;
 use slice::wire::opcode;
 
+/// The result of the asynchronous event with which a target announces its stop: type 7h (vendor specific), information
+/// 01h, and no log page.
+pub const STOP_NOTICE: u64 = 0x0107;
+
 /// Returns the data direction of a slice command's opcode, or `None` if the opcode is unknown.
 pub fn direction(opcode: u8) -> Option<Direction> {
     let mut known = opcode::ALL.iter();

@@ -166,6 +166,18 @@ impl Target {
         Ok(bound)
     }
 
+    /// Tells the cluster's own programs that the target is about to stop. The caller should keep serving for as long as
+    /// [`Target::awaits_hosts`] returns true.
+    pub fn announce_stop(&mut self, io: &dyn Driver) {
+        self.core.announce_stop(io.now_ns(), &mut self.effects);
+        self.perform_sends();
+    }
+
+    /// Returns whether a host is still preparing for the announced stop. That ends after two seconds at the latest.
+    pub fn awaits_hosts(&self) -> bool {
+        self.core.awaits_hosts()
+    }
+
     /// Stops listening and resets every connection; see [`Target::is_stopped`].
     pub fn stop(&mut self, io: &mut dyn Driver) {
         self.stopping = true;

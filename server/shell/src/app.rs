@@ -32,6 +32,8 @@ enum Stage {
     Waiting,
     /// The target listens.
     Serving,
+    /// The stop is announced, and the target serves while the hosts remove its stores from their volumes.
+    Announced,
     /// Some stores have not stopped.
     Stopping,
     /// Everything is closed.
@@ -297,11 +299,21 @@ impl Storaged {
     }
 
     fn stop(&mut self, io: &mut dyn Driver) {
-        if matches!(self.stage, Stage::Stopping | Stage::Finished) {
+        if !matches!(self.stage, Stage::Waiting | Stage::Serving) {
             return;
         }
         let open = self.slices.stores().count();
         tracing::info!(stores = open, "stopping");
+        self.stage = Stage::Announced;
+        self.target.announce_stop(io);
+        self.close_if_released(io);
+    }
+
+    /// Closes the target and the stores once the announced stop no longer waits for a host.
+    fn close_if_released(&mut self, io: &mut dyn Driver) {
+        if self.stage != Stage::Announced || self.target.awaits_hosts() {
+            return;
+        }
         self.stage = Stage::Stopping;
         self.target.stop(io);
         self.slices.stop(io);
@@ -347,10 +359,10 @@ impl Storaged {
         }
     }
 
-    /// Returns whether the target listens and no stop has begun. Offline resilvers need no cleanup when the server
+    /// Returns whether the target listens and serves commands. Offline resilvers need no cleanup when the server
     /// stops, because the next holder opens their stores under a new epoch.
     fn is_serving(&self) -> bool {
-        self.stage == Stage::Serving
+        matches!(self.stage, Stage::Serving | Stage::Announced)
     }
 
     /// Advances the healing of corrupt blocks. Returns true if store events are waiting, because a store may answer a
@@ -374,6 +386,7 @@ impl Storaged {
 
     fn process_events(&mut self, io: &mut dyn Driver) {
         self.has_deferred_events = false;
+        self.close_if_released(io);
         for event in self.offline_volumes.take_outbox() {
             self.send_event(ReactorEvent::OfflineResilver(event));
         }
@@ -458,10 +471,8 @@ impl App for Storaged {
             OWNER_VOLUMES | OWNER_INITIATOR if !self.is_serving() => {}
             OWNER_VOLUMES | OWNER_INITIATOR => self.offline_volumes.on_completion(io, completion),
             OWNER_HEALER | OWNER_HEALER_INITIATOR => {
-                let healer = self
-                    .healer
-                    .as_mut()
-                    .filter(|_| self.stage == Stage::Serving);
+                let is_serving = self.is_serving();
+                let healer = self.healer.as_mut().filter(|_| is_serving);
                 if let Some(healer) = healer {
                     healer.on_completion(io, &mut self.slices, completion);
                 }

@@ -44,7 +44,7 @@ pub enum ReactorRequest {
     CheckDevice(usize),
     /// Run a callback that inspects the reactor's state.
     Inspect(Inspect),
-    /// Stop cleanly: accept no new commands, flush the stores and mark them clean.
+    /// Stop cleanly: announce the stop to the hosts, and then close the connections, flush the stores and mark them clean.
     Stop,
 }
 

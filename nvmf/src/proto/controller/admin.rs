@@ -11,6 +11,7 @@ use super::super::log::{self, LogRequest, lid};
 use super::super::sqe::{Direction, NSID_ALL, Sqe, admin};
 use super::super::status::Status;
 use super::super::vendor;
+use super::association::StopNotice;
 use super::commands::Data;
 use super::slots::{Dispatch, Waiting};
 use super::{BackendOp, Core, Effect, IdentifyQuery, Outgoing, Response, Stage, limits};
@@ -40,17 +41,25 @@ impl Core {
         }
     }
 
-    fn notify_host(&mut self, association: usize, out: &mut Vec<Effect>) {
+    /// Completes an event request of the host, if it has one outstanding and an event is due.
+    pub(super) fn notify_host(&mut self, association: usize, out: &mut Vec<Effect>) {
         let this = self.association_mut(association);
         let wanted = this.event_config & EVENT_NAMESPACE_CHANGED != 0;
-        if !this.namespaces_changed || this.event_sent || !wanted || this.event_requests.is_empty()
-        {
+        if this.event_requests.is_empty() {
             return;
         }
-        this.event_sent = true;
+        let notice = if this.stop_notice == Some(StopNotice::Due) {
+            this.stop_notice = Some(StopNotice::Sent);
+            vendor::STOP_NOTICE
+        } else if this.namespaces_changed && !this.event_sent && wanted {
+            this.event_sent = true;
+            NAMESPACE_NOTICE
+        } else {
+            return;
+        };
         let slot = this.event_requests.remove(0);
         let admin = this.admin;
-        self.complete(admin, slot, Response::result(NAMESPACE_NOTICE), out);
+        self.complete(admin, slot, Response::result(notice), out);
     }
 
     pub(super) fn validate_admin(
@@ -163,7 +172,10 @@ impl Core {
         slot: u16,
         out: &mut Vec<Effect>,
     ) {
-        let requests = &mut self.association_mut(association).event_requests;
+        let this = self.association_mut(association);
+        this.stop_notice
+            .take_if(|notice| *notice == StopNotice::Sent);
+        let requests = &mut this.event_requests;
         if requests.len() >= limits::EVENT_REQUESTS_MAX {
             let status = Status::AER_LIMIT_EXCEEDED;
             return self.complete(connection, slot, status.into(), out);

@@ -70,6 +70,15 @@ pub(super) struct Association {
     pub(super) namespaces_changed: bool,
     /// Whether the host was notified of that change and has not read the log yet.
     pub(super) event_sent: bool,
+    /// The notice of a stop, until the host has acknowledged it.
+    pub(super) stop_notice: Option<StopNotice>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StopNotice {
+    /// Waits for an event request.
+    Due,
+    Sent,
 }
 
 impl Association {

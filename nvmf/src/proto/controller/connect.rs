@@ -307,6 +307,7 @@ impl Core {
             event_requests: Vec::new(),
             namespaces_changed: false,
             event_sent: false,
+            stop_notice: None,
         };
         if !request.discovery {
             out.push(Effect::AssociationStarted {

@@ -36,6 +36,8 @@ pub const OWN_IN_CAPSULE_BYTES_MAX: u32 = TRANSFER_BYTES_MAX;
 pub const ADMIN_IN_CAPSULE_BYTES_MAX: u32 = 8 * 1024;
 /// The data of an Authentication Send or Receive, in bytes. Linux receives into a buffer of this size.
 pub const AUTH_BYTES_MAX: u32 = 4096;
+/// How long a target that has announced its stop waits for its hosts. They need one commit in metad per volume.
+pub const STOP_NOTICE_NS_MAX: u64 = 2_000_000_000;
 /// The maximum number of outstanding asynchronous event requests per association (AERL is one
 /// less).
 pub const EVENT_REQUESTS_MAX: usize = 4;

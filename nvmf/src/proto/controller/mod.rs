@@ -37,6 +37,7 @@ mod nvm;
 mod properties;
 mod queue_budget;
 mod slots;
+mod stop_notice;
 mod timing;
 
 pub use admission::{Admission, HostProof};
@@ -119,6 +120,8 @@ pub struct Core {
     /// Whether a deadline was added, removed or changed, other than by traffic extending a
     /// keep-alive deadline.
     deadlines_changed: bool,
+    /// When an announced stop no longer waits for the hosts. `None` before the announcement and after that time.
+    stop_deadline_ns: Option<u64>,
 }
 
 impl Core {
@@ -146,6 +149,7 @@ impl Core {
             challenge_sequence: 0,
             now_ns: 0,
             deadlines_changed: false,
+            stop_deadline_ns: None,
         }
     }
 

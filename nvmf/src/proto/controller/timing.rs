@@ -19,7 +19,10 @@ impl Core {
             .iter()
             .flatten()
             .filter_map(|a| a.deadline_ns());
-        connections.chain(associations).min()
+        connections
+            .chain(associations)
+            .chain(self.stop_deadline_ns)
+            .min()
     }
 
     /// Returns whether [`Core::deadline_ns`] must be queried again, and clears that flag.
@@ -31,6 +34,7 @@ impl Core {
     pub fn on_time(&mut self, now_ns: u64, out: &mut Vec<Effect>) {
         self.now_ns = now_ns;
         self.deadlines_changed = true;
+        self.stop_deadline_ns.take_if(|at_ns| *at_ns <= now_ns);
         for index in 0..self.associations.len() {
             let overdue = |a: &super::Association| a.deadline_ns().is_some_and(|at| at <= now_ns);
             if let Some(admin) = self.associations[index].as_ref().filter(|a| overdue(a)) {

@@ -11,6 +11,7 @@ use crate::proto::log::{LogRequest, lid};
 use crate::proto::pdu::{C2hData, Fes, Header, PduLayout};
 use crate::proto::sqe::{NSID_ALL, Sqe, admin};
 use crate::proto::status::Status;
+use crate::proto::vendor::STOP_NOTICE;
 
 /// Length of the log page that lists changed namespaces; reading it re-arms its event.
 const CHANGED_LOG_BYTES: u32 = 4096;
@@ -246,6 +247,8 @@ impl Host {
             };
             let sqe = request.to_sqe(0, NSID_ALL);
             self.issue_internal(now_ns, Purpose::ChangedLog, sqe, CHANGED_LOG_BYTES, out);
+        } else if result == STOP_NOTICE && self.config.reports_stop {
+            out.push(Effect::Stopping);
         } else {
             self.request_async_event(now_ns, out);
         }

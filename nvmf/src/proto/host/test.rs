@@ -17,6 +17,7 @@ const SECOND_NS: u64 = 1_000_000_000;
 
 fn config() -> HostConfig {
     HostConfig {
+        reports_stop: false,
         host_nqn: "nqn.2026-01.io.ublkstor:clientd:h".into(),
         host_id: [7; 16],
         subsystem_nqn: "nqn.2026-01.io.ublkstor:storaged:s".into(),
