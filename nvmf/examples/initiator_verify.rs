@@ -140,8 +140,8 @@ impl Verify {
         let name = "nqn.2026-01.io.ublkstor:clientd:initiator-verify".to_owned();
         let mut config = Config::new(OWNER_INITIATOR, name, [0x42; 16]);
         config.queue_depth = u16::try_from(options.depth).expect("clamped").max(2);
-        config.header_digest = options.hdgst;
-        config.data_digest = options.ddgst;
+        config.header_digest = Some(options.hdgst);
+        config.data_digest = Some(options.ddgst);
         Self {
             initiator: Initiator::new(config),
             association: None,

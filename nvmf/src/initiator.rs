@@ -18,8 +18,7 @@
 //!
 //! An idle association wakes only to send one Keep Alive per half keep-alive timeout.
 
-use crate::proto::host::{Event as HostEvent, HostConfig, LostReason, QueueId};
-use crate::proto::pdu::Digests;
+use crate::proto::host::{DigestSettings, Event as HostEvent, HostConfig, LostReason, QueueId};
 use reactor::{Completion, Driver, Event, PeerIdentity};
 use std::fmt;
 use std::net::SocketAddr;
@@ -48,8 +47,10 @@ pub struct Config {
     pub kato_ms: u32,
     /// The maximum number of IO commands in flight per association, `2..=256`.
     pub queue_depth: u16,
-    pub header_digest: bool,
-    pub data_digest: bool,
+    /// Overrides the default, which is a header digest on every unencrypted connection.
+    pub header_digest: Option<bool>,
+    /// Overrides the default, which is a data digest on every unencrypted connection.
+    pub data_digest: Option<bool>,
     /// The timeout of an IO command. Exceeding it ends the association.
     pub command_deadline_ms: u32,
     /// The timeout of an admin command, including Keep Alive. Exceeding it ends the association.
@@ -68,8 +69,8 @@ impl Config {
             host_id,
             kato_ms: 15_000,
             queue_depth: 128,
-            header_digest: false,
-            data_digest: false,
+            header_digest: None,
+            data_digest: None,
             command_deadline_ms: 10_000,
             admin_deadline_ms: 10_000,
             connect_timeout_ms: 10_000,
@@ -85,7 +86,7 @@ impl Config {
             subsystem_nqn: subsystem_nqn.to_owned(),
             kato_ms: self.kato_ms,
             queue_depth: self.queue_depth,
-            digests: Digests {
+            digests: DigestSettings {
                 header: self.header_digest,
                 data: self.data_digest,
             },
@@ -154,6 +155,7 @@ pub struct Counters {
     pub received_bytes: u64,
     /// The received bytes that were copied from the staging buffer instead of being received in place.
     pub staged_bytes: u64,
+    /// Commands and associations that failed because of a wrong digest, in either direction.
     pub wrong_digests: u64,
     pub violations: u64,
     pub associations_ready: u64,

@@ -22,6 +22,7 @@ use uuid::Uuid;
 
 const OWNER_INITIATOR: u8 = 1;
 const DOORBELL: Token = Token::of(2);
+const DIGEST_RETRIES_MAX: u32 = 3;
 /// The maximum number of requests in flight. Callers must respect this limit.
 pub const REQUESTS_MAX: usize = 256;
 /// The maximum number of servers that are queried at once. Callers must respect this limit, because each server needs
@@ -130,8 +131,19 @@ impl StoragedPool {
         })
     }
 
-    /// Sends a request to a storaged and returns its reply. Connects first if necessary.
+    /// Sends a request to a storaged and returns its reply. Connects first if necessary, and retries after a digest
+    /// error.
     pub async fn request(&self, storaged: &Storaged, query: Query) -> Result<Reply, OneShotError> {
+        for _ in 0..DIGEST_RETRIES_MAX {
+            match self.request_once(storaged, query.clone()).await {
+                Err(error) if error.is_digest_error() => {}
+                result => return result,
+            }
+        }
+        self.request_once(storaged, query).await
+    }
+
+    async fn request_once(&self, storaged: &Storaged, query: Query) -> Result<Reply, OneShotError> {
         let (sender, receiver) = oneshot::channel();
         self.send(Message::Request(storaged.clone(), query, sender));
         receiver.await.expect("the thread answers every request")

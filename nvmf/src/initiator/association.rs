@@ -14,7 +14,8 @@ use crate::proto::host::{
     Effect, Event, Host, HostConfig, LostReason, Outbox, Outcome, Payload, Phase, QueueId, SlotId,
 };
 use crate::proto::pdu::{COMMON_BYTES, CommonHeader, DIGEST_BYTES, FatalError, Header, Role};
-use crate::proto::pdu::{digest_matches, term_req};
+use crate::proto::pdu::{WRONG_DIGEST, digest_matches, term_req};
+use crate::proto::status::Status;
 use reactor::{Buf, BufMut, Done, Driver, Errno, Handle, Op, PeerIdentity, TimerId, Token};
 use setup::{Transport, server_of};
 use std::net::SocketAddr;
@@ -294,6 +295,9 @@ impl Association {
             })
         } else {
             context.counters.failed_commands += 1;
+            if outcome.status == Status::TRANSIENT_TRANSPORT {
+                self.note_wrong_digest(context);
+            }
             Err(Failure::Status(outcome.status))
         };
         let association = self.id;
@@ -303,6 +307,11 @@ impl Association {
             request,
             result,
         });
+    }
+
+    fn note_wrong_digest(&self, context: &mut Context<'_>) {
+        context.counters.wrong_digests += 1;
+        tracing::warn!(association = %self.id, to = %self.to, "{WRONG_DIGEST}");
     }
 
     /// Sends the queued PDUs, with one send per connection.
@@ -549,7 +558,6 @@ impl Association {
         connection.receiver().consume(DIGEST_BYTES);
         let intact = connection.discards(&incoming)
             || digest_matches(received, connection.data_digest(&incoming));
-        context.counters.wrong_digests += u64::from(!intact);
         self.data_received(io, queue, incoming, intact, context);
         true
     }
@@ -592,6 +600,9 @@ impl Association {
     ) {
         tracing::info!(association = %self.id, to = %self.to, %reason, "lost");
         context.counters.associations_lost += 1;
+        if reason.is_digest_error() {
+            self.note_wrong_digest(context);
+        }
         context.counters.violations += u64::from(terminate.is_some());
         if let Some(timer) = self.timer.take() {
             io.disarm(timer);

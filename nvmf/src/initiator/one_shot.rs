@@ -3,6 +3,7 @@
 
 use super::{AssociationId, Config, Failure, Initiator, InitiatorEvent, Reply, Request};
 use crate::proto::host::LostReason;
+use crate::proto::status::Status;
 use reactor::{App, Completion, Driver};
 use std::net::SocketAddr;
 
@@ -12,7 +13,17 @@ pub enum OneShotError {
     #[error("does not answer ({0:?})")]
     Lost(LostReason),
     #[error("refused it with status {0}")]
-    Refused(crate::proto::status::Status),
+    Refused(Status),
+}
+
+impl OneShotError {
+    /// Returns whether a message was corrupted in transit, so that a retry is likely to succeed.
+    pub fn is_digest_error(self) -> bool {
+        match self {
+            Self::Lost(reason) => reason.is_digest_error(),
+            Self::Refused(status) => status == Status::TRANSIENT_TRANSPORT,
+        }
+    }
 }
 
 /// A reactor app that runs until its one command completes. The timeouts in its [`Config`] bound the wait.

@@ -53,6 +53,7 @@ fn config() -> Config {
         [9; 16],
     );
     config.queue_depth = 32;
+    (config.header_digest, config.data_digest) = (Some(false), Some(false));
     config
 }
 

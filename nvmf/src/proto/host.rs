@@ -24,11 +24,13 @@ use super::sqe::Sqe;
 use super::status::Status;
 
 mod commands;
+mod digests;
 mod receive;
 mod setup;
 mod slots;
 mod timing;
 
+pub use digests::DigestSettings;
 use slots::{InFlight, Slots};
 
 /// The largest read or write, in bytes (MDTS 5). A target with a lower limit is rejected.
@@ -91,7 +93,7 @@ pub struct HostConfig {
     /// fewer.
     pub queue_depth: u16,
     /// Digests to ask for. The target must agree.
-    pub digests: Digests,
+    pub digests: DigestSettings,
     /// The timeout of an IO command. Exceeding it ends the association.
     pub io_deadline_ns: u64,
     /// The timeout of an admin command, including Keep Alive. Exceeding it ends the association.
@@ -451,7 +453,7 @@ impl Host {
         self.phase
     }
 
-    /// Records the result of the shell's TLS handshakes, for [`AssociationInfo`].
+    /// Records the result of the shell's TLS handshakes, for [`AssociationInfo`] and the choice of digests.
     pub const fn set_protection(&mut self, protection: Protection) {
         self.info.protection = protection;
     }

@@ -513,6 +513,10 @@ pub fn digest(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
+/// The log message of both ends for a PDU whose digest does not match.
+pub(crate) const WRONG_DIGEST: &str =
+    "digest error: a message was corrupted in transit and is discarded; check the network hardware";
+
 /// Compares digests. Under `cfg(fuzzing)` every digest matches, so that fuzzers get past them.
 pub fn digest_matches(received: u32, computed: u32) -> bool {
     cfg!(fuzzing) || received == computed

@@ -42,6 +42,11 @@ impl TargetCounters {
         self.violations[usize::from(fatal.fes as u16)] += 1;
     }
 
+    /// Returns the number of PDUs that arrived with a wrong header digest or data digest.
+    pub fn digest_errors(&self) -> u64 {
+        self.data_digest_errors + self.violations_of(Fes::HeaderDigest)
+    }
+
     /// Returns the number of connections that were ended with this error status.
     pub fn violations_of(&self, fes: Fes) -> u64 {
         self.violations[usize::from(fes as u16)]

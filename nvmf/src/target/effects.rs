@@ -16,7 +16,7 @@ use crate::proto::controller::{
 use crate::proto::fabrics::{ConnectData, nqn};
 use crate::proto::identify::{IDENTIFY_BYTES, IdentifyNamespace, active_list, descriptors};
 use crate::proto::path_probe::is_probe;
-use crate::proto::pdu::{FatalError, Header};
+use crate::proto::pdu::{FatalError, Header, WRONG_DIGEST};
 use crate::proto::status::Status;
 use reactor::{BufMut, Driver};
 use zerocopy::{FromBytes, IntoBytes};
@@ -243,6 +243,14 @@ impl Target {
             tracing::info!(%peer, %fatal, "connection terminated");
         }
         self.mark_dirty(connection);
+    }
+
+    pub(super) fn note_wrong_data_digest(&mut self, io: &dyn Driver, connection: u32) {
+        self.counters.data_digest_errors += 1;
+        if self.may_log(io, connection) {
+            let peer = self.link_mut(connection).peer;
+            tracing::warn!(%peer, "{WRONG_DIGEST}");
+        }
     }
 
     fn on_authentication_failed(&mut self, io: &dyn Driver, connection: u32, failure: ChapFailure) {

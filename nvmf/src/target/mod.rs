@@ -505,7 +505,9 @@ impl Target {
                     let data = &link.held.buffer_mut(slot).bytes()[start..start + len];
                     digest_matches(received, digest(data))
                 });
-                self.counters.data_digest_errors += u64::from(!matches);
+                if !matches {
+                    self.note_wrong_data_digest(io, connection);
+                }
                 self.step(io, connection, Event::Digest { matches });
             }
             Need::Nothing => {

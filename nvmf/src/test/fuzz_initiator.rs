@@ -81,8 +81,8 @@ fn run_case(seed: u64) -> Vec<LostReason> {
     let mut rig = Rig::new(prng.next_u64(), DEFAULT_SLOTS);
     let digests = pick(prng, &[0, 0, 1, 2, 3, 3]);
     let config = Config {
-        header_digest: digests & 1 != 0,
-        data_digest: digests & 2 != 0,
+        header_digest: Some(digests & 1 != 0),
+        data_digest: Some(digests & 2 != 0),
         queue_depth: pick(prng, &[2, 16, 128]),
         command_deadline_ms: 10_000,
         admin_deadline_ms: 10_000,

@@ -152,10 +152,10 @@ pub(crate) struct Paths {
     pub(crate) command_deadline_ms: u32,
     /// The NVMe keep-alive timeout, 1000 to 600 000. An idle connection sends a keep-alive after half of it.
     pub(crate) keep_alive_ms: u32,
-    /// Whether to protect PDU headers with CRC32C on the wire.
-    pub(crate) header_digest: bool,
-    /// Whether to protect data with CRC32C on the wire.
-    pub(crate) data_digest: bool,
+    /// Whether to protect PDU headers with CRC32C on the wire. Default: on, unless the connection is encrypted.
+    pub(crate) header_digest: Option<bool>,
+    /// Whether to protect data with CRC32C on the wire. Default: on, unless the connection is encrypted.
+    pub(crate) data_digest: Option<bool>,
 }
 
 impl Default for Paths {
@@ -163,8 +163,8 @@ impl Default for Paths {
         Self {
             command_deadline_ms: 5_000,
             keep_alive_ms: 15_000,
-            header_digest: false,
-            data_digest: false,
+            header_digest: None,
+            data_digest: None,
         }
     }
 }

@@ -21,6 +21,7 @@ pub(crate) struct ReactorMetrics {
     latencies: BTreeMap<VolumeId, Latencies>,
     store_latencies: BTreeMap<(VolumeId, ReplicaId), Latencies>,
     security: SecurityStatus,
+    digest_errors: u64,
     counters: reactor::Counters,
 }
 
@@ -38,6 +39,7 @@ impl ReactorMetrics {
             latencies: volumes.list().filter_map(latencies).collect(),
             store_latencies: volumes.list().flat_map(of_stores).collect(),
             security: volumes.security_status(),
+            digest_errors: volumes.initiator_counters().wrong_digests,
             counters,
         }
     }
@@ -240,6 +242,10 @@ fn register_security(registry: &mut Registry, reactors: &[ReactorMetrics]) {
     registry.register("host_association_renewals", help, renewals);
     let help = "Tickets that a storage server refused";
     registry.register("host_tickets_refused", help, refused);
+    let digest_errors: Counter = Counter::default();
+    digest_errors.inc_by(reactors.iter().map(|reactor| reactor.digest_errors).sum());
+    let help = "Messages to or from storage servers that were corrupted in transit";
+    registry.register("host_digest_errors", help, digest_errors);
 }
 
 #[cfg(test)]

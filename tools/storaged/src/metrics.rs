@@ -93,6 +93,7 @@ impl Scrape {
                 ("buffer_waits", c.buffer_waits),
                 ("batch_pauses", c.batch_pauses),
                 ("r2ts", c.r2ts),
+                ("digest_errors", c.digest_errors()),
                 ("breaches", c.violations.iter().sum()),
             ],
         );

@@ -7,8 +7,8 @@ use slice::wire::Frame;
 
 fn with_digests(header_digest: bool, data_digest: bool) -> Config {
     Config {
-        header_digest,
-        data_digest,
+        header_digest: Some(header_digest),
+        data_digest: Some(data_digest),
         ..config()
     }
 }

@@ -49,6 +49,10 @@ impl Host {
         out.push(Effect::Open { queue });
     }
 
+    fn requested_digests(&self) -> Digests {
+        self.config.digests.choose(self.info.protection)
+    }
+
     pub(super) fn send_icreq(&mut self, queue: QueueId, out: &mut Outbox) {
         assert_eq!(
             self.phase,
@@ -56,7 +60,7 @@ impl Host {
             "host: a socket was opened without a request"
         );
         self.phase = Phase::Initializing(queue);
-        let header = Header::IcReq(IcReq::new(self.config.digests));
+        let header = Header::IcReq(IcReq::new(self.requested_digests()));
         out.push(Effect::Send {
             queue,
             header,
@@ -82,7 +86,7 @@ impl Host {
             return self.violation(queue_id, FatalError::field(12), out);
         }
         let digests = Digests::from_wire(resp.dgst);
-        if digests != self.config.digests {
+        if digests != self.requested_digests() {
             return self.end_association(UnsuitableController::Digests(digests).into(), None, out);
         }
         let queue = self.queue(queue_id);

@@ -23,7 +23,7 @@ fn config() -> HostConfig {
         subsystem_nqn: "nqn.2026-01.io.ublkstor:storaged:s".into(),
         kato_ms: 15_000,
         queue_depth: 128,
-        digests: Digests::default(),
+        digests: Digests::default().into(),
         io_deadline_ns: 5 * SECOND_NS,
         admin_deadline_ns: 6 * SECOND_NS,
         connect_timeout_ns: 10 * SECOND_NS,

@@ -40,8 +40,8 @@ impl World {
         .unwrap();
         let mut config = BothEnds::config();
         config.host_nqn = host_nqn.into();
-        config.header_digest = digests.header;
-        config.data_digest = digests.data;
+        config.header_digest = Some(digests.header);
+        config.data_digest = Some(digests.data);
         let mut inside = BothEnds::new(config);
         let at = inside
             .target

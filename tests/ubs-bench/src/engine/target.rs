@@ -33,12 +33,12 @@ pub(crate) struct TargetOptions {
     /// Open this many associations, each with one IO queue
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) connections: u32,
-    /// Enable header digests
-    #[arg(long)]
-    pub(crate) hdgst: bool,
-    /// Enable data digests
-    #[arg(long)]
-    pub(crate) ddgst: bool,
+    /// Enable or disable header digests. They are enabled by default
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) hdgst: Option<bool>,
+    /// Enable or disable data digests. They are enabled by default
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) ddgst: Option<bool>,
 }
 
 #[derive(Debug)]

@@ -286,7 +286,7 @@ impl Bench<'_> {
             super::progress(&format!("{} with and without digests", what.name()));
             let samples = paired::measure(self.sampling.pairs_count, |side| match side {
                 Side::A => server.sample(what, self.sampling, &["--hdgst", "--ddgst"]),
-                Side::B => server.sample(what, self.sampling, &[]),
+                Side::B => server.sample(what, self.sampling, &["--hdgst=false", "--ddgst=false"]),
             })?;
             self.note(&samples);
             rows.push(compared(what.name(), what, &samples, Some((0.85, 0.75))));

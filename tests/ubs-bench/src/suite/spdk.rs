@@ -124,6 +124,8 @@ impl Spdk {
         );
         let mut command = Command::new(&self.perf);
         command.args(["-r", &to, "-c", &format!("[{}]", processors().1)]);
+        // ublkstor's initiator uses both digests by default.
+        command.args(["--enable-tcp-hdgst", "--enable-tcp-ddgst"]);
         total_iops(&mut command, what, sampling)
     }
 
@@ -327,6 +329,7 @@ fn mirrored(targets: &[&Endpoint], namespaces: usize) -> Result<Value> {
         disks.extend((1..=namespaces).map(|n| format!("{name}n{n}")));
         let attach = json!({
             "name": name, "trtype": "TCP", "adrfam": "IPv4", "traddr": host, "trsvcid": port, "subnqn": at.nqn,
+            "hdgst": true, "ddgst": true,
         });
         config.push(method("bdev_nvme_attach_controller", attach));
     }

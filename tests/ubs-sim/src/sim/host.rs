@@ -201,8 +201,8 @@ pub(crate) fn volumes_config(plan: &Plan, uuid: Uuid, seed: u64) -> VolumesConfi
         admin_deadline_ms: plan.deadline_ms,
         connect_timeout_ms: plan.deadline_ms,
         queue_depth: plan.queue_depth,
-        header_digest: plan.header_digest,
-        data_digest: plan.data_digest,
+        header_digest: Some(plan.header_digest),
+        data_digest: Some(plan.data_digest),
         ..initiator::Config::new(OWNER_INITIATOR, nqn(uuid), uuid.into_bytes())
     };
     VolumesConfig {

@@ -233,13 +233,38 @@ fn icresp_is_checked() {
 }
 
 #[test]
+fn digests_are_on_unless_the_data_is_encrypted_or_a_setting_says_otherwise() {
+    for (protection, header, data, expected) in [
+        (Protection::Plaintext, None, None, (true, true)),
+        (Protection::Clear, None, None, (true, true)),
+        (Protection::Encrypted, None, None, (false, false)),
+        (Protection::Plaintext, Some(false), None, (false, true)),
+        (Protection::Clear, None, Some(false), (true, false)),
+        (Protection::Encrypted, Some(true), None, (true, false)),
+        (Protection::Encrypted, None, Some(true), (false, true)),
+    ] {
+        let mut rig = Rig::new(HostConfig {
+            digests: DigestSettings { header, data },
+            ..config()
+        });
+        rig.host.set_protection(protection);
+        rig.run_setup();
+        assert_eq!(rig.host.phase(), Phase::Ready);
+        for queue in QueueId::ALL {
+            let used = rig.host.framing(queue).digests;
+            assert_eq!((used.header, used.data), expected, "{protection:?}");
+        }
+    }
+}
+
+#[test]
 fn digests_that_differ_from_the_requested_ones_are_refused() {
     let digests = Digests {
         header: true,
         data: false,
     };
     let mut rig = Rig::new(HostConfig {
-        digests,
+        digests: digests.into(),
         ..config()
     });
     rig.step(Event::Start);

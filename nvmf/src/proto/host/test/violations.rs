@@ -154,7 +154,7 @@ fn a_wrong_header_digest_is_fatal_and_reports_the_digest() {
         data: false,
     };
     let mut rig = Rig::ready_with(HostConfig {
-        digests,
+        digests: digests.into(),
         ..config()
     });
     let (_, cid) = rig.read(4096);
@@ -175,7 +175,7 @@ fn a_wrong_data_digest_ends_the_association_unless_headers_have_digests() {
     for header in [true, false] {
         let digests = Digests { header, data: true };
         let mut rig = Rig::ready_with(HostConfig {
-            digests,
+            digests: digests.into(),
             ..config()
         });
         let (index, cid) = rig.read(4096);
