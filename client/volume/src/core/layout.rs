@@ -67,7 +67,7 @@ impl Layout {
         self.replica_sets = sets;
     }
 
-    /// Records that the volume has grown on every store. Returns false if the new size is not larger.
+    /// Records that the volume has grown on every in-sync store. Returns false if the new size is not larger.
     pub(super) fn grow(&mut self, size_blocks: u64) -> bool {
         let larger = size_blocks > self.map.size_blocks;
         if larger {

@@ -6,6 +6,7 @@
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
 mod degrade;
+mod growth;
 mod stamps;
 mod verify;
 
@@ -42,6 +43,8 @@ pub(super) struct Membership {
     /// The members that hold the current stamp (`stamped`), and those to which it is in flight (`stamping`).
     stamped: Members,
     stamping: Members,
+    /// The volume has grown during the pending removal, so metad may have recorded a set that no member is stamped with.
+    grew_during_removal: bool,
     /// See [`Grant::verified`].
     verified: bool,
     /// See [`StoreFindings::size_blocks`].
@@ -131,7 +134,7 @@ impl Membership {
 
     /// Returns whether every in-sync member is stamped with the current membership. Model: `Stamped`.
     pub(super) fn is_stamped(&self) -> bool {
-        self.seq == MembershipSeq(0) || self.stamped.covers(self.isr)
+        !self.grew_during_removal && (self.seq == MembershipSeq(0) || self.stamped.covers(self.isr))
     }
 
     /// Returns whether no change is pending and all members are stamped with the last one.
@@ -174,6 +177,7 @@ impl Membership {
     fn record(&mut self, seq: MembershipSeq, isr: Members) {
         (self.seq, self.isr, self.pending) = (seq, isr, None);
         (self.stamped, self.stamping) = (Members::EMPTY, Members::EMPTY);
+        self.grew_during_removal = false;
     }
 
     fn ask(&mut self, isr: Members, found: Option<MembershipSeq>) {
@@ -277,7 +281,10 @@ impl Replicator {
                 if pending.found.is_none() && isr == membership.isr && seq > membership.seq =>
             {
                 membership.record(seq, isr);
-                self.ask_metad(pending.isr, step);
+                match isr.covers(pending.isr) {
+                    true => self.ask_metad(pending.isr, step),
+                    false => self.on_join_rejected(step),
+                }
             }
             Verdict::Committed { .. } | Verdict::Stale { .. } => {
                 self.fail(FailReason::Membership, step);

@@ -107,10 +107,7 @@ impl Replicator {
             Event::Metad { request, verdict } => self.on_metad(request, verdict, step),
             Event::Timer(timer) => self.on_timer(timer, step),
             Event::Generations(generations) => self.on_generations(generations, step),
-            Event::Grown { size_blocks } => {
-                // The stores have already grown, and the new range has never been written.
-                step.wake_waiting |= self.layout.grow(size_blocks);
-            }
+            Event::Grown { size_blocks } => self.on_grown(size_blocks, step),
             Event::ReplicaSlots {
                 map,
                 leaving,

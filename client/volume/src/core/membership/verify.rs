@@ -95,7 +95,7 @@ impl Replicator {
     }
 
     /// Returns the size that all members have, if it exceeds the granted size. A volume gets a new size only after all
-    /// its slices have grown, so no host has written beyond the smallest one.
+    /// its in-sync slices have grown, so no host has written beyond the smallest one.
     fn grown_size(&self, isr: Members) -> Option<u64> {
         let sizes = isr.iter().map(|at| self.replicas[at].status().size_blocks);
         let smallest = sizes.filter(|size| *size > 0).min()?;

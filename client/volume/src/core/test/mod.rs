@@ -8,6 +8,7 @@ mod commits;
 mod degraded;
 mod empty_ranges;
 mod group_snapshots;
+mod growth;
 mod io_rules;
 mod join_stamps;
 mod liveness;
