@@ -32,6 +32,7 @@
 (*   AskMarks, AskPresence, Plan  on_resilver_marks, on_presence, plan,     *)
 (*                                planned                                   *)
 (*   CopyRead, CopyLand           repair.rs on_copy_read, on_copy_written   *)
+(*   Digest, SkipEqual            compare.rs on_digests                     *)
 (*   FlushT, Inherit, Complete,   copy_more, add_marks, on_target_answered, *)
 (*   Join, DropRs                 join, abort_resilver                      *)
 (*   StartWrite, Land, AckWrite   host_io.rs, host_io/write.rs              *)
@@ -40,6 +41,7 @@
 (*   LandLate, CopyLate, JoinLate a dead client's pending commands          *)
 (*   Jump                         server/store/src/core/offload.rs                 *)
 (*   dirty, wit, pf               Missed::todo, is_known, planned_for       *)
+(*   bits                         Missed::is_from_bits                      *)
 (*   unf, sus                     ReplicaFlushes, Replica::suspect          *)
 (****************************************************************************)
 EXTENDS Integers, FiniteSets, TLC
@@ -61,6 +63,7 @@ CONSTANTS
   FInherit,      \* the target takes over its sources' marks
   FFlush,        \* the target is flushed before it joins
   FLost,         \* unflushed writes that an out-of-sync store has lost become dirty again
+  FRecompare,    \* a target that was planned from marks is planned again when it has lost its cache
   FBlank,        \* a blank target is planned from the blocks that the sources hold
   FOwnPresence,  \* the blocks that a blank target holds count too
   FInflight,     \* writes in flight when a resilver starts go to the target
@@ -83,14 +86,14 @@ vars == <<d, se, cl, w, cp, rs, g>>
 
 Absent == -1
 NoW    == [n |-> -9, done |-> {}]
-NoRs   == [t |-> "none", ph |-> "none", wait |-> {}, inh |-> {}, own |-> {}]
+NoRs   == [t |-> "none", ph |-> "none", wait |-> {}, inh |-> {}, own |-> {}, dg |-> <<>>]
 Region(b) == IF RegionOf = "one" THEN "r" ELSE b
 Regions   == {Region(b) : b \in Blocks}
 Of(rr)    == {b \in Blocks : Region(b) \in rr}
 
 NoClient == [up |-> FALSE, isr |-> {}, out |-> {}, cur |-> [b \in Blocks |-> 0],
              unf |-> [s \in Stores |-> {}], dirty |-> [s \in Stores |-> {}],
-             wit |-> {}, pf |-> [s \in Stores |-> 0], inc |-> [s \in Stores |-> 0], sus |-> {}]
+             wit |-> {}, bits |-> {}, pf |-> [s \in Stores |-> 0], inc |-> [s \in Stores |-> 0], sus |-> {}]
 
 V0(b) == IF b \in Written THEN 0 ELSE Absent
 First == Stores \ Newcomers
@@ -242,6 +245,7 @@ Reopen(s) ==
      /\ se' = se \cup {s}
      /\ cl' = [cl EXCEPT !.inc[s] = d[s].inc, !.unf[s] = IF changed THEN {} ELSE @,
                          !.dirty[s] = IF FLost THEN @ \cup lost ELSE @,
+                         !.wit = IF FRecompare /\ changed /\ s \in cl.bits THEN @ \ {s} ELSE @,
                          !.sus = IF bad THEN @ \cup {s} ELSE @]
      /\ UNCHANGED <<d, w, cp, rs, g>>
 
@@ -363,7 +367,8 @@ Plan ==
      ELSE /\ rs' = [rs EXCEPT !.ph = "copying"]
           /\ LET marks == Of(rs.inh \cup IF FOwn THEN rs.own ELSE {})
                  all   == cl.dirty[t] \cup IF t \in cl.wit THEN {} ELSE marks
-             IN cl' = [cl EXCEPT !.dirty[t] = Planned(all), !.wit = @ \cup {t}]
+             IN cl' = [cl EXCEPT !.dirty[t] = Planned(all), !.wit = @ \cup {t},
+                                 !.bits = @ \cup ({t} \ cl.wit)]
   /\ UNCHANGED <<d, se, w, cp, g>>
 
 AskPresenceOf(src) ==
@@ -398,6 +403,23 @@ CopyLand(b) ==
   /\ cl' = [cl EXCEPT !.dirty[rs.t] = @ \ {b}, !.unf[rs.t] = @ \cup {b}]
   /\ UNCHANGED <<se, w, rs, g>>
 
+\* The target and a source compute their digests at different times, in either order and without a
+\* lock. A block that is absent on both is skipped in the same way.
+Comparable(b, s) ==
+  /\ cl.up /\ rs.ph = "copying" /\ b \in cl.dirty[rs.t] /\ cp[b] = -9 /\ s \in WS \cap Usable
+  /\ rs.t \notin Gateways /\ (rs.t \in cl.bits \/ d[rs.t].blank)
+
+Digest(b, s) ==
+  /\ Comparable(b, s)
+  /\ rs' = [rs EXCEPT !.dg = <<b, s = rs.t, Cont(d[s].v[b])>>]
+  /\ UNCHANGED <<d, se, cl, w, cp, g>>
+
+SkipEqual(b, s) ==
+  /\ Comparable(b, s) /\ rs.dg = <<b, s # rs.t, Cont(d[s].v[b])>>
+  /\ cl' = [cl EXCEPT !.dirty[rs.t] = @ \ {b}]
+  /\ rs' = [rs EXCEPT !.dg = <<>>]
+  /\ UNCHANGED <<d, se, w, cp, g>>
+
 Copied == cl.dirty[rs.t] = {} /\ \A b \in Blocks : cp[b] = -9
 
 \* Copied data counts as durable on the target, so no mark reports it to the next client.
@@ -411,7 +433,7 @@ FlushT ==
   /\ IF FFlush THEN /\ d' = [d EXCEPT ![rs.t].pd = [b \in Blocks |-> {d[rs.t].v[b]}]]
                     /\ cl' = [cl EXCEPT !.unf[rs.t] = {}]
      ELSE UNCHANGED <<d, cl>>
-  /\ rs' = [rs EXCEPT !.ph = "inheriting"]
+  /\ rs' = [rs EXCEPT !.ph = "inheriting", !.dg = <<>>]
   /\ UNCHANGED <<se, w, cp, g>>
 
 Inherit ==
@@ -429,7 +451,7 @@ Complete ==
 
 Join ==
   /\ cl.up /\ rs.ph = "joining"
-  /\ cl' = [cl EXCEPT !.isr = @ \cup {rs.t}, !.pf[rs.t] = 0]
+  /\ cl' = [cl EXCEPT !.isr = @ \cup {rs.t}, !.pf[rs.t] = 0, !.wit = @ \cup {rs.t}, !.bits = @ \ {rs.t}]
   /\ g' = [g EXCEPT !.isr = cl.isr \cup {rs.t}]
   /\ rs' = NoRs
   /\ UNCHANGED <<d, se, w, cp>>
@@ -465,6 +487,7 @@ S3 == Backup \/ \E s \in Stores : Jump(s) \/ \E b \in Blocks : SkipOffloaded(b, 
 -----------------------------------------------------------------------------
 Work ==
   \/ \E b \in Blocks : AckWrite(b) \/ CopyLand(b) \/ \E s \in Stores : Land(s, b) \/ CopyRead(b, s)
+  \/ \E b \in Blocks, s \in Stores : Digest(b, s) \/ SkipEqual(b, s)
   \/ \E s \in Stores : FlushStore(s) \/ Reopen(s) \/ StartRs(s) \/ AskMarks(s) \/ Leave(s)
                        \/ AskPresenceOf(s) \/ AskPresence(s)
   \/ (\E out \in SUBSET Stores : Propose(out) \/ Exclude(out)) \/ AckFlush \/ WholeEarly \/ Plan \/ PlanBlank \/ FlushT \/ Inherit \/ Complete \/ Join

@@ -46,8 +46,8 @@
 (*   (more of AskMarks,    marks,     what is known of blocks that are not   *)
 (*   Reopen)               open       traced:   the region may be marked, a  *)
 (*                                    store suspect, because of them         *)
-(*   LandLate, CopyLate, JoinLate, HalfAttach, AskPresenceOf, Inherit:       *)
-(*   silent                                                                  *)
+(*   LandLate, CopyLate, JoinLate, HalfAttach, AskPresenceOf, Inherit,       *)
+(*   Digest, SkipEqual: silent                                               *)
 (*****************************************************************************)
 EXTENDS ResilverRecovery, Sequences, TraceData
 
@@ -107,7 +107,7 @@ Step ==
     [] Ev.a = "crash"    -> StoreCrash(Ev.s) /\ Reads(Cont(d'[Ev.s].v[B])) = Ev.v /\ Told(owed)
     [] Ev.a = "loss"     -> DiskLoss(Ev.s) /\ Told(owed)
     [] Ev.a = "resilver" -> (StartRs(Ev.s) \/ StartRsUnheard(Ev.s)) /\ Told(owed)
-    [] Ev.a = "planned"  -> rs.t = Ev.s /\ (Plan \/ PlanBlank) /\ rs'.ph = "copying" /\ Told(owed)
+    [] Ev.a = "planned"  -> rs.t = Ev.s /\ (Plan \/ PlanBlank \/ Nothing) /\ rs'.ph = "copying" /\ Told(owed)
     [] Ev.a = "drop"     -> /\ IF rs.t = Ev.s /\ Ev.s \in se THEN ConnBreak(Ev.s) ELSE rs = NoRs /\ Nothing
                             /\ Told(owed)
     [] Ev.a = "land"     -> Land(Ev.s, B) /\ Told(owed)
@@ -131,7 +131,8 @@ Silent ==
   \/ /\ Told(owed)
      /\ \/ \E s \in Stores : LandLate(s, B) \/ AskPresenceOf(s) \/ \E src \in Stores : HalfAttach(src, s, B)
         \/ CopyLate(B) \/ JoinLate \/ Inherit \/ Leaves
-        \/ (Plan /\ rs'.ph = "presence")
+        \/ Plan    \* the code reports it only after its scan of the present blocks
+        \/ \E s \in Stores : Digest(B, s) \/ SkipEqual(B, s)
         \/ (Ev.a = "gone" /\ Stable)    \* the client died before it learned that the marks were cleared
   \/ (Ev.a # "ack" /\ AckWrite(B) /\ Told(w[B].n))
 

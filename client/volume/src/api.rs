@@ -148,6 +148,8 @@ pub struct VolumeOptions {
     pub may_shrink: bool,
     /// The resilver speed limit in bytes per second. Zero means unlimited.
     pub resilver_bytes_per_s_max: u64,
+    /// The share of the time in which a resilver runs beside a host that is always busy.
+    pub resilver_share_percent: u8,
     /// How long after a write the write-intent bits are cleared, in milliseconds. Zero disables periodic clearing.
     pub stable_period_ms: u64,
     /// How much of the volume may keep its write-intent bits, in bytes. Beyond this, bits are cleared early.
@@ -164,6 +166,7 @@ impl Default for VolumeOptions {
             remove_slow: true,
             may_shrink: true,
             resilver_bytes_per_s_max: 0,
+            resilver_share_percent: crate::limits::RESILVER_SHARE_PERCENT_DEFAULT,
             stable_period_ms: 45_000,
             write_intent_bytes_max: crate::limits::WRITE_INTENT_BYTES_DEFAULT,
         }

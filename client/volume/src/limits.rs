@@ -19,10 +19,23 @@ pub const COPY_BLOCKS_MAX: u32 = IO_BLOCKS_MAX;
 pub const VIEW_TIMEOUT_MS: u64 = 30_000;
 /// How long a host read may wait for blocks that are still being restored from a backup, in milliseconds.
 pub const RESTORE_TIMEOUT_MS: u64 = 30_000;
-/// The maximum number of resilver copies in flight per volume while the host is idle. Each holds one large arena slot.
-pub const COPIES_MAX: usize = 8;
-/// The maximum number of resilver copies in flight per volume while the host has outstanding requests.
-pub const COPIES_BUSY_MAX: usize = 2;
+/// The maximum number of resilver copies in flight per reactor. It leaves the host a quarter of a connection's commands.
+pub const COPIES_MAX: usize = 96;
+/// The number of copies that a resilver may have in flight however many others run.
+pub const COPIES_MIN: usize = 2;
+/// The maximum size of the buffers of resilver copies per reactor. It allows 200 MiB/s at a round trip of 10 ms.
+pub const COPY_WINDOW_BYTES_MAX: u64 = 4 << 20;
+/// The size below which queueing does not shrink the window of a resilver.
+pub const COPY_WINDOW_BYTES_MIN: u64 = 512 << 10;
+/// The default for the share of the time in which a resilver runs beside a host that is always busy.
+pub const RESILVER_SHARE_PERCENT_DEFAULT: u8 = 30;
+/// What is added to that share while a shard has only one full replica in sync.
+pub const LAST_COPY_SHARE_PERCENT: u8 = 20;
+/// How long a resilver retries a block that no member can read, in milliseconds. The first time outlasts the delay
+/// before a server tries to heal it, and the second its longest backoff.
+pub const UNREADABLE_WAIT_MS: (u64, u64) = (20_000, 360_000);
+/// The number of such blocks at which a resilver is aborted. A server remembers no more for healing.
+pub const UNREADABLE_BLOCKS_MAX: usize = 1024;
 /// The maximum number of chunks that a reconciliation copies at a time.
 pub const RECONCILE_COPIES_MAX: usize = 4;
 /// The maximum number of concurrent read repairs. Each holds a lock and an arena slot, and a disk that fails every read
@@ -46,6 +59,8 @@ pub const HASHES_MAX: usize = 2;
 /// The maximum number of reads in flight to an S3 slice. They may wait for the bucket, and must leave room on the
 /// connection for writes and flushes.
 pub const S3_READS_MAX: u32 = 16;
+/// The maximum number of copies in flight from an S3 slice while the host is idle.
+pub const S3_COPIES_MAX: u32 = 8;
 /// The maximum number of copies in flight from an S3 slice while the host has outstanding requests. Host reads leave
 /// this many of [`S3_READS_MAX`] to the copies.
 pub const S3_COPIES_BUSY_MAX: u32 = 4;
@@ -56,7 +71,7 @@ pub const S3_NO_SPACE_POLL_MS: u64 = 1_000;
 /// How long a view waits for a full replica to answer before it reads from an S3 slice, in milliseconds.
 pub const VIEW_FULL_REPLICA_WAIT_MS: u64 = 1_000;
 
-const _: () = assert!(COPIES_BUSY_MAX <= COPIES_MAX);
+const _: () = assert!(COPY_BLOCKS_MAX <= u32::BITS);
 const _: () = assert!(S3_COPIES_BUSY_MAX < S3_READS_MAX);
 const _: () = assert!(IO_BLOCKS_MAX * BLOCK_BYTES == 128 * 1024);
 const _: () = assert!(REGION_BLOCKS.is_multiple_of(EXTENT_BLOCKS));

@@ -229,9 +229,9 @@ pub enum Response<P = BlockSet, L = Infallible> {
     Opened(Incarnation),
     /// The response to [`Command::SliceState`].
     Status(SliceStatus),
-    /// The response to a [`Command::Read`] into a copy buffer: whether every byte is zero.
+    /// The response to a [`Command::Read`] into a copy buffer: one bit for each block that is all zeroes.
     Copied {
-        all_zero: bool,
+        zero_blocks: u32,
     },
     /// The response to [`Command::Tick`].
     Tick(WriteTick),

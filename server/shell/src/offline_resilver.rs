@@ -15,14 +15,15 @@ use storaged_core::access::AccessUpdate;
 use storaged_core::offline_resilver::{AttachmentEnd, RETRIED_AT_A_TIME, SNAPSHOTS_AT_A_TIME};
 use uuid::Uuid;
 use volume::PathPolicy;
-use volume::limits::{COPIES_MAX, RECONCILE_COPIES_MAX};
+use volume::limits::{COPY_WINDOW_BYTES_MAX, RECONCILE_COPIES_MAX, S3_COPIES_MAX};
 use volume::{
     AttachFault, AttachGrant, FailReason, MetadAnswer, Progress, Resilvered, TraceEvent,
     VolumeEvent, VolumeOptions, VolumeStatus, Volumes, VolumesConfig, explain_attach,
 };
 
 /// The large arena slots that copies for these volumes may hold. They are added to the arena so that hosts lack none.
-pub const COPY_SLOTS: usize = (1 + RETRIED_AT_A_TIME) * COPIES_MAX
+pub const COPY_SLOTS: usize = (COPY_WINDOW_BYTES_MAX / (128 << 10)) as usize
+    + (1 + RETRIED_AT_A_TIME) * S3_COPIES_MAX as usize
     + (2 + SNAPSHOTS_AT_A_TIME) * RECONCILE_COPIES_MAX
     + rollback::SLOTS;
 

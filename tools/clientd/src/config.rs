@@ -182,6 +182,9 @@ pub(crate) struct VolumeConfig {
     /// The resilver rate limit for each attached volume; 0 means no limit.
     #[serde(deserialize_with = "input::size::deserialize")]
     pub(crate) resilver_bytes_per_s_max: u64,
+    /// The share of the time in which a resilver runs while the volume is always busy, 5 to 100. It is 20 higher while
+    /// only one replica is in sync.
+    pub(crate) resilver_share_percent: u8,
     /// How long after a write its write-intent bit is cleared. With 0 it is never cleared, and all data that was ever
     /// written is compared after a crash.
     pub(crate) stable_period_ms: u64,
@@ -200,6 +203,7 @@ impl Default for VolumeConfig {
             attach_wait_ms: usual.attach_wait_ms,
             slow_ms: usual.slow_ms,
             resilver_bytes_per_s_max: usual.resilver_bytes_per_s_max,
+            resilver_share_percent: usual.resilver_share_percent,
             stable_period_ms: usual.stable_period_ms,
             write_intent_bytes_max: usual.write_intent_bytes_max,
         }
@@ -214,6 +218,7 @@ impl VolumeConfig {
             attach_wait_ms: self.attach_wait_ms,
             slow_ms: self.slow_ms,
             resilver_bytes_per_s_max: self.resilver_bytes_per_s_max,
+            resilver_share_percent: self.resilver_share_percent,
             stable_period_ms: self.stable_period_ms,
             write_intent_bytes_max: self.write_intent_bytes_max,
             ..VolumeOptions::default()
@@ -372,6 +377,8 @@ impl Config for ClientdConfig {
             600_000,
         )?;
         within("volume.slow_ms", self.volume.slow_ms, 0, 600_000)?;
+        let share = self.volume.resilver_share_percent;
+        within("volume.resilver_share_percent", u64::from(share), 5, 100)?;
         self.ublk.check()?;
         self.nbd.check()?;
         self.check_paths_and_ports()?;

@@ -27,6 +27,8 @@ pub struct Config {
     pub may_shrink: bool,
     /// The resilver speed limit. Zero means unlimited.
     pub resilver_bytes_per_s_max: u64,
+    /// The share of the time in which a resilver runs beside a host that is always busy.
+    pub resilver_share_percent: u8,
     /// How long after a write the write-intent bits are cleared. Zero disables periodic clearing.
     pub stable_period_ms: u64,
     /// How much of the volume may keep its write-intent bits. Beyond this, bits are cleared early.
@@ -55,6 +57,7 @@ impl Default for Config {
             slow_return_ms: (10_000, 300_000),
             may_shrink: true,
             resilver_bytes_per_s_max: 0,
+            resilver_share_percent: crate::limits::RESILVER_SHARE_PERCENT_DEFAULT,
             stable_period_ms: 45_000,
             write_intent_bytes_max: WRITE_INTENT_BYTES_DEFAULT,
             snapshot_stuck_ms: 2_000,

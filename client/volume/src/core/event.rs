@@ -72,7 +72,8 @@ pub enum Payload {
         /// The offset from the start of the buffer, in blocks.
         first_block: u32,
     },
-    /// A whole copy buffer. The shell allocates it for the read and keeps it until [`Effect::DropCopy`].
+    /// A copy buffer. The shell allocates it for the read and keeps it until [`Effect::DropCopy`]. A write sends the
+    /// part that holds its range.
     Copy(CopyId),
 }
 
@@ -227,6 +228,8 @@ pub enum Event {
     },
     /// Changes [`Config::remove_slow`](super::Config::remove_slow).
     RemoveSlow(bool),
+    /// This many volumes are resilvering with the same buffers and connections, including this one.
+    Resilvers(usize),
     /// Finishes the outstanding requests and releases the volume.
     Detach,
     /// Releases the volume at once, as a crash would. Outstanding writes may or may not have been applied, and the
@@ -369,10 +372,10 @@ pub struct Progress {
     pub store: ReplicaId,
     /// The generation that is being copied to the store: a snapshot or the head.
     pub generation: Generation,
-    /// The current estimate of the total bytes to copy.
+    /// The current estimate of the total bytes to copy or compare.
     pub bytes_total: u64,
     pub bytes_done: u64,
-    /// The average bytes copied per second since the start.
+    /// The recent rate at which `bytes_done` grows.
     pub bytes_per_s: u64,
 }
 
@@ -380,7 +383,7 @@ pub struct Progress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resilvered {
     pub store: ReplicaId,
-    /// The bytes that the store had missed, as known at the start.
+    /// The bytes that the store had missed, as known at the start, without those that were found equal.
     pub bytes_missed: u64,
     pub bytes_moved: u64,
     /// The time from the start of the resilver until metad committed the join.
@@ -454,7 +457,14 @@ pub enum TraceEvent {
         lba: Lba,
         blocks: u32,
     },
-    /// The target of a copy has recorded a block as lost, because every source has lost it.
+    /// Reconciliation overwrites chunks of 64 KiB on a member, because their digests differ from those of the source.
+    Differed {
+        store: ReplicaId,
+        /// The start of the first such chunk in the region.
+        lba: Lba,
+        chunks: usize,
+    },
+    /// The target of a copy has recorded a block as lost, because no source can read it.
     Lost {
         store: ReplicaId,
         lba: Lba,

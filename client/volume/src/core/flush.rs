@@ -6,7 +6,7 @@
 use super::{Command, FlushFor, HostFault, Members, Position, Purpose, Replicator, Step};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BlockRange, Moment, RegionIndex};
+use shardmap::units::{BlockRange, RegionIndex};
 use std::collections::BTreeMap;
 
 /// The ID of a request to make all completed writes durable on the required stores.
@@ -114,7 +114,6 @@ impl ReplicaFlushes {
 #[derive(Clone, Copy, Debug)]
 struct FlushRequest {
     purpose: FlushFor,
-    began: Moment,
     needs: Members,
     forced: bool,
 }
@@ -185,7 +184,6 @@ impl Replicator {
         }
         let request = FlushRequest {
             purpose,
-            began: step.now,
             needs,
             forced,
         };
@@ -260,7 +258,7 @@ impl Replicator {
         match request.purpose {
             FlushFor::Host(op) => {
                 step.complete(op, Ok(()));
-                self.after_host_request(request.began, step);
+                self.after_host_request(step);
             }
             FlushFor::Reconcile => self.reconcile.on_flushed(step),
             FlushFor::Resilver => self.on_resilver_flushed(step),

@@ -34,8 +34,8 @@ enum Stage {
     Finished,
 }
 
-/// The part of a request that lies in one shard.
-#[derive(Debug)]
+/// The part of a request that lies in one shard, or one block of a read that no member can serve as a whole.
+#[derive(Clone, Debug)]
 struct Piece {
     id: PieceId,
     range: BlockRange,
@@ -73,8 +73,6 @@ struct Request {
     generation: Generation,
     /// For an allocation query: the allocated blocks that the stores have reported so far.
     found: BlockSet,
-    /// An S3 slice has served a part of the read.
-    from_s3: bool,
 }
 
 impl Request {
@@ -99,6 +97,10 @@ pub(super) struct HostIo {
 impl HostIo {
     pub(super) fn len(&self) -> usize {
         self.requests.len()
+    }
+
+    pub(super) fn ranges(&self) -> impl Iterator<Item = BlockRange> {
+        self.requests.values().map(|request| request.range)
     }
 
     /// Records a write, and sets its FUA flag if the host is expected to flush next (rule F5). Model: `DeliverDurable`.
@@ -251,7 +253,6 @@ impl Replicator {
             fault: None,
             generation: self.snapshots.tag(),
             found: BlockSet::new(),
-            from_s3: false,
         };
         let before = self.host.requests.insert(op, request);
         assert!(before.is_none(), "{op:?} is already outstanding");
@@ -310,9 +311,9 @@ impl Replicator {
         let (late, parked): (VecDeque<OpId>, _) = parked.partition(is_late);
         self.host.parked = parked;
         for id in late {
-            let request = self.host.requests.remove(&id).expect("it is parked");
+            self.host.requests.remove(&id).expect("it is parked");
             step.complete(id, Err(HostFault::Medium));
-            self.after_host_request(request.began, step);
+            self.after_host_request(step);
         }
     }
 
@@ -408,14 +409,7 @@ impl Replicator {
         }
         step.complete(id, request.fault.map_or(Ok(()), Err));
         step.wake_waiting |= self.copies.wait_for_writes();
-        // The latency of the bucket says nothing about the load that copies cause, so such a read counts as the
-        // fastest possible request.
-        let began = if request.from_s3 {
-            Moment(step.now.0.saturating_sub(1))
-        } else {
-            request.began
-        };
-        self.after_host_request(began, step);
+        self.after_host_request(step);
         if !request.is_read() {
             step.wake_waiting |= self.marks.waits_for(request.start_no);
             if self.snapshots.draining() == Some(request.generation) {
@@ -435,19 +429,10 @@ impl Replicator {
         self.host.len() > 0 || self.flushes.has_host_flush()
     }
 
-    /// Passes the latency of a completed host request to the copy throttles, and wakes work that waited for the host.
-    pub(super) fn after_host_request(&mut self, began: Moment, step: &mut Step) {
-        let took_ns = step.now.since_ns(began);
-        let resilver = self.resilver.iter_mut().map(|r| &mut r.throttle);
-        let catch_up = self.catch_up.iter_mut().map(|c| &mut c.throttle);
-        let mut copies = self.phase == Phase::Detaching || self.planned_stop.is_active();
-        for throttle in resilver.chain(catch_up) {
-            step.wake_waiting |= throttle.rate.on_host_done(step.now, took_ns);
-            copies = true;
-        }
-        if copies && !self.is_host_busy() {
-            step.wake_waiting = true; // a detach or a planned stop can continue, and copies can speed up
-        }
+    /// Wakes a detach or a planned stop that has waited for the last host request.
+    pub(super) fn after_host_request(&self, step: &mut Step) {
+        let waits = self.phase == Phase::Detaching || self.planned_stop.is_active();
+        step.wake_waiting |= waits && !self.is_host_busy();
     }
 
     /// Fails all requests and aborts all copies, because the device has failed.

@@ -1,17 +1,66 @@
-//! Tracks the blocks that a store missed while it was out of sync, which a resilver must copy.
+//! Tracks the blocks that a store missed while it was out of sync, which a resilver must compare or copy.
 
 use super::layout::Layout;
 use super::members::Position;
-use super::repair::resume::Todo;
-use shardmap::dirty::RegionSet;
-use shardmap::units::{Generation, Incarnation, RegionIndex};
+use shardmap::dirty::{BlockSet, RegionSet};
+use shardmap::units::{BlockRange, Generation, Incarnation, RegionIndex};
+
+/// The blocks that a target may still need.
+#[derive(Debug, Default)]
+pub(super) struct Todo {
+    /// Blocks to copy, because the target lacks them or has missed a write.
+    pub(super) blocks: BlockSet,
+    /// Blocks that the target may have already. They are copied only if their digests differ.
+    pub(super) to_compare: BlockSet,
+}
+
+impl Todo {
+    pub(super) fn is_empty(&self) -> bool {
+        self.blocks.is_empty() && self.to_compare.is_empty()
+    }
+
+    pub(super) fn len_blocks(&self) -> u64 {
+        self.blocks.len_blocks() + self.to_compare.len_blocks()
+    }
+
+    pub(super) fn intersects(&self, range: BlockRange) -> bool {
+        self.blocks.intersects(range) || self.to_compare.intersects(range)
+    }
+
+    pub(super) fn remove(&mut self, range: BlockRange) {
+        self.blocks.remove(range);
+        self.to_compare.remove(range);
+    }
+
+    /// Removes and returns the blocks of a range.
+    pub(super) fn take(&mut self, range: BlockRange) -> Self {
+        Self {
+            blocks: self.blocks.take(range),
+            to_compare: self.to_compare.take(range),
+        }
+    }
+
+    pub(super) fn merge(&mut self, other: &Self) {
+        self.blocks.merge(&other.blocks);
+        self.to_compare.merge(&other.to_compare);
+    }
+
+    pub(super) fn optimize(&mut self) {
+        self.blocks.optimize();
+        self.to_compare.optimize();
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Missed {
     /// The blocks of the head that the store needs (the fine-grained dirty bitmap).
     pub(super) todo: Todo,
+    /// The part of `todo` about which the resilver is asking the stores. Blocks that neither holds are dropped.
+    pub(super) undecided: Todo,
     /// Whether `todo` is complete, because this client saw the store leave or has planned its resilver.
     pub(super) is_known: bool,
+    /// `todo` was filled from write-intent bits, so blocks leave it when the store turns out to have them.
+    pub(super) is_from_bits: bool,
     /// The store's incarnation when its resilver was planned, if that plan came from a scan of the present blocks.
     pub(super) planned_for: Option<Incarnation>,
     /// Regions whose write-intent bits the store must set before it joins (rule T11). Its slice is not incomplete, so
@@ -27,16 +76,29 @@ pub(super) struct Missed {
 impl Missed {
     /// Records that the store is in sync. From now on this client sees every write that the store misses.
     pub(super) fn start_tracking(&mut self) {
-        (self.is_known, self.planned_for) = (true, None);
+        (self.is_known, self.is_from_bits, self.planned_for) = (true, false, None);
         self.unmarked.clear();
     }
 
-    /// Records as missed all blocks of these regions that belong on the store in slot `at`.
+    /// Records that the store has received this range.
+    pub(super) fn received(&mut self, range: BlockRange) {
+        self.todo.remove(range);
+        self.undecided.remove(range);
+    }
+
+    /// Handles a store that has lost its cache. Blocks that were found equal may have been only there, so the next
+    /// resilver starts from the write-intent bits again. Model: `FRecompare`.
+    pub(super) fn forget_comparisons(&mut self) {
+        self.is_known &= !self.is_from_bits;
+    }
+
+    /// Records that the store in slot `at` may differ in these regions, as far as they belong on it.
     pub(super) fn insert_regions(&mut self, at: Position, regions: &RegionSet, layout: &Layout) {
+        self.is_from_bits = true;
         let should_hold = |r: &RegionIndex| layout.replica_set_of_region(*r).has(at);
         for region in regions.iter().filter(should_hold) {
             self.todo
-                .blocks
+                .to_compare
                 .insert_region(region, layout.map().size_blocks);
         }
     }

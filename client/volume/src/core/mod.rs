@@ -92,7 +92,10 @@ pub struct Replicator {
     /// The resilver in progress. Before it starts, `catch_up` copies the snapshots that the store lacks.
     resilver: Option<repair::resilver::Resilver>,
     catch_up: Option<repair::catch_up::CatchUp>,
-    digest_check: repair::resume::DigestCheck,
+    digest_check: repair::compare::DigestCheck,
+    transfer: repair::transfer::Transfer,
+    /// The number of resilvers that share the reactor. At least 1.
+    resilvers: usize,
 }
 
 #[cfg(test)]

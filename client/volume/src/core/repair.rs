@@ -4,29 +4,32 @@
 //! `repair/corrupt_blocks.rs` repairs a corrupt block that a read has found. The other modules bring replicas back in
 //! sync.
 //!
-//! If every member has lost a block to failed writes, the target records the block as lost too. Such a block holds up
-//! neither the rest of the copy nor the target's join.
+//! If no member can read a block, the target records it as lost. Such a block holds up neither the rest of the copy nor
+//! the target's join. Extents that hold only zeroes are zeroed instead of written, so they take no space.
 //!
 //! A copy is sent only to its targets. There it counts as an ordinary write, which is unflushed until a flush of that
 //! store covers it.
 
 pub(super) mod catch_up;
+pub(super) mod compare;
+mod copy_window;
 mod corrupt_blocks;
 mod progress;
 pub(super) mod reconcile;
 pub(super) mod resilver;
-pub(super) mod resume;
 mod throttle;
+pub(super) mod transfer;
+mod unreadable_blocks;
 
 use super::range_lock::Holder;
 use super::{
     Command, CopyFor, CopyId, Effect, Fault, Members, Payload, Position, Purpose, Replicator, Step,
     TraceEvent,
 };
-use crate::limits::{COPIES_BUSY_MAX, S3_COPIES_BUSY_MAX, S3_READS_MAX};
-use shardmap::units::{BlockRange, Blocks, Generation, Moment};
+use crate::limits::S3_READS_MAX;
+use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Moment};
 use std::collections::BTreeMap;
-use throttle::Throttle;
+use unreadable_blocks::Decision;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CopyStage {
@@ -40,18 +43,20 @@ enum CopyStage {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Content {
-    /// The data is in the copy's buffer.
-    Data,
-    /// The range is all zeroes, so no data needs to be sent or stored.
-    Zeroes,
-    /// A single block that every source has lost.
+    /// The data is in the copy's buffer. Each bit stands for a block of the range that is all zeroes.
+    Data { zero_blocks: u32 },
+    /// A single block that no source can read.
     Lost,
 }
 
 #[derive(Debug)]
 struct Copy {
     purpose: CopyFor,
+    /// The blocks that remain to be written.
     range: BlockRange,
+    began: Moment,
+    /// The member to read first. With `None`, any member will do.
+    source: Option<Position>,
     replicas: Members,
     /// The generation that is read and written.
     generation: Generation,
@@ -63,10 +68,51 @@ struct Copy {
     tried: Members,
     /// The sources in `tried` that have permanently lost a block of the range.
     lost: Members,
+    /// The full replicas in `tried` that have a corrupt or unreadable block in the range.
+    unreadable: Members,
     content: Content,
 }
 
 impl Copy {
+    /// Returns the blocks of the next write, and whether they are all zeroes. The write ends before the first extent of
+    /// the other kind.
+    fn next_write(&self) -> (BlockRange, bool) {
+        let Content::Data { zero_blocks } = self.content else {
+            return (self.range, false);
+        };
+        let start = self.range.start();
+        let is_zero = |part: &BlockRange| {
+            (zero_blocks >> (part.start().0 - start.0)).trailing_ones() >= part.blocks().0
+        };
+        let mut parts = self.range.split_at_multiples(EXTENT_BLOCKS).peekable();
+        let zeroes = parts.peek().is_some_and(is_zero);
+        let same = parts.take_while(|part| is_zero(part) == zeroes);
+        let blocks = Blocks(same.map(|part| part.blocks().0).sum());
+        (BlockRange::new(start, blocks).expect("never empty"), zeroes)
+    }
+
+    /// Continues behind a completed write. Returns false if that was the last one.
+    fn skip(&mut self, written: BlockRange) -> bool {
+        let left = Blocks(self.range.blocks().0 - written.blocks().0);
+        let rest = BlockRange::new(written.end(), left);
+        let (Some(rest), Content::Data { zero_blocks }) = (rest, &mut self.content) else {
+            return false;
+        };
+        *zero_blocks >>= written.blocks().0;
+        (self.range, self.sent, self.done) = (rest, Members::EMPTY, Members::EMPTY);
+        true
+    }
+
+    /// Returns whether the copy belongs to a resilver or catch-up.
+    const fn is_to_target(&self) -> bool {
+        matches!(self.purpose, CopyFor::Resilver | CopyFor::CatchUp)
+    }
+
+    /// Returns whether only a store's answer can advance the copy.
+    fn awaits_answer(&self) -> bool {
+        matches!(self.stage, CopyStage::Reading(_)) || self.is_to_target() && !self.sent.is_empty()
+    }
+
     /// Returns whether the copy waits for an overlapping write to end.
     fn waits_for_writes(&self) -> bool {
         self.purpose == CopyFor::Resilver && self.stage == CopyStage::Locking
@@ -116,6 +162,12 @@ impl Copies {
         copies.filter(|copy| copy.purpose == purpose).count()
     }
 
+    /// Returns the ranges that the resilver or catch-up is copying.
+    fn to_target(&self) -> impl Iterator<Item = BlockRange> {
+        let copies = self.all.values().filter(|copy| copy.is_to_target());
+        copies.map(|copy| copy.range)
+    }
+
     /// Returns whether any copy waits for an overlapping write to end.
     pub(super) fn wait_for_writes(&self) -> bool {
         self.all.values().any(Copy::waits_for_writes)
@@ -156,6 +208,7 @@ impl Replicator {
         purpose: CopyFor,
         range: BlockRange,
         generation: Generation,
+        source: Option<Position>,
         targets: Members,
         step: &mut Step,
     ) -> CopyId {
@@ -168,6 +221,8 @@ impl Replicator {
         let copy = Copy {
             purpose,
             range,
+            began: step.now,
+            source,
             replicas: self.layout.replica_set(range),
             generation,
             stage,
@@ -176,7 +231,8 @@ impl Replicator {
             done: Members::EMPTY,
             tried: Members::EMPTY,
             lost: Members::EMPTY,
-            content: Content::Data,
+            unreadable: Members::EMPTY,
+            content: Content::Data { zero_blocks: 0 },
         };
         self.copies.all.insert(id, copy);
         self.advance_copy(id, step);
@@ -184,7 +240,7 @@ impl Replicator {
     }
 
     pub(super) fn advance_copies(&mut self, step: &mut Step) {
-        let all = self.copies.ids(|_| true).into_iter();
+        let all = self.copies.ids(|copy| !copy.awaits_answer()).into_iter();
         all.for_each(|id| self.advance_copy(id, step));
     }
 
@@ -223,8 +279,8 @@ impl Replicator {
 
     fn read_source(&mut self, id: CopyId, step: &mut Step) {
         let copy = &self.copies.all[&id];
-        let source = if copy.purpose == CopyFor::Reconcile && copy.tried.is_empty() {
-            self.reconcile_source()
+        let source = if copy.source.is_some() && copy.tried.is_empty() {
+            copy.source.filter(|at| self.replicas[*at].is_usable())
         } else {
             let readable = copy.replicas.and(self.membership.read_set());
             self.replicas.choose_reader(readable, copy.tried, id.0)
@@ -243,7 +299,7 @@ impl Replicator {
         self.replicas.send(at, purpose, what, step);
     }
 
-    pub(super) fn on_copy_read(&mut self, id: CopyId, all_zero: bool, step: &mut Step) {
+    pub(super) fn on_copy_read(&mut self, id: CopyId, zero_blocks: u32, step: &mut Step) {
         let Some(copy) = self.copies.all.get_mut(&id) else {
             return;
         };
@@ -251,8 +307,10 @@ impl Replicator {
             unreachable!("nothing was read")
         };
         copy.stage = CopyStage::Writing;
-        if all_zero {
-            copy.content = Content::Zeroes;
+        copy.content = Content::Data { zero_blocks };
+        if copy.is_to_target() {
+            let has_data = zero_blocks.trailing_ones() < copy.range.blocks().0;
+            self.transfer.unreadable.on_read(copy.range, has_data);
         }
         if copy.purpose == CopyFor::Reconcile && !copy.tried.is_empty() {
             // The data came from another member than the one it was compared with, so all others must receive it.
@@ -266,21 +324,21 @@ impl Replicator {
         let copy = self.copies.all.get_mut(&id).expect("just seen");
         let targets = copy.targets.and(may_write);
         if copy.done.covers(targets) {
-            return self.copy_done(id, step);
+            return self.on_all_written(id, step);
         }
-        let (range, generation) = (copy.range, copy.generation);
+        let ((range, zeroes), generation) = (copy.next_write(), copy.generation);
         let fua = copy.purpose.is_durable();
         let asked = copy.sent.or(copy.done);
         for at in self.replicas.usable(targets).minus(asked).iter() {
             copy.sent.insert(at);
             let what = match copy.content {
-                Content::Data => Command::Write {
+                Content::Data { .. } if !zeroes => Command::Write {
                     range,
                     from: Payload::Copy(id),
                     fua,
                     generation,
                 },
-                Content::Zeroes => Command::Zero {
+                Content::Data { .. } => Command::Zero {
                     range,
                     deallocate: true,
                     fua,
@@ -299,15 +357,22 @@ impl Replicator {
         };
         copy.sent.remove(at);
         copy.done.insert(at);
-        let (range, durable) = (copy.range, copy.purpose.is_durable());
+        let ((range, _), durable) = (copy.next_write(), copy.purpose.is_durable());
         self.note_written(at, range, durable);
         self.advance_copy(id, step);
     }
 
-    fn copy_done(&mut self, id: CopyId, step: &mut Step) {
+    fn on_all_written(&mut self, id: CopyId, step: &mut Step) {
         self.copies.steps += 1;
         let copy = &self.copies.all[&id];
-        let (range, done) = (copy.range, copy.done);
+        let ((range, zeroes), done) = (copy.next_write(), copy.done);
+        if copy.is_to_target() {
+            self.transfer.meter.blocks_moved += u64::from(range.blocks().0);
+            if !zeroes {
+                let took_ns = step.now.since_ns(copy.began);
+                self.transfer.window.on_copied(range, took_ns);
+            }
+        }
         if copy.content == Content::Lost {
             for at in done.iter() {
                 step.trace(TraceEvent::Lost {
@@ -326,7 +391,11 @@ impl Replicator {
             CopyFor::Repair => done.iter().for_each(|at| self.repaired(at, range, step)),
             CopyFor::Reconcile => {}
         }
-        self.end_copy(id, step);
+        if self.copies.all.get_mut(&id).expect("just seen").skip(range) {
+            self.write_targets(id, step);
+        } else {
+            self.end_copy(id, step);
+        }
     }
 
     /// Aborts a copy whose read will get no valid answer. Its blocks remain to be copied.
@@ -369,6 +438,8 @@ impl Replicator {
                 .iter()
                 .for_each(|at| self.reconcile.exclude_source(at));
             return self.abandon_copy(id, step);
+        } else if fault == Fault::Medium && !self.layout.s3().has(at) {
+            copy.unreadable.insert(at); // the error of an S3 slice may concern its whole bucket
         }
         copy.stage = CopyStage::Sourcing;
         self.advance_copy(id, step);
@@ -379,40 +450,72 @@ impl Replicator {
     fn on_no_source(&mut self, id: CopyId, step: &mut Step) {
         let copy = &self.copies.all[&id];
         let members = copy.replicas.and(self.membership.ack_set());
-        let all_lost = !members.is_empty() && copy.lost.covers(members);
+        let all_bad = !members.is_empty() && copy.lost.or(copy.unreadable).covers(members);
         let readable = copy.replicas.and(self.membership.read_set());
         let all_failed = !copy.tried.is_empty() && copy.tried.covers(readable);
         match copy.purpose {
             CopyFor::Repair => self.end_copy(id, step),
-            CopyFor::Resilver | CopyFor::CatchUp | CopyFor::Reconcile if all_lost => {
+            CopyFor::Resilver | CopyFor::CatchUp | CopyFor::Reconcile if all_bad => {
                 self.bisect_copy(id, step);
             }
-            CopyFor::Resilver if all_failed => self.abort_resilver(step),
-            CopyFor::CatchUp if all_failed => self.abort_catch_up(step),
+            CopyFor::Resilver | CopyFor::CatchUp if all_failed => self.abort_transfer(step),
             CopyFor::Resilver | CopyFor::CatchUp | CopyFor::Reconcile => {}
         }
     }
 
-    /// Halves a copy in which every member has lost a block, to find that block by bisection. The other half is copied
-    /// later. Once a single block is left, the targets record it as lost too.
+    fn abort_transfer(&mut self, step: &mut Step) {
+        self.abort_resilver(step);
+        self.abort_catch_up(step);
+    }
+
+    /// Halves a copy in which every member has a bad block, to find that block by bisection. The other half is copied
+    /// later.
     fn bisect_copy(&mut self, id: CopyId, step: &mut Step) {
         let copy = self.copies.all.get_mut(&id).expect("just seen");
         let range = copy.range;
-        let half = Blocks(range.blocks().0 / 2);
-        if let Some(half) = BlockRange::new(range.start(), half) {
-            copy.range = half;
-            (copy.tried, copy.lost) = (Members::EMPTY, Members::EMPTY);
-            if copy.purpose == CopyFor::Reconcile {
-                let rest = Blocks(range.blocks().0 - half.blocks().0);
-                let rest = BlockRange::new(half.end(), rest).expect("the larger half");
-                self.reconcile.requeue(rest, copy.targets);
-            }
-        } else {
-            copy.stage = CopyStage::Writing;
-            copy.content = Content::Lost;
-            copy.targets = copy.targets.minus(copy.lost);
+        let Some(half) = BlockRange::new(range.start(), Blocks(range.blocks().0 / 2)) else {
+            return self.on_bad_block(id, step);
+        };
+        copy.range = half;
+        (copy.tried, copy.lost, copy.unreadable) = Default::default();
+        if let Some(source) = copy.source {
+            let rest = Blocks(range.blocks().0 - half.blocks().0);
+            let rest = BlockRange::new(half.end(), rest).expect("the larger half");
+            self.reconcile.requeue(rest, source, copy.targets);
         }
         self.advance_copy(id, step);
+    }
+
+    /// Handles a block that no member can read. The targets record it as lost, at once if all members have done so.
+    fn on_bad_block(&mut self, id: CopyId, step: &mut Step) {
+        let copy = self.copies.all.get_mut(&id).expect("just seen");
+        let may_have_it = |at| {
+            let target = &self.replicas[at];
+            let is_inexact =
+                target.missed.is_from_bits || target.predates_restore(self.membership.seq());
+            is_inexact && !target.status().incomplete
+        };
+        let decision = if copy.unreadable.is_empty() {
+            Decision::RecordAsLost
+        } else {
+            let (lba, may_have_it) = (copy.range.start(), copy.targets.iter().any(may_have_it));
+            self.transfer
+                .unreadable
+                .on_failed(step.now, lba, may_have_it)
+        };
+        match decision {
+            Decision::RecordAsLost => {
+                copy.stage = CopyStage::Writing;
+                copy.content = Content::Lost;
+                copy.targets = copy.targets.minus(copy.lost);
+                self.advance_copy(id, step);
+            }
+            Decision::RetryLater => {
+                self.copies.note_failed_attempt();
+                self.end_copy(id, step);
+            }
+            Decision::Abort => self.abort_transfer(step),
+        }
     }
 
     fn end_copy(&mut self, id: CopyId, step: &mut Step) {
@@ -432,24 +535,6 @@ impl Replicator {
     fn end_copies(&mut self, which: impl Fn(&Copy) -> bool, step: &mut Step) {
         let ended = self.copies.ids(which).into_iter();
         ended.for_each(|id| self.end_copy(id, step));
-    }
-
-    /// Returns how many copies to this store may be in flight while the host is busy. The gateway's read-ahead needs
-    /// more of them if an S3 slice is the only source of a shard.
-    fn busy_copies_max(&self, target: Position) -> usize {
-        let full = self.membership.read_set().minus(self.layout.s3());
-        let mut sets = self.layout.replica_sets_with(target);
-        if sets.any(|set| set.and(full).is_empty()) {
-            S3_COPIES_BUSY_MAX as usize
-        } else {
-            COPIES_BUSY_MAX
-        }
-    }
-
-    /// Creates the throttle for copies to an out-of-sync store.
-    fn new_throttle(&self, now: Moment) -> Throttle {
-        let limit = self.config.resilver_bytes_per_s_max;
-        Throttle::new(now, limit, self.layout.map().shape.shard_blocks)
     }
 
     pub(super) fn end_copies_for(&mut self, purpose: CopyFor, step: &mut Step) {

@@ -2,7 +2,7 @@
 //! waiting work is retried.
 
 use super::range_lock::{Holder, RangeLock};
-use super::repair::resume::DigestCheck;
+use super::repair::compare::DigestCheck;
 use super::replicas::{Outstanding, Replicas};
 use super::{
     Answer, CatchUpStep, CommandId, Config, CopyFor, Event, Fault, Grant, Members, Outbox, Phase,
@@ -68,6 +68,8 @@ impl Replicator {
             resilver: None,
             catch_up: None,
             digest_check: DigestCheck::default(),
+            transfer: repair::transfer::Transfer::default(),
+            resilvers: 1,
         }
     }
 
@@ -77,6 +79,7 @@ impl Replicator {
         let step = &mut Step::new(self.now, out);
         self.on_event(event, step);
         self.settle(step);
+        self.observe_activity();
         self.check_invariants();
     }
 
@@ -119,6 +122,7 @@ impl Replicator {
                 step.wake_waiting = true;
             }
             Event::RemoveSlow(remove) => self.config.remove_slow = remove,
+            Event::Resilvers(count) => self.resilvers = count.max(1),
             Event::Detach => self.on_detach(step),
             Event::Abandon => self.on_abandon(step),
             Event::PrepareExit => self.on_prepare_exit(step),
@@ -251,8 +255,8 @@ impl Replicator {
             }
             (Purpose::HostWrite(piece), Answer::Done) => self.on_write_done(piece, at, false, step),
             (Purpose::Flush, Answer::Done) => self.on_flushed(at, step),
-            (Purpose::CopyRead(copy, _), Answer::Copied { all_zero }) => {
-                self.on_copy_read(copy, all_zero, step);
+            (Purpose::CopyRead(copy, _), Answer::Copied { zero_blocks }) => {
+                self.on_copy_read(copy, zero_blocks, step);
             }
             (Purpose::CopyWrite(copy, _), Answer::Done) => self.on_copy_written(copy, at, step),
             (Purpose::Hash(region, generation), Answer::Hashes(hashes)) => {

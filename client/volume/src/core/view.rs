@@ -157,6 +157,7 @@ impl View {
             Event::Detach | Event::Abandon => return self.end(step),
             Event::PrepareExit => return step.trace(TraceEvent::ReadyToExit { cleared: true }),
             Event::ReplicaSlots { map, .. } => self.on_replica_slots(&map, step),
+            Event::Resilvers(_) => unreachable!("a view does not resilver"),
             Event::Metad { .. }
             | Event::Generations(_)
             | Event::Grown { .. }

@@ -26,12 +26,25 @@ impl Volumes {
             let Some(entry) = self.entry(slot, slot_gen) else {
                 continue;
             };
+            let was_resilvering = entry.core.is_resilvering();
             entry.core.step(Moment(io.now_ns()), event, &mut out);
+            if entry.core.is_resilvering() != was_resilvering {
+                self.announce_resilvers();
+            }
             out.drain()
                 .for_each(|effect| self.carry_out(io, slot, slot_gen, effect));
             self.remove_if_ended(io, slot, slot_gen);
         }
         self.outbox = out;
+    }
+
+    /// Tells each volume that is resilvering how many are.
+    fn announce_resilvers(&mut self) {
+        let all = (0..).zip(&self.slots);
+        let busy = all.filter(|(_, it)| it.entry.as_ref().is_some_and(|e| e.core.is_resilvering()));
+        let count = busy.clone().count();
+        let events = busy.map(|(slot, it)| (slot, it.slot_gen, Event::Resilvers(count)));
+        self.work.extend(events);
     }
 
     fn carry_out(&mut self, io: &mut dyn Driver, slot: u32, slot_gen: u32, effect: Effect) {
@@ -94,6 +107,14 @@ impl Volumes {
             return self.events.push(VolumeEvent::Transition { volume, what });
         }
         tracing::info!(%volume, ?what, "transition");
+        if let TraceEvent::Lost {
+            lba, generation, ..
+        } = what
+        {
+            let offset = lba.0 * u64::from(BLOCK_BYTES);
+            tracing::error!(%volume, offset, %generation,
+                "no replica can read this block, so it was recorded as lost; overwrite it or restore it from a backup");
+        }
         if let TraceEvent::Propose { .. } = what {
             entry.counters.degrades += 1;
         }
@@ -152,7 +173,7 @@ impl Volumes {
         } = &what
         {
             let (slba, blocks, tag) = (range.start().0, range.blocks().0, generation.0);
-            let data = entry.write_data(from, blocks);
+            let data = entry.write_data(from, *range);
             Request::Write {
                 nsid,
                 slba,
@@ -341,7 +362,8 @@ impl Volumes {
         request: Request,
         ok: bool,
     ) -> Option<Result<Answer, Fault>> {
-        let (Command::Read { into, .. }, Request::Read { into: buffer, .. }) = (what, request)
+        let (Command::Read { into, range, .. }, Request::Read { into: buffer, .. }) =
+            (what, request)
         else {
             return None;
         };
@@ -370,12 +392,16 @@ impl Volumes {
                 );
                 if dropped || !ok {
                     entry.copies.remove(copy);
-                    return Some(Ok(Answer::Copied { all_zero: false }));
+                    return Some(Ok(Answer::Copied { zero_blocks: 0 }));
                 }
                 let data = buffer.freeze();
-                let all_zero = is_zero(data.bytes());
-                entry.copies.insert(*copy, CopyBuffer::Ready(data));
-                Some(Ok(Answer::Copied { all_zero }))
+                let blocks = data.bytes().rchunks(BLOCK_BYTES as usize);
+                let zero_blocks =
+                    blocks.fold(0, |mask, block| mask << 1 | u32::from(is_zero(block)));
+                entry
+                    .copies
+                    .insert(*copy, CopyBuffer::Ready(range.start(), data));
+                Some(Ok(Answer::Copied { zero_blocks }))
             }
         }
     }

@@ -263,6 +263,7 @@ impl Volumes {
             remove_slow: options.remove_slow,
             may_shrink: options.may_shrink,
             resilver_bytes_per_s_max: options.resilver_bytes_per_s_max,
+            resilver_share_percent: options.resilver_share_percent,
             stable_period_ms: options.stable_period_ms,
             write_intent_bytes_max: options.write_intent_bytes_max,
             seed: self.config.seed ^ grant.epoch.0,

@@ -14,7 +14,9 @@ use shardmap::generations::{SnapshotReport, SnapshotStep};
 use shardmap::grant::{MembershipRequest, StoreFindings};
 use shardmap::map::{FREE_SLOT, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{BLOCK_BYTES, Epoch, Generation, MembershipSeq, Moment, ReplicaId, VolumeId};
+use shardmap::units::{
+    BLOCK_BYTES, BlockRange, Epoch, Generation, Lba, MembershipSeq, Moment, ReplicaId, VolumeId,
+};
 use slice::id_map::IdMap;
 use slice::wire::Opener;
 use smallvec::{SmallVec, smallvec};
@@ -113,7 +115,8 @@ pub(super) enum CopyBuffer {
         /// The core no longer needs the copy.
         dropped: bool,
     },
-    Ready(Buf),
+    /// The data, and the address of its first block.
+    Ready(Lba, Buf),
 }
 
 /// The core of a volume or of a view.
@@ -124,6 +127,10 @@ pub(super) enum Core {
 }
 
 impl Core {
+    pub(super) fn is_resilvering(&self) -> bool {
+        matches!(self, Self::Volume(core) if core.is_resilvering())
+    }
+
     pub(super) fn step(&mut self, now: Moment, event: Event, out: &mut Outbox) {
         match self {
             Self::Volume(core) => core.step(now, event, out),
@@ -366,7 +373,8 @@ impl VolumeState {
     }
 
     /// Returns the immutable data of a write. Every replica gets a clone of the same buffer.
-    pub(super) fn write_data(&self, from: &Payload, blocks: u32) -> Buf {
+    pub(super) fn write_data(&self, from: &Payload, range: BlockRange) -> Buf {
+        let blocks = range.blocks().0;
         match from {
             Payload::Host { op, first_block } => {
                 let CallBuffer::Write(data) = &self.calls[op].buffer else {
@@ -375,11 +383,12 @@ impl VolumeState {
                 data.slice(first_block * BLOCK_BYTES, blocks * BLOCK_BYTES)
             }
             Payload::Copy(copy) => {
-                let Some(CopyBuffer::Ready(data)) = self.copies.get(copy) else {
+                let Some(CopyBuffer::Ready(start, data)) = self.copies.get(copy) else {
                     unreachable!("a copy is written after it was read")
                 };
-                assert_eq!(data.len_bytes(), blocks * BLOCK_BYTES);
-                data.clone()
+                let first_block =
+                    u32::try_from(range.start().0 - start.0).expect("inside the copy");
+                data.slice(first_block * BLOCK_BYTES, blocks * BLOCK_BYTES)
             }
         }
     }

@@ -177,6 +177,7 @@ pub(crate) fn critical_moment_of(what: TraceEvent) -> Option<CriticalMoment> {
         | TraceEvent::Verify { .. }
         | TraceEvent::Slow { .. }
         | TraceEvent::NoLongerSlow { .. }
+        | TraceEvent::Differed { .. }
         | TraceEvent::Repaired { .. }
         | TraceEvent::Lost { .. }
         | TraceEvent::Stamp { .. }
@@ -736,6 +737,7 @@ impl Sim {
             | TraceEvent::DropCatchUp { .. }
             | TraceEvent::CaughtUp { .. }
             | TraceEvent::ViewSource { .. }
+            | TraceEvent::Differed { .. }
             | TraceEvent::Repaired { .. } => self.note_catch_up(index, what),
         }
     }

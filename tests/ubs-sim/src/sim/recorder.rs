@@ -217,6 +217,7 @@ impl Sim {
             | TraceEvent::Verify { .. }
             | TraceEvent::Slow { .. }
             | TraceEvent::NoLongerSlow { .. }
+            | TraceEvent::Differed { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::ReadyToExit { .. }
             | TraceEvent::Lost { .. }

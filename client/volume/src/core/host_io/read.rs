@@ -4,12 +4,13 @@
 //!
 //! The numbered rules are in `docs/internals/replication-io.md`.
 
-use super::{Piece, Stage};
+use super::{Piece, Request, Stage};
 use crate::core::event::presence_of;
 use crate::core::membership::Membership;
 use crate::core::replicas::{Eviction, Replicas};
 use crate::core::{
-    Command, Fault, HostFault, HostOpKind, Members, PieceId, Position, Purpose, Replicator, Step,
+    Command, Fault, HostFault, HostOpKind, Members, Payload, PieceId, Position, Purpose,
+    Replicator, Step,
 };
 use crate::limits::{RESTORE_TIMEOUT_MS, S3_COPIES_BUSY_MAX, S3_READS_MAX};
 use shardmap::dirty::BlockSet;
@@ -54,6 +55,34 @@ impl Piece {
     }
 }
 
+impl Request {
+    /// Replaces a piece that no member can read by one piece for each block, because the members may have different bad
+    /// blocks.
+    fn split_unreadable(&mut self, id: PieceId, read_set: Members) {
+        let whole = self.pieces[id.index].clone();
+        let is_unreadable = whole.failed.covers(whole.replicas.and(read_set));
+        let may_help = whole.unreadable.count() > 1 && whole.range.blocks().0 > 1;
+        if !is_unreadable || !may_help || !matches!(self.what, HostOpKind::Read(_)) {
+            return;
+        }
+        let (all, indices) = (
+            self.range,
+            [id.index].into_iter().chain(self.pieces.len()..),
+        );
+        let blocks = whole.range.split_at_multiples(1).zip(indices);
+        let mut pieces = blocks.map(|(range, index)| Piece {
+            id: PieceId { index, ..id },
+            range,
+            buffer: Payload::of_host(id.op, all, range),
+            failed: whole.failed.minus(whole.unreadable),
+            unreadable: Members::EMPTY,
+            ..whole
+        });
+        self.pieces[id.index] = pieces.next().expect("never empty");
+        self.pieces.extend(pieces);
+    }
+}
+
 impl Replicator {
     /// Returns the number of reads in flight to an S3 slice at which host reads wait. They leave room for copies, so
     /// that a busy host cannot stop the rebuild of a full replica.
@@ -89,7 +118,6 @@ impl Replicator {
     pub(in crate::core) fn on_read_done(&mut self, id: PieceId, at: Position, step: &mut Step) {
         let request = self.host.requests.get_mut(&id.op);
         let request = request.expect("an outstanding read has a request");
-        request.from_s3 |= self.layout.s3().has(at);
         let piece = &mut request.pieces[id.index];
         assert!(piece.sent.has(at) && !piece.finished);
         piece.sent.remove(at);
@@ -164,6 +192,8 @@ impl Replicator {
             Fault::Fenced | Fault::NotOpen | Fault::Transient => unreachable!("ends the session"),
             Fault::NotRestoredYet => unreachable!("handled as a retry"),
         }
+        let request = self.host.requests.get_mut(&id.op).expect("just seen");
+        request.split_unreadable(id, self.membership.read_set());
         self.advance_request(id.op, step);
     }
 }

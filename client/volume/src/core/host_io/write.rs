@@ -163,8 +163,10 @@ impl Replicator {
         let (running, durable) = (request.stage == Stage::Running, request.is_durable());
         self.note_written(at, range, durable || reported_durable);
         if is_target {
-            self.replicas[at].missed.todo.remove(range);
-            step.wake_waiting |= self.copies.overlap(range);
+            let missed = &mut self.replicas[at].missed;
+            let was_needed = missed.todo.intersects(range);
+            missed.received(range);
+            step.wake_waiting |= was_needed && missed.todo.is_empty() || self.copies.overlap(range);
         } else {
             self.replicas[at].note_result(true);
         }

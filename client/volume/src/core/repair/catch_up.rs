@@ -16,10 +16,9 @@
 //!
 //! The numbered rules are in `docs/internals/replication-snapshots.md`.
 
-use super::progress::Meter;
-use super::resume::Todo;
-use super::throttle::Throttle;
+use super::transfer::Transfer;
 use crate::core::empty_ranges::EmptyRanges;
+use crate::core::missed_blocks::Todo;
 use crate::core::{
     CatchUpStep, Command, CopyFor, FlushFor, Members, Position, PresentBlocks, Purpose, Replicator,
     Step, TraceEvent,
@@ -77,8 +76,6 @@ pub(in crate::core) struct CatchUp {
     pub(super) todo: Todo,
     /// A write to the pending snapshot has completed, and the target may lack it.
     outdated: bool,
-    pub(super) meter: Meter,
-    pub(in crate::core) throttle: Throttle,
 }
 
 impl CatchUp {
@@ -205,9 +202,8 @@ impl Replicator {
             held: Vec::new(),
             todo: Todo::default(),
             outdated: false,
-            meter: Meter::new(step.now),
-            throttle: self.new_throttle(step.now),
         });
+        self.transfer = Transfer::new(step.now, self.config.resilver_bytes_per_s_max);
         step.trace(TraceEvent::CatchUp { store, snapshots });
         if known || snapshots == 0 {
             return self.begin_next(step);
@@ -309,8 +305,8 @@ impl Replicator {
         catch_up.next = RegionIndex(0);
         catch_up.empty = EmptyRanges::default();
         catch_up.awaiting = Members::EMPTY;
-        catch_up.todo.clear();
-        catch_up.throttle.reset_cursor();
+        catch_up.todo = Todo::default();
+        self.transfer.rewind();
     }
 
     pub(in crate::core) fn on_new_head(&mut self, at: Position, head: Generation, step: &mut Step) {
@@ -351,7 +347,7 @@ impl Replicator {
         while let Some(window) = self.layout.window(catch_up.next) {
             let replicas = self.layout.replica_set(window.range);
             let replica = &self.replicas[target];
-            let missed = replica.missed.todo.blocks.intersects(window.range);
+            let missed = replica.missed.todo.intersects(window.range);
             if !replicas.has(target) || !missed && !replica.is_untracked(now) {
                 catch_up.next = window.next();
                 continue;
@@ -383,7 +379,7 @@ impl Replicator {
             self.replicas.ask(catch_up.awaiting, purpose, what, step);
             return;
         }
-        catch_up.todo.blocks.optimize();
+        catch_up.todo.optimize();
         catch_up.phase = CatchUpPhase::Copying;
         step.wake_waiting = true;
     }
@@ -414,19 +410,21 @@ impl Replicator {
         }
         self.copies.note_window();
         let target = &self.replicas[catch_up.target];
-        let mut present = std::mem::take(&mut catch_up.present);
+        let present = std::mem::take(&mut catch_up.present);
         let mut held = std::mem::take(&mut catch_up.held);
-        if !target.is_untracked(self.membership.seq()) {
-            present.intersect(&target.missed.todo.blocks);
-        }
-        // Do not compare digests if the snapshot is pending, and so still changes, or if the slice is not incomplete,
-        // and so has a history of its own.
+        // Do not compare digests if the snapshot is pending, and so still changes, or if the slice has a history of
+        // its own.
         let changes = catch_up.plan.pending == Some(catch_up.snapshot());
-        if changes || !target.status().incomplete {
+        if changes || target.predates_restore(self.membership.seq()) {
             held.clear();
         }
+        let planned = if target.is_untracked(self.membership.seq()) {
+            Todo::of_blank(present, &held)
+        } else {
+            target.missed.todo.restricted_to(present, &held)
+        };
         if enabled(Mechanism::CatchUp) {
-            catch_up.todo.plan(present, &held);
+            catch_up.todo.merge(&planned);
         }
         catch_up.next = window.next();
         step.wake_waiting = true;
@@ -435,40 +433,18 @@ impl Replicator {
 
     /// Keeps copies in flight, and flushes the target when nothing is left to copy.
     fn copy_snapshot(&mut self, step: &mut Step) {
-        self.advance_copies(step);
-        let host_busy = self.is_host_busy();
-        let Some(busy_max) = self
-            .catch_up
-            .as_ref()
-            .map(|c| self.busy_copies_max(c.target))
-        else {
+        let catch_up = self.catch_up_mut();
+        let (target, snapshot) = (catch_up.target, catch_up.snapshot());
+        if !self.transfer_more(CopyFor::CatchUp, target, snapshot, step) {
             return;
-        };
-        loop {
-            let in_flight = self.copies.count(CopyFor::CatchUp);
-            let Some(catch_up) = self.catch_up.as_mut() else {
-                return;
-            };
-            let (target, snapshot) = (catch_up.target, catch_up.snapshot());
-            let target = Members::one(target);
-            let todo = &catch_up.todo.blocks;
-            let next = catch_up
-                .throttle
-                .next_copy(todo, in_flight, host_busy, busy_max, step);
-            if let Some(range) = next {
-                self.copy(CopyFor::CatchUp, range, snapshot, target, step);
-                continue;
-            }
-            if !catch_up.todo.is_empty() || in_flight > 0 {
-                let target = catch_up.target;
-                return self.compare_existing(target, snapshot, step);
-            }
-            if catch_up.plan.pending == Some(snapshot) {
-                return self.hand_over_to_resilver(snapshot, step);
-            }
-            catch_up.phase = CatchUpPhase::Flushing;
-            return self.start_flush(FlushFor::CatchUp, target, true, step);
         }
+        self.digest_check.forget();
+        let catch_up = self.catch_up_mut();
+        if catch_up.plan.pending == Some(snapshot) {
+            return self.hand_over_to_resilver(snapshot, step);
+        }
+        catch_up.phase = CatchUpPhase::Flushing;
+        self.start_flush(FlushFor::CatchUp, Members::one(target), true, step);
     }
 
     /// Hands the target over to the resilver. It has the pending snapshot except for the in-flight writes, which it
@@ -484,7 +460,6 @@ impl Replicator {
     pub(super) fn snapshot_copied(&mut self, range: BlockRange, step: &mut Step) {
         let catch_up = self.catch_up.as_mut().expect("a catch-up is running");
         catch_up.todo.remove(range);
-        catch_up.meter.count(range);
         let missed = &mut self.replicas[catch_up.target].missed;
         missed.snapshot_blocks += u64::from(range.blocks().0);
         self.report_progress(step);

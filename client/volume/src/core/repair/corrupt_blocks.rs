@@ -35,7 +35,7 @@ impl Replicator {
             return;
         }
         let (head, target) = (self.snapshots.tag(), Members::one(at));
-        let id = self.copy(CopyFor::Repair, range, head, target, step);
+        let id = self.copy(CopyFor::Repair, range, head, None, target, step);
         if self.lock.acquire(Holder::Copy(id), range, true) {
             self.on_repair_locked(id, step);
         }

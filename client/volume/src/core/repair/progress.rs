@@ -5,37 +5,44 @@
 
 use crate::core::{Effect, Progress, Replicator, Step};
 use crate::limits::PROGRESS_MS;
-use shardmap::units::{BLOCK_BYTES, BlockRange, Moment};
+use shardmap::units::{BLOCK_BYTES, Moment};
 
-/// Measures the blocks copied by one attempt.
-#[derive(Debug)]
+/// The rate is the average over about this long.
+const RATE_MS: u64 = 10_000;
+
+/// Measures the progress of one attempt.
+#[derive(Debug, Default)]
 pub(super) struct Meter {
     pub(super) started: Moment,
     pub(super) blocks_moved: u64,
+    /// The blocks that were compared and needed no copy.
+    pub(super) blocks_equal: u64,
     reported_at: Moment,
+    reported_blocks: u64,
+    bytes_per_s: u64,
 }
 
 impl Meter {
-    pub(super) const fn new(now: Moment) -> Self {
+    pub(super) fn new(now: Moment) -> Self {
         Self {
             started: now,
-            blocks_moved: 0,
             reported_at: now,
+            ..Self::default()
         }
     }
 
-    pub(super) fn count(&mut self, copied: BlockRange) {
-        self.blocks_moved += u64::from(copied.blocks().0);
-    }
-
-    /// Returns the average rate so far, if the next report is due.
+    /// Returns the recent rate, if the next report is due.
     fn bytes_per_s(&mut self, now: Moment) -> Option<u64> {
-        if now < self.reported_at.plus_ms(PROGRESS_MS) {
+        let new_ms = now.since_ns(self.reported_at) / 1_000_000;
+        if new_ms < PROGRESS_MS {
             return None;
         }
-        self.reported_at = now;
-        let elapsed_ms = (now.since_ns(self.started) / 1_000_000).max(1);
-        Some(bytes(self.blocks_moved).saturating_mul(1000) / elapsed_ms)
+        let old_ms = (self.reported_at.since_ns(self.started) / 1_000_000).min(RATE_MS);
+        let done = self.blocks_moved + self.blocks_equal;
+        let new = bytes(done - self.reported_blocks) * 1000;
+        self.bytes_per_s = (self.bytes_per_s * old_ms + new) / (old_ms + new_ms);
+        (self.reported_at, self.reported_blocks) = (now, done);
+        Some(self.bytes_per_s)
     }
 }
 
@@ -46,21 +53,18 @@ fn bytes(blocks: u64) -> u64 {
 impl Replicator {
     /// Reports progress, if a report is due. Called after a scan, a comparison or a copy.
     pub(super) fn report_progress(&mut self, step: &mut Step) {
-        let (target, generation, meter, of_head, left) = if let Some(rs) = &mut self.resilver {
-            let left = self.replicas[rs.target].missed.todo.len_blocks();
-            let moved = rs.meter.blocks_moved;
-            (rs.target, self.snapshots.tag(), &mut rs.meter, moved, left)
-        } else if let Some(it) = &mut self.catch_up {
-            let left = it.todo.len_blocks();
-            (it.target, it.snapshot(), &mut it.meter, 0, left)
-        } else {
-            return;
+        let meter = &mut self.transfer.meter;
+        let (target, generation, of_head) = match (&self.resilver, &self.catch_up) {
+            (Some(rs), _) => (rs.target, self.snapshots.tag(), meter.blocks_moved),
+            (None, Some(it)) => (it.target, it.snapshot(), 0),
+            (None, None) => return,
         };
         let Some(bytes_per_s) = meter.bytes_per_s(step.now) else {
             return;
         };
         let replica = &self.replicas[target];
-        let done = replica.missed.snapshot_blocks + of_head;
+        let done = replica.missed.snapshot_blocks + of_head + meter.blocks_equal;
+        let left = self.todo().len_blocks();
         step.push(Effect::Progress(Progress {
             store: replica.store,
             generation,

@@ -1,13 +1,13 @@
 //! Reconciliation after a crash or a failed write (rules C1 to C4). A region that may differ between members is made
-//! equal, durably and from one source, before the host reads or writes it.
+//! equal and durable before the host reads or writes it.
 //!
 //! While a snapshot is pending, the region is reconciled in the snapshot's generation first and then in the head. The
 //! head shows the snapshot's blocks, so this order makes both equal.
 //!
 //! Regions are processed one at a time, starting with the one that the host has waited for longest. Each region is
-//! locked, the digests of all members are compared, and the chunks that differ are copied. The source does not change
-//! while a copy from it is in flight. A store whose session broke in between has drained those copies by the time it is
-//! reopened.
+//! locked, the digests of all members are compared, and the chunks that differ are copied from the majority. The source
+//! of a chunk does not change while a copy from it is in flight. A store whose session broke in between has drained
+//! those copies by the time it is reopened.
 //!
 //! An S3 slice has no digests of offloaded blocks; `reconcile/written_blocks.rs` finds the blocks to copy instead.
 //!
@@ -27,6 +27,13 @@ use shardmap::units::{BlockRange, EXTENT_BLOCKS, Generation, RegionIndex};
 use std::collections::{BTreeMap, VecDeque};
 use written_blocks::WrittenBlocks;
 
+#[derive(Clone, Copy, Debug)]
+struct Chunk {
+    range: BlockRange,
+    source: Position,
+    targets: Members,
+}
+
 /// The members' digests of a region, and the chunks to copy.
 #[derive(Debug, Default)]
 struct Comparison {
@@ -39,10 +46,10 @@ struct Comparison {
     /// S3 slices that have no digests of the region. They may differ from the other members in the `written` blocks.
     no_digests: Members,
     written: WrittenBlocks,
-    /// The member from which differing chunks are copied. It is chosen once all members have answered.
-    source: Option<Position>,
-    chunks: VecDeque<(BlockRange, Members)>,
-    /// The source was lost. The region is compared again once no copy from that source is in flight.
+    /// The members from which differing chunks are copied. They are chosen once all members have answered.
+    sources: Option<Members>,
+    chunks: VecDeque<Chunk>,
+    /// A source was lost. The region is compared again once no copy is in flight.
     again: bool,
 }
 
@@ -52,33 +59,48 @@ impl Comparison {
         found.map(|(_, digests)| &digests[..])
     }
 
-    /// Queues the copies that make the members equal to the source in this region. No two of them overlap.
-    fn plan_copies(&mut self, region: BlockRange, members: Members, source: Position) {
+    /// Returns the members whose digest of a chunk differs from that of `source`.
+    fn differing(&self, source: Position, index: usize) -> Members {
+        let own = self.digests_of(source).map(|digests| digests[index]);
+        let hashes = self.hashes.iter();
+        let differ = hashes.filter(|(_, other)| own.is_some_and(|own| other[index] != own));
+        differ.map(|(at, _)| *at).collect()
+    }
+
+    /// Queues the copies that make the members equal in this region. No two of them overlap. Each chunk comes from the
+    /// candidate with which most members agree, and from the earlier one in a tie.
+    fn plan_copies(&mut self, region: BlockRange, members: Members, candidates: &[Position]) {
         let hashed: Members = self.hashes.iter().map(|(at, _)| *at).collect();
-        // Without digests of the source, no member can be compared with it.
-        let not_compared = if hashed.has(source) {
-            self.no_digests
-        } else {
-            self.no_digests.or(hashed)
-        };
-        let not_compared = not_compared.and(members).without(source);
         for (index, chunk) in region.split_at_multiples(EXTENT_BLOCKS).enumerate() {
-            let own = self.digests_of(source).map(|digests| digests[index]);
-            let hashes = self.hashes.iter();
-            let differ = hashes.filter(|(_, other)| own.is_some_and(|own| other[index] != own));
-            let differ: Members = differ.map(|(at, _)| *at).collect();
+            let dissent = |at: &&Position| (!hashed.has(**at), self.differing(**at, index).count());
+            let source = *candidates.iter().min_by_key(dissent).expect("not empty");
+            // Without digests of the source, no member can be compared with it.
+            let not_compared = if hashed.has(source) {
+                self.no_digests
+            } else {
+                self.no_digests.or(hashed)
+            };
+            let not_compared = not_compared.and(members).without(source);
+            let differ = self.differing(source, index);
             let differ = differ.or(self.unreadable.and(members)).without(source);
             let mut written = self
                 .written
                 .runs_in(chunk)
                 .filter(|_| !not_compared.is_empty());
+            let copy = |range, targets| Chunk {
+                range,
+                source,
+                targets,
+            };
             if differ.is_empty() {
-                self.chunks.extend(written.map(|run| (run, not_compared)));
+                self.chunks
+                    .extend(written.map(|run| copy(run, not_compared)));
             } else {
                 let targets = written.next().map_or(differ, |_| differ.or(not_compared));
-                self.chunks.push_back((chunk, targets));
+                self.chunks.push_back(copy(chunk, targets));
             }
         }
+        self.sources = Some(self.chunks.iter().map(|chunk| chunk.source).collect());
     }
 }
 
@@ -159,9 +181,13 @@ impl Reconcile {
     }
 
     /// Queues part of a chunk to be copied later.
-    pub(super) fn requeue(&mut self, part: BlockRange, to: Members) {
+    pub(super) fn requeue(&mut self, range: BlockRange, source: Position, targets: Members) {
         if let Some(work) = &mut self.work {
-            work.found.chunks.push_front((part, to));
+            work.found.chunks.push_front(Chunk {
+                range,
+                source,
+                targets,
+            });
         }
     }
 
@@ -184,7 +210,7 @@ impl Reconcile {
     ) -> Option<&mut Work> {
         self.work.as_mut().filter(|work| {
             let current = (work.region, work.generation) == (region, generation);
-            current && work.found.source.is_none() && work.found.asked.has(at)
+            current && work.found.sources.is_none() && work.found.asked.has(at)
         })
     }
 
@@ -235,7 +261,7 @@ impl Reconcile {
 
     /// Discards the digests of a store whose session has ended.
     pub(in crate::core) fn forget_answers(&mut self, at: Position) {
-        if let Some(work) = self.work.as_mut().filter(|w| w.found.source.is_none()) {
+        if let Some(work) = self.work.as_mut().filter(|w| w.found.sources.is_none()) {
             work.found.asked.remove(at);
             work.found.unreadable.remove(at);
             work.found.lost.remove(at);
@@ -277,11 +303,11 @@ impl Replicator {
             }
             return;
         }
-        match self.reconcile.work.as_ref().map(|w| w.found.source) {
+        match self.reconcile.work.as_ref().map(|w| w.found.sources) {
             None if self.reconcile.locking.is_some() => {}
             None => self.lock_next_region(step),
             Some(None) => self.hash_members(step),
-            Some(Some(_)) => self.copy_chunks(step),
+            Some(Some(sources)) => self.copy_chunks(sources, step),
         }
     }
 
@@ -349,46 +375,65 @@ impl Replicator {
         members.iter().for_each(|at| self.fail_store(at, step));
     }
 
-    /// Chooses the source and lists the chunks that differ from it.
+    /// Returns the members that may be the source of a chunk, in the order of their answers.
+    fn source_candidates(&self, members: Members) -> Vec<Position> {
+        let work = self.reconcile.work.as_ref().expect("a region is locked");
+        let readable = self
+            .replicas
+            .usable(members.and(self.membership.read_set()));
+        if work.found.lost.covers(members) {
+            // Each member may still have blocks that the others lack. Everything is copied, block by block where
+            // necessary.
+            return readable.iter().take(1).collect();
+        }
+        let answered = work.found.hashes.iter().map(|(at, _)| *at);
+        let mut candidates: Vec<_> = answered.chain(work.found.no_digests.iter()).collect();
+        candidates.retain(|at| readable.minus(work.bad_sources).has(*at));
+        let failed = self.reconcile.failed.get(&work.region).copied();
+        let rank = |at: &Position| {
+            (
+                self.layout.s3().has(*at),
+                !failed.unwrap_or_default().has(*at),
+            )
+        };
+        let best = candidates.iter().map(rank).min();
+        candidates.retain(|at| Some(rank(at)) == best);
+        candidates
+    }
+
+    /// Lists the chunks that differ, each with its source.
     fn compare(&mut self, members: Members, step: &mut Step) {
-        let readable = members.and(self.membership.read_set());
-        let readable = self.replicas.usable(readable);
-        let region = self.reconcile.work_mut().region;
-        let failed = self.reconcile.failed.get(&region).copied();
-        let (failed, s3) = (failed.unwrap_or_default(), self.layout.s3());
+        let candidates = self.source_candidates(members);
         let work = self.reconcile.work_mut();
         let found = &mut work.found;
         found.hashes.retain(|(at, _)| members.has(*at));
-        let sources = readable.minus(work.bad_sources);
-        let trusted = found
-            .hashes
-            .iter()
-            .map(|(at, _)| *at)
-            .chain(found.no_digests.iter());
-        let trusted = trusted.filter(|at| sources.has(*at));
-        let trusted = trusted.min_by_key(|at| (s3.has(*at), !failed.has(*at)));
-        // If every member has lost blocks, each may still have blocks that the others lack. Everything is then copied,
-        // block by block where necessary.
-        let first = readable.iter().next();
-        let first = first.filter(|_| found.lost.covers(members));
-        let Some(source) = trusted.or(first) else {
+        if candidates.is_empty() {
             if members.count() <= 1 {
                 self.region_done(step);
             } else if work.bad_sources.covers(members) {
                 self.on_all_unreadable(members, step);
             }
             return; // wait until a readable member returns or is removed
-        };
-        found.plan_copies(work.range, members, source);
+        }
+        found.plan_copies(work.range, members, &candidates);
+        for (at, _) in &found.hashes {
+            let mut chunks = found.chunks.iter().filter(|chunk| chunk.targets.has(*at));
+            if let Some(first) = chunks.next() {
+                step.trace(TraceEvent::Differed {
+                    store: self.replicas[*at].store,
+                    lba: first.range.start(),
+                    chunks: 1 + chunks.count(),
+                });
+            }
+        }
         // An out-of-sync store may have been resilvered here from a member with other data.
         for at in work.replicas.minus(members).iter() {
             let missed = &mut self.replicas[at].missed.todo.blocks;
             found
                 .chunks
                 .iter()
-                .for_each(|(chunk, _)| missed.insert(*chunk));
+                .for_each(|chunk| missed.insert(chunk.range));
         }
-        work.found.source = Some(source);
         let (generation, differs) = (work.generation, !work.found.chunks.is_empty());
         if differs {
             self.invalidate_resilver(generation, step);
@@ -397,18 +442,13 @@ impl Replicator {
         step.wake_waiting = true;
     }
 
-    pub(super) fn reconcile_source(&self) -> Option<Position> {
-        let source = self.reconcile.work.as_ref()?.found.source;
-        source.filter(|at| self.replicas[*at].is_usable())
-    }
-
-    fn copy_chunks(&mut self, step: &mut Step) {
-        let read_set = self.membership.read_set();
-        let source = self.reconcile_source().filter(|at| read_set.has(*at));
+    fn copy_chunks(&mut self, sources: Members, step: &mut Step) {
+        let readable = self.replicas.usable(self.membership.read_set());
+        let source_is_lost = !readable.covers(sources);
         for id in self.copies.ids(|c| c.purpose == CopyFor::Reconcile) {
             let copy = self.copies.all.get(&id);
             let sourcing = copy.is_some_and(|c| c.stage == CopyStage::Sourcing);
-            if sourcing && source.is_none() {
+            if sourcing && source_is_lost {
                 self.reconcile.compare_later();
                 self.end_copy(id, step);
             } else {
@@ -417,7 +457,7 @@ impl Replicator {
         }
         let active = self.copies.count(CopyFor::Reconcile);
         let work = self.reconcile.work_mut();
-        work.found.again |= source.is_none() && !work.found.chunks.is_empty();
+        work.found.again |= source_is_lost && !work.found.chunks.is_empty();
         if work.found.again {
             if active == 0 || !enabled(Mechanism::ReconcileDrain) {
                 work.found = Comparison::default();
@@ -432,11 +472,23 @@ impl Replicator {
             let Some(work) = self.reconcile.work.as_mut() else {
                 return;
             };
-            let Some((chunk, differ)) = work.found.chunks.pop_front() else {
+            let Some(Chunk {
+                range,
+                source,
+                targets,
+            }) = work.found.chunks.pop_front()
+            else {
                 return;
             };
             let generation = work.generation;
-            self.copy(CopyFor::Reconcile, chunk, generation, differ, step);
+            self.copy(
+                CopyFor::Reconcile,
+                range,
+                generation,
+                Some(source),
+                targets,
+                step,
+            );
         }
     }
 
@@ -468,7 +520,9 @@ impl Replicator {
 
     /// Records the regions that are not yet reconciled as missed by a removed member.
     pub(in crate::core) fn note_unreconciled(&mut self, at: Position) {
-        let missed = &mut self.replicas[at].missed;
-        missed.insert_regions(at, &self.reconcile.regions, &self.layout);
+        if !self.reconcile.regions.is_empty() {
+            let missed = &mut self.replicas[at].missed;
+            missed.insert_regions(at, &self.reconcile.regions, &self.layout);
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Resilver (rules S1 to S8): copies the missed blocks to an out-of-sync store while the host continues its IO, and
+//! Resilver (rules S1 to S10): copies the missed blocks to an out-of-sync store while the host continues its IO, and
 //! then adds the store to the in-sync set.
 //!
 //! ```text
@@ -9,9 +9,9 @@
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use super::Copy;
-use super::progress::Meter;
-use super::throttle::Throttle;
+use super::transfer::Transfer;
 use crate::core::empty_ranges::EmptyRanges;
+use crate::core::missed_blocks::Todo;
 use crate::core::replicas::Eviction;
 use crate::core::{
     Command, CopyFor, FlushFor, Members, Phase, Position, PresentBlocks, Purpose, Replicator,
@@ -27,8 +27,8 @@ use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Moment, RegionIndex};
 enum ResilverPhase {
     /// Reads the write-intent bits of every source and of the target.
     Marks,
-    /// Asks the stores which blocks they hold. This is needed if no write-intent bits say what the target lacks, or if
-    /// there are snapshots, whose blocks need not be copied again.
+    /// Asks the stores which blocks they hold. This is needed unless the client knows exactly what the target has
+    /// missed, and if there are snapshots, whose blocks need not be copied again.
     Presence,
     Copying,
     Flushing,
@@ -58,16 +58,12 @@ pub(in crate::core) struct Resilver {
     present: BlockSet,
     /// The regions of the window in which the target already has blocks.
     held: Vec<BlockRange>,
-    /// Missed blocks for which the current query decides whether they were written since the newest snapshot.
-    undecided: BlockSet,
     /// A snapshot that was copied to the target while it was pending. Later changes to it reach the target only as host
     /// writes.
     pub(in crate::core) snapshot: Option<Generation>,
     /// That snapshot has changed by other means than a host write, so the resilver must restart.
     outdated: bool,
     blocks_missed: u64,
-    pub(super) meter: Meter,
-    pub(in crate::core) throttle: Throttle,
 }
 
 impl Resilver {
@@ -200,9 +196,7 @@ impl Replicator {
         step: &mut Step,
     ) {
         self.abort_clearing(step);
-        if snapshot.is_some() {
-            self.replicas[at].missed.todo.skip_comparison(); // a pending snapshot still changes
-        }
+        self.transfer = Transfer::new(step.now, self.config.resilver_bytes_per_s_max);
         let store = self.replicas[at].store;
         self.resilver = Some(Resilver {
             target: at,
@@ -215,12 +209,9 @@ impl Replicator {
             empty: EmptyRanges::default(),
             present: BlockSet::new(),
             held: Vec::new(),
-            undecided: BlockSet::new(),
             snapshot,
             outdated: false,
             blocks_missed: 0,
-            meter: Meter::new(step.now),
-            throttle: self.new_throttle(step.now),
         });
         step.trace(TraceEvent::StartRs { store });
         if !enabled(Mechanism::InflightWrites) {
@@ -288,7 +279,8 @@ impl Replicator {
             let missed = &mut target.missed;
             missed.insert_regions(rs.target, &regions, &self.layout);
         }
-        if !blank && self.snapshots.newest_complete() == Generation(0) {
+        let is_exact = !blank && target.missed.todo.to_compare.is_empty();
+        if is_exact && self.snapshots.newest_complete() == Generation(0) {
             return self.planned(step);
         }
         rs.phase = ResilverPhase::Presence;
@@ -305,8 +297,9 @@ impl Replicator {
         let blank = self.replicas[rs.target].is_blank(now);
         while let Some(window) = self.layout.window(rs.presence_next) {
             let replicas = self.layout.replica_set(window.range);
-            let missed = &mut self.replicas[rs.target].missed.todo.blocks;
-            let concerned = blank || missed.intersects(window.range) || !rs.undecided.is_empty();
+            let missed = &self.replicas[rs.target].missed;
+            let concerned =
+                blank || missed.todo.intersects(window.range) || !missed.undecided.is_empty();
             if !replicas.has(rs.target) || !concerned {
                 rs.presence_next = window.next();
                 continue;
@@ -325,7 +318,7 @@ impl Replicator {
                 }
             }
             let readable = replicas.and(sources);
-            let rotation = rs.meter.started.0;
+            let rotation = self.transfer.meter.started.0;
             let source = self
                 .replicas
                 .choose_reader(readable, Members::EMPTY, rotation);
@@ -334,8 +327,8 @@ impl Replicator {
             };
             if !blank {
                 // Blocks that are added to the missed set from now on stay in it, whatever the answers say.
-                let missed = &mut self.replicas[rs.target].missed.todo.blocks;
-                rs.undecided.merge(&missed.take(window.range));
+                let missed = &mut self.replicas[rs.target].missed;
+                missed.undecided.merge(&missed.todo.take(window.range));
             }
             rs.present.clear();
             rs.awaiting = Members::one(source).with(rs.target);
@@ -350,7 +343,7 @@ impl Replicator {
         }
         let target = &mut self.replicas[rs.target];
         target.missed.planned_for = target.incarnation();
-        target.missed.todo.blocks.optimize();
+        target.missed.todo.optimize();
         self.planned(step);
     }
 
@@ -374,7 +367,7 @@ impl Replicator {
         }
         let window = self.layout.window(from).expect("inside the volume");
         rs.empty.record(at, window.next().0.into(), found.next);
-        if at == rs.target && rs.snapshot.is_none() {
+        if at == rs.target {
             rs.held = window.parts_with(blocks).collect();
         }
         if !rs.awaiting.is_empty() {
@@ -383,20 +376,16 @@ impl Replicator {
         self.copies.note_window();
         let (target, now) = (&mut self.replicas[rs.target], self.membership.seq());
         let held = std::mem::take(&mut rs.held);
-        let undecided = std::mem::take(&mut rs.undecided);
-        if !target.is_blank(now) {
-            rs.present.intersect(&undecided);
-        } else if target.predates_restore(now) {
-            let unmarked = &mut target.missed.unmarked;
-            unmarked.merge(&window.regions_with(&rs.present));
-        }
         let present = std::mem::take(&mut rs.present);
-        let held = if target.status().incomplete {
-            &held[..]
+        let planned = if !target.is_blank(now) {
+            std::mem::take(&mut target.missed.undecided).restricted_to(present, &held)
+        } else if target.predates_restore(now) {
+            target.missed.unmarked.merge(&window.regions_with(&present));
+            Todo::of_blank(present, &[])
         } else {
-            &[]
+            Todo::of_blank(present, &held)
         };
-        target.missed.todo.plan(present, held);
+        target.missed.todo.merge(&planned);
         rs.presence_next = window.next();
         step.wake_waiting = true;
     }
@@ -406,8 +395,12 @@ impl Replicator {
         let replica = &mut self.replicas[rs.target];
         let missed = &mut replica.missed;
         if !enabled(Mechanism::FineBitmap) {
-            missed.todo.clear();
+            missed.todo = Todo::default();
         }
+        if rs.snapshot.is_some() {
+            missed.todo.skip_comparison(); // a pending snapshot still changes
+        }
+        missed.todo.to_compare.subtract(&missed.todo.blocks);
         // In-flight writes that the target has completed need no copy, and they still hold their locks.
         let taken = self.host.completed_on(rs.target);
         taken.for_each(|range| missed.todo.remove(range));
@@ -424,42 +417,13 @@ impl Replicator {
     /// Keeps copies in flight, and flushes the target when nothing is left to copy. Model: `RsCopy`, `RsFlush`.
     fn copy_more(&mut self, step: &mut Step) {
         self.drop_obsolete_copies(step);
-        self.advance_copies(step);
-        let (host_busy, target) = (self.is_host_busy(), self.target());
-        let Some(busy_max) = self
-            .resilver
-            .as_ref()
-            .map(|rs| self.busy_copies_max(rs.target))
-        else {
-            return;
-        };
-        while self.replicas.usable(target) == target {
-            let in_flight = self.copies.count(CopyFor::Resilver);
-            let Some(rs) = self.resilver.as_mut() else {
-                return; // aborted, because no source could be read
-            };
-            let missed = &self.replicas[rs.target].missed.todo.blocks;
-            let next = rs
-                .throttle
-                .next_copy(missed, in_flight, host_busy, busy_max, step);
-            let Some(range) = next else {
-                break;
-            };
-            let head = self.snapshots.tag();
-            self.copy(CopyFor::Resilver, range, head, target, step);
-        }
-        let Some(at) = self.resilver.as_ref().map(|rs| rs.target) else {
-            return;
-        };
-        self.compare_existing(at, self.snapshots.tag(), step);
-        let rs = self.resilver.as_mut().expect("just seen");
-        let replica = &self.replicas[rs.target];
-        let copied = replica.missed.todo.is_empty() && self.copies.count(CopyFor::Resilver) == 0;
+        let at = self.resilver_mut().target;
+        let copied = self.transfer_more(CopyFor::Resilver, at, self.snapshots.tag(), step);
         if !copied || self.membership.pending().is_some() {
             return;
         }
-        rs.phase = ResilverPhase::Flushing;
-        let store = replica.store;
+        self.resilver_mut().phase = ResilverPhase::Flushing;
+        let (store, target) = (self.replicas[at].store, Members::one(at));
         step.trace(TraceEvent::RsFlush { store });
         if enabled(Mechanism::JoinFlush) {
             self.start_flush(FlushFor::Resilver, target, true, step);
@@ -480,9 +444,7 @@ impl Replicator {
     }
 
     pub(super) fn resilver_copied(&mut self, range: BlockRange, step: &mut Step) {
-        let rs = self.resilver.as_mut().expect("a resilver is running");
-        rs.meter.count(range);
-        self.replicas[rs.target].missed.todo.remove(range);
+        self.todo_mut().remove(range);
         self.report_progress(step);
     }
 
@@ -604,11 +566,13 @@ impl Replicator {
         let complete = replica.missed.todo.is_empty() || replica.is_suspect();
         assert!(rs.target == at && complete, "joined with blocks missing");
         let of_snapshots = std::mem::take(&mut replica.missed.snapshot_blocks);
+        let meter = &self.transfer.meter;
+        let missed = rs.blocks_missed.saturating_sub(meter.blocks_equal);
         step.trace(TraceEvent::Resilvered(Resilvered {
             store: replica.store,
-            bytes_missed: (of_snapshots + rs.blocks_missed) * u64::from(BLOCK_BYTES),
-            bytes_moved: (of_snapshots + rs.meter.blocks_moved) * u64::from(BLOCK_BYTES),
-            duration_ms: step.now.since_ns(rs.meter.started) / 1_000_000,
+            bytes_missed: (of_snapshots + missed) * u64::from(BLOCK_BYTES),
+            bytes_moved: (of_snapshots + meter.blocks_moved) * u64::from(BLOCK_BYTES),
+            duration_ms: step.now.since_ns(meter.started) / 1_000_000,
         }));
     }
 
@@ -647,7 +611,8 @@ impl Replicator {
         self.copies.note_failed_attempt();
         self.digest_check.forget();
         let at = rs.target;
-        self.replicas[at].missed.todo.blocks.merge(&rs.undecided);
+        let missed = &mut self.replicas[at].missed;
+        missed.todo.merge(&std::mem::take(&mut missed.undecided));
         self.end_copies_for(CopyFor::Resilver, step);
         self.flushes.cancel(FlushFor::Resilver);
         self.drop_session(at, step);

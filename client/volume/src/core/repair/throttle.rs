@@ -1,219 +1,113 @@
-//! Resilver throttling (rule S4). The copy rate is limited so that the host's slowest requests take at most about twice
-//! as long as they do without a resilver.
+//! Decides when a resilver may copy (rule S4). It takes turns with a busy host, and keeps the configured rate limit.
 //!
-//! The only input is the latency of host requests. A probe without copies measures the baseline. Copies then run at a
-//! rate that halves when the 99th percentile is too high, and grows otherwise. The probe is repeated, because workloads
-//! change.
+//! While copies and host requests are in flight together, the resilver owes the host time. It pauses once it owes
+//! [`OWED_BEFORE_PAUSE_NS`], until the host has had that time to itself. Time that the host does not use counts several
+//! times over, so the pauses beside a light load are short, and there are none beside an idle host.
 //!
-//! ```text
-//! Probing --64 requests, or time is up--> Running --10 s--> Probing
-//! ```
+//! The throttle measures no latency. Its share therefore holds however noisy the disks and the network are.
 //!
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
-use crate::core::event::Timer;
-use crate::core::step::Step;
-use crate::limits::{COPIES_MAX, COPY_BLOCKS_MAX};
-use shardmap::dirty::BlockSet;
-use shardmap::units::{BlockRange, Lba, Moment};
+use shardmap::canary::{Mechanism, enabled};
+use shardmap::units::Moment;
 
-/// The number of requests in a measurement window. The slowest of them approximates the 99th percentile.
-const WINDOW_SAMPLES: u32 = 64;
-/// The maximum duration of a window. A window with too few requests is evaluated with those that it has.
-const WINDOW_MS: u64 = 250;
-/// The minimum number of requests needed to set the baseline or to raise the rate.
-const SAMPLES_MIN: u32 = 4;
-/// How long a baseline is used before the next probe.
-const RUN_MS: u64 = 10_000;
+const MS: u64 = 1_000_000;
+const OWED_BEFORE_PAUSE_NS: u64 = 50 * MS;
+/// The longest pause. It also ends a pause in which a copy is stuck.
+const PAUSE_MS_MAX: u64 = 500;
+/// The minimum interval at which the end of a pause is checked.
+const CHECK_NS_MIN: u64 = 2 * MS;
+/// How many times over the time counts that the host does not use.
+const IDLE_WEIGHT: u64 = 8;
+/// How long the host counts as busy after its last request. It covers the way to the application and back.
+const TURNAROUND_NS: u64 = 250_000;
+/// How far the rate limit lets copies make up for a late timer.
+const BURST_NS: u64 = 10 * MS;
 /// Comparing this many bytes is charged like copying one byte.
 pub(super) const COMPARED_SHARE: u64 = 4;
-/// How long the host counts as busy after a request.
-const BUSY_MS: u64 = 100;
-/// The initial, minimum and maximum rate, in bytes per second.
-const RATE: (u64, u64, u64) = (32 << 20, 1 << 20, 8 << 30);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mode {
-    Probing,
-    Running,
+/// What is in flight.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Activity {
+    pub(super) host: bool,
+    pub(super) resilver: bool,
 }
 
-/// Chooses the next blocks to copy, and delays copies to protect the host's latency and to keep the configured limit.
-#[derive(Debug)]
-pub(in crate::core) struct Throttle {
-    pub(in crate::core) rate: AdaptiveRate,
+#[derive(Debug, Default)]
+pub(super) struct Throttle {
     /// The configured limit. Zero means unlimited.
     limit_bytes_per_s: u64,
+    /// When the limit allows the next copy.
     next_copy_at: Moment,
-    /// The size of a shard. A copy never crosses a shard boundary.
-    shard_blocks: u32,
-    cursor: Lba,
+    /// The time that the host is due for each 100 ns of the resilver.
+    due_ns_per_100: u64,
+    /// The activity since `observed_at`.
+    activity: Activity,
+    observed_at: Moment,
+    host_busy_until: Moment,
+    owed_ns: u64,
+    paused_at: Option<Moment>,
 }
 
 impl Throttle {
-    pub(super) fn new(now: Moment, limit_bytes_per_s: u64, shard_blocks: u32) -> Self {
+    pub(super) fn new(now: Moment, limit_bytes_per_s: u64) -> Self {
         Self {
-            rate: AdaptiveRate::new(now),
             limit_bytes_per_s,
             next_copy_at: now,
-            shard_blocks,
-            cursor: Lba(0),
+            observed_at: now,
+            ..Self::default()
         }
     }
 
-    /// Resets the cursor for a new set of blocks.
-    pub(super) fn reset_cursor(&mut self) {
-        self.cursor = Lba(0);
+    /// Sets the share of the time in which copies run beside a host that is always busy.
+    pub(super) fn set_share(&mut self, percent: u8) {
+        let percent = u64::from(percent.clamp(1, 100));
+        self.due_ns_per_100 = (100 - percent) * 100 / percent;
     }
 
-    /// Returns whether digests of this many bytes may be requested now, and charges them if so. Both stores read the
-    /// data, but it is not sent.
-    pub(super) fn may_compare(&mut self, bytes: u64, host_busy: bool, step: &mut Step) -> bool {
-        let limit = Some(self.next_copy_at).filter(|at| *at > step.now);
-        if let Some(at) = self.rate.delayed_until(step.now, host_busy).max(limit) {
-            step.arm(Timer::Resilver, at);
-            return false;
+    /// Accounts for the time since the last call, and records the activity from now on.
+    pub(super) fn observe(&mut self, now: Moment, activity: Activity) {
+        if self.activity.host {
+            self.host_busy_until = Moment(now.0.saturating_add(TURNAROUND_NS));
         }
-        self.count(step.now, bytes / COMPARED_SHARE);
-        true
+        let busy_ns = self.host_busy_until.min(now).since_ns(self.observed_at);
+        let idle_ns = now.since_ns(self.observed_at) - busy_ns;
+        let owed_ns = if self.activity.resilver {
+            self.owed_ns + busy_ns.saturating_mul(self.due_ns_per_100) / 100
+        } else {
+            self.owed_ns.saturating_sub(busy_ns)
+        };
+        let owed_ns = owed_ns.min(PAUSE_MS_MAX * MS);
+        self.owed_ns = owed_ns.saturating_sub(idle_ns.saturating_mul(IDLE_WEIGHT));
+        (self.activity, self.observed_at) = (activity, now);
     }
 
-    /// Returns the next run of `todo` that is not already being copied, if another copy may start now. `host_busy`
-    /// says whether host requests are outstanding, which limits the copies in flight to `busy_max`.
-    pub(super) fn next_copy(
-        &mut self,
-        todo: &BlockSet,
-        in_flight: usize,
-        host_busy: bool,
-        busy_max: usize,
-        step: &mut Step,
-    ) -> Option<BlockRange> {
-        if in_flight >= if host_busy { busy_max } else { COPIES_MAX } {
+    /// Returns when to ask again, if no copy or comparison may start now.
+    pub(super) fn delayed_until(&mut self, now: Moment) -> Option<Moment> {
+        self.observe(now, self.activity);
+        let limited = Some(self.next_copy_at).filter(|at| *at > now);
+        self.paused_until(now).max(limited)
+    }
+
+    fn paused_until(&mut self, now: Moment) -> Option<Moment> {
+        if self.owed_ns >= OWED_BEFORE_PAUSE_NS {
+            self.paused_at.get_or_insert(now);
+        }
+        let latest = self.paused_at?.plus_ms(PAUSE_MS_MAX);
+        if now >= latest || self.owed_ns == 0 && enabled(Mechanism::ResilverShare) {
+            (self.paused_at, self.owed_ns) = (None, 0);
             return None;
         }
-        let limit = Some(self.next_copy_at).filter(|at| *at > step.now);
-        let delayed_until = self.rate.delayed_until(step.now, host_busy).max(limit);
-        let run = match todo.first_run(self.cursor, COPY_BLOCKS_MAX) {
-            None if in_flight == 0 => todo.first_run(Lba(0), COPY_BLOCKS_MAX),
-            run => run,
-        }?;
-        let run = run.split_at_multiples(self.shard_blocks).next();
-        let run = run.expect("never empty");
-        if let Some(at) = delayed_until {
-            self.cursor = run.start();
-            step.arm(Timer::Resilver, at);
-            return None;
-        }
-        self.cursor = run.end();
-        self.count(step.now, run.len_bytes());
-        Some(run)
+        let at_best_ns = (self.owed_ns / IDLE_WEIGHT).max(CHECK_NS_MIN);
+        Some(Moment(now.0.saturating_add(at_best_ns)).min(latest))
     }
 
-    fn count(&mut self, now: Moment, bytes: u64) {
+    /// Counts bytes towards the rate limit.
+    pub(super) fn charge(&mut self, now: Moment, bytes: u64) {
         let cost_ns = bytes.saturating_mul(1_000_000_000);
         if let Some(cost_ns) = cost_ns.checked_div(self.limit_bytes_per_s) {
-            self.next_copy_at = Moment(self.next_copy_at.max(now).0.saturating_add(cost_ns));
-        }
-        self.rate.on_copy(now, bytes);
-    }
-}
-
-#[derive(Debug)]
-pub(in crate::core) struct AdaptiveRate {
-    mode: Mode,
-    mode_began: Moment,
-    window_began: Moment,
-    samples: u32,
-    slowest_ns: u64,
-    /// The baseline: the highest latency during the probe. Zero before the first probe.
-    baseline_ns: u64,
-    rate_bytes_per_s: u64,
-    next_copy_at: Moment,
-    host_seen_at: Option<Moment>,
-}
-
-impl AdaptiveRate {
-    fn new(now: Moment) -> Self {
-        Self {
-            mode: Mode::Probing,
-            mode_began: now,
-            window_began: now,
-            samples: 0,
-            slowest_ns: 0,
-            baseline_ns: 0,
-            rate_bytes_per_s: RATE.0,
-            next_copy_at: now,
-            host_seen_at: None,
-        }
-    }
-
-    /// Records the latency of a host request. Returns true if the mode has changed, so that delayed copies may be able
-    /// to start.
-    pub(in crate::core) fn on_host_done(&mut self, now: Moment, took_ns: u64) -> bool {
-        self.host_seen_at = Some(now);
-        self.samples += 1;
-        self.slowest_ns = self.slowest_ns.max(took_ns);
-        let was = self.mode;
-        self.evaluate_window(now);
-        was != self.mode
-    }
-
-    /// Returns the time until which no copy may start, if any. `host_busy` says whether host requests are outstanding.
-    fn delayed_until(&mut self, now: Moment, host_busy: bool) -> Option<Moment> {
-        let recent = |seen: Moment| now < seen.plus_ms(BUSY_MS);
-        if !host_busy && !self.host_seen_at.is_some_and(recent) {
-            return None; // the host is idle
-        }
-        self.evaluate_window(now);
-        let until = match self.mode {
-            Mode::Probing => self.mode_began.plus_ms(WINDOW_MS),
-            Mode::Running => self.next_copy_at,
-        };
-        (until > now).then_some(until)
-    }
-
-    fn on_copy(&mut self, now: Moment, bytes: u64) {
-        let cost_ns = bytes.saturating_mul(1_000_000_000) / self.rate_bytes_per_s;
-        self.next_copy_at = Moment(self.next_copy_at.max(now).0.saturating_add(cost_ns));
-    }
-
-    fn evaluate_window(&mut self, now: Moment) {
-        let over = now >= self.window_began.plus_ms(WINDOW_MS);
-        if self.samples < WINDOW_SAMPLES && !over {
-            return;
-        }
-        match self.mode {
-            Mode::Probing => {
-                if self.samples >= SAMPLES_MIN {
-                    self.baseline_ns = self.slowest_ns;
-                }
-                self.mode = Mode::Running;
-                self.mode_began = now;
-            }
-            Mode::Running => {
-                self.adjust();
-                if now >= self.mode_began.plus_ms(RUN_MS) {
-                    self.mode = Mode::Probing;
-                    self.mode_began = now;
-                }
-            }
-        }
-        (self.samples, self.slowest_ns, self.window_began) = (0, 0, now);
-    }
-
-    /// Adjusts the rate. The threshold is below twice the baseline, so that this bound holds while the rate oscillates.
-    /// A window with few requests can lower the rate too, because they may be few for being slow.
-    fn adjust(&mut self) {
-        let (_, least, greatest) = RATE;
-        if self.baseline_ns == 0 {
-            return;
-        }
-        let rate = self.rate_bytes_per_s;
-        let limit_ns = self.baseline_ns.saturating_add(self.baseline_ns / 2);
-        if self.slowest_ns > limit_ns {
-            self.rate_bytes_per_s = (rate / 2).max(least);
-        } else if self.samples >= SAMPLES_MIN {
-            self.rate_bytes_per_s = (rate + rate / 8).min(greatest);
+            let from = self.next_copy_at.0.max(now.0.saturating_sub(BURST_NS));
+            self.next_copy_at = Moment(from.saturating_add(cost_ns));
         }
     }
 }
@@ -222,81 +116,82 @@ impl AdaptiveRate {
 mod test {
     use super::*;
 
-    const MS: u64 = 1_000_000;
+    const TICK_NS: u64 = 100_000;
+    const TICKS: u64 = 100_000;
 
-    /// Issues one host request per millisecond for `ms` milliseconds. `took_ns` computes each latency from the bytes
-    /// copied in that millisecond. Returns the total bytes copied.
-    fn load(pace: &mut AdaptiveRate, now: &mut u64, ms: u64, took_ns: impl Fn(u64) -> u64) -> u64 {
-        let (end, mut copied) = (*now + ms * MS, 0);
-        while *now < end {
-            let mut bytes = 0;
-            while pace.delayed_until(Moment(*now), true).is_none() && bytes < 4 << 20 {
-                pace.on_copy(Moment(*now), 128 << 10);
-                bytes += 128 << 10;
+    /// Runs for 10 s. `is_busy` gets the tick and whether copies run. Returns the percentage of the time in which they
+    /// ran, and their longest pause in milliseconds.
+    fn run(share: u8, is_busy: impl Fn(u64, bool) -> bool) -> (u64, u64) {
+        let mut throttle = Throttle::new(Moment(0), 0);
+        throttle.set_share(share);
+        let (mut ran, mut last, mut longest, mut timer) = (0, 0, 0, None);
+        for tick in 0..TICKS {
+            let now = Moment(tick * TICK_NS);
+            if timer.is_none_or(|at| at <= now) {
+                timer = throttle.delayed_until(now);
             }
-            copied += bytes;
-            *now += MS;
-            pace.on_host_done(Moment(*now), took_ns(bytes));
+            let resilver = timer.is_none();
+            let host = is_busy(tick, resilver);
+            throttle.observe(now, Activity { host, resilver });
+            longest = longest.max(tick - last);
+            if resilver {
+                (ran, last) = (ran + 1, tick);
+            }
         }
-        copied
+        (ran * 100 / TICKS, longest * TICK_NS / MS)
     }
 
     #[test]
-    fn copies_are_not_throttled_while_the_host_is_idle() {
-        let mut pace = AdaptiveRate::new(Moment(5));
-        assert_eq!(pace.delayed_until(Moment(5), false), None);
-        pace.on_copy(Moment(5), 1 << 30);
-        assert_eq!(pace.delayed_until(Moment(6), false), None);
+    fn copies_never_pause_beside_an_idle_host() {
+        assert_eq!(run(30, |_, _| false), (100, 0));
     }
 
     #[test]
-    fn no_copy_starts_until_the_baseline_latency_is_measured() {
-        let mut pace = AdaptiveRate::new(Moment(0));
-        let until = Moment(WINDOW_MS * MS);
-        assert_eq!(pace.delayed_until(Moment(0), true), Some(until));
-        for n in 1..64 {
-            assert!(!pace.on_host_done(Moment(n * 1000), 100));
+    fn copies_get_their_share_beside_a_host_that_is_always_busy() {
+        for share in [5, 30, 50, 100] {
+            let (percent, _) = run(share, |_, _| true);
+            assert!(percent.abs_diff(share.into()) <= 1, "{percent} of {share}");
         }
-        assert!(pace.on_host_done(Moment(64_000), 100), "the probe is done");
-        assert_eq!(pace.delayed_until(Moment(64_000), true), None);
     }
 
     #[test]
-    fn the_rate_grows_while_host_latency_is_unaffected() {
-        let (mut pace, mut now) = (AdaptiveRate::new(Moment(0)), 0);
-        let first = load(&mut pace, &mut now, 1_000, |_| 100_000);
-        let later = load(&mut pace, &mut now, 1_000, |_| 100_000);
-        assert!(later > first, "{first} and then {later}");
+    fn a_host_that_waits_for_each_request_counts_as_always_busy() {
+        assert_eq!(run(30, |tick, _| tick % 3 == 0).0, run(30, |_, _| true).0);
     }
 
     #[test]
-    fn the_rate_drops_when_host_latency_rises_but_the_resilver_continues() {
-        let (mut pace, mut now) = (AdaptiveRate::new(Moment(0)), 0);
-        let suffers = |bytes: u64| 100_000 + bytes * 10;
-        load(&mut pace, &mut now, 3_000, suffers);
-        let copied = load(&mut pace, &mut now, 5_000, suffers);
-        let rate = copied / 5;
-        assert!((512 << 10..4 << 20).contains(&rate), "{rate} bytes/s");
+    fn a_light_host_leaves_most_of_the_time_even_if_copies_delay_it() {
+        let (percent, _) = run(30, |tick, copying| copying || tick % 20 == 0);
+        assert!((65..90).contains(&percent), "{percent}");
     }
 
     #[test]
-    fn a_few_slow_host_requests_also_lower_the_rate() {
-        let (mut pace, mut now) = (AdaptiveRate::new(Moment(0)), 0);
-        load(&mut pace, &mut now, 1_000, |_| 100_000);
-        let before = pace.rate_bytes_per_s;
-        for _ in 0..10 {
-            now += 100 * MS;
-            pace.on_host_done(Moment(now), 100 * MS);
+    fn nothing_is_owed_for_copies_beside_an_idle_host() {
+        let (_, pause_ms) = run(30, |tick, _| tick > TICKS * 9 / 10);
+        assert!((50..55).contains(&pause_ms), "{pause_ms}");
+    }
+
+    #[test]
+    fn a_stuck_copy_does_not_prolong_a_pause() {
+        let mut throttle = Throttle::new(Moment(0), 0);
+        throttle.set_share(30);
+        let (host, resilver) = (true, true);
+        throttle.observe(Moment(0), Activity { host, resilver });
+        let paused = Moment(1_000 * MS);
+        assert!(throttle.delayed_until(paused).is_some());
+        assert_eq!(throttle.delayed_until(paused.plus_ms(PAUSE_MS_MAX)), None);
+    }
+
+    #[test]
+    fn the_rate_limit_is_reached_with_late_timers() {
+        let mut throttle = Throttle::new(Moment(0), 4_096_000);
+        let mut blocks = 0;
+        for now in (0..=200).map(|n| Moment(n * 5 * MS)) {
+            while throttle.delayed_until(now).is_none() {
+                throttle.charge(now, 4096);
+                blocks += 1;
+            }
         }
-        assert!(pace.rate_bytes_per_s <= before / 8);
-    }
-
-    #[test]
-    fn the_baseline_latency_is_measured_again() {
-        let (mut pace, mut now) = (AdaptiveRate::new(Moment(0)), 0);
-        load(&mut pace, &mut now, 1_000, |_| 100_000);
-        let slower_load = |_: u64| 900_000;
-        load(&mut pace, &mut now, RUN_MS + 1_000, slower_load);
-        assert_eq!(pace.baseline_ns, 900_000);
+        assert_eq!(blocks, 1_001);
     }
 }

@@ -121,6 +121,7 @@ impl Replicator {
             }
             if suspected || !in_sync && enabled(Mechanism::RecopyLostWrites) {
                 replica.missed.todo.blocks.merge(&lost);
+                replica.missed.forget_comparisons();
             }
         }
         replica.session = Session::Learning;

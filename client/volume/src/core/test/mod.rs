@@ -4,6 +4,7 @@
     reason = "a new slice command is no work for tests that do not know it"
 )]
 
+mod bad_blocks;
 mod commits;
 mod degraded;
 mod empty_ranges;
@@ -18,6 +19,7 @@ mod oracle;
 mod planned_stop;
 mod read_repair;
 mod recovery;
+mod repair_cost;
 mod replica_moves;
 mod resilvering;
 mod s3_reads;

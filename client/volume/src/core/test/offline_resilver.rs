@@ -30,7 +30,9 @@ fn script(isr: &[usize]) -> Script {
     for scripted in &mut script.stores {
         scripted.stamp = (5, members(isr));
         scripted.marks = vec![0];
+        scripted.present = vec![range(0, 16)];
     }
+    script.stores[2].present.clear();
     script
 }
 

@@ -27,7 +27,7 @@ fn half_readable() -> (Script, usize, usize, Vec<Effect>) {
 }
 
 fn copied() -> Answer {
-    Answer::Copied { all_zero: false }
+    Answer::Copied { zero_blocks: 0 }
 }
 
 #[test]

@@ -1,11 +1,8 @@
 //! Tests of resilvering a store that was out of sync.
 
-use super::script::{
-    MS, Script, ask, at, command_to, discard, done, grant, is_write, range, sends, write,
-};
+use super::script::{MS, Script, ask, at, discard, done, grant, is_write, range, sends, write};
 use crate::core::{
-    Answer, Command, Config, Effect, Event, Fault, HostOpKind, Members, StoreState, Timer,
-    TraceEvent,
+    Answer, Command, Config, Effect, Event, HostOpKind, Members, StoreState, Timer, TraceEvent,
 };
 
 /// Returns the missed and the copied bytes of the last finished resilver.
@@ -79,7 +76,9 @@ fn zeroes_on_the_source_are_not_copied_as_data() {
         }
         assert!(!is_write(&what), "{what:?}");
         let answer = if matches!(what, Command::Read { .. }) {
-            Answer::Copied { all_zero: true }
+            Answer::Copied {
+                zero_blocks: u32::MAX,
+            }
         } else {
             script.stores[to.index()].reply(&what)
         };
@@ -87,25 +86,6 @@ fn zeroes_on_the_source_are_not_copied_as_data() {
     }
     zeroed.sort_unstable();
     assert_eq!(zeroed, [(64, 32), (96, 32)]);
-}
-
-/// Copies delay a host's flush as much as its writes.
-#[test]
-fn copies_are_throttled_while_a_flush_is_outstanding() {
-    let mut script = Script::attached(2);
-    script.lose(1, (0, 1), &[0]);
-    script.run(1, write(5, false));
-    script.now += 60_000 * MS;
-    let sent = script.host(2, HostOpKind::Flush);
-    let flush = command_to(&sent, 0, |what| matches!(what, Command::Flush));
-    let opened = script.open(1);
-    assert_eq!(script.serve(opened), []);
-    assert_eq!(copied(&script, 1), []);
-    assert_eq!(script.answer(flush, Answer::Done), [done(2)]);
-    script.now = script.armed[&Timer::Resilver].0;
-    let copies = script.timer(Timer::Resilver);
-    assert_eq!(script.serve(copies), [ask(1, 1, &[0, 1])]);
-    assert_eq!(copied(&script, 1), [(5, 1)]);
 }
 
 #[test]
@@ -135,8 +115,8 @@ fn two_stores_are_resilvered_one_after_the_other() {
 fn a_target_that_fails_again_gets_only_what_it_still_misses() {
     let mut script = Script::attached(2);
     script.lose(1, (0, 1), &[0]);
-    for op in 0..40 {
-        script.run(op, write(op * 20, false));
+    for op in 0..400 {
+        script.run(op, write(op * 2, false));
     }
     script.now += 60_000 * MS;
     let opened = script.open(1);
@@ -151,7 +131,7 @@ fn a_target_that_fails_again_gets_only_what_it_still_misses() {
             }
         }
         todo = next;
-        if copied(&script, 1).len() >= 20 {
+        if copied(&script, 1).len() >= 100 {
             break;
         }
     }
@@ -159,7 +139,7 @@ fn a_target_that_fails_again_gets_only_what_it_still_misses() {
     let dropped = |e: &TraceEvent| matches!(e, TraceEvent::DropRs { .. });
     assert!(script.traced.iter().any(dropped));
     let (_, missed, _) = script.machine.store_status(at(1));
-    assert!((10..40).contains(&missed), "{missed}");
+    assert!((100..400).contains(&missed), "{missed}");
     script.now += 60_000 * MS;
     script.sent.clear();
     let opened = script.open(1);
@@ -232,26 +212,6 @@ fn what_an_earlier_attempt_has_copied_is_not_copied_again() {
 }
 
 #[test]
-fn copies_wait_until_the_latency_of_a_busy_host_is_measured() {
-    let mut script = Script::attached(2);
-    script.lose(1, (0, 1), &[0]);
-    for op in 0..8 {
-        script.run(op, write(op * 100, false));
-    }
-    script.now += 60_000 * MS;
-    let held = script.host(50, HostOpKind::Read(range(1000, 1)));
-    script.sent.clear();
-    let opened = script.open(1);
-    assert_eq!(script.serve(opened), []);
-    assert_eq!(copied(&script, 1), [], "the host is measured first");
-    assert_eq!(script.armed[&Timer::Resilver].0, script.now + 250 * MS);
-    script.serve(held);
-    script.now += 250 * MS;
-    let going = script.timer(Timer::Resilver);
-    assert_eq!(script.serve(going), [ask(1, 1, &[0, 1])]);
-}
-
-#[test]
 fn a_volume_of_one_replica_has_nothing_to_resilver_and_waits_for_its_store() {
     let config = Config::default();
     let mut script = Script::with(config, grant(1, 1)).attach();
@@ -263,80 +223,4 @@ fn a_volume_of_one_replica_has_nothing_to_resilver_and_waits_for_its_store() {
     let after = script.open(0);
     assert_eq!(sends(&after).len(), 1, "nothing was unflushed: {after:?}");
     assert_eq!(script.serve(after), [done(2)]);
-}
-
-/// Resilvers store 1 while `fault` injects read errors on the sources. Returns the requests to metad, and the blocks
-/// that the target was told to record as lost.
-fn resilver_with(
-    script: &mut Script,
-    fault: impl Fn(usize, u64) -> Option<Fault>,
-) -> (Vec<Effect>, Vec<u64>) {
-    script.now += 60_000 * MS;
-    let (mut todo, mut asked, mut lost) = (script.open(1), Vec::new(), Vec::new());
-    while let Some(effect) = todo.pop() {
-        let Effect::Send { command, to, what } = effect else {
-            asked.extend(matches!(effect, Effect::AskMetad { .. }).then_some(effect));
-            continue;
-        };
-        let fails = if let Command::Read { range, .. } = &what {
-            let mut blocks = range.start().0..range.end().0;
-            blocks.find_map(|block| fault(to.index(), block))
-        } else {
-            None
-        };
-        if let Command::MarkLost(lba, _) = &what {
-            assert_eq!(to, at(1));
-            lost.push(lba.0);
-        }
-        todo.extend(match fails {
-            Some(fault) => script.fault(command, fault),
-            None => {
-                let answer = script.stores[to.index()].reply(&what);
-                script.answer(command, answer)
-            }
-        });
-    }
-    lost.sort_unstable();
-    (asked, lost)
-}
-
-#[test]
-fn what_every_source_has_lost_is_lost_on_the_target_and_the_rest_is_copied() {
-    let mut script = Script::attached(2);
-    script.lose(1, (0, 1), &[0]);
-    for op in 0..40 {
-        script.run(op, write(op, false));
-    }
-    let lost = |block| [5, 20, 21].contains(&block).then_some(Fault::Lost);
-    let (asked, recorded_lost) = resilver_with(&mut script, |_, block| lost(block));
-    assert_eq!(
-        (asked, recorded_lost),
-        (vec![ask(1, 1, &[0, 1])], vec![5, 20, 21])
-    );
-    let given = copied(&script, 1).into_iter();
-    let mut given: Vec<u64> = given.flat_map(|(at, n)| at..at + u64::from(n)).collect();
-    given.sort_unstable();
-    let whole = (0..40).filter(|block| lost(*block).is_none());
-    assert_eq!(given, whole.collect::<Vec<_>>(), "each once");
-}
-
-/// The block may be readable later, or on another member, so the target must not join without it.
-#[test]
-fn a_block_that_a_source_may_still_have_is_not_recorded_as_lost() {
-    let mut script = Script::attached(2);
-    script.lose(1, (0, 1), &[0]);
-    script.run(1, write(5, false));
-    let (asked, recorded_lost) = resilver_with(&mut script, |_, _| Some(Fault::Medium));
-    assert_eq!((asked, recorded_lost), (vec![], vec![]));
-
-    let mut script = Script::attached(3);
-    script.lose(1, (0, 1), &[0, 2]);
-    script.run(1, write(5, false));
-    let (asked, recorded_lost) =
-        resilver_with(&mut script, |at, _| (at == 0).then_some(Fault::Lost));
-    assert_eq!(
-        (asked, recorded_lost),
-        (vec![ask(1, 1, &[0, 1, 2])], vec![])
-    );
-    assert_eq!(copied(&script, 1), [(5, 1)]);
 }

@@ -450,7 +450,7 @@ impl ScriptedStore {
         match what {
             Command::Read { into, .. } => match into {
                 crate::core::Payload::Host { .. } => Answer::Done,
-                crate::core::Payload::Copy(_) => Answer::Copied { all_zero: false },
+                crate::core::Payload::Copy(_) => Answer::Copied { zero_blocks: 0 },
             },
             Command::ReadGenerations => Answer::Generations(self.generations.clone()),
             Command::OpenSlice { .. } => Answer::Opened(Incarnation(self.incarnation)),

@@ -303,7 +303,7 @@ fn runs_with_two_stores_are_recorded() {
 
 #[test]
 fn runs_with_three_stores_are_recorded() {
-    record_runs(0..20, 3);
+    record_runs(0..32, 3);
 }
 
 /// Prints one-block runs in which clients keep running after they were superseded. `cargo xtask trace` replays them in

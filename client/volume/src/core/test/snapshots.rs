@@ -389,10 +389,7 @@ fn a_pending_snapshot_is_copied_to_the_out_of_sync_store_that_it_waits_for() {
     script.stores[0].generations = generations(2, &[(1, Pending)]);
     script.stores[0].present = vec![range(5, 1)];
     let opened = script.open(1);
-    assert_eq!(script.serve(opened), []);
-    script.now += 300 * MS; // copies are delayed while the host is busy
-    let rest = script.timer(Timer::Resilver);
-    let rest = script.serve(rest);
+    let rest = script.serve(opened);
     assert!(matches!(rest[..], [Effect::AskMetad { .. }]), "{rest:?}");
     let first = steps(&script, 1);
     let begun = first.iter().position(|s| s == "begin 2").unwrap();

@@ -259,7 +259,9 @@ impl FakeStore {
                 match into {
                     crate::core::Payload::Host { .. } => Answer::Done,
                     crate::core::Payload::Copy(_) => Answer::Copied {
-                        all_zero: data.iter().all(|v| *v == 0),
+                        zero_blocks: data
+                            .iter()
+                            .rfold(0, |mask, v| mask << 1 | u32::from(*v == 0)),
                     },
                 }
             }

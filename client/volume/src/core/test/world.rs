@@ -84,7 +84,8 @@ struct Client {
     associations: BTreeMap<Position, u64>,
     inflight: BTreeMap<CommandId, (Position, u64, Command)>,
     calls: BTreeMap<OpId, HostCall>,
-    copies: BTreeMap<CopyId, Vec<u64>>,
+    /// The values that each copy has read, by block.
+    copies: BTreeMap<CopyId, BTreeMap<u64, u64>>,
     timers: BTreeMap<Timer, u64>,
     attached: bool,
 }

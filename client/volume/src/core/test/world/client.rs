@@ -229,6 +229,7 @@ impl World {
             | TraceEvent::Stamp { .. }
             | TraceEvent::Establish { .. }
             | TraceEvent::Planned { .. }
+            | TraceEvent::Differed { .. }
             | TraceEvent::HeadBegun { .. }
             | TraceEvent::SnapshotDurable { .. }
             | TraceEvent::CatchUp { .. }

@@ -121,6 +121,7 @@ impl World {
             None => self.metad.set_isr(epoch, seq, isr),
             Some(found) => self.metad.verify(epoch, &found, isr),
         };
+        self.track_pending_snapshot(true);
         if self.metad.seq != before {
             self.shard_commit(client);
         }

@@ -18,8 +18,8 @@ impl World {
                     client.calls[op].data[first..first + count].to_vec()
                 }
                 Payload::Copy(copy) => {
-                    assert_eq!(client.copies[copy].len(), count);
-                    client.copies[copy].clone()
+                    let blocks = range.start().0..range.end().0;
+                    blocks.map(|block| client.copies[copy][&block]).collect()
                 }
             }
         } else {
@@ -124,7 +124,7 @@ impl World {
         };
         let (_, _, what) = client.inflight.remove(&id).expect("answered once");
         let result = result.map(|(answer, data)| {
-            if let Command::Read { into, .. } = &what {
+            if let Command::Read { into, range, .. } = &what {
                 match into {
                     Payload::Host { op, first_block } => {
                         if let Some(call) = client.calls.get_mut(op) {
@@ -133,7 +133,9 @@ impl World {
                         }
                     }
                     Payload::Copy(copy) => {
-                        client.copies.insert(*copy, data);
+                        client
+                            .copies
+                            .insert(*copy, (range.start().0..).zip(data).collect());
                     }
                 }
             }

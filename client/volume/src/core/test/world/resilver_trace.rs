@@ -222,6 +222,7 @@ impl World {
             | TraceEvent::Verify { .. }
             | TraceEvent::Slow { .. }
             | TraceEvent::NoLongerSlow { .. }
+            | TraceEvent::Differed { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::ReadyToExit { .. }
             | TraceEvent::Lost { .. }

@@ -263,6 +263,7 @@ impl World {
             | TraceEvent::Verify { .. }
             | TraceEvent::Slow { .. }
             | TraceEvent::NoLongerSlow { .. }
+            | TraceEvent::Differed { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::Lost { .. }
             | TraceEvent::HeadBegun { .. }

@@ -61,14 +61,7 @@ impl World {
         }
         let snapshot = metad.generations.head;
         metad.generations.begin(Generation(snapshot.0 + 1));
-        let made = Snapshot {
-            may: self.oracle.may_show(),
-            made: self.oracle.stamp(),
-            since: self.snapshots.client_died,
-            client_died: false,
-            image: None,
-        };
-        self.snapshots.all.insert(snapshot, made);
+        self.track_pending_snapshot(false);
         self.coverage.snapshots += 1;
         self.maybe_join_group(snapshot);
         note!(
@@ -77,6 +70,19 @@ impl World {
             self.snapshots.group
         );
         self.send_generations();
+    }
+
+    /// Starts to check the pending snapshot, if it is new. The first attach after a restore of metad can begin one too.
+    pub(super) fn track_pending_snapshot(&mut self, client_died: bool) {
+        if let Some(snapshot) = self.metad.generations.pending() {
+            self.snapshots.all.entry(snapshot).or_insert(Snapshot {
+                may: self.oracle.may_show(),
+                made: self.oracle.stamp(),
+                since: self.snapshots.client_died,
+                client_died,
+                image: None,
+            });
+        }
     }
 
     fn delete_snapshot(&mut self) {

@@ -1,0 +1,141 @@
+//! Starts the copies and comparisons of a resilver or snapshot catch-up, as far as the throttle and the window allow.
+
+use super::copy_window::{CopyWindow, InFlight};
+use super::progress::Meter;
+use super::throttle::{Activity, Throttle};
+use super::unreadable_blocks::UnreadableBlocks;
+use crate::core::missed_blocks::Todo;
+use crate::core::{CopyFor, Members, Position, Replicator, Step, Timer};
+use crate::limits::{LAST_COPY_SHARE_PERCENT, S3_COPIES_BUSY_MAX, S3_COPIES_MAX};
+use shardmap::units::{BlockRange, Generation, Lba, Moment};
+
+/// The state of one attempt of a resilver or catch-up. Only one runs at a time.
+#[derive(Debug, Default)]
+pub(in crate::core) struct Transfer {
+    pub(super) throttle: Throttle,
+    pub(super) window: CopyWindow,
+    pub(super) unreadable: UnreadableBlocks,
+    pub(super) meter: Meter,
+    /// All copies in flight lie before this block.
+    cursor: Lba,
+}
+
+impl Transfer {
+    pub(super) fn new(now: Moment, limit_bytes_per_s: u64) -> Self {
+        Self {
+            throttle: Throttle::new(now, limit_bytes_per_s),
+            meter: Meter::new(now),
+            ..Self::default()
+        }
+    }
+
+    /// Starts from the first block again, for another generation.
+    pub(super) fn rewind(&mut self) {
+        (self.cursor, self.unreadable) = Default::default();
+    }
+}
+
+impl Replicator {
+    /// Returns whether a resilver or catch-up is running.
+    pub fn is_resilvering(&self) -> bool {
+        (self.resilver.is_some() || self.catch_up.is_some()) && self.phase.serves()
+    }
+
+    /// Returns the blocks that the target of the resilver or catch-up still needs.
+    pub(super) fn todo(&self) -> &Todo {
+        match (&self.resilver, &self.catch_up) {
+            (Some(resilver), _) => &self.replicas[resilver.target].missed.todo,
+            (None, catch_up) => &catch_up.as_ref().expect("one is running").todo,
+        }
+    }
+
+    pub(super) fn todo_mut(&mut self) -> &mut Todo {
+        match (&self.resilver, &mut self.catch_up) {
+            (Some(resilver), _) => &mut self.replicas[resilver.target].missed.todo,
+            (None, catch_up) => &mut catch_up.as_mut().expect("one is running").todo,
+        }
+    }
+
+    /// Tells the throttle what is in flight until the next event.
+    pub(in crate::core) fn observe_activity(&mut self) {
+        if self.is_resilvering() {
+            let activity = Activity {
+                host: self.is_host_busy(),
+                resilver: self.copies.to_target().next().is_some()
+                    || self.digest_check.is_running(),
+            };
+            self.transfer.throttle.observe(self.now, activity);
+        }
+    }
+
+    /// Keeps copies and comparisons in flight. Returns true once the target has all blocks of the generation.
+    pub(super) fn transfer_more(
+        &mut self,
+        purpose: CopyFor,
+        target: Position,
+        generation: Generation,
+        step: &mut Step,
+    ) -> bool {
+        self.advance_copies(step);
+        let (share, s3_copies) = self.allowance(target);
+        self.transfer.throttle.set_share(share);
+        let host = InFlight::of(self.host.ranges());
+        // A copy that finds no readable source ends the attempt.
+        while self.is_resilvering() && self.replicas[target].is_usable() {
+            let copies = InFlight::of(self.copies.to_target());
+            let has_room = match s3_copies {
+                Some(max) => copies.count < max as usize,
+                None => self.transfer.window.has_room(copies, host, self.resilvers),
+            };
+            if self.todo().is_empty() || !has_room {
+                break;
+            }
+            if let Some(at) = self.transfer.throttle.delayed_until(step.now) {
+                step.arm(Timer::Resilver, at);
+                break;
+            }
+            if let Some(range) = self.take_next_run(copies) {
+                self.copy(purpose, range, generation, None, Members::one(target), step);
+                continue;
+            }
+            let next = self.next_comparison();
+            if !next.is_some_and(|range| self.compare_range(range, target, generation, step)) {
+                if let Some(at) = self.transfer.unreadable.next_retry(step.now) {
+                    step.arm(Timer::Resilver, at);
+                }
+                break;
+            }
+        }
+        self.is_resilvering() && self.todo().is_empty() && self.copies.count(purpose) == 0
+    }
+
+    /// Returns the next run that is not being copied, and charges it. It lies in one shard.
+    fn take_next_run(&mut self, copies: InFlight) -> Option<BlockRange> {
+        let (unreadable, todo) = (&self.transfer.unreadable, &self.todo().blocks);
+        let run = match unreadable.first_run(self.now, todo, self.transfer.cursor) {
+            None if copies.count == 0 => unreadable.first_run(self.now, todo, Lba(0)),
+            run => run,
+        }?;
+        let shard_blocks = self.layout.map().shape.shard_blocks;
+        let run = run.split_at_multiples(shard_blocks).next()?;
+        self.transfer.cursor = run.end();
+        self.transfer.throttle.charge(self.now, run.len_bytes());
+        Some(run)
+    }
+
+    /// Returns the share of the time that a transfer to this store may use, in percent. If an S3 slice is the only source
+    /// of a shard, also returns how many of its reads the copies get, which replaces the window.
+    fn allowance(&self, target: Position) -> (u8, Option<u32>) {
+        let full = self.membership.read_set().minus(self.layout.s3());
+        let sets = || self.layout.replica_sets_with(target);
+        let host_waits = sets().any(|set| !self.membership.has_enough(set, &self.layout));
+        let share = self.config.resilver_share_percent;
+        match sets().map(|set| set.and(full).count()).min() {
+            Some(0) if self.is_host_busy() => (100, Some(S3_COPIES_BUSY_MAX)),
+            Some(0) => (100, Some(S3_COPIES_MAX)),
+            _ if host_waits => (100, None),
+            Some(1) => (share.saturating_add(LAST_COPY_SHARE_PERCENT), None),
+            _ => (share, None),
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Tests of resilvers, reads and reconciliation when members have lost or corrupt blocks.
+
+use super::resilvering::copied;
+use super::script::{MS, Script, discard, done, failed, range};
+use crate::core::{Command, Effect, Fault, HostFault, HostOpKind, Timer, TraceEvent};
+use shardmap::units::{Lba, ReplicaId};
+
+/// Answers commands while `fault` gives the read error of a store and block. Returns completions and requests to metad.
+fn serve_with(
+    script: &mut Script,
+    effects: Vec<Effect>,
+    fault: impl Fn(usize, u64) -> Option<Fault>,
+) -> Vec<Effect> {
+    let (mut todo, mut rest) = (std::collections::VecDeque::from(effects), Vec::new());
+    while let Some(effect) = todo.pop_front() {
+        let Effect::Send { command, to, what } = effect else {
+            let is_result = matches!(effect, Effect::AskMetad { .. } | Effect::Complete { .. });
+            rest.extend(is_result.then_some(effect));
+            continue;
+        };
+        let fails = if let Command::Read { range, .. } | Command::Hash(range, _) = &what {
+            (range.start().0..range.end().0).find_map(|block| fault(to.index(), block))
+        } else {
+            None
+        };
+        todo.extend(match fails {
+            Some(fault) => script.fault(command, fault),
+            None => script.answer(command, script.stores[to.index()].reply(&what)),
+        });
+    }
+    rest
+}
+
+/// Returns a volume whose store 1 has missed the first blocks.
+fn degraded(stores: u16, blocks: u32) -> Script {
+    let mut script = Script::sized(stores, 2).attach();
+    script.lose(1, (0, 1), &[0, 2][..usize::from(stores) - 1]);
+    script.run(1, discard(0, blocks));
+    script.now += 60_000 * MS;
+    script
+}
+
+/// Resilvers store 1. `fault` also gets the seconds since the start. Returns them at the request to join, if one comes.
+fn resilver_with(
+    script: &mut Script,
+    fault: impl Fn(usize, u64, u64) -> Option<Fault>,
+) -> Option<u64> {
+    let (began, mut effects) = (script.now, script.open(1));
+    for _ in 0..1000 {
+        let seconds = (script.now - began) / (1000 * MS);
+        if !serve_with(script, effects, |at, block| fault(at, block, seconds)).is_empty() {
+            return Some(seconds);
+        }
+        script.now = script.armed.remove(&Timer::Resilver)?.0;
+        effects = script.timer(Timer::Resilver);
+    }
+    panic!("the resilver neither ends nor stops");
+}
+
+fn recorded_lost(script: &Script) -> Vec<u64> {
+    let lost = script.sent.iter().filter_map(|(to, what)| match what {
+        Command::MarkLost(lba, _) if *to == 1 => Some(lba.0),
+        _ => None,
+    });
+    let mut lost: Vec<_> = lost.collect();
+    lost.sort_unstable();
+    lost
+}
+
+fn assert_copied_once(script: &Script, blocks: u64, except: &[u64]) {
+    let given = copied(script, 1).into_iter();
+    let mut given: Vec<u64> = given.flat_map(|(at, n)| at..at + u64::from(n)).collect();
+    given.sort_unstable();
+    let whole = (0..blocks).filter(|block| !except.contains(block));
+    assert_eq!(given, whole.collect::<Vec<_>>());
+    assert_eq!(recorded_lost(script), except);
+}
+
+#[test]
+fn what_every_source_has_lost_is_lost_on_the_target_and_the_rest_is_copied() {
+    let (mut script, bad) = (degraded(2, 40), [5, 20, 21]);
+    let fault = |_, block, _| bad.contains(&block).then_some(Fault::Lost);
+    assert_eq!(resilver_with(&mut script, fault), Some(0));
+    assert_copied_once(&script, 40, &bad);
+}
+
+#[test]
+fn a_block_that_stays_corrupt_on_every_source_is_recorded_as_lost_after_a_wait() {
+    let (mut script, bad) = (degraded(3, 40), [5, 20, 21]);
+    let fault = |_, block, _| bad.contains(&block).then_some(Fault::Medium);
+    assert_eq!(resilver_with(&mut script, fault), Some(22));
+    assert_copied_once(&script, 40, &bad);
+}
+
+#[test]
+fn a_block_that_a_source_may_still_have_is_not_recorded_as_lost() {
+    let mut script = degraded(2, 40);
+    let healed = |_, block, seconds| (block == 5 && seconds < 15).then_some(Fault::Medium);
+    assert_eq!(resilver_with(&mut script, healed), Some(16));
+    assert_copied_once(&script, 40, &[]);
+
+    for fault in [Fault::Lost, Fault::Medium] {
+        let mut script = degraded(3, 40);
+        let different = |at, block, _| (block == 5 + at as u64).then_some(fault);
+        assert_eq!(resilver_with(&mut script, different), Some(0));
+        assert_copied_once(&script, 40, &[]);
+    }
+}
+
+#[test]
+fn a_disk_that_fails_every_read_for_minutes_loses_no_block() {
+    let outage = |_, _, seconds| (seconds < 300).then_some(Fault::Medium);
+    let mut script = degraded(2, 40);
+    assert!(resilver_with(&mut script, outage).is_some());
+    assert_copied_once(&script, 40, &[]);
+
+    let mut script = degraded(2, 2000);
+    assert_eq!(resilver_with(&mut script, outage), None);
+    assert_eq!(recorded_lost(&script), [0; 0]);
+}
+
+/// The source's server can heal the block from the target, but may wait five minutes before it tries again.
+#[test]
+fn a_block_that_the_target_may_hold_is_kept_until_the_source_could_heal_it() {
+    let mut script = super::repair_cost::attached_without_store_1(&[range(0, 40)]);
+    let fault = |at, block, _| (at == 0 && block == 5).then_some(Fault::Medium);
+    assert_eq!(resilver_with(&mut script, fault), Some(371));
+    assert_copied_once(&script, 40, &[5]);
+}
+
+#[test]
+fn a_read_succeeds_if_each_of_its_blocks_is_readable_on_some_member() {
+    for (bad, result) in [([9, 11], done(1)), ([9, 9], failed(1, HostFault::Medium))] {
+        let mut script = Script::attached(2);
+        let sent = script.host(1, HostOpKind::Read(range(8, 8)));
+        let fault = |at: usize, block| (block == bad[at]).then_some(Fault::Medium);
+        assert_eq!(serve_with(&mut script, sent, fault), [result]);
+    }
+}
+
+#[test]
+fn reconciliation_takes_each_chunk_from_the_majority() {
+    let mut script = Script::new(3);
+    for (index, store) in (0..).zip(&mut script.stores) {
+        (store.marks, store.differs) = (vec![0], vec![index]);
+    }
+    script.step(crate::core::Event::Start);
+    let opened = (0..3).flat_map(|store| script.open(store)).collect();
+    assert_eq!(script.serve(opened), [Effect::Attached]);
+    for index in 0..3_u8 {
+        let lba = Lba(u64::from(index) * 16);
+        assert_eq!(copied(&script, index.into()), [(lba.0, 16)]);
+        let (store, chunks) = (ReplicaId(u32::from(index) + 1), 1);
+        assert!(
+            script
+                .traced
+                .contains(&TraceEvent::Differed { store, lba, chunks })
+        );
+    }
+}
