@@ -131,9 +131,10 @@ LostOthers ==
   /\ cl' = [cl EXCEPT ![E].stale = @ \cup {S}]
   /\ UNCHANGED <<md, bk, d, m, net, g>>
 
-\* The membership of this shard is unchanged, or is about to change.
+\* The membership of this shard is unchanged, or is about to change. A store outside it is only probed, with the stamp
+\* that it already holds.
 StampedBefore ==
-  Others => cl[E].seq = 0 \/ S \in cl[E].stamped \/ cl[E].pend # NoSet \/ S \notin cl[E].on
+  Others => cl[E].seq = 0 \/ S \in cl[E].stamped \/ cl[E].pend # NoSet \/ S \notin (cl[E].on \cap cl[E].isr)
 
 \* A store of another shard has vouched.
 StampOthers ==

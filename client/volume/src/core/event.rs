@@ -75,6 +75,8 @@ pub enum Payload {
     /// A copy buffer. The shell allocates it for the read and keeps it until [`Effect::DropCopy`]. A write sends the
     /// part that holds its range.
     Copy(CopyId),
+    /// A temporary buffer for a read whose data is not needed. If none is free, the read ends in [`Fault::NoSpace`].
+    Discard,
 }
 
 impl Payload {
@@ -177,6 +179,10 @@ pub enum Timer {
     Stable,
     /// Check whether a member is slow.
     Slow,
+    /// Probe a slow store, or stop reporting it.
+    Probe,
+    /// Check whether reads are late.
+    LateReads,
     /// Retry a snapshot that was blocked.
     Snapshot,
     /// The timeout for holding writes during a group snapshot.
@@ -196,6 +202,9 @@ pub enum Event {
     /// The paths to these stores, which share a server, were lost together. Every command that was outstanding on them
     /// has ended and will get no [`Event::Done`].
     PathLost(Members),
+    /// The server of these stores has announced its stop. It should keep serving while
+    /// [`Replicator::delays_stop`](super::Replicator::delays_stop) returns true for one of them.
+    Stopping(Members),
     Done {
         command: CommandId,
         result: Result<Answer, Fault>,
@@ -252,6 +261,8 @@ pub enum Effect {
         to: Position,
         what: Command,
     },
+    /// End a host read with any fault as soon as its buffer is free, unless the store answers first.
+    CancelRead(CommandId),
     Complete {
         op: OpId,
         result: Result<(), HostFault>,

@@ -53,6 +53,8 @@ struct Piece {
     unreadable: Members,
     /// Stores that could not fetch these blocks from a backup in time. Other stores are asked first.
     restoring: Members,
+    /// How often the read was cancelled for being late.
+    repeats: u8,
     finished: bool,
     /// The piece has failed on every required member, or on one that cannot be removed.
     has_failed: bool,
@@ -272,6 +274,7 @@ impl Replicator {
             full: Members::EMPTY,
             unreadable: Members::EMPTY,
             restoring: Members::EMPTY,
+            repeats: 0,
             finished: false,
             has_failed: false,
         };

@@ -319,7 +319,7 @@ impl Replicator {
     /// Handles a removed member: records the blocks that it lacks, closes its session, and delays its return if it is
     /// flapping.
     fn exclude(&mut self, at: Position, step: &mut Step) {
-        let slow = self.replicas[at].eviction() == Some(Eviction::Slow);
+        let reason = self.replicas[at].eviction();
         self.close_slice(at, step);
         self.leave_write_set(at, step);
         self.note_unreconciled(at);
@@ -327,8 +327,8 @@ impl Replicator {
         let replica = &mut self.replicas[at];
         replica.reset_eviction();
         replica.note_result(!flapping);
-        if slow {
-            self.replicas.delay_return(at, step.now);
+        if let Some(reason @ (Eviction::Slow | Eviction::Lagging)) = reason {
+            self.replicas.begin_probation(at, reason, step.now);
         }
         self.replicas.retry_later(at, step.now);
     }

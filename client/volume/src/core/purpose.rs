@@ -8,6 +8,10 @@ use shardmap::units::{Generation, MembershipSeq, RegionIndex};
 pub(super) enum Purpose {
     Session(SessionStep),
     Stamp(MembershipSeq),
+    /// Measures a journal write by repeating the stamp that the store holds.
+    StampProbe,
+    /// Measures the latency of a read.
+    ReadProbe,
     HostRead(PieceId),
     HostWrite(PieceId),
     Flush,
@@ -116,6 +120,8 @@ impl Purpose {
             Self::ClearMarks(_) => Some(CommandKind::Stable),
             Self::Session(_)
             | Self::Stamp(_)
+            | Self::StampProbe
+            | Self::ReadProbe
             | Self::HostRead(_)
             | Self::CopyRead(..)
             | Self::CopyWrite(..)

@@ -71,7 +71,7 @@ impl Replicator {
 
     /// Returns the out-of-sync stores that may be resilvered.
     pub(super) fn out_of_sync(&self) -> Members {
-        self.replica_slots().minus(self.membership.isr())
+        self.may_return(self.replica_slots().minus(self.membership.isr()))
     }
 
     /// Applies metad's assignment of replica slots: connects new stores and releases those that have lost their slot.

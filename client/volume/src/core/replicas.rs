@@ -1,10 +1,14 @@
 //! Tracks each replica of a volume from the client's side: what the client knows about the store, its session with that
 //! store, and the commands in flight to it.
 
+mod early_removal;
+mod late_reads;
+mod probation;
 mod read;
 mod s3_slices;
 mod sessions;
 mod slow_members;
+mod write_lag;
 
 use super::config::Config;
 use super::event::{
@@ -58,6 +62,10 @@ pub(super) enum Eviction {
     Diverged,
     /// The volume is moving away from it and has enough other replicas.
     Leaving,
+    /// It persistently delays writes, and the volume has enough other replicas.
+    Lagging,
+    /// Its server has announced a stop, and the volume has enough other replicas.
+    Stopping,
 }
 
 #[derive(Debug, Default)]
@@ -67,6 +75,8 @@ pub(super) struct Replica {
     is_s3: bool,
     /// The connection is up, so commands can be sent.
     has_path: bool,
+    /// The server has announced on this connection that it is about to stop.
+    is_stopping: bool,
     session: Session,
     /// The number of the current session, which identifies commands of older sessions.
     session_no: u32,
@@ -99,6 +109,20 @@ pub(super) struct Replica {
     pub(super) missed: Missed,
     /// The moving average of the read latency. Zero before the first read.
     read_ns: u64,
+    /// When `read_ns` was last measured.
+    read_at: Moment,
+    /// A read was cancelled for being late, and the store has answered no probe since.
+    has_late_read: bool,
+    /// A probe of this kind is in flight on the current session.
+    has_read_probe: bool,
+    has_stamp_probe: bool,
+    lag: write_lag::WriteLag,
+    /// A resilver was aborted because the store lagged. That happens once per join, because the copies themselves may
+    /// be the cause.
+    has_lagged_as_target: bool,
+    /// When the store was last found to be slow, for as long as it is reported as slow.
+    slow_at: Option<Moment>,
+    probation: Option<probation::Probation>,
     /// The latencies of the commands that the store has completed for the host.
     latencies: Latencies,
     /// How many times the store was removed for being slow.
@@ -171,6 +195,7 @@ impl Replica {
     pub(super) fn stamp_with(&mut self, stamp: Stamp) {
         self.status.stamp_seq = stamp.seq;
         self.status.stamp_isr = stamp.isr;
+        self.status.stamp_members = stamp.members;
     }
 
     pub(super) fn complete(&mut self) {
@@ -181,8 +206,9 @@ impl Replica {
         self.eviction
     }
 
-    /// Schedules the store for removal. An earlier reason is kept.
+    /// Schedules the store for removal. An earlier reason is kept, unless that removal is optional.
     pub(super) fn evict(&mut self, reason: Eviction) {
+        self.eviction.take_if(|earlier| earlier.is_optional());
         self.eviction.get_or_insert(reason);
     }
 
@@ -243,6 +269,8 @@ pub(super) struct Outstanding {
     session_no: u32,
     pub(super) sent_at: Moment,
     pub(super) purpose: Purpose,
+    /// The command is a read that was cancelled for being late.
+    pub(super) is_cancelled: bool,
     /// A copy of the command, to send again if the store must first restore the answer from a backup and no other store
     /// can answer instead.
     pub(super) retry: Option<Box<Command>>,
@@ -258,6 +286,15 @@ pub(super) struct Replicas {
     next_command: u64,
     /// When [`super::event::Timer::Slow`] is due, if it is armed.
     slow_due: Option<Moment>,
+    /// When [`super::event::Timer::Probe`] is due, if it is needed.
+    probe_due: Option<Moment>,
+    reference: probation::Reference,
+    /// The end of the window in which the latencies of writes are compared.
+    window_end: Moment,
+    /// Whether [`super::event::Timer::LateReads`] is armed.
+    watches_reads: bool,
+    /// The number of host reads for which there was a choice of replicas.
+    host_reads: u64,
     random: u64,
 }
 
@@ -284,6 +321,11 @@ impl Replicas {
             commands: IdMap::default(),
             next_command: 0,
             slow_due: None,
+            probe_due: None,
+            reference: probation::Reference::default(),
+            window_end: Moment::default(),
+            watches_reads: false,
+            host_reads: 0,
             random: config.seed | 1,
         }
     }
@@ -333,11 +375,15 @@ impl Replicas {
             "no session with position {to}"
         );
         replica.outstanding += 1;
+        if slow_members::is_timed(purpose) {
+            replica.lag.on_sent(step.now);
+        }
         replica.s3_reads += u32::from(replica.is_s3 && purpose.is_read());
         let mut sent = Outstanding {
             to,
             session_no: replica.session_no,
             sent_at: step.now,
+            is_cancelled: false,
             purpose,
             retry: matches!(what, Command::ReadPresence { .. }).then(|| Box::new(what.clone())),
             trace: None,
@@ -390,6 +436,9 @@ impl Replicas {
             command.to
         );
         replica.outstanding -= 1;
+        if slow_members::is_timed(command.purpose) {
+            replica.lag.on_ended(step.now);
+        }
         if replica.is_s3 && command.purpose.is_read() {
             replica.end_s3_read(step);
         }

@@ -105,6 +105,7 @@ impl Replicator {
             Event::Start => self.on_start(step),
             Event::PathUp(at) => self.on_path_up(at, step),
             Event::PathLost(lost) => self.on_path_lost(lost, step),
+            Event::Stopping(stopping) => self.on_stopping(stopping, step),
             Event::Done { command, result } => self.on_done(command, result, step),
             Event::Host { op, what } => self.on_host(op, what, step),
             Event::Metad { request, verdict } => self.on_metad(request, verdict, step),
@@ -121,7 +122,10 @@ impl Replicator {
                 self.replica_slots.set_desired(map, leaving);
                 step.wake_waiting = true;
             }
-            Event::RemoveSlow(remove) => self.config.remove_slow = remove,
+            Event::RemoveSlow(remove) => {
+                self.config.remove_slow = remove;
+                step.wake_waiting = true;
+            }
             Event::Resilvers(count) => self.resilvers = count.max(1),
             Event::Detach => self.on_detach(step),
             Event::Abandon => self.on_abandon(step),
@@ -133,10 +137,11 @@ impl Replicator {
         match timer {
             Timer::Attach => self.attach.on_timer(step),
             Timer::Grace(at) => self.on_grace(at, step),
-            Timer::Reopen(_) | Timer::Resilver => step.wake_waiting = true,
+            Timer::Reopen(_) | Timer::Resilver | Timer::Probe => step.wake_waiting = true,
             Timer::Metad => self.on_metad_timer(step),
             Timer::Stable => self.on_marks_timer(step),
             Timer::Slow => self.on_slow_timer(step),
+            Timer::LateReads => self.on_late_reads_timer(step),
             Timer::Snapshot => self.snapshots.on_timer(step),
             Timer::Hold => self.on_hold_timer(step),
             Timer::Dropped => self.on_dropped_timer(step),
@@ -156,6 +161,7 @@ impl Replicator {
         }
         self.fail_if_lost(step);
         self.advance_slots(step);
+        self.advance_early_removals(step);
         self.propose(step);
         self.advance_attach(step);
         self.advance_requests(step);
@@ -168,6 +174,7 @@ impl Replicator {
         self.advance_catch_up(step);
         self.advance_resilver(step);
         self.advance_repairs(step);
+        self.advance_probations(step);
         self.save_takeover_state(step);
         self.advance_detach(step);
         self.advance_planned_stop(step);
@@ -179,7 +186,7 @@ impl Replicator {
         if !self.phase.is_live() {
             return;
         }
-        if !current {
+        if !current || command.is_cancelled && result.is_err() {
             return self.on_no_answer(at, purpose, step);
         }
         match result {
@@ -190,6 +197,10 @@ impl Replicator {
                 self.on_no_answer(at, purpose, step);
                 self.replicas[at].note_result(false);
                 self.end_session(at, step);
+            }
+            _ if purpose == Purpose::ReadProbe => {
+                self.replicas
+                    .on_read_probe(&command, result.err(), step.now)
             }
             Err(Fault::NotRestoredYet) => self.on_not_restored(command, step),
             Err(fault) => self.on_fault(at, purpose, fault, step),
@@ -246,8 +257,9 @@ impl Replicator {
         match (command.purpose, answer) {
             (Purpose::Session(asked), answer) => self.on_session_answer(at, asked, answer, step),
             (Purpose::Stamp(seq), Answer::Done) => self.on_stamped(at, seq, step),
+            (Purpose::StampProbe, Answer::Done) => self.on_stamp_probe(&command, step),
             (Purpose::HostRead(piece), Answer::Done) => {
-                self.replicas[at].note_read_time(step.now.since_ns(command.sent_at));
+                self.replicas[at].note_read_time(command.sent_at, step.now);
                 self.on_read_done(piece, at, step);
             }
             (Purpose::HostRead(piece), Answer::Presence(found)) => {
@@ -398,9 +410,11 @@ impl Replicator {
             Purpose::CatchUp(CatchUpStep::Presence(_)) => self.abort_catch_up(step),
             Purpose::Begin(_) | Purpose::Seal(_) => self.on_snapshot_refused(at, fault, step),
             Purpose::Tick(_) | Purpose::ClearMarks(_) => self.abort_clearing(step),
+            Purpose::ReadProbe => unreachable!("any answer ends a probe"),
             Purpose::Session(SessionStep::Close) => self.end_session(at, step),
             Purpose::Session(_)
             | Purpose::Stamp(_)
+            | Purpose::StampProbe
             | Purpose::Flush
             | Purpose::CopyWrite(..)
             | Purpose::Hash(..)

@@ -499,7 +499,7 @@ impl Replicator {
     pub(super) fn on_dropped_timer(&mut self, step: &mut Step) {
         let isr = self.membership.isr();
         let may_report = self.serves_or_drains() && self.replicas.usable(isr) == isr;
-        for at in self.replicas.open(self.out_of_sync()).iter() {
+        for at in self.replicas.open(self.replica_slots().minus(isr)).iter() {
             let missing = SnapshotStep::Missing(self.replicas[at].store);
             for snapshot in self.dropped_at(at) {
                 step.arm(Timer::Dropped, step.now.plus_ms(DROPPED_MS));

@@ -153,6 +153,7 @@ impl View {
             Event::PathLost(lost) => self.on_lost(lost, step),
             Event::Done { command, result } => self.on_done(command, result, step),
             Event::Host { op, what } => self.on_host(op, what, step),
+            Event::Stopping(_) => {} // reads fail over as soon as the connection closes
             Event::Timer(_) => self.on_timer(step),
             Event::Detach | Event::Abandon => return self.end(step),
             Event::PrepareExit => return step.trace(TraceEvent::ReadyToExit { cleared: true }),

@@ -6,8 +6,8 @@
 //! free slots that it leaves. A store that misses a deadline while others answer is isolated on an association of its
 //! own, so that it no longer breaks the shared one.
 
-use crate::core::Position;
 use crate::core::renewal::{Offer, Protection};
+use crate::core::{Members, Position};
 use crate::limits::HASHES_MAX;
 use nvmf::initiator::{AssociationId, Initiator, Request};
 use nvmf::proto::host::{LostReason, QueueId};
@@ -84,6 +84,8 @@ struct StoreQueues {
     in_flight: [usize; CommandClass::ALL.len()],
     waiting: [VecDeque<(u64, Request)>; CommandClass::ALL.len()],
     answered_ns: Option<u64>,
+    /// An upper bound on the cancelled reads that still occupy slots of the IO queue.
+    cancelled: usize,
 }
 
 impl StoreQueues {
@@ -93,6 +95,7 @@ impl StoreQueues {
             in_flight: Default::default(),
             waiting: Default::default(),
             answered_ns: None,
+            cancelled: 0,
         }
     }
 
@@ -106,7 +109,15 @@ impl StoreQueues {
         let classes = CommandClass::ALL
             .into_iter()
             .filter(|class| class.queue() == queue);
-        classes.map(|class| self.in_flight[class as usize]).sum()
+        let cancelled = if queue == QueueId::Io {
+            self.cancelled
+        } else {
+            0
+        };
+        cancelled
+            + classes
+                .map(|class| self.in_flight[class as usize])
+                .sum::<usize>()
     }
 }
 
@@ -273,6 +284,9 @@ impl Server {
         let Link::Ready(id) = self.link else { return };
         let shared = self.stores.len() > 1;
         let queues = &mut self.stores[index];
+        if queues.cancelled > 0 {
+            queues.cancelled = queues.cancelled.min(initiator.cancelled_reads(id));
+        }
         while let Some((user, request)) = queues.waiting[class as usize].pop_front() {
             let free_slots = initiator.free_slots(id, class.queue());
             let too_many = shared && queues.on_queue(class.queue()) >= free_slots;
@@ -300,6 +314,21 @@ impl Server {
         if answered_ns.is_some() && matches!(request, Request::Write { .. }) {
             self.timeout = None;
         }
+    }
+
+    /// Counts a cancelled read against the store's share of the association, because the read keeps its slot.
+    pub(super) fn on_cancelled(&mut self, store: StoreId) {
+        let index = self.queues_of(store);
+        self.stores[index].cancelled += 1;
+    }
+
+    /// Returns the positions of the stores that are used here, by the volume's slot.
+    pub(super) fn stores_by_volume(&self) -> BTreeMap<u32, Members> {
+        let mut stores: BTreeMap<u32, Members> = BTreeMap::new();
+        for (slot, at) in self.users.keys() {
+            stores.entry(*slot).or_default().insert(*at);
+        }
+        stores
     }
 
     /// Removes and returns the queued commands for which `matches` returns true.

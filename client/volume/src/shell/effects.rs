@@ -1,6 +1,7 @@
 //! Carries out the actions (effects) that the replication state machines request, as NVMe/TCP requests and timers, and
 //! passes the answers back to them as events.
 
+use super::late_reads::CANCELLED;
 use super::volume_state::CopyBuffer;
 use super::{PendingCommand, Volumes, is_zero, nvme_requests, timer_value};
 use crate::api::VolumeEvent;
@@ -62,6 +63,7 @@ impl Volumes {
                 }
                 self.send(io, slot, slot_gen, command, to, what);
             }
+            Effect::CancelRead(command) => _ = self.late_reads.insert((slot, slot_gen, command)),
             Effect::Complete { op, result } => {
                 entry.complete(op, result, Moment(io.now_ns()), events)
             }
@@ -145,18 +147,12 @@ impl Volumes {
         } = &what
         {
             let (slba, blocks, tag) = (range.start().0, range.blocks().0, generation.0);
-            match into {
+            let into = match into {
                 Payload::Host { op, first_block } => {
                     let call = entry.calls.get_mut(op).expect("being read");
-                    let into = call.buffer.lend(*first_block, blocks);
-                    Request::Read {
-                        nsid,
-                        slba,
-                        blocks,
-                        into,
-                        tag,
-                    }
+                    Some(call.buffer.lend(*first_block, blocks))
                 }
+                Payload::Discard => io.arena().take_unreserved(blocks * BLOCK_BYTES),
                 Payload::Copy(copy) => {
                     entry.copies.insert(*copy, CopyBuffer::Waiting);
                     let read = (*copy, *range, *generation);
@@ -164,6 +160,16 @@ impl Volumes {
                         .push_back((slot, slot_gen, command, to, read));
                     return self.start_waiting_copies(io);
                 }
+            };
+            let Some(into) = into else {
+                return self.fail_unsent(slot, command, Fault::NoSpace);
+            };
+            Request::Read {
+                nsid,
+                slba,
+                blocks,
+                into,
+                tag,
             }
         } else if let Command::Write {
             range,
@@ -219,10 +225,15 @@ impl Volumes {
                 continue;
             };
             self.return_buffer(slot, slot_gen, &what, request, false);
-            let result = Err(Fault::NotOpen);
-            self.work
-                .push_back((slot, slot_gen, Event::Done { command, result }));
+            self.fail_unsent(slot, command, Fault::NotOpen);
         }
+    }
+
+    /// Ends a command that was not sent. The core is told after its current effects have been carried out.
+    fn fail_unsent(&mut self, slot: u32, command: CommandId, fault: Fault) {
+        let result = Err(fault);
+        self.work
+            .push_back((slot, self.slot_gen(slot), Event::Done { command, result }));
     }
 
     pub(super) fn submit_request(
@@ -297,17 +308,21 @@ impl Volumes {
             } => {
                 let pending = self.commands.remove(&user);
                 let pending = pending.expect("every request completes once");
-                let answered = !matches!(result, Err(Failure::ConnectionLost));
+                let answered = !matches!(result, Err(Failure::ConnectionLost | CANCELLED));
                 let answered_ns = answered.then(|| io.now_ns());
                 let server = &mut self.servers[pending.path.server];
                 server.on_done(pending.path.store.real_id(), &request, answered_ns);
+                if matches!(result, Err(CANCELLED)) {
+                    server.on_cancelled(pending.path.store.real_id());
+                }
                 self.on_ended(io, pending, request, result);
             }
             InitiatorEvent::Lost {
                 association,
                 reason,
             } => self.on_lost(io, association, &reason),
-            InitiatorEvent::NamespacesChanged { .. } | InitiatorEvent::Stopping { .. } => {} // the sessions report all relevant changes
+            InitiatorEvent::Stopping { association } => self.on_stopping(io, association),
+            InitiatorEvent::NamespacesChanged { .. } => {} // the sessions report all relevant changes
         }
     }
 
@@ -336,6 +351,21 @@ impl Volumes {
         let Some((command, what)) = of_core else {
             return self.on_ticket_answered(io, slot, path, &result);
         };
+        if let (
+            Err(failure),
+            Command::Read {
+                into: Payload::Host { .. },
+                ..
+            },
+        ) = (&result, &what)
+        {
+            let counters = &mut self.entry(slot, slot_gen).expect("just seen").counters;
+            if *failure == CANCELLED {
+                counters.reads_repeated += 1;
+            } else {
+                counters.read_failovers += 1;
+            }
+        }
         let read = self.return_buffer(slot, slot_gen, &what, request, result.is_ok());
         let result = match result {
             Err(Failure::ConnectionLost) => {
@@ -373,15 +403,13 @@ impl Volumes {
             .filter(|s| s.slot_gen == slot_gen)?;
         let entry = slot.entry.as_mut()?;
         match into {
+            Payload::Discard => None,
             Payload::Host { op, first_block } => {
                 let call = entry
                     .calls
                     .get_mut(op)
                     .expect("a read completes only after its buffer is returned");
                 call.buffer.give_back(*first_block, buffer);
-                if !ok {
-                    entry.counters.read_failovers += 1;
-                }
                 entry.complete_if_returned(*op, &mut self.events);
                 None
             }

@@ -8,10 +8,12 @@
 mod address_changes;
 mod associations;
 mod effects;
+mod late_reads;
 mod nvme_requests;
 mod open_ids;
 mod paths;
 mod security;
+mod stopping_servers;
 mod tickets;
 mod views;
 mod volume_state;
@@ -28,14 +30,14 @@ use crate::core::{
 use crate::latency::Latencies;
 use crate::limits::HOST_OPS_MAX;
 use associations::{Link, Path, Server};
-use nvmf::initiator::{self, Initiator, InitiatorEvent};
+use nvmf::initiator::{self, AssociationId, Initiator, InitiatorEvent};
 use reactor::{Completion, Driver, TimerId, Token};
 use security::Replacement;
 use shardmap::generations::VolumeGenerations;
 use shardmap::map::VolumeMap;
 use shardmap::units::{BlockRange, Generation, Moment, ReplicaId, VolumeId};
 use slice::id_map::IdMap;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use volume_state::{Call, CallBuffer, Core, VolumeState};
 
 /// The settings that all volumes of a reactor share.
@@ -110,6 +112,10 @@ pub struct Volumes {
     waiting_copies: VecDeque<(u32, u32, CommandId, Position, CopyRead)>,
     events: Vec<VolumeEvent>,
     from_initiator: Vec<InitiatorEvent>,
+    /// The reads to cancel at the end of this reactor iteration, each with its volume's slot and slot generation.
+    late_reads: BTreeSet<(u32, u32, CommandId)>,
+    /// The associations whose servers have announced a stop and wait for the acknowledgement.
+    stopping: Vec<AssociationId>,
     record_commands: bool,
     renewal: Renewal,
     renewal_timer: Option<TimerId>,
@@ -129,7 +135,10 @@ impl Volumes {
             "the shell and the initiator need different completion owners"
         );
         Self {
-            initiator: Initiator::new(config.initiator.clone()),
+            initiator: Initiator::new(initiator::Config {
+                reports_stop: true,
+                ..config.initiator.clone()
+            }),
             config,
             servers: Vec::new(),
             slots: Vec::new(),
@@ -141,6 +150,8 @@ impl Volumes {
             waiting_copies: VecDeque::new(),
             events: Vec::new(),
             from_initiator: Vec::new(),
+            late_reads: BTreeSet::new(),
+            stopping: Vec::new(),
             record_commands: false,
             renewal: Renewal::default(),
             renewal_timer: None,
@@ -479,6 +490,8 @@ impl Volumes {
     /// Sends the commands queued in this reactor iteration, and appends to `out` the events of the calls since the last
     /// one.
     pub fn on_iteration_end(&mut self, io: &mut dyn Driver, out: &mut Vec<VolumeEvent>) {
+        self.cancel_late_reads(io);
+        self.acknowledge_stops(io);
         self.start_waiting_copies(io);
         for server in &mut self.servers {
             server.drain(io, &mut self.initiator);
@@ -643,6 +656,8 @@ fn timer_value(timer: Timer) -> u64 {
         Timer::View => 9,
         Timer::Hold => 10,
         Timer::Dropped => 11,
+        Timer::Probe => 12,
+        Timer::LateReads => 13,
     }
 }
 
@@ -660,6 +675,8 @@ fn timer_of(value: u64) -> Timer {
         9 => Timer::View,
         10 => Timer::Hold,
         11 => Timer::Dropped,
+        12 => Timer::Probe,
+        13 => Timer::LateReads,
         other => unreachable!("timer {other}"),
     }
 }

@@ -4,7 +4,7 @@
 use super::associations::{Link, Path, Server};
 use super::{SERVER_TIMER, Volumes};
 use crate::api::SlicePath;
-use crate::core::{Event, Members, Position};
+use crate::core::{Event, Position};
 use nvmf::initiator::{AssociationId, Failure};
 use nvmf::proto::host::{LostReason, QueueId};
 use reactor::{Driver, Token};
@@ -118,7 +118,7 @@ impl Volumes {
         std::mem::take(&mut self.connection_errors_changed)
     }
 
-    fn server_by(&self, association: AssociationId) -> Option<usize> {
+    pub(super) fn server_by(&self, association: AssociationId) -> Option<usize> {
         self.servers
             .iter()
             .position(|s| s.association() == Some(association))
@@ -197,10 +197,7 @@ impl Volumes {
     /// Reports all of a volume's lost stores on this server in one event, so that the core does not fail over from one
     /// of them to another.
     fn report_lost(&mut self, io: &mut dyn Driver, index: usize) {
-        let mut lost: BTreeMap<u32, Members> = BTreeMap::new();
-        for (slot, at) in self.servers[index].users.keys() {
-            lost.entry(*slot).or_default().insert(*at);
-        }
+        let lost = self.servers[index].stores_by_volume();
         self.waiting_copies.retain(|(slot, _, _, to, _)| {
             let members = lost.get(slot);
             !members.is_some_and(|members| members.has(*to))

@@ -376,6 +376,7 @@ impl VolumeState {
     pub(super) fn write_data(&self, from: &Payload, range: BlockRange) -> Buf {
         let blocks = range.blocks().0;
         match from {
+            Payload::Discard => unreachable!("only reads discard their data"),
             Payload::Host { op, first_block } => {
                 let CallBuffer::Write(data) = &self.calls[op].buffer else {
                     unreachable!("a write has data")
@@ -480,6 +481,7 @@ impl VolumeState {
             Effect::Connect(_)
             | Effect::Disconnect(_)
             | Effect::Send { .. }
+            | Effect::CancelRead(_)
             | Effect::Complete { .. }
             | Effect::Found { .. }
             | Effect::DropCopy(_)

@@ -4,7 +4,7 @@
 //!
 //! The numbered rules are in `docs/internals/replication-io.md`.
 
-use super::{Piece, Request, Stage};
+use super::{HostIo, Piece, Request, Stage};
 use crate::core::event::presence_of;
 use crate::core::membership::Membership;
 use crate::core::replicas::{Eviction, Replicas};
@@ -14,7 +14,27 @@ use crate::core::{
 };
 use crate::limits::{RESTORE_TIMEOUT_MS, S3_COPIES_BUSY_MAX, S3_READS_MAX};
 use shardmap::dirty::BlockSet;
-use shardmap::units::Generation;
+use shardmap::units::{BlockRange, Generation};
+
+/// How often a late read is repeated. A read that takes long on every replica must still finish.
+const REPEATS_MAX: u8 = 2;
+
+impl HostIo {
+    /// Returns the range of a read in flight and the other stores that may have it, unless it must not be repeated.
+    pub(in crate::core) fn repeatable_read(&self, id: PieceId) -> Option<(BlockRange, Members)> {
+        let request = self.requests.get(&id.op)?;
+        let piece = &request.pieces[id.index];
+        let tried = piece.sent.or(piece.failed).or(piece.restoring);
+        let may_repeat = matches!(request.what, HostOpKind::Read(_)) && piece.repeats < REPEATS_MAX;
+        may_repeat.then(|| (piece.range, piece.replicas.minus(tried)))
+    }
+
+    pub(in crate::core) fn count_repeat(&mut self, id: PieceId) {
+        self.piece_mut(id)
+            .expect("an outstanding read has a request")
+            .repeats += 1;
+    }
+}
 
 impl Piece {
     pub(super) fn advance_read(
@@ -44,6 +64,7 @@ impl Piece {
         let what = if let HostOpKind::Changes { .. } = what {
             presence_of(self.range, Generation(0), Generation(0))
         } else {
+            replicas.note_host_read(self.range, readable.without(at), step);
             Command::Read {
                 range: self.range,
                 into: self.buffer,

@@ -133,7 +133,10 @@ impl Replicator {
             let replica = &self.replicas[*at];
             let leaving = replica.eviction() == Some(Eviction::Leaving);
             let lost = replica.is_suspect() || self.may_remove_offline(*at);
-            replica.eviction().is_some() && (lost || leaving)
+            match replica.eviction() {
+                Some(reason) if reason.is_optional() => self.can_spare(*at, reason, relied_on),
+                reason => reason.is_some() && (lost || leaving),
+            }
         };
         let evicted: Members = isr.iter().filter(is_removable).collect();
         let (first, then) = (evicted.and(suspects), evicted.minus(suspects));

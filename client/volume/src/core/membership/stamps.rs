@@ -18,6 +18,7 @@ impl Replicator {
         }
         let stamp = now.stamp(self.layout.occupied());
         let missing = self.stamp_targets().minus(now.stamped).minus(now.stamping);
+        let missing = self.replicas.filter(missing, |r| !r.has_stamp_probe());
         let is_known = !now.stamped.and(now.isr).is_empty() || self.all_vouchers_lost();
         for at in missing.iter() {
             if is_known || self.is_vouched(Members::one(at)) {

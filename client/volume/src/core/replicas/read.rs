@@ -1,14 +1,19 @@
 //! Measures the read latency of each replica, and chooses the replica that serves a host read or a repair.
 
-use super::{Replica, Replicas};
-use crate::core::{Members, Position};
+use super::{Outstanding, Replica, Replicas};
+use crate::core::{Command, Fault, Members, Payload, Position, Purpose, Step};
 use shardmap::canary::{Mechanism, enabled};
+use shardmap::units::{BlockRange, Generation, Moment};
 
-/// One read in this many ignores the measured latencies, because they may have changed.
-const EXPLORE_EVERY: u64 = 32;
+/// One host read in this many is accompanied by probes of the replicas whose latency is outdated.
+const PROBE_EVERY: u64 = 32;
+/// The latency of a replica that has answered no read for this long is outdated.
+const OUTDATED_MS: u64 = 100;
 
 impl Replica {
-    pub(in crate::core) fn note_read_time(&mut self, sample_ns: u64) {
+    pub(in crate::core) fn note_read_time(&mut self, sent_at: Moment, now: Moment) {
+        let sample_ns = now.since_ns(sent_at);
+        (self.read_at, self.has_late_read) = (now, self.has_late_read && self.has_read_probe);
         self.read_ns = if self.read_ns == 0 {
             sample_ns
         } else {
@@ -18,19 +23,66 @@ impl Replica {
 
     /// Estimates the latency of a read on this store, to a factor of two. Smaller differences are noise, and the least
     /// busy store is then the better choice. A store that has served no read yet ranks first.
-    fn read_cost(&self, rotation: u64) -> u32 {
-        if rotation % EXPLORE_EVERY == EXPLORE_EVERY - 1 {
-            return 0;
-        }
+    fn read_cost(&self) -> u32 {
         let cost_ns = self.read_ns.saturating_mul(u64::from(self.outstanding) + 1);
         cost_ns.checked_ilog2().unwrap_or(0)
     }
 }
 
 impl Replicas {
+    /// Records a host read that the `others` could have served too, and occasionally probes them (rule R1).
+    pub(in crate::core) fn note_host_read(
+        &mut self,
+        range: BlockRange,
+        others: Members,
+        step: &mut Step,
+    ) {
+        if others.is_empty() {
+            return;
+        }
+        self.watch_read(step);
+        self.host_reads += 1;
+        if self.host_reads.is_multiple_of(PROBE_EVERY) {
+            let is_outdated = |r: &Replica| {
+                r.is_usable() && !r.is_s3 && step.now >= r.read_at.plus_ms(OUTDATED_MS)
+            };
+            let outdated = self.filter(others, is_outdated);
+            outdated
+                .iter()
+                .for_each(|at| self.probe_read(at, range, step));
+        }
+    }
+
+    /// Sends a read that no request waits for, unless the store has one in flight.
+    pub(super) fn probe_read(&mut self, at: Position, range: BlockRange, step: &mut Step) {
+        if !std::mem::replace(&mut self[at].has_read_probe, true) {
+            let what = Command::Read {
+                range,
+                into: Payload::Discard,
+                generation: Generation(0),
+            };
+            self.send(at, Purpose::ReadProbe, what, step);
+        }
+    }
+
+    /// Handles the end of a probe. Probes are rare, so one outweighs the earlier measurements.
+    pub(in crate::core) fn on_read_probe(
+        &mut self,
+        probe: &Outstanding,
+        fault: Option<Fault>,
+        now: Moment,
+    ) {
+        let replica = &mut self[probe.to];
+        replica.has_read_probe = false;
+        if fault != Some(Fault::NoSpace) {
+            replica.read_ns = replica.read_ns / 4 + now.since_ns(probe.sent_at) / 4 * 3;
+            (replica.read_at, replica.has_late_read) = (now, false);
+        }
+    }
+
     /// Chooses the store for a read: the fastest one that is not suspect, and among about equally fast ones the least
-    /// busy. Ties are broken round-robin. Members that are about to be removed come after the others, and S3
-    /// slices come last (rule X1).
+    /// busy. Ties are broken round-robin. Members that are slow, late or about to be removed come after the others, and
+    /// S3 slices come last (rule X1).
     pub(in crate::core) fn choose_reader(
         &self,
         readable: Members,
@@ -49,8 +101,9 @@ impl Replicas {
             let replica = &self[*at];
             (
                 replica.is_s3,
-                replica.eviction.is_some(),
-                replica.read_cost(rotation),
+                replica.has_late_read,
+                replica.eviction.is_some() || replica.is_stopping || replica.slow_at.is_some(),
+                replica.read_cost(),
                 replica.outstanding,
                 (order + count - start) % count,
             )

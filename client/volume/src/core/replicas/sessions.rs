@@ -1,6 +1,7 @@
 //! Manages the client's session with each store of a volume. It opens the store's part of the volume (its slice) when
 //! the connection comes up, handles a lost connection, and reopens the slice afterwards.
 
+use super::write_lag::WriteLag;
 use super::{Eviction, Replica, Session};
 use crate::core::{
     Command, FailReason, Fault, Members, Phase, Position, Purpose, Replicator, SessionStep,
@@ -30,6 +31,8 @@ impl Replicator {
         for at in lost.iter() {
             let replica = &mut self.replicas[at];
             (replica.has_path, replica.outstanding, replica.s3_reads) = (false, 0, 0);
+            (replica.is_stopping, replica.lag) = (false, WriteLag::default());
+            replica.end_slow_report(step);
             step.wake_waiting = true;
         }
         for command in ended {
@@ -292,6 +295,15 @@ impl Replicator {
         }
         replica.session = Session::Closed;
         (replica.answered, replica.pinged) = (None, None);
+        (
+            replica.has_late_read,
+            replica.has_read_probe,
+            replica.has_stamp_probe,
+        ) = (false, false, false);
+        replica.lag.restart();
+        if let Some(probation) = &mut replica.probation {
+            probation.fast_since = None;
+        }
         step.wake_waiting = true;
         if replica.failures > 0 {
             self.replicas.retry_later(at, step.now);

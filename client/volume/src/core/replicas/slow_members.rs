@@ -1,20 +1,20 @@
-//! Detects slow stores in the in-sync set (*members*), which are removed like failed ones (rules D1 and D9).
+//! Detects slow stores in the in-sync set (*members*), which are removed like failed ones (rule D1).
 //!
 //! A member is slow if it leaves a write or flush unanswered for [`Config::slow_ms`](crate::core::Config::slow_ms)
 //! while another member of each of its shards keeps up. If no member keeps up, the cause is not the store. The timer is
-//! armed only while such commands are outstanding.
+//! armed only while such commands are outstanding. `write_lag.rs` detects shorter but persistent delays.
 //!
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use super::{Eviction, Outstanding, Replica, Replicas};
-use crate::core::{Members, Position, Purpose, Replicator, Step, Timer, TraceEvent};
+use crate::core::{Members, Position, Purpose, Replicator, Step, Timer};
 use crate::latency::Latencies;
 use shardmap::units::Moment;
 
 /// A store that is removed within this time after joining waits longer before it may rejoin.
 const HYSTERESIS_MS: u64 = 60_000;
 
-fn is_timed(purpose: Purpose) -> bool {
+pub(super) fn is_timed(purpose: Purpose) -> bool {
     matches!(purpose, Purpose::HostWrite(_) | Purpose::Flush)
 }
 
@@ -22,9 +22,11 @@ impl Replica {
     pub(in crate::core) fn note_joined(&mut self, now: Moment) {
         self.joined_at = Some(now);
         self.missed.start_tracking();
+        self.lag.restart(); // the copies may have caused the lag
+        self.has_lagged_as_target = false;
     }
 
-    fn joined_before(&self, now: Moment, ms: u64) -> bool {
+    pub(super) fn joined_before(&self, now: Moment, ms: u64) -> bool {
         self.joined_at
             .is_some_and(|joined| now >= joined.plus_ms(ms))
     }
@@ -34,20 +36,6 @@ impl Replicas {
     /// Returns whether a removal now would follow too soon after the store's last join.
     pub(in crate::core) fn is_flapping(&self, at: Position, now: Moment) -> bool {
         self[at].joined_at.is_some() && !self[at].joined_before(now, HYSTERESIS_MS)
-    }
-
-    /// Delays the return of a slow store. The delay doubles each time, unless the store had been in sync for long.
-    pub(in crate::core) fn delay_return(&mut self, at: Position, now: Moment) {
-        let (first, longest) = self.config.slow_return_ms;
-        let replica = &mut self[at];
-        let was_stable = replica.joined_before(now, longest.saturating_mul(2));
-        replica.slow_exits = if was_stable {
-            1
-        } else {
-            replica.slow_exits + 1
-        };
-        let pause = first.saturating_mul(1 << (replica.slow_exits - 1).min(16));
-        replica.retry_at = replica.retry_at.max(now.plus_ms(pause.min(longest)));
     }
 
     pub(super) fn arm_slow(&mut self, purpose: Purpose, step: &mut Step) {
@@ -83,10 +71,6 @@ impl Replicas {
 }
 
 impl Replicator {
-    pub fn is_slow(&self, at: Position) -> bool {
-        self.replicas[at].eviction == Some(Eviction::Slow)
-    }
-
     pub fn store_latencies(&self, at: Position) -> &Latencies {
         &self.replicas[at].latencies
     }
@@ -101,6 +85,13 @@ impl Replicator {
             latencies.writes.record(took_ns);
         } else if command.purpose == Purpose::Flush {
             latencies.flushes.record(took_ns);
+        }
+        if is_timed(command.purpose) {
+            self.note_write_time(command.to, command.sent_at, step);
+        } else if let Purpose::CopyRead(..) | Purpose::CopyWrite(..) | Purpose::DigestCheck(_) =
+            command.purpose
+        {
+            self.replicas[command.to].lag.note_copy();
         }
     }
 
@@ -134,17 +125,13 @@ impl Replicator {
         if self.layout.replica_sets_with(at).any(needed) {
             return;
         }
-        if !self.membership.ack_set().has(at) {
-            self.replicas.delay_return(at, step.now);
+        self.replicas[at].report_slow(step);
+        if self.membership.ack_set().has(at) {
+            self.replicas[at].evict(Eviction::Slow);
+        } else if !self.is_below_minimum(at) {
+            self.replicas.begin_probation(at, Eviction::Slow, step.now);
             self.abort_catch_up(step);
-            return self.abort_resilver(step);
-        }
-        let replica = &mut self.replicas[at];
-        if replica.eviction.is_none() {
-            replica.eviction = Some(Eviction::Slow);
-            let store = replica.store;
-            step.wake_waiting = true;
-            step.trace(TraceEvent::Slow { store });
+            self.abort_resilver(step);
         }
     }
 }

@@ -217,13 +217,6 @@ fn a_slow_member_is_removed() {
     let ended = script.serve(stamps);
     assert_eq!(ended, [done(1)]);
     script.answer(late, Answer::Done); // the late answer is ignored
-    // Hysteresis: the store is not reopened at once.
-    let back = |script: &mut Script| {
-        script.armed.remove(&Timer::Reopen(at(2)));
-        script.timer(Timer::Reopen(at(2)));
-        script.armed.get(&Timer::Reopen(at(2))).map(|m| m.0)
-    };
-    assert_eq!(back(&mut script), Some(13_000 * MS));
 }
 
 #[test]
@@ -265,22 +258,6 @@ fn the_slow_timer_stops_when_no_write_is_outstanding() {
     script.armed.clear();
     assert_eq!(script.timer(Timer::Slow), []);
     assert!(script.armed.is_empty(), "an idle volume has no timer");
-}
-
-#[test]
-fn reads_go_to_the_faster_member_and_occasionally_probe_the_other() {
-    let mut script = Script::attached(2);
-    let mut reads = [0_u32; 2];
-    for op in 1..=256 {
-        let sent = script.host(op, HostOpKind::Read(range(0, 1)));
-        let [(id, store, _)] = sends(&sent)[..] else {
-            panic!("{sent:?}")
-        };
-        reads[store] += 1;
-        script.now += if store == 0 { 10 * MS } else { MS / 10 };
-        assert_eq!(script.answer(id, Answer::Done), [done(op)]);
-    }
-    assert!((1..20).contains(&reads[0]), "{reads:?}");
 }
 
 #[test]

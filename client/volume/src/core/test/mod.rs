@@ -4,6 +4,7 @@
     reason = "a new slice command is no work for tests that do not know it"
 )]
 
+mod announced_stop;
 mod bad_blocks;
 mod commits;
 mod degraded;
@@ -12,7 +13,9 @@ mod group_snapshots;
 mod growth;
 mod io_rules;
 mod join_stamps;
+mod late_reads;
 mod liveness;
+mod load;
 mod long_copies;
 mod offline_resilver;
 mod oracle;
@@ -26,6 +29,7 @@ mod s3_reads;
 mod s3_recovery;
 mod script;
 mod seeds;
+mod slow_stores;
 mod snapshots;
 mod steady_state;
 mod store;

@@ -26,6 +26,7 @@ fn plan(seed: u64) -> Plan {
         zombies: false,
         moves: false,
         s3_replica: false,
+        slow_stores: false,
     }
 }
 
@@ -81,6 +82,22 @@ fn plan_with_s3_replica(seed: u64) -> Plan {
     }
 }
 
+/// Returns a plan with slow stores and announced stops. Faults are rare enough for a store to be found slow.
+fn plan_with_slow_stores(seed: u64) -> Plan {
+    let plans = [
+        plan,
+        plan,
+        plan_with_snapshots,
+        plan_with_moves,
+        plan_with_s3_replica,
+    ];
+    Plan {
+        slow_stores: true,
+        fault_ms: [200, 1_500][(seed / 6 % 2) as usize],
+        ..plans[(seed / 7 % 5) as usize](seed)
+    }
+}
+
 /// Runs one simulation, and prints its log if `logging` is set.
 fn run(plan: Plan, logging: bool) -> Result<Coverage, String> {
     let mut world = World::new(plan);
@@ -125,6 +142,9 @@ fn add(into: &mut Coverage, coverage: Coverage) {
     into.s3_reads += coverage.s3_reads;
     into.s3_copy_reads += coverage.s3_copy_reads;
     into.s3_reconciled += coverage.s3_reconciled;
+    into.slow_stores += coverage.slow_stores;
+    into.announced_stops += coverage.announced_stops;
+    into.cancelled_reads += coverage.cancelled_reads;
 }
 
 fn number(name: &str) -> Option<u64> {
@@ -187,6 +207,19 @@ fn no_seed_breaks_an_s3_replica() {
     ];
     assert!(
         count < 300 || rare.iter().all(|n| *n > 10),
+        "a path was hardly taken: {all:?}"
+    );
+}
+
+#[test]
+fn no_seed_breaks_a_volume_with_slow_stores() {
+    let (count, all) = run_all(
+        "no_seed_breaks_a_volume_with_slow_stores",
+        plan_with_slow_stores,
+    );
+    let rare = [all.slow_stores, all.announced_stops, all.cancelled_reads];
+    assert!(
+        count < 300 || rare.iter().all(|n| *n > 50),
         "a path was hardly taken: {all:?}"
     );
 }

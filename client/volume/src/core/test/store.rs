@@ -257,7 +257,9 @@ impl FakeStore {
                 let generation = self.readable(*generation)?;
                 data.extend(blocks(*range).map(|b| self.value_in(b, generation)));
                 match into {
-                    crate::core::Payload::Host { .. } => Answer::Done,
+                    crate::core::Payload::Host { .. } | crate::core::Payload::Discard => {
+                        Answer::Done
+                    }
                     crate::core::Payload::Copy(_) => Answer::Copied {
                         zero_blocks: data
                             .iter()

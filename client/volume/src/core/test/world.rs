@@ -11,7 +11,7 @@ use shardmap::generations::{SnapshotStep, VolumeGenerations};
 use shardmap::grant::StoreFindings;
 use shardmap::map::{Layout, Shape, VolumeMap};
 use shardmap::units::{Epoch, Generation, Incarnation, MembershipSeq, ReplicaId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Adds a line to the log, if logging is enabled.
 macro_rules! note {
@@ -34,6 +34,7 @@ mod network;
 mod resilver_trace;
 mod s3_replica;
 mod shard_trace;
+mod slow_stores;
 mod snapshots;
 mod zombies;
 
@@ -67,6 +68,8 @@ pub(super) struct Plan {
     pub(super) moves: bool,
     /// The volume gets an S3 replica, on as many more stores as it has.
     pub(super) s3_replica: bool,
+    /// Stores become slow, and announce their stops.
+    pub(super) slow_stores: bool,
 }
 
 #[derive(Debug)]
@@ -83,6 +86,8 @@ struct Client {
     epoch: Epoch,
     associations: BTreeMap<Position, u64>,
     inflight: BTreeMap<CommandId, (Position, u64, Command)>,
+    /// The reads that get two answers, of which the first counts: the store's, and that of their cancellation.
+    cancelled: BTreeSet<CommandId>,
     calls: BTreeMap<OpId, HostCall>,
     /// The values that each copy has read, by block.
     copies: BTreeMap<CopyId, BTreeMap<u64, u64>>,
@@ -150,6 +155,7 @@ enum SimEvent {
         verdict: Verdict,
     },
     StoreStarts(Position),
+    StoreStops(Position),
     Generations {
         client: u64,
         generations: VolumeGenerations,
@@ -217,6 +223,9 @@ pub(super) struct Coverage {
     pub(super) s3_copy_reads: u64,
     /// Reconciliation copies that were sent to an S3 slice.
     pub(super) s3_reconciled: u64,
+    pub(super) slow_stores: u64,
+    pub(super) announced_stops: u64,
+    pub(super) cancelled_reads: u64,
 }
 
 #[derive(Debug)]
@@ -237,6 +246,7 @@ pub(super) struct World {
     map: VolumeMap,
     /// The replica slot and the ID of a store that left the volume while it was offline.
     left_offline: Option<(Position, ReplicaId)>,
+    slow_store: Option<slow_stores::SlowStore>,
     next_value: u64,
     next_op: u64,
     ops_left: u32,
@@ -296,6 +306,7 @@ impl World {
                 desired_stride_factor: 0,
             },
             left_offline: None,
+            slow_store: None,
             client: None,
             clients: 0,
             zombies: zombies::Zombies::default(),
@@ -322,6 +333,9 @@ impl World {
         }
         world.at(0, SimEvent::Attach);
         world.at(1, SimEvent::HostStep);
+        if plan.slow_stores {
+            world.slow_down(Position::new(0));
+        }
         if plan.fault_ms > 0 {
             world.at(plan.fault_ms * MS, SimEvent::Fault);
         }
@@ -426,6 +440,7 @@ impl World {
                 }
                 Ok(())
             }
+            SimEvent::StoreStops(at) => self.stop_store(at, true),
             SimEvent::StoreStarts(at) => {
                 note!(self, "store {at} starts");
                 self.stores[at.index()].up = true;

@@ -21,7 +21,7 @@ use shardmap::units::{
     BLOCK_BYTES, BlockRange, Blocks, Epoch, Generation, Incarnation, Lba, MembershipSeq, Nsid,
     OpenId, RegionIndex, ReplicaId, VolumeId, WriteTick,
 };
-use slice::wire::{Opener, opcode};
+use slice::wire::{OWN_NQN_PREFIX, Opener, opcode};
 use slice::{Presence, Response, SliceStatus, show_ticket};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -262,8 +262,8 @@ impl Namespaces for Slices {
     }
 }
 
-struct StoreApp {
-    target: Target,
+pub(super) struct StoreApp {
+    pub(super) target: Target,
     slices: Slices,
 }
 
@@ -312,6 +312,7 @@ impl App for ClientApp {
 pub(super) struct Cluster {
     pub(super) world: SimWorld,
     pub(super) servers: Vec<NodeId>,
+    pub(super) server_apps: BTreeMap<usize, Rc<RefCell<StoreApp>>>,
     /// The port of servers that are started from now on.
     pub(super) port: u16,
     /// Volumes with their media by store; [`VOLUME`] is the first.
@@ -340,7 +341,7 @@ impl Cluster {
         let servers: Vec<_> = (0..servers).map(|_| world.add_node()).collect();
         let client = world.add_node();
         let app = world.boot(client, |_| {
-            let initiator = initiator::Config::new(1, "nqn.test:client".into(), [1; 16]);
+            let initiator = initiator::Config::new(1, format!("{OWN_NQN_PREFIX}client"), [1; 16]);
             let config = VolumesConfig {
                 owner: 2,
                 initiator,
@@ -356,6 +357,7 @@ impl Cluster {
         let mut cluster = Self {
             world,
             servers,
+            server_apps: BTreeMap::new(),
             port: 4420,
             volumes: volumes.map(|volume| (volume, Default::default())).collect(),
             client,
@@ -432,7 +434,7 @@ impl Cluster {
             }
         }
         let at = self.address(server);
-        self.world.boot(self.servers[server], |io| {
+        let app = self.world.boot(self.servers[server], |io| {
             let identity = Identity {
                 subnqn: SERVER_NQN.into(),
                 serial: "1".into(),
@@ -453,6 +455,7 @@ impl Cluster {
                 },
             }
         });
+        self.server_apps.insert(server, app);
     }
 
     pub(super) fn grant(&self, volume: VolumeId) -> AttachGrant {

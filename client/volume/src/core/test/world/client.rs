@@ -7,7 +7,7 @@ use crate::core::{
     TraceEvent,
 };
 use shardmap::units::{Epoch, MembershipSeq, Moment};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl World {
     pub(super) fn attach(&mut self) -> Result<(), String> {
@@ -64,6 +64,7 @@ impl World {
             client_no: self.clients,
             associations: BTreeMap::new(),
             inflight: BTreeMap::new(),
+            cancelled: BTreeSet::new(),
             calls: BTreeMap::new(),
             copies: BTreeMap::new(),
             timers: BTreeMap::new(),
@@ -108,6 +109,7 @@ impl World {
             }
             Effect::Disconnect(at) => client.leave(at),
             Effect::Send { command, to, what } => self.send(command, to, what),
+            Effect::CancelRead(command) => self.cancel_read(command),
             Effect::Complete { op, result } => return self.complete(op, result),
             Effect::Found { .. } => unreachable!("views only"),
             Effect::DropCopy(copy) => {
@@ -218,8 +220,8 @@ impl World {
                 let pending = resilver.is_some_and(|r| r.snapshot.is_some());
                 self.coverage.pending_copied += u64::from(pending);
             }
-            TraceEvent::Slow { .. }
-            | TraceEvent::NoLongerSlow { .. }
+            TraceEvent::Slow { .. } => self.coverage.slow_stores += 1,
+            TraceEvent::NoLongerSlow { .. }
             | TraceEvent::Open { .. }
             | TraceEvent::ConnBreak { .. }
             | TraceEvent::ViewSource { .. }

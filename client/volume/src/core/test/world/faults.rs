@@ -19,6 +19,7 @@ impl World {
             return Ok(());
         }
         match draw {
+            2..=8 if self.plan.slow_stores => self.slow_down_or_stop(at),
             18 if self.plan.moves && self.plan.restores => {
                 self.leave_offline(at);
                 Ok(())
@@ -76,7 +77,7 @@ impl World {
         }
     }
 
-    fn stop_store(&mut self, at: Position, clean: bool) -> Result<(), String> {
+    pub(super) fn stop_store(&mut self, at: Position, clean: bool) -> Result<(), String> {
         let store = &mut self.stores[at.index()];
         if !store.up {
             return Ok(());

@@ -13,6 +13,7 @@ impl World {
         let data = if let Command::Write { range, from, .. } = &what {
             let count = range.blocks().0 as usize;
             match from {
+                Payload::Discard => unreachable!("only for reads"),
                 Payload::Host { op, first_block } => {
                     let first = *first_block as usize;
                     client.calls[op].data[first..first + count].to_vec()
@@ -43,7 +44,7 @@ impl World {
         );
         let client = client.client_no;
         let restarts = self.stores[at.index()].restarts;
-        let delay = self.delay();
+        let delay = self.delay_of(at);
         let message = Message { what, data };
         self.after(
             delay,
@@ -95,7 +96,7 @@ impl World {
         } else {
             self.shard_performed(sent, marked);
         }
-        let delay = self.delay();
+        let delay = self.delay_of(at);
         self.after(
             delay,
             SimEvent::ToClient {
@@ -122,10 +123,14 @@ impl World {
         let Some(client) = self.client.as_mut().filter(current) else {
             return Ok(());
         };
-        let (_, _, what) = client.inflight.remove(&id).expect("answered once");
+        let Some((_, _, what)) = client.inflight.remove(&id) else {
+            assert!(client.cancelled.remove(&id), "answered twice");
+            return Ok(());
+        };
         let result = result.map(|(answer, data)| {
             if let Command::Read { into, range, .. } = &what {
                 match into {
+                    Payload::Discard => {}
                     Payload::Host { op, first_block } => {
                         if let Some(call) = client.calls.get_mut(op) {
                             let first = *first_block as usize;

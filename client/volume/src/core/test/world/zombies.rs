@@ -33,6 +33,7 @@ impl SimEvent {
             | Self::Reissue(client) => Some(*client),
             Self::ToStore(_)
             | Self::StoreStarts(_)
+            | Self::StoreStops(_)
             | Self::DropDeleted(_)
             | Self::OthersHold(_)
             | Self::Attach

@@ -1,0 +1,101 @@
+//! Removes a store that still answers, because it lags (rule D11) or has announced its stop (rule D13).
+//!
+//! Unlike the removal of a failed store, this one is optional. It is decided anew after every change, and is cancelled
+//! if the volume needs the store.
+//!
+//! The numbered rules are in `docs/internals/replication-failures.md`.
+
+use super::Eviction;
+use crate::core::{Members, Phase, Position, Replicator, Step};
+use shardmap::canary::{Mechanism, enabled};
+
+impl Eviction {
+    pub(in crate::core) const fn is_optional(self) -> bool {
+        matches!(self, Self::Lagging | Self::Stopping)
+    }
+}
+
+impl Replicator {
+    pub(in crate::core) fn on_stopping(&mut self, stopping: Members, step: &mut Step) {
+        for at in stopping.iter() {
+            let replica = &mut self.replicas[at];
+            replica.is_stopping = replica.has_path;
+        }
+        step.wake_waiting = true;
+    }
+
+    /// Returns whether a store that has announced its stop should keep serving, because its removal is in progress.
+    pub fn delays_stop(&self, at: Position) -> bool {
+        self.phase == Phase::Serving && self.replicas[at].eviction == Some(Eviction::Stopping)
+    }
+
+    /// Returns whether the members in `among` are enough for an optional removal of this store.
+    pub(in crate::core) fn can_spare(
+        &self,
+        at: Position,
+        reason: Eviction,
+        among: Members,
+    ) -> bool {
+        let others = among
+            .and(self.membership.read_set())
+            .without(at)
+            .minus(self.layout.s3());
+        let remaining = self.replicas.filter(others, |r| {
+            r.is_usable() && r.eviction.is_none() && !r.is_stopping
+        });
+        let full_min = if reason == Eviction::Lagging { 2 } else { 1 };
+        self.layout.replica_sets_with(at).all(|set| {
+            let set = set.and(remaining);
+            self.layout.count_independent(set) >= full_min
+                && self.membership.has_enough(set, &self.layout)
+        })
+    }
+
+    /// Returns whether the volume needs a store even if it is slow: too few replicas would remain, its slice is being
+    /// filled, or a leaving member waits for it.
+    pub(super) fn needs_slow_store(&self, at: Position) -> bool {
+        let leaving = self.leaving_stores().without(at);
+        !self.can_spare(at, Eviction::Lagging, self.membership.isr())
+            || self.replicas[at].status.incomplete
+            || self
+                .layout
+                .replica_sets_with(at)
+                .any(|set| !set.and(leaving).is_empty())
+    }
+
+    fn is_removable_for_lag(&self, at: Position) -> bool {
+        self.replicas[at].lag.is_persistent()
+            && self.detects_lag()
+            && !self.needs_slow_store(at)
+            && enabled(Mechanism::RemoveSlow)
+    }
+
+    pub(in crate::core) fn advance_early_removals(&mut self, step: &mut Step) {
+        let members = self.membership.ack_set();
+        for at in members.iter() {
+            self.replicas[at]
+                .eviction
+                .take_if(|reason| reason.is_optional());
+        }
+        if self.phase != Phase::Serving || !self.config.may_shrink {
+            return;
+        }
+        for at in self.replicas.open(members).iter() {
+            if self.replicas[at].is_stopping && self.can_spare(at, Eviction::Stopping, members) {
+                self.replicas[at].evict(Eviction::Stopping);
+            } else if self.membership.isr().has(at) && self.is_removable_for_lag(at) {
+                self.replicas[at].evict(Eviction::Lagging);
+            }
+        }
+        for at in self.target().minus(members).iter() {
+            if self.replicas[at].is_stopping {
+                self.abort_resilver(step);
+            } else if !self.replicas[at].has_lagged_as_target && self.is_removable_for_lag(at) {
+                self.replicas[at].has_lagged_as_target = true;
+                self.replicas
+                    .begin_probation(at, Eviction::Lagging, step.now);
+                self.abort_resilver(step);
+            }
+        }
+    }
+}
