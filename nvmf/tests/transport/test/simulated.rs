@@ -2,7 +2,8 @@
 
 use super::both_ends::{BothEnds, NQN};
 use crate::ram::NSID;
-use nvmf::initiator::{AssociationId, InitiatorEvent, Request};
+use nvmf::initiator::{AssociationId, Config, Failure, InitiatorEvent, Request};
+use nvmf::target::Status;
 use reactor::sim::{NodeId, SimConfig, SimWorld};
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -19,6 +20,10 @@ struct Pair {
 
 /// Returns a server and a client that is connected to it.
 fn pair(seed: u64) -> Pair {
+    pair_with(seed, BothEnds::config())
+}
+
+fn pair_with(seed: u64, config: Config) -> Pair {
     let mut world = SimWorld::new(SimConfig::seeded(seed));
     let nodes = (world.add_node(), world.add_node());
     let at = SocketAddr::new(world.ip(nodes.0), 4420);
@@ -28,7 +33,7 @@ fn pair(seed: u64) -> Pair {
         inside
     });
     let client = world.boot(nodes.1, |io| {
-        let mut inside = BothEnds::new(BothEnds::config());
+        let mut inside = BothEnds::new(config);
         inside.initiator.connect(io, at, NQN);
         inside
     });
@@ -217,4 +222,94 @@ fn data_survives_every_way_of_cutting_the_stream() {
             }
         }
     }
+}
+
+#[test]
+fn a_stopping_target_waits_only_for_hosts_that_prepare_and_at_most_two_seconds() {
+    let own = BothEnds::config().host_nqn;
+    for (host_nqn, reports_stop, waits) in [
+        (&own[..], true, true),
+        (&own, false, false),
+        ("nqn.test:standard", true, false),
+    ] {
+        let mut pair = pair_with(
+            1,
+            Config {
+                host_nqn: host_nqn.into(),
+                reports_stop,
+                ..BothEnds::config()
+            },
+        );
+        ready(&pair);
+        let server = pair.server.clone();
+        pair.world.on(pair.nodes.0, |io| {
+            server.borrow_mut().target.announce_stop(io)
+        });
+        for (ms, awaits) in [(10, waits), (1_980, waits), (20, false)] {
+            pair.world.run_for(ms * 1_000_000);
+            assert_eq!(server.borrow().target.awaits_hosts(), awaits, "{host_nqn}");
+        }
+        assert_eq!(
+            matches!(
+                pair.client.borrow().events[..],
+                [InitiatorEvent::Stopping { .. }]
+            ),
+            waits
+        );
+    }
+}
+
+/// Cancels a read at every point of its transfer, while the network delivers nothing more.
+#[test]
+fn a_cancelled_read_returns_its_whole_buffer_and_leaves_the_stream_intact() {
+    let mut within_payload = 0;
+    for (seed, steps) in (0..6).flat_map(|seed| (0..25).map(move |steps| (seed, steps))) {
+        let mut pair = pair(seed);
+        let (association, client, (there, here)) = (ready(&pair), pair.client.clone(), pair.nodes);
+        pair.world.on(here, |io| {
+            let into = io.arena().take(32 * 4096).unwrap();
+            let request = Request::Read {
+                nsid: NSID,
+                slba: 0,
+                blocks: 32,
+                into,
+                tag: 0,
+            };
+            client
+                .borrow_mut()
+                .initiator
+                .submit(io, association, 1, request)
+                .unwrap();
+        });
+        (0..steps).for_each(|_| _ = pair.world.step());
+        if !client.borrow().events.is_empty() {
+            continue;
+        }
+        pair.world.partition(there, here);
+        pair.world.on(here, |io| {
+            let BothEnds {
+                initiator, events, ..
+            } = &mut *client.borrow_mut();
+            initiator.cancel_read(io, association, 1, events);
+            within_payload += u32::from(events.is_empty());
+        });
+        pair.world.run_for(SECOND_NS / 100);
+        let event = client.borrow_mut().events.pop();
+        let Some(InitiatorEvent::Done {
+            request: Request::Read { mut into, .. },
+            result,
+            ..
+        }) = event
+        else {
+            panic!("seed {seed}, {steps} steps: {event:?}");
+        };
+        assert_eq!(result, Err(Failure::Status(Status::ABORTED_BY_REQUEST)));
+        into.bytes_mut().fill(7);
+        pair.world.heal_partition(there, here);
+        pair.world.run_for(SECOND_NS);
+        write_together(&mut pair, association, 2);
+        assert_eq!(client.borrow().initiator.cancelled_reads(association), 0);
+        assert!(into.bytes() == [7; 32 * 4096]);
+    }
+    assert!(within_payload > 0);
 }
