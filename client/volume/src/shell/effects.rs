@@ -189,9 +189,8 @@ impl Volumes {
                 tag,
             }
         } else {
-            let known = entry.open_ids.of(path.nsid);
             let opener = Opener {
-                known,
+                known: entry.open_ids.of(path.nsid),
                 ..entry.opener
             };
             nvme_requests::request(nsid, &opener, &what)

@@ -19,7 +19,7 @@ impl World {
             return Ok(());
         }
         match draw {
-            2..=8 if self.plan.slow_stores => self.slow_down_or_stop(at),
+            1..=7 if self.plan.slow_stores => self.slow_down_or_stop(at),
             18 if self.plan.moves && self.plan.restores => {
                 self.leave_offline(at);
                 Ok(())
