@@ -9,7 +9,8 @@ cd "$(dirname "$0")/../.." || exit
 # The number of random histories: a quarter of the default of `cargo test`.
 export PROPTEST_CASES=${PROPTEST_CASES:-64}
 
-changed_files() { git diff --name-only --no-renames "$1" -- && git ls-files --others --exclude-standard; }
+refuse() { echo "check: $*" >&2; exit 2; }
+changed_files() { { git diff -z --name-only --no-renames "$1" -- && git ls-files -z --others --exclude-standard; } | tr '\0' '\n'; }
 # Reads file names, and prints the folder of each crate that contains one.
 crate_folders() {
     local path
@@ -43,10 +44,16 @@ if [ "${1:-}" = --crates-of ]; then
     for folder in $(printf '%s\n' "${@:2}" | crate_folders); do crate_name "$folder"; done | sort
     exit
 fi
-files=$(changed_files "${1:-HEAD}") || { echo "check: cannot compare the tree with '${1:-HEAD}'; set BASE to a commit" >&2; exit 2; }
-[ -n "$files${1:-}" ] || files=$(git show --name-only --no-renames --format= HEAD)
-libraries=() programs=()
+[ -e .git ] || refuse "$PWD is not a Git clone, so its changes are unknown; clone the repository"
+base=${*:-HEAD}
+commit=$(git rev-parse --quiet --verify --end-of-options "$base^{commit}") ||
+    refuse "'$base' is not a commit of this clone; set BASE to one, or run \`git fetch --unshallow\` in a shallow clone"
+files=$(changed_files "$commit") || exit
+# In a clone of depth 1, the last commit contains all files.
+[ -n "$files$*" ] || files=$(git show -z --first-parent --name-only --no-renames --format= HEAD | tr '\0' '\n') || exit
+libraries=() programs=() integration=()
 for folder in $(crate_folders <<< "$files"); do
+    if grep -q "^$folder/tests/" <<< "$files"; then integration+=("$folder/tests"); fi
     [ ! -f "$folder/src/lib.rs" ] || libraries+=("$(crate_name "$folder")")
     [ ! -f "$folder/src/main.rs" ] || programs+=("$(crate_name "$folder")")
     for file in "$folder"/src/bin/*.rs; do [ ! -f "$file" ] || programs+=("$(basename "$file" .rs)"); done
@@ -57,4 +64,7 @@ step layers program xtask layers
 [ ${#libraries[@]} = 0 ] || step "libraries: ${libraries[*]}" library_tests "${libraries[@]}"
 [ ${#programs[@]} = 0 ] || step "programs: ${programs[*]}" cargo_test --workspace "${programs[@]/#/--bin=}"
 [ -n "${libraries[*]}${programs[*]}" ] || skip tests "no crate has changed"
+[ ${#integration[@]} = 0 ] || skip "integration tests" "${integration[*]} changed; run \`make test\`"
+shared=$(grep -E '^(Cargo\.(toml|lock)$|\.cargo/|capnp/schema/)' <<< "$files")
+[ -z "$shared" ] || skip "dependent crates" "${shared//$'\n'/ } changed; run \`make test\`"
 report

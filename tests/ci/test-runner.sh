@@ -38,6 +38,33 @@ for filter in $filters; do grep -qF "$filter" <<< "$vm_tests" || error "the part
 same "crates of files" 'nvmf slice volume' \
     "$(tests/ci/check.sh --crates-of README.md nvmf/src/lib.rs nvmf/slice/src/removed/file.rs client/volume/{Cargo.toml,src/lib.rs} | xargs)"
 
+# `make check` finds the changes in a small repository. `true` replaces cargo and xtask.
+scratch=$(mktemp -d) || exit
+trap 'rm -rf "$scratch"' EXIT
+mkdir -p "$scratch"/{tests/ci,one/{src,tests},target/debug}
+cp tests/ci/{check,steps}.sh "$scratch/tests/ci"
+ln -s "$(type -P true)" "$scratch/target/debug/xtask"
+echo 'name = "one"' > "$scratch/one/Cargo.toml"
+# The developer's Git configuration, and the variables of a Git hook, must not apply.
+in_scratch() { env -i -C "$scratch" PATH="$PATH" CARGO=true "$@"; }
+scratch_git() { in_scratch git -c user.name=test -c user.email=test@example.com "$@"; }
+commit_all() { scratch_git add . && scratch_git commit -qm change; }
+check_prints() { # check_prints WHAT TEXT [BASE]
+    local output
+    output=$(in_scratch bash tests/ci/check.sh "${@:3}" 2>&1)
+    [[ $output == *"$2"* ]] || error "make check with $1: expected '$2', found '$output'"
+}
+check_prints "a source archive" "is not a Git clone"
+scratch_git init -qb main && commit_all
+check_prints "a BASE before the first commit" "--unshallow" HEAD~1
+check_prints "an option as BASE" "is not a commit" --stat
+scratch_git switch -qc topic && touch "$scratch/one/src/lib.rs" && commit_all
+scratch_git switch -q main && scratch_git merge -q --no-ff -m merge topic
+check_prints "a merge" "libraries: one"
+touch "$scratch"/{Cargo.lock,one/tests/é.rs}
+check_prints "a new integration test" "integration tests: one/tests changed"
+check_prints "a new lock file" "dependent crates: Cargo.lock changed"
+
 # Only a command that ends by itself with exit code 0 counts as passed.
 outcome() { # outcome COMMAND...: prints its word in the report, and the exit code of the run
     (
