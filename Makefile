@@ -11,7 +11,7 @@ RUN = run() { $(CARGO) build -q --workspace --bin $$1 && $(TARGET)/debug/"$$@"; 
 
 .PHONY: help
 help: ## List the targets
-	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | while IFS=$$'\t' read -r t d; do printf '  make %-12s %s\n' "$$t" "$$d"; done
+	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | while IFS=$$'\t' read -r t d; do printf '  make %-16s %s\n' "$$t" "$$d"; done
 
 .PHONY: deps
 deps: ## Install the Debian packages that are missing (root or sudo)
@@ -37,6 +37,7 @@ test: deps ## Run the Rust tests, the demo, NBD clients and the simulator; no VM
 
 .PHONY: test-deep
 test-deep: deps ## Run the tests that take hours; GROUP=N or PART="NAME..." for some (tests/ci/deep-parts.txt)
+	$(if $(and $(filter command,$(origin GROUP)),$(PART)),$(error GROUP=$(GROUP) and PART=$(PART) are both set; use only one))
 	@tests/ci/test-deep.sh $(if $(filter command,$(origin GROUP)),--group $(GROUP),$(PART))
 
 .PHONY: test-kubernetes

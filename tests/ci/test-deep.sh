@@ -121,7 +121,7 @@ case ${1:-} in
     # `timeout` needs a program, so run_limited_part starts each part this way. The exit code is that of the part.
     --child) run_short_part "$2"; exit ;;
     --ci) run_named run_limited_part "${ci_parts[@]}" ;;
-    --group) run_group "${2:-}" ;;
+    --group) run_group "${*:2}" ;;
     --short) run_named run_short_part "${@:2}" ;;
     *) run_named run_part "$@" ;;
 esac
