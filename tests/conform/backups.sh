@@ -5,7 +5,7 @@
 #   tests/conform/backups.sh [PROGRAMS]      [default: target/debug]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-programs=$(realpath "${1:-target/debug}")
+programs=$(realpath "${1:-${CARGO_TARGET_DIR:-target}/debug}")
 : "${UBS_TEST_BUCKET:?run tests/conform/s3.sh}"
 work=$(mktemp -d)
 ubsctl() { "$programs/ubsctl" --config "$work/ubsctl.toml" "$@"; }
