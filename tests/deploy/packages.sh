@@ -55,6 +55,7 @@ inside sh -c 'apt-get -q -y install --no-install-recommends /packages/*.deb'
 there usr/lib/{udev/rules.d/61-ublkstor.rules,{modules-load,modprobe}.d/ublkstor.conf} usr/share/ublkstor/{prometheus/ublkstor.rules.yml,grafana/ublkstor.json} \
     usr/share/{bash-completion/completions/ubsctl,zsh/vendor-completions/_ubsctl,fish/vendor_completions.d/ubsctl.fish} \
     usr/share/man/man1/{ubsctl,ubsctl-volume-create,ubs-bench,ubs-verify-compare}.1.gz usr/share/man/man8/ubs-rescue{,-map,-store-device}.8.gz
+there usr/share/doc/ublkstor-tools/{README.md,CHANGELOG.md,docs/install.md}
 for daemon in $daemons; do
     there "usr/lib/systemd/system/$daemon.service" "usr/share/man/man8/$daemon.8.gz"
     inside $daemon --config /etc/ublkstor/$daemon.toml --check-config
