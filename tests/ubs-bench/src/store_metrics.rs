@@ -51,6 +51,15 @@ impl StoreMetrics {
         Ok(sum)
     }
 
+    /// Returns the bytes that clients have written to a server. That is zero while its stores are still opening.
+    pub(crate) fn scrape_write_bytes(server: SocketAddr) -> Result<u64> {
+        let text = get(server).with_context(|| format!("cannot read the metrics at {server}"))?;
+        if !text.contains("ubs_store_events_total{") {
+            return Ok(0);
+        }
+        sum(&text, "ubs_store_events_total", "write_bytes")
+    }
+
     /// Returns the work since an earlier reading.
     pub(crate) fn since(&self, earlier: &Self) -> StoreWork {
         let added = |of: fn(&StoreWork) -> u64| of(&self.work).saturating_sub(of(&earlier.work));

@@ -4,7 +4,6 @@
 mod bucket_cluster;
 mod chain;
 mod counting_bucket;
-mod delay_proxy;
 mod dense;
 mod first_read;
 mod memory;

@@ -35,7 +35,7 @@ pub(super) struct Cluster {
     key: Option<PathBuf>,
     /// The process IDs of the storage servers, and the addresses of their metrics.
     pub(super) storageds: Vec<String>,
-    metrics: Vec<SocketAddr>,
+    pub(super) metrics: Vec<SocketAddr>,
 }
 
 impl Cluster {
@@ -258,6 +258,17 @@ impl Cluster {
         let fill = ["--rw", "write", "--bs", "128k", "--iodepth", "16", "--once"];
         // `sample` would read the CPU time of the original servers, and a benchmark may have restarted one.
         outcome_of(&mut self.command(name, &fill)?).map(drop)
+    }
+
+    /// Attaches a volume through clientd, and returns the URI of its export.
+    pub(super) fn attach_over_nbd(&self, name: &str) -> Result<String> {
+        let attach = ["volume", "attach", name, "--on", "dev", "--via", "nbd"];
+        let output = self.ctl(&[&attach[..], &["--wait", "--timeout", TIMEOUT_S]].concat())?;
+        let uri = output
+            .split_whitespace()
+            .rfind(|word| word.starts_with("nbd+unix:"));
+        let uri = uri.with_context(|| format!("ubsctl printed no URI: {output}"))?;
+        Ok(uri.to_owned())
     }
 
     /// Returns the metrics of all stores.

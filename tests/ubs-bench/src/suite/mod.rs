@@ -1,11 +1,12 @@
-//! `ubs-bench suite`: measures the performance targets (budgets) T1 to T22 and T24, as far as this machine allows.
-//! docs/internals/benchmarks.md describes them.
+//! `ubs-bench suite`: measures the performance targets (budgets) T1 to T22 and T24 to T26, as far as this machine
+//! allows. docs/internals/benchmarks.md describes them.
 
 mod backups;
 mod chart;
 mod child;
 mod cluster;
 mod commits;
+mod delay_proxy;
 mod fio;
 mod first_writes;
 mod flushes;
@@ -20,6 +21,7 @@ mod poll_driver;
 mod prerequisites;
 mod progress;
 mod reactors;
+mod repair;
 mod replication;
 mod report;
 mod rotation;
@@ -124,7 +126,7 @@ fn measure(plan: &Plan, into: &Path) -> Result<native::Native> {
     let (sampling, size) = (plan.sampling, plan.quick_or(128 << 20, 512 << 20));
     let mut found = native::run(plan, size)?;
     found.budgets.extend(replication::run(plan));
-    let independent: [(&str, &dyn Fn() -> Budget); 11] = [
+    let independent: [(&str, &dyn Fn() -> Budget); 13] = [
         ("T5", &|| idle::run(sampling, &plan.scratch)),
         ("T11", &|| commits::run(sampling, &plan.disk)),
         ("T15", &|| reactors::run(sampling, &plan.scratch, size / 2)),
@@ -136,6 +138,8 @@ fn measure(plan: &Plan, into: &Path) -> Result<native::Native> {
         ("T21", &|| store::memory(&plan.scratch, plan.options.quick)),
         ("T22", &|| poll_driver::run(plan)),
         ("T24", &|| security::run(plan)),
+        ("T25", &|| repair::resilver_rate(plan)),
+        ("T26", &|| repair::slow_server(plan)),
     ];
     let wanted = independent.into_iter().filter(|(key, _)| plan.wants(key));
     found.budgets.extend(wanted.map(|(_, run)| run()));

@@ -123,12 +123,7 @@ impl Export {
 pub(super) fn attach(cluster: &Cluster, bytes: u64) -> Result<Export> {
     let client = cluster.move_clientd_to_load_cpu()?;
     cluster.create_volume("nbd", bytes, &[])?;
-    let attach = ["volume", "attach", "nbd", "--on", "dev", "--via", "nbd"];
-    let output = cluster.ctl(&[&attach[..], &["--wait", "--timeout", TIMEOUT_S]].concat())?;
-    let uri = output
-        .split_whitespace()
-        .rfind(|word| word.starts_with("nbd+unix:"));
-    let uri = uri.with_context(|| format!("ubsctl printed no URI: {output}"))?;
+    let uri = cluster.attach_over_nbd("nbd")?;
     let servers = cluster.storageds.iter().map(|pid| pid.parse());
     Ok(Export {
         uri_option: format!("--uri={uri}"),

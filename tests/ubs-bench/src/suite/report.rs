@@ -62,6 +62,14 @@ impl Row {
         }
     }
 
+    /// Creates a row with a single value, which must reach `aim`.
+    pub(crate) fn at_least(name: impl Into<String>, value: f64, aim: Option<f64>) -> Self {
+        Self {
+            bound: Bound::AtLeast,
+            ..Self::at_most(name, value, aim)
+        }
+    }
+
     /// Returns true if unrelated processes used so much CPU time that the figures are unreliable.
     fn is_noisy(&self) -> bool {
         let share = |of: &Option<Figures>| of.as_ref()?.get("foreign_share").copied();

@@ -1,12 +1,12 @@
 //! Benchmark B9: measures how long a read waits during the instant restore of a large volume from a high-latency
 //! bucket.
 
+use super::super::delay_proxy::DelayProxy;
 use super::super::progress;
 use super::super::report::Row;
 use super::bucket_cluster::{BucketCluster, block_on};
 use super::chain::{Chain, VOLUME_NAME};
 use super::counting_bucket::CountingBucket;
-use super::delay_proxy;
 use super::rows::value_row;
 use super::sparse::Sparse;
 use anyhow::{Context, Result, ensure};
@@ -43,7 +43,7 @@ pub(super) fn run(bucket: &Path, scratch: &Path) -> Result<Vec<Row>> {
     bucket_cluster.ctl(&["cluster", "limits", "--overcommit-percent", "10000"])?;
     let volume = block_on(back_up(&file))?;
 
-    let proxy = delay_proxy::start(server, DELAY)?;
+    let proxy = DelayProxy::start(server, DELAY)?.address;
     std::fs::write(&file, text.replace(&server.to_string(), &proxy.to_string()))?;
     let began = Instant::now();
     bucket_cluster.ctl(&[
