@@ -118,7 +118,7 @@ pub struct ScrubCounters {
     pub passes: u64,
     /// Whether a pass takes much longer than the scrub's period.
     pub overdue: bool,
-    /// Blocks read in the current pass.
+    /// Blocks of data read in the current pass.
     pub pass_blocks: u64,
     pub blocks: u64,
     /// Blocks that had no known checksum before the scrub read them, or were being written.
@@ -127,6 +127,8 @@ pub struct ScrubCounters {
     pub unreadable: u64,
     /// Blocks that did not match their checksum.
     pub corrupt: u64,
+    /// How many of the unreadable and corrupt blocks were metadata.
+    pub metadata_damaged: u64,
 }
 
 #[cfg(test)]

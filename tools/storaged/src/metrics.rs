@@ -144,6 +144,7 @@ impl Scrape {
             ("unknown", c.unknown),
             ("unreadable", c.unreadable),
             ("rotten", c.corrupt),
+            ("metadata_damaged", c.metadata_damaged),
         ] {
             let counter = self.scrub_blocks.get_or_create(&label(kind));
             counter.inc_by(value);
@@ -207,7 +208,7 @@ impl Scrape {
         registry.register(
             "store_scrub_blocks",
             "Blocks that the scrub of a store read, and those of them that had no known checksum, \
-             were unreadable or were corrupt",
+             were unreadable, were corrupt, or were damaged metadata",
             self.scrub_blocks.clone(),
         );
     }

@@ -161,6 +161,7 @@ impl Core {
                 };
                 self.change_generations(id, nsid, Change::Offload(offload), out)
             }
+            Local::ScrubMetadata => self.scrub_metadata(id, out),
             Local::Scrub => {
                 self.scrub(id, out);
                 Ok(())

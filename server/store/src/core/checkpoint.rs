@@ -11,7 +11,9 @@
 use super::Core;
 use super::format;
 use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PageCopy};
+use super::format::open_history::OPEN_HISTORY_OFFSETS;
 use super::format::page::{MARK_REGIONS, PageImage, PageKind};
+use super::format::segments;
 use super::io::{Effect, IoKind, Outbox};
 use super::journal::Tail;
 use super::leaf::CellKey;
@@ -26,6 +28,24 @@ enum Stage {
     Directory,
     Flush,
     Superblock,
+    /// The checkpoint is committed, and a part of the journal is overwritten before new records may use it.
+    ClearJournal,
+}
+
+/// What a checkpoint must do to repair damaged metadata, besides its ordinary work.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Repair {
+    /// Nothing. Every checkpoint writes the dirty pages and both superblocks, and frees the journal's records.
+    Plain,
+    Directory(u32),
+    /// Overwrite this copy of the open history. The other one is left alone.
+    OpenHistory(usize),
+    Segments,
+    /// Overwrite this part of the journal once it is free, so that the drive remaps it. An open reads the whole ring.
+    UnreadableJournal {
+        offset_bytes: u64,
+        len_bytes: u32,
+    },
 }
 
 #[derive(Debug)]
@@ -34,7 +54,7 @@ pub(super) struct Checkpoint {
     /// The position at which replay will begin once the checkpoint is committed.
     tail: Tail,
     pages: BTreeSet<u32>,
-    /// Images of pages that had to be captured early, with their byte offsets.
+    /// Images of pages that had to be captured early, and structures to repair, with their byte offsets.
     ready: VecDeque<(u64, Vec<u8>)>,
     directory: VecDeque<u32>,
     /// Directory pages that were written to their alternate copy.
@@ -43,6 +63,7 @@ pub(super) struct Checkpoint {
     in_flight: usize,
     /// The feature bit for S3 slices in the superblock that commits the checkpoint.
     s3_feature: bool,
+    repair: Option<Repair>,
 }
 
 impl Core {
@@ -54,21 +75,43 @@ impl Core {
             Phase::Serving | Phase::Stopping(StopStage::Draining)
         );
         let changes_feature = may_change && self.needs_s3_feature() != self.s3_feature.is_set();
-        if busy || !(self.journal.is_filling() || changes_feature) {
-            return;
+        if !busy && (self.journal.is_filling() || changes_feature || self.repair.is_some()) {
+            self.start_checkpoint(out);
         }
+    }
+
+    pub(super) fn start_checkpoint(&mut self, out: &mut Outbox) {
+        let repair = self.repair.take();
+        let rewritten = repair.and_then(|repair| self.rewrite_in_place(repair));
         self.checkpoint = Some(Checkpoint {
             stage: Stage::Pages,
             tail: self.journal.head(),
             pages: self.pages.dirty().into_iter().collect(),
-            ready: VecDeque::new(),
+            ready: rewritten.into_iter().collect(),
             directory: VecDeque::new(),
             flips: Vec::new(),
             staged: BTreeMap::new(),
             in_flight: 0,
             s3_feature: self.begin_s3_feature_update(),
+            repair,
         });
         self.continue_checkpoint(out);
+    }
+
+    /// Returns the offset and the content of a damaged structure that checkpoints do not otherwise write.
+    fn rewrite_in_place(&mut self, repair: Repair) -> Option<(u64, Vec<u8>)> {
+        let sb = &self.sb;
+        match repair {
+            Repair::OpenHistory(copy) => Some((
+                OPEN_HISTORY_OFFSETS[copy],
+                self.open_history.encode(sb.store),
+            )),
+            Repair::Segments => Some((
+                segments::table_offset(sb.growths),
+                segments::encode(sb.store, sb.geometry.growths()),
+            )),
+            Repair::Plain | Repair::Directory(_) | Repair::UnreadableJournal { .. } => None,
+        }
     }
 
     pub(super) fn on_checkpoint_io(&mut self, out: &mut Outbox) {
@@ -85,7 +128,7 @@ impl Core {
             match checkpoint.stage {
                 Stage::Pages => self.write_pages(out),
                 Stage::Directory => self.write_directory(out),
-                Stage::Flush | Stage::Superblock => {}
+                Stage::Flush | Stage::Superblock | Stage::ClearJournal => {}
             }
             let checkpoint = self.checkpoint.as_mut().expect("running");
             if checkpoint.in_flight > 0 {
@@ -93,7 +136,7 @@ impl Core {
             }
             checkpoint.stage = match checkpoint.stage {
                 Stage::Pages => {
-                    checkpoint.directory = directory_pages_of(&checkpoint.staged);
+                    checkpoint.directory = checkpoint.directory_pages();
                     Stage::Directory
                 }
                 Stage::Directory if self.config.volatile_cache => {
@@ -103,7 +146,8 @@ impl Core {
                     Stage::Flush
                 }
                 Stage::Directory | Stage::Flush => Stage::Superblock,
-                Stage::Superblock => unreachable!("ends by finish_checkpoint"),
+                Stage::Superblock => unreachable!("ends by on_checkpoint_committed"),
+                Stage::ClearJournal => return self.finish_checkpoint(out),
             };
             if checkpoint.stage == Stage::Superblock {
                 // If a superblock write is in flight for the failed-block list, its completion commits the checkpoint.
@@ -245,12 +289,28 @@ impl Core {
         self.write_superblock(out);
     }
 
-    pub(super) fn finish_checkpoint(&mut self, out: &mut Outbox) {
-        let checkpoint = self
-            .checkpoint
-            .take()
-            .expect("its superblock write was in flight");
+    pub(super) fn on_checkpoint_committed(&mut self, out: &mut Outbox) {
+        let checkpoint = self.checkpoint.as_mut().expect("running");
         assert_eq!(checkpoint.stage, Stage::Superblock);
+        let Some(Repair::UnreadableJournal {
+            offset_bytes,
+            len_bytes,
+        }) = checkpoint.repair
+        else {
+            return self.finish_checkpoint(out);
+        };
+        checkpoint.stage = Stage::ClearJournal;
+        checkpoint.in_flight += 1;
+        out.push(Effect::WriteMeta {
+            io: self.ios.start(IoKind::Checkpoint),
+            offset_bytes,
+            bytes: vec![0; len_bytes as usize],
+            durable: true,
+        });
+    }
+
+    fn finish_checkpoint(&mut self, out: &mut Outbox) {
+        let checkpoint = self.checkpoint.take().expect("running");
         for (page, copy) in checkpoint.staged {
             self.pages.set_current_copy(page, copy);
         }
@@ -319,13 +379,17 @@ impl Core {
     }
 }
 
-fn directory_pages_of(staged: &BTreeMap<u32, PageCopy>) -> VecDeque<u32> {
-    let mut pages: VecDeque<u32> = VecDeque::new();
-    for page in staged.keys() {
-        let index = page / PAGES_PER_DIRECTORY_PAGE;
-        if pages.back() != Some(&index) {
-            pages.push_back(index);
+impl Checkpoint {
+    /// Returns the directory pages to write.
+    fn directory_pages(&self) -> VecDeque<u32> {
+        let changed = self
+            .staged
+            .keys()
+            .map(|page| page / PAGES_PER_DIRECTORY_PAGE);
+        let mut indexes: BTreeSet<u32> = changed.collect();
+        if let Some(Repair::Directory(index)) = self.repair {
+            indexes.insert(index);
         }
+        indexes.into_iter().collect()
     }
-    pages
 }

@@ -135,6 +135,8 @@ pub(super) enum AfterWrite {
     Stop,
     /// Persist the failed-block list with the blocks of a failed write.
     List(CommandId),
+    /// Nothing waits for the repair of a damaged checksum block.
+    Repaired,
 }
 
 /// Checksum blocks that must be written before an action can proceed.
@@ -431,6 +433,7 @@ impl Checksums {
         let Some(loading) = self.loading.remove(&checksum_block) else {
             return Vec::new();
         };
+        let is_stored = values.is_some();
         let mut values = values.unwrap_or_else(|| Box::new([UNKNOWN; CHECKSUMS]));
         let mut changed = false;
         let first = checksum_block * CHECKSUM_EXTENTS;
@@ -457,6 +460,7 @@ impl Checksums {
             version: if changed { self.clock } else { 0 },
             written: 0,
             writing: None,
+            is_stored,
             pins: loading.pins,
             used: false,
         };
@@ -515,6 +519,7 @@ impl Checksums {
             .expect("a block is not evicted while it is written");
         let written = resident.writing.take().expect("it was being written");
         resident.written = written;
+        resident.is_stored = true;
         self.resident.on_written(checksum_block);
         for batch in &mut self.batches {
             let satisfied = batch
@@ -553,6 +558,21 @@ impl Checksums {
             flush: durable.then_some(u64::MAX),
             then,
         });
+    }
+
+    /// Returns the version on the device of a cached block, unless it was never stored or is being written.
+    pub(super) fn stored_version(&self, checksum_block: u32) -> Option<u64> {
+        let resident = self.resident.get(checksum_block)?;
+        (resident.is_stored && resident.writing.is_none()).then_some(resident.written)
+    }
+
+    /// Durably writes a cached block whose copy on the device is damaged.
+    pub(super) fn rewrite(&mut self, checksum_block: u32) {
+        self.clock += 1;
+        let resident = self.resident.get_mut(checksum_block).expect("cached");
+        (resident.version, resident.is_stored) = (self.clock, false);
+        let extent = std::iter::once(checksum_block * CHECKSUM_EXTENTS);
+        self.start_batch(extent, true, AfterWrite::Repaired);
     }
 
     /// Schedules `then` for when all cached checksums are durable.

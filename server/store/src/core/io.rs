@@ -3,7 +3,8 @@
 use super::checksum_cache::Span;
 use super::errors::StoreFault;
 use super::status::{
-    FlattenProgress, Growth, HealOutcome, Offloaded, OpenStatus, Scrubbed, SliceSpec,
+    FlattenProgress, Growth, HealOutcome, Offloaded, OpenStatus, Scrubbed, ScrubbedMetadata,
+    SliceSpec,
 };
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Lba, Nsid};
@@ -57,6 +58,8 @@ pub enum Local {
     },
     /// Reads the next cell of the scrub into an extent-sized buffer. The shell issues this command itself.
     Scrub,
+    /// Verifies the next part of the metadata. The shell issues this command itself.
+    ScrubMetadata,
 }
 
 #[derive(Debug)]
@@ -199,6 +202,8 @@ pub enum LocalResponse {
     /// The result of scrubbing one cell. `None` means that the pass is complete and the next one starts from the
     /// beginning.
     Scrubbed(Option<Scrubbed>),
+    /// The result of scrubbing a part of the metadata. `None` means that all of it has been read.
+    ScrubbedMetadata(Option<ScrubbedMetadata>),
     /// The outcome of a heal.
     Healed(HealOutcome),
     /// The size of the store before and after it grew.
@@ -258,6 +263,8 @@ pub(super) enum IoKind {
     /// A metadata read while the store opens, identified by its number.
     Open(u64),
     OpenFlush,
+    /// A metadata read of the scrub.
+    MetadataScrub,
 }
 
 #[derive(Debug, Default)]

@@ -160,6 +160,10 @@ impl Journal {
         self.head
     }
 
+    pub(super) const fn tail(&self) -> Tail {
+        self.tail
+    }
+
     pub(super) const fn proven(&self) -> u64 {
         self.proven
     }

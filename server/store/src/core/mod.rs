@@ -50,6 +50,7 @@ mod leaf;
 mod merge;
 mod merge_backlog;
 mod merge_backward;
+mod metadata_scrub;
 mod offload;
 mod offload_reclaim;
 mod open;
@@ -128,6 +129,9 @@ pub struct Core {
     flusher: Flusher,
     reclaim: Reclaim,
     checkpoint: Option<checkpoint::Checkpoint>,
+    /// Set while damaged metadata waits for a checkpoint to start.
+    repair: Option<checkpoint::Repair>,
+    metadata_scrub: metadata_scrub::MetadataScrub,
     growing: Option<grow::Growing>,
     merge: merge::Merge,
     flatten_step: Option<flatten::FlattenStep>,
@@ -250,6 +254,7 @@ impl Core {
             (IoKind::Journal, Err(errno)) => self.poison("journal write", errno, out),
             (IoKind::Checkpoint, Ok(())) => self.on_checkpoint_io(out),
             (IoKind::Checkpoint, Err(errno)) => self.poison("checkpoint write", errno, out),
+            (IoKind::MetadataScrub, _) => self.on_metadata_scrubbed(None, out),
             (IoKind::Growth, result) => self.on_growth_io(result),
             (IoKind::GrowthFlush, Ok(())) => self.on_growth_flushed(),
             (IoKind::GrowthFlush, Err(errno)) => self.poison("device flush", errno, out),
@@ -285,7 +290,7 @@ impl Core {
         match self.phase {
             Phase::Opening(_) => self.finish_open(out),
             Phase::Stopping(StopStage::Superblock) => self.finish_stop(out),
-            Phase::Serving | Phase::Stopping(_) => self.finish_checkpoint(out),
+            Phase::Serving | Phase::Stopping(_) => self.on_checkpoint_committed(out),
             Phase::Poisoned(_) | Phase::Over => {}
         }
     }
@@ -563,6 +568,11 @@ impl Core {
     /// Returns the store's UUID, which is all zeroes until the superblock has been read.
     pub const fn store(&self) -> [u8; 16] {
         self.sb.store
+    }
+
+    /// Returns the path of the device.
+    pub fn path(&self) -> &str {
+        &self.config.path
     }
 
     pub fn usage(&self) -> StoreUsage {

@@ -62,6 +62,8 @@ impl Core {
             flusher: Flusher::default(),
             reclaim: Reclaim::default(),
             checkpoint: None,
+            repair: None,
+            metadata_scrub: super::metadata_scrub::MetadataScrub::default(),
             growing: None,
             merge: super::merge::Merge::default(),
             flatten_step: None,
@@ -139,8 +141,11 @@ impl Core {
         if let IoKind::ChecksumsRead(checksum_block) = kind {
             return self.on_checksums_read(checksum_block, Ok(bytes), out);
         }
+        if kind == IoKind::MetadataScrub {
+            return self.on_metadata_scrubbed(Some(bytes), out);
+        }
         let IoKind::Open(number) = kind else {
-            unreachable!("metadata is read by open only")
+            unreachable!("{kind:?} reads no metadata")
         };
         let Phase::Opening(opening) = &mut self.phase else {
             return;

@@ -98,6 +98,11 @@ impl Pages {
         self.dirty.insert(page);
     }
 
+    /// Like [`Self::touch`], for a page that may have been freed since the last checkpoint.
+    pub(super) fn mark_dirty(&mut self, page: u32) {
+        self.dirty.insert(page);
+    }
+
     /// Returns the pages that a checkpoint starting now must write or free.
     pub(super) fn dirty(&self) -> Vec<u32> {
         self.dirty.iter().copied().collect()

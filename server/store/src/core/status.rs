@@ -151,6 +151,22 @@ impl Scrubbed {
     }
 }
 
+/// The result of one read of metadata by the scrub.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScrubbedMetadata {
+    pub blocks: u32,
+    pub damage: Option<MetadataDamage>,
+}
+
+/// Corrupt or unreadable metadata, which the store is rewriting from memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MetadataDamage {
+    pub structure: &'static str,
+    /// The device offset of the read that revealed the damage.
+    pub offset_bytes: u64,
+    pub unreadable: bool,
+}
+
 /// The outcome of an attempt to repair a block with data from another store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HealOutcome {

@@ -1,5 +1,5 @@
-//! The clean shutdown of a store. It refuses new commands, finishes the admitted ones, makes everything durable, and
-//! then sets the clean flag in the superblock.
+//! The clean shutdown of a store. It refuses new commands, finishes the admitted ones, makes everything durable,
+//! empties the journal with a checkpoint, and then sets the clean flag in the superblock.
 
 use super::Core;
 use super::checksum_cache::{AfterWrite, Checksums};
@@ -45,6 +45,9 @@ impl Core {
         let busy = busy || self.flatten_batch.is_some();
         if !self.journal.is_idle() || busy || !self.ios.is_idle() {
             return;
+        }
+        if self.journal.used_bytes() > 0 {
+            return self.start_checkpoint(out);
         }
         if let Some(checksums) = &mut self.checksums
             && !self.checksums_stopped

@@ -247,6 +247,7 @@ impl Core {
                 AfterWrite::Restored(id) => self.map_restored_blocks(id, out),
                 AfterWrite::Stop => self.checksums_stopped = true,
                 AfterWrite::List(id) => self.list_for(id),
+                AfterWrite::Repaired => {}
             }
         }
     }

@@ -1,21 +1,24 @@
 //! The pacing of the scrub. It reads a few extents and then pauses, so that a pass takes about the configured period
-//! without exceeding the rate limit. An empty store causes no reads.
+//! without exceeding the rate limit. A pass reads the data and then the metadata.
 
 use super::{Body, Owner, Slot, Store};
 use crate::api::StoreEvent;
 use crate::core::errors::StoreFault;
 use crate::core::io::{Command, Event as CoreEvent, Local, LocalResponse, Response};
-use crate::core::status::Scrubbed;
+use crate::core::status::{Scrubbed, ScrubbedMetadata};
 use crate::counters::{OpKind, ScrubCounters};
 use crate::limits::{SCRUB_EXTENTS_AT_ONCE, SCRUB_PAUSE_MAX};
 use reactor::{BufMut, Driver, TimerId, Token};
-use shardmap::units::{EXTENT_BYTES, Nsid};
+use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES, Nsid};
 use std::time::Duration;
 
 /// `Token::value` of the timer.
 const SCRUB: u64 = u64::MAX - 1;
 /// A rate that is a small fraction of any disk's throughput. It covers 4.6 TiB in a week.
 const LOW_BYTES_PER_S: u64 = 8 << 20;
+const BYTES_AT_ONCE: u32 = SCRUB_EXTENTS_AT_ONCE * EXTENT_BYTES;
+/// A smaller read of metadata counts as this much, which limits the number of reads between two pauses.
+const READ_BYTES_MIN: u32 = 16 << 10;
 const WEEK_S: u64 = 7 * 24 * 3600;
 /// A pass is overdue after one and a half periods plus this time, which covers the pauses of a very short period.
 const OVERDUE_GRACE: Duration = Duration::from_secs(600);
@@ -33,8 +36,14 @@ pub struct ScrubPace {
 pub(crate) struct Scrub {
     pace: Option<ScrubPace>,
     timer: Option<TimerId>,
-    /// Extents to be read before the next pause.
-    left: u32,
+    /// The amount to read before the next pause.
+    left_bytes: u32,
+    /// The pass has read all data, and is reading the metadata.
+    in_metadata: bool,
+    /// When the scrub or the opening of the store last read all metadata.
+    metadata_read_ns: u64,
+    /// How many of the checksum blocks that were damaged when they were loaded have been reported.
+    lost_checksum_blocks: u64,
     running: bool,
     /// The next extent is to be read.
     wanted: bool,
@@ -76,7 +85,8 @@ impl Store {
         self.scrub.pace = Some(pace);
         if self.scrub.timer.is_none() && !self.scrub.running {
             (self.scrub.resumed_ns, self.scrub.pass_began_ns) = (io.now_ns(), io.now_ns());
-            self.pause_scrub(io, u64::from(SCRUB_EXTENTS_AT_ONCE * EXTENT_BYTES));
+            self.scrub.metadata_read_ns = io.now_ns();
+            self.pause_scrub(io, BYTES_AT_ONCE.into());
         }
     }
 
@@ -122,13 +132,13 @@ impl Store {
         self.scrub.timer = None;
         self.scrub.resumed_ns = io.now_ns();
         if self.scrub.pace.is_some() && !self.scrub.running {
-            self.scrub.left = SCRUB_EXTENTS_AT_ONCE;
+            self.scrub.left_bytes = BYTES_AT_ONCE;
             self.scrub.wanted = true;
             self.continue_scrub(io, out);
         }
     }
 
-    /// Scrubs the next extent. The result arrives with a completion, or immediately at the end of a pass.
+    /// Scrubs the next extent or part of the metadata. The result arrives with a completion, or immediately.
     fn scrub_next(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
         let Some(rest) = self.buffers.scrub.take() else {
             return;
@@ -146,12 +156,15 @@ impl Store {
             id,
             nsid: Nsid(0),
             association: 0,
-            command: Command::Local(Local::Scrub),
+            command: Command::Local(match self.scrub.in_metadata {
+                true => Local::ScrubMetadata,
+                false => Local::Scrub,
+            }),
         };
         self.step(io, event, out);
     }
 
-    /// Records the result for a scrubbed extent, takes the buffer back, and schedules the next read.
+    /// Records the result of a step, takes the buffer back, and schedules the next read.
     pub(crate) fn on_scrubbed(
         &mut self,
         io: &mut dyn Driver,
@@ -161,27 +174,46 @@ impl Store {
     ) {
         self.buffers.scrub = Some(buffer);
         self.scrub.running = false;
-        let totals = match result {
-            Ok(Response::Local(LocalResponse::Scrubbed(totals))) => totals,
-            // The store is stopping or busy, so try again later.
-            Ok(_) | Err(_) => {
-                return self.pause_scrub(io, EXTENT_BYTES.into());
+        self.note_lost_checksums();
+        let read_bytes = match result {
+            Ok(Response::Local(LocalResponse::Scrubbed(Some(totals)))) => {
+                self.note_scrubbed(&totals, out);
+                EXTENT_BYTES
             }
+            Ok(Response::Local(LocalResponse::Scrubbed(None))) => {
+                // A nearly empty store completes a pass every minute, and need not read its metadata that often.
+                let age = since(io, self.scrub.metadata_read_ns);
+                if self.scrub.pace.is_none_or(|pace| age < pace.period / 2) {
+                    return self.end_pass(io);
+                }
+                self.scrub.in_metadata = true;
+                0
+            }
+            Ok(Response::Local(LocalResponse::ScrubbedMetadata(Some(scrubbed)))) => {
+                self.note_metadata(scrubbed);
+                (scrubbed.blocks * BLOCK_BYTES).max(READ_BYTES_MIN)
+            }
+            Ok(Response::Local(LocalResponse::ScrubbedMetadata(None))) => {
+                (self.scrub.in_metadata, self.scrub.metadata_read_ns) = (false, io.now_ns());
+                return self.end_pass(io);
+            }
+            // The store is stopping or busy, so try again later.
+            Ok(_) | Err(_) => return self.pause_scrub(io, EXTENT_BYTES.into()),
         };
-        let Some(totals) = totals else {
-            self.counters.scrub.passes += 1;
-            self.counters.scrub.pass_blocks = 0;
-            self.scrub.last_pass = since(io, self.scrub.pass_began_ns);
-            self.scrub.pass_began_ns = io.now_ns();
-            return self.pause_scrub(io, EXTENT_BYTES.into());
-        };
-        self.note_scrubbed(&totals, out);
-        self.scrub.left -= 1;
-        if self.scrub.left == 0 {
-            self.pause_scrub(io, u64::from(SCRUB_EXTENTS_AT_ONCE * EXTENT_BYTES));
+        self.scrub.left_bytes = self.scrub.left_bytes.saturating_sub(read_bytes);
+        if self.scrub.left_bytes == 0 {
+            self.pause_scrub(io, BYTES_AT_ONCE.into());
         } else {
             self.scrub.wanted = true;
         }
+    }
+
+    fn end_pass(&mut self, io: &mut dyn Driver) {
+        self.counters.scrub.passes += 1;
+        self.counters.scrub.pass_blocks = 0;
+        self.scrub.last_pass = since(io, self.scrub.pass_began_ns);
+        self.scrub.pass_began_ns = io.now_ns();
+        self.pause_scrub(io, EXTENT_BYTES.into());
     }
 
     /// Starts the next scrub read. It runs outside the core step that finished the previous extent.
@@ -189,6 +221,42 @@ impl Store {
         while std::mem::take(&mut self.scrub.wanted) {
             self.scrub_next(io, out);
         }
+    }
+
+    fn note_metadata(&mut self, scrubbed: ScrubbedMetadata) {
+        let c = &mut self.counters.scrub;
+        c.blocks += u64::from(scrubbed.blocks);
+        let Some(damage) = scrubbed.damage else {
+            return;
+        };
+        c.metadata_damaged += 1;
+        c.unreadable += u64::from(damage.unreadable);
+        c.corrupt += u64::from(!damage.unreadable);
+        tracing::warn!(
+            store = self.core.path(),
+            structure = damage.structure,
+            offset_bytes = damage.offset_bytes,
+            unreadable = damage.unreadable,
+            "the scrub found damaged metadata, and the store rewrites it from memory; replace the disk if this recurs"
+        );
+    }
+
+    /// Reports the checksum blocks that were damaged when the scrub or a command loaded them.
+    fn note_lost_checksums(&mut self) {
+        let total = self.core.counts().checksum_blocks_damaged;
+        let checksum_blocks =
+            total - std::mem::replace(&mut self.scrub.lost_checksum_blocks, total);
+        if checksum_blocks == 0 {
+            return;
+        }
+        self.counters.scrub.metadata_damaged += checksum_blocks;
+        self.counters.scrub.corrupt += checksum_blocks;
+        tracing::warn!(
+            store = self.core.path(),
+            checksum_blocks,
+            "the scrub found damaged metadata: checksums are lost, and are computed again from the data; replace the \
+             disk if this recurs"
+        );
     }
 
     fn note_scrubbed(&mut self, totals: &Scrubbed, out: &mut Vec<StoreEvent>) {

@@ -194,6 +194,9 @@ fn a_scrub_finds_corruption_that_no_client_reads() {
     let write = rig.write_op(0, 32, 5, true);
     rig.run(4, write).unwrap();
     flip_bit(&path, &rig, 20);
+    let file = std::fs::File::options().write(true).open(&path).unwrap();
+    let journal = crate::core::format::geometry::JOURNAL_OFFSET;
+    std::os::unix::fs::FileExt::write_all_at(&file, b"corrupt", journal + 70).unwrap();
     let pace = crate::ScrubPace {
         period: std::time::Duration::from_millis(1),
         bytes_per_s_max: Some(64 << 20),
@@ -210,6 +213,11 @@ fn a_scrub_finds_corruption_that_no_client_reads() {
         counters.blocks >= 32 && counters.corrupt >= 1,
         "{counters:?}"
     );
+    // Each pass reports the block again. The journal is repaired at the end of the first.
+    while rig.store.counters().scrub.passes < 2 {
+        rig.until(|e| matches!(e, StoreEvent::Corrupt { .. }));
+    }
+    assert_eq!(rig.store.counters().scrub.metadata_damaged, 1);
     rig.stop();
 }
 

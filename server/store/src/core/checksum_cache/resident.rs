@@ -18,6 +18,8 @@ pub(super) struct Resident {
     /// The version that was last written to the device, where it may still be in the volatile cache.
     pub(super) written: u64,
     pub(super) writing: Option<u64>,
+    /// A valid block was read from the device or written to it.
+    pub(super) is_stored: bool,
     /// The number of device operations that need this block to stay in memory.
     pub(super) pins: u32,
     /// The block was used since it was loaded or last considered for eviction.
@@ -134,6 +136,7 @@ mod test {
                 version: 0,
                 written: 0,
                 writing: None,
+                is_stored: false,
                 pins: 0,
                 used,
             };

@@ -157,6 +157,11 @@ impl OpenHistory {
         bytes
     }
 
+    /// Returns whether a block is a valid copy of this history.
+    pub fn is_stored_in(&self, bytes: &[u8], store: [u8; 16]) -> bool {
+        decode(bytes, store).is_ok_and(|stored| stored.all == self.all)
+    }
+
     /// Decodes the newer valid copy. Returns an empty history if neither is valid, because none was ever written or
     /// both were lost.
     pub fn choose(copies: &[Vec<u8>; 2], store: [u8; 16]) -> Self {

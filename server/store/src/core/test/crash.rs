@@ -18,6 +18,7 @@ enum Op {
     Clean { nsid: u32 },
     Tear { nth: usize, seed: u64 },
     Crash { kill: bool, seed: u64 },
+    ScrubMetadata,
     Stop,
     EnableCache,
 }
@@ -44,6 +45,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => (1u32..3).prop_map(|nsid| Op::Clean { nsid }),
         1 => (any::<usize>(), any::<u64>()).prop_map(|(nth, seed)| Op::Tear { nth, seed }),
         1 => (any::<bool>(), any::<u64>()).prop_map(|(kill, seed)| Op::Crash { kill, seed }),
+        3 => Just(Op::ScrubMetadata),
         1 => Just(Op::Stop),
     ]
 }
@@ -61,6 +63,7 @@ fn apply(world: &mut World, op: &Op) {
             world.tear(nth, coin_of(seed));
         }
         Op::Crash { kill, seed } => world.crash(kill, seed),
+        Op::ScrubMetadata => super::metadata_scrub::step_without_damage(world),
         Op::Stop => stop_and_start(world),
         Op::EnableCache => world.enable_cache(),
     }

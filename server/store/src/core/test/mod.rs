@@ -15,6 +15,7 @@ mod generations;
 mod grow;
 mod instant_restore;
 mod merge_backward;
+mod metadata_scrub;
 mod model;
 mod offload;
 mod offload_histories;

@@ -1,0 +1,309 @@
+//! The scrub of the metadata. It reads the structures that the next open will need, one per command, and has a damaged
+//! one rewritten from memory: a checksum block by the checksum cache, and everything else by a checkpoint.
+//!
+//! The scrub blocks no writer, so a structure may move or change while it is read. A mismatch therefore counts only if
+//! nothing could have rewritten the structure meanwhile. Otherwise the next command reads it again.
+
+use super::Core;
+use super::checkpoint::Repair;
+use super::errors::StoreFault;
+use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PageCopy};
+use super::format::geometry::{JOURNAL_OFFSET, SUPERBLOCK_OFFSETS};
+use super::format::open_history::OPEN_HISTORY_OFFSETS;
+use super::format::page::{PAGE_BYTES, PageView};
+use super::format::superblock::Superblock;
+use super::format::{checksums, segments};
+use super::io::{CommandId, Effect, IoKind, LocalResponse, Outbox, Response};
+use super::phase::Phase;
+use super::replay::{JournalReader, Next};
+use super::status::{MetadataDamage, ScrubbedMetadata};
+use crate::limits::{RECORD_BYTES_MAX, SCRUB_SKIPS_MAX};
+use shardmap::units::BLOCK_BYTES;
+
+/// The structures, in the order in which they are read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Structure {
+    /// The journal is first, because the repair of another structure would discard its damage unreported.
+    #[default]
+    Journal,
+    Superblock(usize),
+    OpenHistory(usize),
+    Segments,
+    Directory(u32),
+    Page(u32),
+    Checksums(u32),
+}
+
+impl Structure {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Journal => "journal",
+            Self::Superblock(_) => "superblock",
+            Self::OpenHistory(_) => "open history",
+            Self::Segments => "segment table",
+            Self::Directory(_) => "directory page",
+            Self::Page(_) => "metadata page",
+            Self::Checksums(_) => "checksum block",
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct MetadataScrub {
+    position: Structure,
+    /// The structure at `position` is done.
+    is_checked: bool,
+    journal: Option<JournalScan>,
+    read: Option<Read>,
+}
+
+/// The read in flight.
+#[derive(Clone, Copy, Debug)]
+struct Read {
+    command: CommandId,
+    offset_bytes: u64,
+    len_bytes: u32,
+    /// The result of `stable_version` when the read began.
+    version: Option<u64>,
+}
+
+/// A walk over the records that were durable when it began.
+#[derive(Debug)]
+struct JournalScan {
+    reader: JournalReader,
+    last_sequence: u64,
+    left_bytes: u64,
+    /// The number of checkpoints at the start. The next one frees the records, and ends the walk.
+    checkpoints: u64,
+}
+
+impl JournalScan {
+    fn is_complete(&self) -> bool {
+        self.reader.head().sequence > self.last_sequence
+    }
+
+    fn next_read(&self) -> Option<(u64, u32)> {
+        let most = u32::try_from(self.left_bytes.min(RECORD_BYTES_MAX.into())).expect("bounded");
+        let (offset, len_bytes) = self.reader.wanted(most)?;
+        (!self.is_complete()).then_some((JOURNAL_OFFSET + offset, len_bytes))
+    }
+
+    /// Consumes the next part of the ring. Returns false if a record is corrupt or missing.
+    fn verify(&mut self, bytes: &[u8]) -> bool {
+        self.reader.feed(bytes);
+        self.left_bytes -= bytes.len() as u64;
+        while !self.is_complete() {
+            match self.reader.next_record() {
+                Next::Record { .. } => {}
+                Next::More => return self.left_bytes > 0,
+                Next::Corrupt { .. } => return false,
+            }
+        }
+        true
+    }
+}
+
+fn respond(id: CommandId, scrubbed: Option<ScrubbedMetadata>, out: &mut Outbox) {
+    let response = Response::Local(LocalResponse::ScrubbedMetadata(scrubbed));
+    out.push(Effect::respond(id, Ok(response)));
+}
+
+impl Core {
+    /// Reads the next structure, or reports that all have been read.
+    pub(super) fn scrub_metadata(
+        &mut self,
+        id: CommandId,
+        out: &mut Outbox,
+    ) -> Result<(), StoreFault> {
+        if self.metadata_scrub.read.is_some() {
+            return Err(StoreFault::Busy { max: 1 });
+        }
+        for _ in 0..SCRUB_SKIPS_MAX {
+            if std::mem::take(&mut self.metadata_scrub.is_checked) {
+                self.metadata_scrub.journal = None;
+                let next = self.structure_after(self.metadata_scrub.position);
+                self.metadata_scrub.position = next.unwrap_or_default();
+                if next.is_none() {
+                    respond(id, None, out);
+                    return Ok(());
+                }
+            }
+            let structure = self.metadata_scrub.position;
+            if let Some((offset_bytes, len_bytes)) = self.location_of(structure) {
+                let version = self.stable_version(structure);
+                self.metadata_scrub.read = Some(Read {
+                    command: id,
+                    offset_bytes,
+                    len_bytes,
+                    version,
+                });
+                let io = self.ios.start(IoKind::MetadataScrub);
+                out.push(Effect::ReadMeta {
+                    io,
+                    offset_bytes,
+                    len_bytes,
+                });
+                return Ok(());
+            }
+            self.metadata_scrub.is_checked = true;
+        }
+        respond(id, Some(ScrubbedMetadata::default()), out);
+        Ok(())
+    }
+
+    fn structure_after(&self, structure: Structure) -> Option<Structure> {
+        use Structure::{Checksums, Directory, Journal, OpenHistory, Page, Segments, Superblock};
+        let geometry = &self.sb.geometry;
+        Some(match structure {
+            Journal => Superblock(0),
+            Superblock(0) => Superblock(1),
+            Superblock(_) => OpenHistory(0),
+            OpenHistory(0) => OpenHistory(1),
+            OpenHistory(_) => Segments,
+            Segments => Directory(0),
+            Directory(index) if index + 1 < geometry.directory_pages() => Directory(index + 1),
+            Directory(_) => Page(0),
+            Page(page) if page + 1 < self.pages.count() => Page(page + 1),
+            Page(_) => Checksums(0),
+            Checksums(block) if block + 1 < geometry.checksum_blocks() => Checksums(block + 1),
+            Checksums(_) => return None,
+        })
+    }
+
+    /// Returns the offset and the length to read, or `None` if there is nothing to verify.
+    fn location_of(&mut self, structure: Structure) -> Option<(u64, u32)> {
+        let (sb, geometry) = (&self.sb, &self.sb.geometry);
+        let offset_bytes = match structure {
+            Structure::Journal => return self.next_journal_read(),
+            Structure::Superblock(copy) => SUPERBLOCK_OFFSETS[copy],
+            Structure::OpenHistory(copy) => OPEN_HISTORY_OFFSETS[copy],
+            Structure::Segments => (sb.growths > 0).then(|| segments::table_offset(sb.growths))?,
+            Structure::Directory(index) => {
+                geometry.directory_page_offset(index, sb.directory_copy(index))
+            }
+            Structure::Page(page) => {
+                let PageCopy::At(copy) = self.pages.current_copy(page) else {
+                    return None;
+                };
+                return Some((geometry.page_offset(page, copy), PAGE_BYTES));
+            }
+            // The scrub of the data has verified the blocks that it had to load.
+            Structure::Checksums(block) => {
+                self.stable_version(structure)?;
+                geometry.checksums_block_offset(block)
+            }
+        };
+        Some((offset_bytes, BLOCK_BYTES))
+    }
+
+    fn next_journal_read(&mut self) -> Option<(u64, u32)> {
+        let (journal, checkpoints) = (&self.journal, self.counts.checkpoints);
+        let scan = self
+            .metadata_scrub
+            .journal
+            .get_or_insert_with(|| JournalScan {
+                reader: JournalReader::new(
+                    self.sb.geometry.journal_bytes,
+                    journal.tail(),
+                    self.sb.store,
+                ),
+                last_sequence: journal.proven(),
+                left_bytes: journal.used_bytes(),
+                checkpoints,
+            });
+        scan.next_read().filter(|_| scan.checkpoints == checkpoints)
+    }
+
+    /// Returns a number that changes when the structure is rewritten or moved, or `None` while that may be happening.
+    fn stable_version(&self, structure: Structure) -> Option<u64> {
+        if let Structure::Checksums(block) = structure {
+            return self.checksums.as_ref()?.stored_version(block);
+        }
+        let checkpoints = self.checkpoint.is_some() || self.repair.is_some();
+        let is_changing = checkpoints || self.growing.is_some() || self.failed.is_writing();
+        (!is_changing).then_some(self.sb.update)
+    }
+
+    /// Handles the scrub's read. `None` means that it failed.
+    pub(super) fn on_metadata_scrubbed(&mut self, bytes: Option<&[u8]>, out: &mut Outbox) {
+        let read = self
+            .metadata_scrub
+            .read
+            .take()
+            .expect("the read was in flight");
+        if let Phase::Poisoned(fault) = &self.phase {
+            return out.push(Effect::respond(read.command, Err(fault.clone())));
+        }
+        let structure = self.metadata_scrub.position;
+        let mut damage = None;
+        if bytes.is_some_and(|bytes| self.verify_structure(structure, bytes)) {
+            self.metadata_scrub.is_checked = structure != Structure::Journal;
+        } else if read.version.is_some() && read.version == self.stable_version(structure) {
+            self.metadata_scrub.is_checked = true;
+            let unreadable = bytes.is_none();
+            self.repair_structure(structure, read, unreadable);
+            damage = Some(MetadataDamage {
+                structure: structure.name(),
+                offset_bytes: read.offset_bytes,
+                unreadable,
+            });
+        } else {
+            self.metadata_scrub.journal = None;
+        }
+        let blocks = read.len_bytes / BLOCK_BYTES;
+        respond(read.command, Some(ScrubbedMetadata { blocks, damage }), out);
+    }
+
+    fn verify_structure(&mut self, structure: Structure, bytes: &[u8]) -> bool {
+        let store = self.sb.store;
+        match structure {
+            Structure::Journal => {
+                let scan = self.metadata_scrub.journal.as_mut();
+                scan.expect("it began with the first read").verify(bytes)
+            }
+            Structure::Superblock(_) => Superblock::decode(bytes)
+                .is_ok_and(|sb| (sb.store, sb.update) == (store, self.sb.update)),
+            Structure::OpenHistory(_) => self.open_history.is_stored_in(bytes, store),
+            Structure::Segments => segments::decode(bytes, store, self.sb.growths).is_ok(),
+            Structure::Directory(index) => {
+                directory::decode(bytes, store, index).is_ok_and(|copies| {
+                    let pages = index * PAGES_PER_DIRECTORY_PAGE..self.pages.count();
+                    pages
+                        .zip(copies)
+                        .all(|(page, copy)| copy == self.pages.current_copy(page))
+                })
+            }
+            Structure::Page(page) => PageView::open(bytes, store, page).is_ok(),
+            Structure::Checksums(block) => checksums::decode(bytes, store, block).is_ok(),
+        }
+    }
+
+    fn repair_structure(&mut self, structure: Structure, read: Read, unreadable: bool) {
+        self.repair = Some(match structure {
+            Structure::Journal if unreadable => Repair::UnreadableJournal {
+                offset_bytes: read.offset_bytes,
+                len_bytes: read.len_bytes,
+            },
+            Structure::Journal => Repair::Plain,
+            Structure::Superblock(copy) => {
+                // The damaged copy is written first, so that a torn write cannot hit the only good one.
+                self.sb_next = copy;
+                Repair::Plain
+            }
+            Structure::OpenHistory(copy) => Repair::OpenHistory(copy),
+            Structure::Segments => Repair::Segments,
+            Structure::Directory(index) => Repair::Directory(index),
+            Structure::Page(page) => {
+                self.pages.mark_dirty(page);
+                Repair::Plain
+            }
+            Structure::Checksums(block) => {
+                return self
+                    .checksums
+                    .as_mut()
+                    .expect("the block is cached")
+                    .rewrite(block);
+            }
+        });
+    }
+}
