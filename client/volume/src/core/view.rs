@@ -73,6 +73,32 @@ struct Op {
     found: BlockSet,
 }
 
+impl Op {
+    /// Splits each piece of a read that all ready stores have failed into single blocks, because the stores may have
+    /// different bad blocks. The other pieces keep their indexes.
+    fn split_failed_reads(&mut self, id: OpId, ready: Members) {
+        let HostOpKind::Read(whole) = self.what else {
+            return;
+        };
+        for index in 0..self.pieces.len() {
+            let piece = self.pieces[index];
+            let has_failed =
+                piece.tried.count() > 1 && piece.tried.covers(piece.replicas.and(ready));
+            if !has_failed || piece.at.is_some() || piece.range.blocks().0 == 1 {
+                continue;
+            }
+            let mut blocks = piece.range.split_at_multiples(1).map(|range| Piece {
+                range,
+                buffer: Payload::of_host(id, whole, range),
+                tried: Members::EMPTY,
+                ..piece
+            });
+            self.pieces[index] = blocks.next().expect("a piece is not empty");
+            self.pieces.extend(blocks);
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 struct Store {
     source_state: SourceState,
@@ -499,6 +525,10 @@ impl View {
     /// Sends the pieces of a request that are not in flight, and completes the request if it is done or has failed.
     fn advance(&mut self, id: OpId, step: &mut Step) {
         let ready = self.ready();
+        let op = self.ops.get_mut(&id).expect("being advanced");
+        if step.now < op.until {
+            op.split_failed_reads(id, ready);
+        }
         let mut sends: SmallVec<[(usize, Position); 1]> = SmallVec::new();
         let op = &self.ops[&id];
         let mut fault = None;
@@ -521,7 +551,7 @@ impl View {
                 None => {}
             }
         }
-        let busy = op.pieces.iter().any(|p| p.at.is_some());
+        let busy = op.pieces.iter().any(|p| !p.done && p.at.is_some());
         if let Some(fault) = fault {
             // Wait until the pieces in flight have returned their parts of the buffer. Their data is ignored.
             if !busy {

@@ -6,7 +6,7 @@ mod s3_slices;
 use super::script::{MS, at, members, presence, range};
 use crate::core::{
     Answer, AttachFault, Command, CommandId, Effect, Event, Fault, HostFault, HostOpKind, Members,
-    OpId, Outbox, Position, PresentBlocks, SliceStatus, Timer, TraceEvent, View,
+    OpId, Outbox, Payload, Position, PresentBlocks, SliceStatus, Timer, TraceEvent, View,
 };
 use crate::limits::VIEW_TIMEOUT_MS;
 use shardmap::dirty::BlockSet;
@@ -203,6 +203,57 @@ fn a_read_fails_over_after_a_medium_error_or_a_lost_path() {
     );
     let effects = script.done(&third[0], Err(Fault::Medium));
     assert_eq!(effects, ends(1, Err(HostFault::Medium)));
+}
+
+/// Reads blocks 1020 to 1027, which lie in two shards. `bad` lists the stores' unreadable blocks.
+fn read_with_bad_blocks(bad: &[(usize, u64)]) -> Result<(), HostFault> {
+    let mut script = Script::attached();
+    let mut effects = script.read(1, 1020, 8);
+    let mut filled = BlockSet::new();
+    for _ in 0..100 {
+        let effect = effects.pop().expect("the read completes");
+        if let Effect::Complete { result, .. } = effect {
+            assert_eq!(effects, [], "no command still uses the buffer");
+            assert_eq!(result.is_ok(), filled.contains_all(range(1020, 8)));
+            return result;
+        }
+        let (
+            _,
+            to,
+            &Command::Read {
+                range: part,
+                into: Payload::Host { first_block, .. },
+                ..
+            },
+        ) = sent(&effect)
+        else {
+            panic!("{effect:?}")
+        };
+        assert_eq!(part.start().0, 1020 + u64::from(first_block));
+        let result = if bad
+            .iter()
+            .any(|(store, lba)| at(*store) == to && part.overlaps(range(*lba, 1)))
+        {
+            Err(Fault::Medium)
+        } else {
+            filled.insert(part);
+            Ok(Answer::Done)
+        };
+        effects.extend(script.done(&effect, result));
+    }
+    panic!("the read does not end")
+}
+
+#[test]
+fn a_read_fails_only_if_the_same_block_is_bad_on_every_store() {
+    for (one, other, shard) in [(0, 1, 1020..1024), (1, 2, 1024..1028)] {
+        for a in shard.clone() {
+            for b in shard.clone() {
+                let expected = (a != b).then_some(()).ok_or(HostFault::Medium);
+                assert_eq!(read_with_bad_blocks(&[(one, a), (other, b)]), expected);
+            }
+        }
+    }
 }
 
 #[test]
