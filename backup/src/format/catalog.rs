@@ -32,6 +32,11 @@ impl StoredBackup {
     pub fn is_late(&self) -> bool {
         self.record.as_ref().is_ok_and(|record| record.late)
     }
+
+    /// Returns whether the backup is known to lack unreadable blocks.
+    pub fn is_incomplete(&self) -> bool {
+        self.record.as_ref().is_ok_and(BackupRecord::is_incomplete)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@
 use super::lease::delete_if_allowed;
 use super::listing::get_listed;
 use super::record::{self, BackupRecord, Snapshot, Volume};
-use super::{BackupError, Cipher, Job, Lease, Object};
+use super::{BackupError, Cipher, Job, Lease, Object, UnreadableBlocks};
 use bucket::frame::Kind;
 use bucket::{Bucket, Fault, list_all};
 use serde::{Deserialize, Serialize};
@@ -33,6 +33,7 @@ impl Checkpoint {
             schedule: None,
             older_snapshots: None,
             late: false,
+            unreadable: UnreadableBlocks::default(),
         };
         Self {
             record,

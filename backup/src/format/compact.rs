@@ -10,6 +10,7 @@ use super::map::{Entry, Piece};
 use super::read::BackupReader;
 use super::record::Usage;
 use super::source::{BackupSource, read_blocks};
+use super::unreadable::UnreadablePolicy;
 use super::{BackupError, BackupWriter, Job, Object};
 use crate::snapshot_reader::READS_MAX;
 use bucket::Bucket;
@@ -205,6 +206,7 @@ impl CompactionPlan {
         reader: &BackupReader<'_, impl Bucket>,
         writer: &mut BackupWriter<'_, B>,
         source: &S,
+        unreadable: &UnreadablePolicy,
         progress: &dyn Fn(u64, u64),
     ) -> Result<Result<(), BackupError>, S::Error> {
         writer.replace_layers(self.usage());
@@ -220,7 +222,7 @@ impl CompactionPlan {
                     |piece: &&Piece| pieces.len() <= self.policy.pieces_max && self.keeps(piece);
                 let (kept, resent): (Vec<&Piece>, Vec<&Piece>) = pieces.iter().partition(is_kept);
                 let blocks = resent.iter().fold(0, |all, piece| all | piece.blocks);
-                let data = read_blocks(source, extent, blocks).await?;
+                let data = read_blocks(source, unreadable, extent, blocks).await?;
                 Ok::<_, S::Error>((extent, kept, blocks, data))
             });
             let mut steps = pin!(steps.buffered(READS_MAX));

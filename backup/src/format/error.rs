@@ -27,6 +27,21 @@ pub enum BackupError {
          minute; run the command again"
     )]
     TakenOver,
+    /// A read of a snapshot that begins at this offset has failed on every replica.
+    #[error(
+        "no replica can read the block at byte offset {offset_bytes} of the volume; overwrite or discard it, or run \
+         the backup or export with --skip-unreadable to continue without it"
+    )]
+    Unreadable { offset_bytes: u64 },
+    #[error(
+        "more than {max} blocks are unreadable; check the disks with `ubsctl doctor`, or restore an earlier backup"
+    )]
+    TooManyUnreadable { max: usize },
+    #[error(
+        "the backup is incomplete: it lacks blocks that were unreadable when it was made, which `ubsctl backup show` \
+         lists; use another backup, or restore or export it with --skip-unreadable to get zeroes there"
+    )]
+    Incomplete,
 }
 
 impl BackupError {

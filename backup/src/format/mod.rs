@@ -41,6 +41,7 @@ mod source;
 mod sweep;
 #[cfg(test)]
 mod test;
+mod unreadable;
 mod upload;
 mod upload_queue;
 mod write;
@@ -65,5 +66,6 @@ pub use record::{
 };
 pub use source::BackupSource;
 pub use sweep::SweepResult;
+pub use unreadable::{ReadError, UnreadableBlocks, UnreadablePolicy};
 pub use upload::{BackupBase, UploadPlan, UploadReport, Uploaded, upload};
 pub use write::{BackupWriter, SizeLimits};

@@ -97,8 +97,22 @@ impl<B> BackupReader<'_, B> {
 }
 
 impl<'a, B: Bucket> BackupReader<'a, B> {
-    /// Opens the backup that `job` made, with one request.
+    /// Opens the backup that `job` made, with one request. Refuses an incomplete backup.
     pub async fn open(
+        bucket: &'a B,
+        prefix: VolumePrefix,
+        job: Job,
+        cipher: &Cipher,
+    ) -> Result<Self, BackupError> {
+        let reader = Self::open_incomplete(bucket, prefix, job, cipher).await?;
+        match reader.record.is_incomplete() {
+            true => Err(BackupError::Incomplete),
+            false => Ok(reader),
+        }
+    }
+
+    /// Like [`Self::open`], for a caller that reports [`BackupRecord::unreadable`]. Those blocks read as zeroes.
+    pub async fn open_incomplete(
         bucket: &'a B,
         prefix: VolumePrefix,
         job: Job,

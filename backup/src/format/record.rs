@@ -5,7 +5,7 @@ use super::cipher::Cipher;
 use super::claim::Claim;
 use super::map::Map;
 use super::pack::{Codec, compress, decompress};
-use super::{BackupError, Job};
+use super::{BackupError, Job, UnreadableBlocks};
 use bucket::frame::{self, Kind};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -27,6 +27,7 @@ pub struct BackupRecord {
     pub snapshot: Snapshot,
     pub sent_bytes: u64,
     /// Newest first. A block comes from the first layer that covers it, and is zero if none does.
+    #[serde(alias = "incompleteLayers")]
     pub layers: Vec<Layer>,
     /// Absent in backups of release 0.2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -42,6 +43,27 @@ pub struct BackupRecord {
     /// backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub late: bool,
+    /// The blocks that no replica could read. The layers have zeroes in their place.
+    #[serde(default, skip_serializing_if = "UnreadableBlocks::is_empty")]
+    pub unreadable: UnreadableBlocks,
+}
+
+impl BackupRecord {
+    pub fn is_incomplete(&self) -> bool {
+        !self.unreadable.is_empty()
+    }
+
+    /// Encodes the record as an object. Releases up to 0.3 ignore `unreadable`, and would take the zeroes for data. An
+    /// incomplete backup therefore has its layers under another key, so that they cannot read the record.
+    pub(super) fn encode(&self, cluster: Uuid, name: &str, cipher: &Cipher) -> Bytes {
+        if !self.is_incomplete() {
+            return write(Kind::BackupRecord, cluster, name, cipher, self);
+        }
+        let mut json = serde_json::to_value(self).expect("a record is always valid JSON");
+        let layers = json.as_object_mut().and_then(|keys| keys.remove("layers"));
+        json["incompleteLayers"] = layers.expect("a record has layers");
+        write(Kind::BackupRecord, cluster, name, cipher, &json)
+    }
 }
 
 /// The backup of one snapshot.
@@ -261,6 +283,25 @@ mod test {
             assert_eq!(volume.sector_size, size);
             assert_eq!(serde_json::to_string(&volume).unwrap(), json);
         }
+    }
+
+    #[test]
+    fn an_incomplete_backup_lacks_a_key_that_earlier_releases_require() {
+        let json = format!(
+            r#"{{"volume":{RELEASE_0_2_JSON},"snapshot":{{"name":"s","generation":1,"createdUnixMs":1}},
+                "sentBytes":0,"layers":[{{"maps":[]}}],"unreadable":[5]}}"#
+        );
+        let record: BackupRecord = serde_json::from_str(&json).unwrap();
+        let (cluster, cipher) = (Uuid::nil(), &Cipher::default());
+        let object = record.encode(cluster, "point", cipher);
+        let (stored, _) =
+            read::<serde_json::Value>(Kind::BackupRecord, cluster, "point", cipher, &object)
+                .unwrap();
+        assert_eq!(stored.get("layers"), None);
+        assert_eq!(
+            serde_json::from_str::<BackupRecord>(&stored.to_string()).unwrap(),
+            record
+        );
     }
 
     #[test]

@@ -1,13 +1,13 @@
 //! Defines `BackupSource`, the interface through which a backup lists and reads the changed blocks of a snapshot.
 //! [`crate::jobs::SnapshotSource`] implements it for a real cluster.
 
-use super::BackupError;
+use super::{ReadError, UnreadablePolicy};
 use futures::stream::Stream;
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba};
 
 pub trait BackupSource {
-    type Error: From<BackupError>;
+    type Error: ReadError;
 
     /// Returns the blocks from `from` on that may differ from the snapshot of generation `after`. For generation 0
     /// these are the blocks that may not be zero. The sets come in ascending order, and no extent is split between two
@@ -39,9 +39,10 @@ pub(super) fn extents(set: BlockSet) -> impl Iterator<Item = (u64, u16)> {
     })
 }
 
-/// Reads some blocks of an extent with at most one request.
+/// Reads some blocks of an extent with one request, unless that finds an unreadable block.
 pub(super) async fn read_blocks<S: BackupSource>(
     source: &S,
+    policy: &UnreadablePolicy,
     extent: u64,
     blocks: u16,
 ) -> Result<Vec<u8>, S::Error> {
@@ -52,7 +53,10 @@ pub(super) async fn read_blocks<S: BackupSource>(
     let count = u16::BITS - blocks.leading_zeros() - first;
     let start = Lba(extent * u64::from(EXTENT_BLOCKS) + u64::from(first));
     let range = BlockRange::new(start, Blocks(count)).expect("inside the volume");
-    let bytes = source.read(range).await?;
+    let is_needed = |lba: Lba| blocks >> (lba.0 % u64::from(EXTENT_BLOCKS)) & 1 == 1;
+    let bytes = policy
+        .read(range, is_needed, async |range| source.read(range).await)
+        .await?;
     if count == blocks.count_ones() {
         return Ok(bytes);
     }

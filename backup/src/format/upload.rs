@@ -10,7 +10,7 @@ use super::record::Usage;
 use super::source::{BackupSource, extents, read_blocks};
 use super::{
     BackupError, BackupReader, BackupRecord, BackupWriter, Cipher, Lease, SizeLimits, Snapshot,
-    SnapshotBackup, Volume,
+    SnapshotBackup, UnreadableBlocks, UnreadablePolicy, Volume,
 };
 use crate::mechanism::{Mechanism, enabled};
 use crate::snapshot_reader::READS_MAX;
@@ -46,6 +46,8 @@ pub struct UploadPlan {
     pub base: BackupBase,
     pub sizes: SizeLimits,
     pub compaction: CompactionPolicy,
+    /// Continues without the blocks that no replica can read, and lists them in [`BackupRecord::unreadable`].
+    pub skip_unreadable: bool,
 }
 
 /// What an upload had to do besides sending the changes.
@@ -111,6 +113,7 @@ pub async fn upload<'a, B: Bucket, S: BackupSource>(
     };
     let mut writer = BackupWriter::begin(lease, cipher, plan.sizes, base.as_ref()).await?;
     writer.layers_end_block = writer.layers_end_block.min(base_end);
+    let missing_from_base = std::mem::take(&mut writer.unreadable);
     let since = base.map(|record| Generation(record.snapshot.generation));
     let mut upload = Upload {
         backup: Uploaded {
@@ -119,6 +122,7 @@ pub async fn upload<'a, B: Bucket, S: BackupSource>(
             snapshot: plan.snapshot,
         },
         source,
+        unreadable: &UnreadablePolicy::new(plan.skip_unreadable),
         progress,
         compaction: plan.compaction,
         report: UploadReport::default(),
@@ -128,13 +132,16 @@ pub async fn upload<'a, B: Bucket, S: BackupSource>(
         upload.send(since, 0..base_end).await?;
     }
     upload.send(None, base_end..size_blocks).await?;
+    upload.send_again(&missing_from_base).await?;
     upload.repair().await?;
+    upload.backup.writer.unreadable = upload.unreadable.skipped();
     Ok((upload.backup, upload.report))
 }
 
 struct Upload<'a, 'b, B, S> {
     backup: Uploaded<'a, B>,
     source: &'b S,
+    unreadable: &'b UnreadablePolicy,
     progress: &'b dyn Fn(u64, u64),
     compaction: CompactionPolicy,
     report: UploadReport,
@@ -147,7 +154,7 @@ impl<B: Bucket, S: BackupSource> Upload<'_, '_, B, S> {
             return Ok(());
         }
         let (source, unit) = (self.source, u64::from(EXTENT_BLOCKS));
-        let (start, end) = (range.start, range.end);
+        let (start, end, unreadable) = (range.start, range.end, self.unreadable);
         let reads = source
             .changed_blocks(since.unwrap_or(Generation(0)), Lba(start))
             .map_ok(|set| stream::iter(extents(set).map(Ok::<_, S::Error>)))
@@ -155,7 +162,7 @@ impl<B: Bucket, S: BackupSource> Upload<'_, '_, B, S> {
             .try_skip_while(|(extent, _)| ready(Ok(extent * unit < start)))
             .try_take_while(|(extent, _)| ready(Ok(extent * unit < end)))
             .map_ok(|(extent, blocks)| async move {
-                let data = read_blocks(source, extent, blocks).await?;
+                let data = read_blocks(source, unreadable, extent, blocks).await?;
                 Ok::<_, S::Error>((extent, blocks, data))
             });
         let mut reads = pin!(reads.try_buffered(READS_MAX));
@@ -171,7 +178,9 @@ impl<B: Bucket, S: BackupSource> Upload<'_, '_, B, S> {
         while let Some((extent, blocks, data)) = writer.uploads.during(reads.try_next()).await?? {
             let page = extent / PAGE_EXTENTS;
             let starts_page = last_page.replace(page).is_some_and(|last| last != page);
-            if since.is_none() && starts_page && clock.now().0 - began >= checkpoint_due {
+            // A job that resumes from a checkpoint relies on all data below it.
+            let is_resumable = since.is_none() && !unreadable.has_skipped();
+            if is_resumable && starts_page && clock.now().0 - began >= checkpoint_due {
                 let end_block = page * PAGE_EXTENTS * unit;
                 writer.checkpoint(volume, snapshot, end_block).await?;
                 let elapsed = clock.now().0 - began;
@@ -179,6 +188,23 @@ impl<B: Bucket, S: BackupSource> Upload<'_, '_, B, S> {
             }
             writer.add(extent, blocks, &data).await?;
             (self.progress)(extent * unit, writer.sent_bytes());
+        }
+        Ok(())
+    }
+
+    /// Sends the blocks that the base lacks in a layer of their own, whether or not they have changed.
+    async fn send_again(&mut self, missing: &UnreadableBlocks) -> Result<(), S::Error> {
+        let unit = u64::from(EXTENT_BLOCKS);
+        let writer = &mut self.backup.writer;
+        writer.end_layer().await?;
+        for lbas in Vec::from_iter(missing.iter()).chunk_by(|a, b| a.0 / unit == b.0 / unit) {
+            let extent = lbas[0].0 / unit;
+            let blocks = lbas
+                .iter()
+                .fold(0, |all, lba| all | 1_u16 << (lba.0 % unit));
+            let read = read_blocks(self.source, self.unreadable, extent, blocks);
+            let data = writer.uploads.during(pin!(read)).await??;
+            writer.add(extent, blocks, &data).await?;
         }
         Ok(())
     }
@@ -240,7 +266,7 @@ impl<B: Bucket, S: BackupSource> Upload<'_, '_, B, S> {
         let result = match planned.await {
             Ok((reader, mut plan)) => {
                 self.report.loss = self.report.loss.take().or(plan.loss.take());
-                plan.rewrite(&reader, writer, self.source, self.progress)
+                plan.rewrite(&reader, writer, self.source, self.unreadable, self.progress)
                     .await?
             }
             Err(error) => Err(error),

@@ -3,9 +3,9 @@
 
 use super::checkpoint::Checkpoint;
 use super::map::{Entry, Piece};
-use super::record::{self, BackupRecord, Layer, Snapshot, SnapshotBackup, Usage, Volume};
+use super::record::{BackupRecord, Layer, Snapshot, SnapshotBackup, Usage, Volume};
 use super::upload_queue::{LayerWriter, UploadQueue, put};
-use super::{BackupError, Cipher, Lease, Object, pack};
+use super::{BackupError, Cipher, Lease, Object, UnreadableBlocks, pack};
 use bucket::frame::{self, Kind};
 use bucket::{Bucket, Fault};
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS};
@@ -49,6 +49,7 @@ pub struct BackupWriter<'a, B> {
     /// See [`BackupRecord::older_snapshots`].
     pub older_snapshots: Option<Vec<SnapshotBackup>>,
     pub(super) late: bool,
+    pub(super) unreadable: UnreadableBlocks,
     pub(super) uploads: UploadQueue<'a, B>,
     pack: Vec<u8>,
     packs: u32,
@@ -81,6 +82,9 @@ impl<'a, B: Bucket> BackupWriter<'a, B> {
             schedule: None,
             older_snapshots: None,
             late: false,
+            unreadable: base
+                .map(|record| record.unreadable.clone())
+                .unwrap_or_default(),
             uploads: UploadQueue::new(lease.bucket, sizes.uploads_max),
             pack: Vec::new(),
             packs: 0,
@@ -205,6 +209,7 @@ impl<'a, B: Bucket> BackupWriter<'a, B> {
             schedule: self.schedule.clone(),
             older_snapshots: self.older_snapshots.clone(),
             late: self.late,
+            unreadable: self.unreadable.clone(),
         }
     }
 
@@ -236,7 +241,7 @@ impl<'a, B: Bucket> BackupWriter<'a, B> {
         lease.confirm().await?;
         let name = lease.prefix.name(lease.job, Object::Record);
         let cluster = lease.prefix.cluster;
-        let object = record::write(Kind::BackupRecord, cluster, &name, &self.cipher, &record);
+        let object = record.encode(cluster, &name, &self.cipher);
         // Once the record is written the lease has ended, and another job may delete the backup.
         lease.state().may_have_committed = true;
         let written = put(lease.bucket, name, object).await;

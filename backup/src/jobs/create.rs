@@ -31,6 +31,8 @@ pub struct CreateOptions<'a> {
     pub full: bool,
     /// Allows a backup without encryption, or with another key, after encrypted ones.
     pub allow_key_change: bool,
+    /// See [`UploadPlan::skip_unreadable`].
+    pub skip_unreadable: bool,
     /// The retention policy to apply after the backup. `None` keeps all backups.
     pub retention: Option<Retention<'a>>,
     /// The job awaits this once it has the lease. A scheduler checks here that no other machine has just made the
@@ -54,6 +56,7 @@ impl CreateOptions<'_> {
             volume,
             full: false,
             allow_key_change: false,
+            skip_unreadable: false,
             retention: None,
             still_wanted: ready(Ok(true)).boxed_local(),
             interrupt: pending().boxed_local(),
@@ -126,6 +129,12 @@ pub async fn create<B: Bucket>(
         schedule: options.schedule.clone(),
     };
     let s3_replica = volume.s3_replica_in(&repository.name);
+    if options.skip_unreadable && s3_replica.is_some() {
+        return Err(s3_replica_needs_all_blocks(
+            &volume.record,
+            &repository.name,
+        ));
+    }
     options.full |= s3_replica.is_some_and(|replica| replica.damaged);
     let run = RunState::default();
     // Each job but the last has backed up an older snapshot, or has found that one was deleted.
@@ -159,6 +168,14 @@ pub async fn create<B: Bucket>(
          lifecycle rules, and that no release 0.2 prunes it",
         volume.record.name, repository.name
     )))
+}
+
+fn s3_replica_needs_all_blocks(volume: &Volume, bucket: &str) -> JobError {
+    JobError::Unsafe(format!(
+        "the S3 replica of volume {} serves the backups in bucket {bucket}, so they must have every block; use \
+         --skip-unreadable with another bucket, or with `ubsctl volume export`",
+        volume.name
+    ))
 }
 
 /// Adds to the error of a full bucket how to free space.
@@ -410,6 +427,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
             snapshot: snapshot.record.clone(),
             base: base.start,
             sizes: options.sizes,
+            skip_unreadable: options.skip_unreadable,
             compaction: match self.has_s3_replica {
                 true => CompactionPolicy::S3_REPLICA,
                 false => CompactionPolicy::ORDINARY,
@@ -467,7 +485,13 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         let exists = |wanted: &Snapshot| owned.iter().any(|s| !s.pending && s.record == *wanted);
         let base = backups.iter().rev().find_map(|backup| {
             let record = backup.record.as_ref().ok()?;
-            let is_usable = backup.same_key && (!record.late || self.has_s3_replica);
+            // An S3 replica would need a complete backup of the snapshot of an incomplete one.
+            let is_excluded = if self.has_s3_replica {
+                record.is_incomplete()
+            } else {
+                record.late
+            };
+            let is_usable = backup.same_key && !is_excluded;
             (is_usable && exists(&record.snapshot)).then_some((backup.job, &record.snapshot))
         });
         let newest = backups.last().map(|backup| backup.job);
@@ -581,7 +605,9 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
             warn("the S3 replica cannot use it", reason);
         }
         let (number, time) = (created.job.number, created.record.snapshot.created_unix_ms);
+        // An incomplete backup must not end the warning that a backup is overdue.
         if options.record
+            && !created.record.is_incomplete()
             && let Err(reason) = self
                 .cluster
                 .record_backup(volume, bucket, number, time)

@@ -1,6 +1,6 @@
 //! Errors of backup jobs.
 
-use crate::format::BackupError;
+use crate::format::{BackupError, ReadError};
 use control_api::client::MetadError;
 
 /// The variants with a text correspond to the exit codes of `ubsctl`. Each text includes the remedy.
@@ -22,6 +22,12 @@ pub enum JobError {
     NotFound(String),
 }
 
+impl ReadError for JobError {
+    fn is_unreadable(&self) -> bool {
+        matches!(self, Self::Backup(error) if error.is_unreadable())
+    }
+}
+
 impl From<bucket::Fault> for JobError {
     fn from(fault: bucket::Fault) -> Self {
         Self::Backup(fault.into())
@@ -33,6 +39,11 @@ impl From<crate::snapshot_reader::Fault> for JobError {
         match fault {
             crate::snapshot_reader::Fault::Metad(error) => Self::Metad(error),
             crate::snapshot_reader::Fault::StorageServers(reason) => Self::Failed(reason),
+            crate::snapshot_reader::Fault::Unreadable(range) => {
+                Self::Backup(BackupError::Unreadable {
+                    offset_bytes: range.offset_bytes(),
+                })
+            }
         }
     }
 }

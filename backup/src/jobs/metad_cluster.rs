@@ -217,11 +217,12 @@ impl BackupSource for SnapshotSource {
 
     async fn read(&self, range: BlockRange) -> Result<Vec<u8>, JobError> {
         self.0.read(range).await.map_err(|reason| {
+            if let crate::snapshot_reader::Fault::Unreadable(_) = reason {
+ return reason.into(); }
             let (offset, bytes) = (range.offset_bytes(), range.blocks().0 * BLOCK_BYTES);
             JobError::Failed(format!(
                 "no backup was made, because {bytes} bytes at offset {offset} of the volume cannot be read: \
-                 {reason}; run the backup again. A permanent medium error is cleared by overwriting the blocks, and \
-                 earlier backups may have their data"
+                 {reason}; run the backup again"
             ))
         })
     }

@@ -290,7 +290,18 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         let Some(newest) = backups.iter().rev().find(|backup| !backup.is_late()) else {
             return Ok(Vec::new());
         };
-        let keep = retained(lease, backups, retention).await?;
+        let mut keep = retained(lease, backups, retention).await?;
+        if newest.is_incomplete() {
+            // This backup may have the last copy of the blocks that the newer ones lack.
+            let is_complete =
+                |b: &&StoredBackup| b.record.is_ok() && !b.is_late() && !b.is_incomplete();
+            keep.extend(
+                backups
+                    .iter()
+                    .rfind(is_complete)
+                    .map(|backup| backup.job.number),
+            );
+        }
         let is_expired = |job: &Job| {
             *job != newest.job && !keep.contains(&job.number) && !protected.contains(job)
         };

@@ -24,11 +24,13 @@ pub(super) async fn all_snapshots(
     Ok(all)
 }
 
-/// Returns the last backup of a snapshot that has the current key.
+/// Returns the last backup of a snapshot that has the current key and all its blocks.
 pub(super) fn backup_of(backups: &[StoredBackup], snapshot: &Snapshot) -> Option<Job> {
     let is_match = |backup: &&StoredBackup| {
         let record = backup.record.as_ref();
-        backup.same_key && record.is_ok_and(|record| record.snapshot == *snapshot)
+        backup.same_key
+            && !backup.is_incomplete()
+            && record.is_ok_and(|record| record.snapshot == *snapshot)
     };
     backups.iter().rev().find(is_match).map(|backup| backup.job)
 }

@@ -4,7 +4,7 @@ use crate::format::{BackupError, BackupReader, Page, StoredBlocks};
 use crate::lru::Lru;
 use bucket::Bucket;
 use bytes::Bytes;
-use shardmap::units::BLOCK_BYTES;
+use shardmap::units::{BLOCK_BYTES, Lba};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -41,8 +41,12 @@ impl<'a, B: Bucket> CachedReader<'a, B> {
     /// Returns the content of a block, or `None` if the backup's index says that the block is zero.
     ///
     /// # Errors
-    /// The bucket is unreachable, or an object that this block needs is missing or corrupt. Errors are not cached.
+    /// The bucket is unreachable, or an object that this block needs is missing or corrupt, or the backup lacks the
+    /// block. Errors are not cached.
     pub async fn block(&mut self, lba: u64) -> Result<Option<Bytes>, BackupError> {
+        if self.reader.record().unreadable.contains(Lba(lba)) {
+            return Err(BackupError::Incomplete);
+        }
         if let Some(block) = self.blocks.get(&lba) {
             return Ok(Some(block));
         }

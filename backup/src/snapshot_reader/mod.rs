@@ -45,6 +45,8 @@ pub enum Fault {
     /// The snapshot cannot be read from the storage servers.
     #[error("{0}")]
     StorageServers(String),
+    #[error("no replica can read all of the {} bytes at offset {}", .0.len_bytes(), .0.offset_bytes())]
+    Unreadable(BlockRange),
 }
 
 /// A snapshot that is open for reading.
@@ -100,23 +102,30 @@ impl SnapshotReader {
         after: Generation,
         from: Lba,
     ) -> impl Stream<Item = Result<ChangedBlocks, Fault>> {
-        let ask =
-            move |from| self.request(after, move |reply| Request::Changes(from, after, reply));
+        let ask = move |from| async move {
+            let answer = self.request(after, move |reply| Request::Changes(from, after, reply));
+            answer
+                .await?
+                .ok_or_else(|| Fault::StorageServers(HostFault::Medium.to_string()))
+        };
         incremental_set::list_changed_blocks(from, Lba(self.size_blocks), ask)
     }
 
     /// Reads at most 32 blocks.
     pub async fn read(&self, range: BlockRange) -> Result<Vec<u8>, Fault> {
         let request = |reply| Request::Read(range, reply);
-        self.request(Generation(0), request).await
+        self.request(Generation(0), request)
+            .await?
+            .ok_or(Fault::Unreadable(range))
     }
 
-    /// Sends a request until it is answered. It needs the snapshot `base` as well, unless that is zero.
+    /// Sends a request until it is answered. It needs the snapshot `base` as well, unless that is zero. Returns
+    /// `None` after a medium error on every replica.
     async fn request<T>(
         &self,
         base: Generation,
         request: impl Fn(Reply<T>) -> Request,
-    ) -> Result<T, Fault> {
+    ) -> Result<Option<T>, Fault> {
         let mut sessions = self.session.subscribe();
         let mut stalled = Duration::ZERO;
         loop {
@@ -124,7 +133,8 @@ impl SnapshotReader {
             tokio::select! {
                 biased;
                 answer = session.send(&request) => match answer? {
-                    Ok(answer) => return Ok(answer),
+                    Ok(answer) => return Ok(Some(answer)),
+                    Err(HostFault::Medium) => return Ok(None),
                     // The session has timed out waiting for a store; send the request again.
                     Err(HostFault::Failed) => {}
                     Err(fault) => return Err(Fault::StorageServers(fault.to_string())),

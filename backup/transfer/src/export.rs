@@ -7,6 +7,7 @@ use crate::observer::Progress;
 use crate::read_access;
 use crate::signals::Signals;
 use crate::temporary_snapshot::{self, TemporarySnapshot};
+use backup::format::UnreadablePolicy;
 use backup::jobs::JobError;
 use backup::snapshot_reader::{READS_MAX, SnapshotReader, runs};
 use control_api::{SnapshotView, VolumeView};
@@ -40,6 +41,7 @@ pub async fn run(
     snapshot: Option<&SnapshotView>,
     to: &Path,
     overwrite_device: bool,
+    unreadable: &UnreadablePolicy,
 ) -> Result<Exported, JobError> {
     match snapshot {
         Some(snapshot) => check_complete(snapshot)?,
@@ -58,8 +60,8 @@ pub async fn run(
     )?;
     let mut signals = Signals::catch()?;
     let copied = match snapshot {
-        Some(snapshot) => copy(cluster, &mut signals, snapshot, destination).await?,
-        None => copy_current(cluster, &mut signals, volume, destination).await?,
+        Some(snapshot) => copy(cluster, &mut signals, snapshot, destination, unreadable).await?,
+        None => copy_current(cluster, &mut signals, volume, destination, unreadable).await?,
     };
     if let Some(partial) = partial {
         partial.commit()?;
@@ -109,10 +111,11 @@ async fn copy_current(
     signals: &mut Signals,
     volume: &VolumeView,
     destination: Destination,
+    unreadable: &UnreadablePolicy,
 ) -> Result<Copied, JobError> {
     let mut temporary = TemporarySnapshot::prepare(cluster, volume.id).await?;
     let copied = match temporary.create(cluster, signals).await {
-        Ok(snapshot) => copy(cluster, signals, &snapshot, destination).await,
+        Ok(snapshot) => copy(cluster, signals, &snapshot, destination, unreadable).await,
         Err(failure) => Err(failure),
     };
     if let Err(reason) = signals.clean_up(temporary.delete(cluster)).await {
@@ -129,6 +132,7 @@ async fn copy(
     signals: &mut Signals,
     snapshot: &SnapshotView,
     destination: Destination,
+    unreadable: &UnreadablePolicy,
 ) -> Result<Copied, JobError> {
     // Fetched after the snapshot was taken, because the volume may have grown or moved.
     let volume = cluster.volume(snapshot.volume).await?;
@@ -140,7 +144,7 @@ async fn copy(
             SnapshotReader::open(cluster.client, cluster.timeout, &volume, snapshot).await?;
         let (queue, pieces) = mpsc::channel(QUEUE_LENGTH);
         let read = async {
-            let data_bytes = read(cluster, &reader, size_bytes, &queue, &*bar).await?;
+            let data_bytes = read(cluster, &reader, unreadable, size_bytes, &queue, &*bar).await?;
             cluster.check_still_exists(snapshot).await?;
             send(&queue, size_bytes, Vec::new()).await;
             Ok(data_bytes)
@@ -162,6 +166,7 @@ async fn copy(
 async fn read(
     cluster: Cluster<'_>,
     reader: &SnapshotReader,
+    unreadable: &UnreadablePolicy,
     size_bytes: u64,
     queue: &mpsc::Sender<Piece>,
     bar: &dyn Progress,
@@ -175,7 +180,8 @@ async fn read(
             .filter_map(|(start, blocks)| BlockRange::new(start, Blocks(blocks)))
             .flat_map(|range| range.split_at_multiples(REQUEST_BLOCKS_MAX));
         let fetch = |range| async move {
-            let bytes = cluster.with_timeout(WHAT, reader.read(range)).await?;
+            let read = async |part| cluster.with_timeout(WHAT, reader.read(part)).await;
+            let bytes = unreadable.read(range, |_| true, read).await?;
             Ok::<_, JobError>((range, bytes))
         };
         let mut reads = pin!(iter(ranges).map(fetch).buffered(READS_MAX));

@@ -2,9 +2,10 @@
 //! changes since an earlier snapshot. `docs/internals/formats.md` specifies the bytes.
 //!
 //! ```text
-//! begin, (data | zeroes)…, end          each a frame with a number and a checksum
+//! begin, (data | zeroes)…, unreadable…, end          each a frame with a number and a checksum
 //! ```
 
+use backup::format::UnreadableBlocks;
 use backup::jobs::JobError;
 use crc_fast::{CrcAlgorithm, Digest};
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba};
@@ -23,6 +24,7 @@ const BEGIN: u16 = 1;
 const DATA: u16 = 2;
 const ZEROES: u16 = 3;
 const END: u16 = 4;
+const UNREADABLE: u16 = 5;
 
 /// Returns whether a file with these first bytes is a stream.
 pub(crate) fn is_stream(head: &[u8]) -> bool {
@@ -55,6 +57,7 @@ pub struct Totals {
 pub struct Summary {
     pub header: Header,
     pub totals: Totals,
+    pub unreadable: UnreadableBlocks,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,6 +65,8 @@ pub(crate) enum Frame {
     Begin(Header),
     Data(Lba, Vec<u8>),
     Zeroes(Lba, u64),
+    /// The zeroes of this block stand in for data that could not be read.
+    Unreadable(Lba),
     End(Totals),
 }
 
@@ -142,6 +147,14 @@ impl<W: Write> StreamWriter<W> {
         };
         self.totals.zero_blocks += blocks;
         self.frame(ZEROES, &[&lba.0.to_le_bytes(), &blocks.to_le_bytes()])
+    }
+
+    /// Lists the blocks that were written as zeroes because they could not be read. Call this after the last block.
+    pub(crate) fn unreadable(&mut self, blocks: &UnreadableBlocks) -> std::io::Result<()> {
+        self.end_zeroes()?;
+        blocks
+            .iter()
+            .try_for_each(|lba| self.frame(UNREADABLE, &[&lba.0.to_le_bytes()]))
     }
 
     /// Writes the end frame. Without it, a reader treats the stream as truncated.
@@ -281,6 +294,10 @@ impl<R: Read> StreamReader<R> {
                 let fits = blocks > 0 && self.advance(Lba(lba), blocks);
                 self.totals.zero_blocks = self.totals.zero_blocks.checked_add(blocks)?;
                 fits.then_some(Frame::Zeroes(Lba(lba), blocks))
+            }
+            UNREADABLE => {
+                let lba = Lba(u64::from_le_bytes(body.try_into().ok()?));
+                (lba < self.next).then_some(Frame::Unreadable(lba))
             }
             END => {
                 let [data_blocks, zero_blocks] = words(body)?;

@@ -6,6 +6,7 @@ use crate::observer::Observer;
 use crate::partial_file::PartialFile;
 use crate::read_access;
 use crate::stream::{Header, StreamWriter, Summary, pieces};
+use backup::format::UnreadablePolicy;
 use backup::jobs::JobError;
 use backup::snapshot_reader::{ChangedBlocks, READS_MAX, SnapshotReader, runs};
 use control_api::{SnapshotView, VolumeView};
@@ -142,7 +143,12 @@ impl Write for Out {
 }
 
 /// Writes the changes as a stream.
-pub async fn run(cluster: Cluster<'_>, pair: &Pair, output: Output) -> Result<Summary, JobError> {
+pub async fn run(
+    cluster: Cluster<'_>,
+    pair: &Pair,
+    output: Output,
+    policy: &UnreadablePolicy,
+) -> Result<Summary, JobError> {
     let (out, to) = (output.out, &output.path);
     let begin = Header {
         volume: Uuid::from_bytes(pair.volume.id.0),
@@ -170,7 +176,10 @@ pub async fn run(cluster: Cluster<'_>, pair: &Pair, output: Output) -> Result<Su
         )
     };
     let reader = &pair.reader;
-    let read = |range| async move { Ok((range, reader.read(range).await?)) };
+    let read = |range| async move {
+        let read = async |part| reader.read(part).await.map_err(JobError::from);
+        Ok((range, policy.read(range, |_| true, read).await?))
+    };
     let blocks = pair.changes().map_ok(pieces_of).try_flatten();
     let mut blocks = std::pin::pin!(blocks.map_ok(read).try_buffered(READS_MAX));
     let mut moved = 0;
@@ -183,11 +192,14 @@ pub async fn run(cluster: Cluster<'_>, pair: &Pair, output: Output) -> Result<Su
     bar.finish();
     // Check before the final frame is written, so that an import rejects the stream too.
     cluster.check_still_exists(&pair.of).await?;
+    let unreadable = policy.skipped();
+    sink.unreadable(&unreadable).map_err(broken)?;
     let (out, totals) = sink.end().map_err(broken)?;
     let out = out.into_inner().map_err(|e| broken(e.into_error()))?;
     out.finish(to)?;
     Ok(Summary {
         header: begin,
         totals,
+        unreadable,
     })
 }

@@ -8,6 +8,7 @@ use crate::file_io::cannot;
 use crate::observer::Observer;
 use crate::stream::{Frame, StreamReader, Summary};
 use crate::target::Target;
+use backup::format::UnreadableBlocks;
 use backup::jobs::JobError;
 use shardmap::units::BLOCK_BYTES;
 use std::fs::File;
@@ -39,6 +40,7 @@ pub fn run(
     let target = Target::open(to, &begin, overwrite)?;
     base::record_start(to, &begin, observer);
     let bar = observer.begin(to.display().to_string(), begin.size_blocks);
+    let mut unreadable = UnreadableBlocks::default();
     let totals = loop {
         match source.next()? {
             Frame::Begin(_) => unreachable!("only the first frame is a header"),
@@ -50,6 +52,7 @@ pub fn run(
                 let unit = u64::from(BLOCK_BYTES);
                 target.zero(lba.0 * unit, blocks * unit)?;
             }
+            Frame::Unreadable(lba) => unreadable.insert(lba)?,
             Frame::End(totals) => break totals,
         }
     };
@@ -59,6 +62,7 @@ pub fn run(
     Ok(Summary {
         header: begin,
         totals,
+        unreadable,
     })
 }
 

@@ -137,7 +137,8 @@ async fn serve(
     let (prefix, job) = (volume.prefix, stored.job);
     let work = async {
         let reader =
-            BackupReader::open(&repository.bucket, prefix, job, &repository.cipher).await?;
+            BackupReader::open_incomplete(&repository.bucket, prefix, job, &repository.cipher)
+                .await?;
         let record = reader.record();
         let name = find::full_name(record, job.number);
         eprint(&format!(

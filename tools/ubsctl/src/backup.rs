@@ -79,6 +79,9 @@ pub(crate) enum Verb {
         /// Overwrite the file or device even if it already contains data.
         #[arg(long)]
         overwrite: bool,
+        /// Accept an incomplete backup: write zeroes in place of the blocks that it lacks, list them, and exit with 1.
+        #[arg(long)]
+        skip_unreadable: bool,
         #[command(flatten)]
         bucket: BucketArg,
     },
@@ -198,8 +201,19 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
             point,
             to,
             overwrite,
+            skip_unreadable,
             bucket,
-        } => export::run(&open(&bucket)?, &point, &to, overwrite, format).await,
+        } => {
+            export::run(
+                &open(&bucket)?,
+                &point,
+                &to,
+                overwrite,
+                skip_unreadable,
+                format,
+            )
+            .await
+        }
         Verb::Restore(args) => {
             restore::run(&Context::new(globals)?, &open(&args.bucket)?, &args).await
         }

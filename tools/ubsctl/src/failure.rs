@@ -111,6 +111,7 @@ impl From<backup::snapshot_reader::Fault> for Failure {
         match fault {
             backup::snapshot_reader::Fault::Metad(error) => error.into(),
             backup::snapshot_reader::Fault::StorageServers(reason) => Self::Error(reason),
+            backup::snapshot_reader::Fault::Unreadable(_) => Self::Error(fault.to_string()),
         }
     }
 }

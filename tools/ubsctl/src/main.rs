@@ -48,6 +48,7 @@ mod store_grow;
 mod store_replace;
 mod store_replace_domain;
 mod token;
+mod unreadable;
 mod upgrade;
 mod volume;
 

@@ -161,6 +161,9 @@ pub(crate) enum Verb {
         /// Write the stream to this new file. Use `-` for standard output.
         #[arg(long, value_name = "FILE", default_value = "-")]
         to: PathBuf,
+        /// Continue if no replica can read a block: write zeroes in its place, list such blocks, and exit with 1.
+        #[arg(long)]
+        skip_unreadable: bool,
     },
     /// Import a stream from `snapshot export` into a block device or an image file.
     #[command(after_help = "Examples:\n  \
@@ -231,7 +234,8 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             snapshot,
             since,
             to,
-        } => export::export(context, &snapshot, since.as_deref(), &to).await,
+            skip_unreadable,
+        } => export::export(context, &snapshot, since.as_deref(), &to, skip_unreadable).await,
         Verb::Import {
             from,
             to,

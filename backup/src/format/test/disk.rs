@@ -115,6 +115,7 @@ impl Disk {
         let generation = self.state().snap();
         let (volume, snapshot) = volume_and_snapshot(generation);
         let plan = UploadPlan {
+            skip_unreadable: false,
             compaction: crate::format::CompactionPolicy::ORDINARY,
             volume,
             snapshot,

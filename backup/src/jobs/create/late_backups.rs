@@ -5,7 +5,7 @@
 //! completed. Each is an increment of the backup of the next older snapshot, so shared data is sent only once.
 
 use super::{ChosenBase, CreateJob, Target};
-use crate::format::{BackupBase, Snapshot, SnapshotBackup, StoredBackup};
+use crate::format::{BackupBase, ReadError as _, Snapshot, SnapshotBackup, StoredBackup};
 use crate::jobs::s3_replica::{all_snapshots, backup_of};
 use crate::jobs::{Cluster, JobError, Runtime, SnapshotInfo};
 use bucket::Bucket;
@@ -79,12 +79,10 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
     /// Adds the name of the snapshot to the error of a late backup that could not read it. Such a snapshot makes every
     /// run fail, and no write to the volume changes it.
     pub(super) fn name_late_snapshot(&self, error: JobError, snapshot: &SnapshotInfo) -> JobError {
-        if let JobError::Failed(text) = &error
-            && self.is_late.get()
-        {
+        if self.is_late.get() && (matches!(error, JobError::Failed(_)) || error.is_unreadable()) {
             return JobError::Failed(format!(
                 "the S3 replica needs a backup of the older snapshot {}@{}, so delete that snapshot and its clones if \
-                 it stays unreadable: {text}",
+                 it stays unreadable: {error}",
                 self.volume.name, snapshot.record.name
             ));
         }

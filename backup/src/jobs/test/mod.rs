@@ -7,6 +7,7 @@ mod oracle;
 mod s3_replica;
 mod seeded;
 mod short_intervals;
+mod unreadable;
 mod world;
 
 use super::{BackupTime, CreateOptions, CreatedBackup, JobError, Owner, keep_newest};

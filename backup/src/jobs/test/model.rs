@@ -1,7 +1,7 @@
 //! An in-memory model of a cluster with one volume and its snapshots. It replaces metad and the storage servers in the
 //! tests of backup jobs.
 
-use crate::format::{BackupAddress, BackupSource, Snapshot, Volume, VolumeOptions};
+use crate::format::{BackupAddress, BackupError, BackupSource, Snapshot, Volume, VolumeOptions};
 use crate::jobs::{Cluster, JobError, Owner, SnapshotInfo, VolumeInfo};
 use crate::virtual_time::Time;
 use futures::stream::{self, Stream};
@@ -57,6 +57,8 @@ pub(super) struct State {
     /// Reads wait until this time, because the volume is moving to other stores.
     pub(super) moving_until_ms: u64,
     pub(super) reads_fail: bool,
+    /// The seeds of the blocks that no replica can read.
+    pub(super) unreadable: BTreeSet<u64>,
     pub(super) reads_in_flight: u32,
     pub(super) events: Vec<String>,
 }
@@ -142,6 +144,7 @@ impl Model {
             history: BTreeMap::new(),
             moving_until_ms: 0,
             reads_fail: false,
+            unreadable: BTreeSet::new(),
             reads_in_flight: 0,
             events: Vec::new(),
         };
@@ -297,6 +300,13 @@ impl BackupSource for ModelSnapshot {
             .chain(&state.retained)
             .any(|s| s.record.generation == self.generation);
         let contents = exists.then(|| &state.history[&self.generation]);
+        let mut blocks = contents
+            .into_iter()
+            .flat_map(|all| all.range(range.start().0..range.end().0));
+        if blocks.any(|(_, seed)| state.unreadable.contains(seed)) {
+            let offset_bytes = range.offset_bytes();
+            return Err(BackupError::Unreadable { offset_bytes }.into());
+        }
         let read = |lba| {
             contents
                 .and_then(|all| all.get(&lba))

@@ -7,6 +7,7 @@ mod test {
     mod client;
     mod clones;
     mod compare;
+    mod digests;
     mod drains;
     mod false_health;
     mod flatten;
@@ -37,5 +38,6 @@ mod test {
     mod snapshot_reader;
     mod snapshots;
     mod stored;
+    mod unreadable_blocks;
     mod without_io_uring;
 }

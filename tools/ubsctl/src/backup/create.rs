@@ -7,6 +7,7 @@ use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{print_detail, size};
+use crate::unreadable;
 use backup::format::BackupError;
 use backup::jobs::find::{StoredVolume, full_name};
 use backup::jobs::{CreateOptions, CreatedBackup, DeletedBackups, Outcome, Process, Repository};
@@ -31,6 +32,9 @@ pub(crate) struct Args {
     /// they are encrypted.
     #[arg(long)]
     allow_key_change: bool,
+    /// Continue if no replica can read a block: make an incomplete backup, list such blocks, and exit with 1.
+    #[arg(long)]
+    skip_unreadable: bool,
 }
 
 pub(super) async fn run(
@@ -41,6 +45,7 @@ pub(super) async fn run(
     let volume = context.volume(&args.volume).await?;
     let newest = args.keep.map(keep_newest);
     let mut options = CreateOptions::new(Uuid::from_bytes(volume.id.0));
+    options.skip_unreadable = args.skip_unreadable;
     options.full = args.full;
     options.allow_key_change = args.allow_key_change;
     if let Some(newest) = &newest {
@@ -54,12 +59,18 @@ pub(super) async fn run(
     match outcome? {
         Outcome::CreatedBackup(created) => {
             print(context, &created);
+            let complete = unreadable::check(&created.record.unreadable, "the backup");
+            let state = if complete.is_ok() {
+                "complete"
+            } else {
+                "incomplete"
+            };
             let failed = |reason| {
                 Failure::error(format!(
-                    "the backup is complete, but retention failed: {reason}"
+                    "the backup is {state}, but retention failed: {reason}"
                 ))
             };
-            created.pruned.map(drop).map_err(failed)
+            created.pruned.map_err(failed).and(complete)
         }
         Outcome::Busy(holder) => Err(BackupError::Busy(holder).into()),
         Outcome::NotWanted => Ok(()),

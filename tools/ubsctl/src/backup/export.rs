@@ -6,9 +6,10 @@ use super::terminal::with_backup_hold;
 use crate::failure::Failure;
 use crate::output::{Format, eprint_line, print_detail, size, time};
 use crate::progress::{StandardError, progress};
-use backup::format::{BackupError, BackupReader};
-use backup::jobs::Repository;
+use crate::unreadable;
+use backup::format::{BackupError, BackupReader, Job, VolumePrefix};
 use backup::jobs::find::{self, BackupName, full_name};
+use backup::jobs::{Repository, RetryingS3};
 use backup::restore::{self, Progress};
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -25,6 +26,18 @@ pub(super) fn show_progress(bar: &ProgressBar) -> impl FnMut(Progress) {
     }
 }
 
+pub(super) async fn open_reader(
+    repository: &Repository,
+    (prefix, job): (VolumePrefix, Job),
+    accept_incomplete: bool,
+) -> Result<BackupReader<'_, RetryingS3>, BackupError> {
+    let Repository { bucket, cipher, .. } = repository;
+    match accept_incomplete {
+        true => BackupReader::open_incomplete(bucket, prefix, job, cipher).await,
+        false => BackupReader::open(bucket, prefix, job, cipher).await,
+    }
+}
+
 pub(super) async fn verify(
     repository: &Repository,
     wanted: &BackupName,
@@ -34,7 +47,7 @@ pub(super) async fn verify(
     let (place, job, point) = (volume.prefix, stored.job, stored.record?);
     let name = full_name(&point, job.number);
     let work = async {
-        let reader = BackupReader::open(&repository.bucket, place, job, &repository.cipher).await?;
+        let reader = open_reader(repository, (place, job), true).await?;
         let bar = progress(name.clone(), point.volume.size_blocks);
         let mut printed = 0;
         let print_damage = |error: &BackupError| {
@@ -57,15 +70,20 @@ pub(super) async fn verify(
     }
     let mut json = to_json(&volume, job.number, &point);
     json["readBytes"] = verified.read_bytes.into();
+    let state = if point.is_incomplete() {
+        "incomplete"
+    } else {
+        "good"
+    };
     let pairs = [
         ("backup", name.clone()),
         ("created", time(point.snapshot.created_unix_ms)),
         ("volume id", place.volume.to_string()),
         ("read", size(verified.read_bytes)),
-        ("state", "good".into()),
+        ("state", state.into()),
     ];
     print_detail(format, "BackupVerification", &name, &pairs, json);
-    Ok(())
+    unreadable::check(&point.unreadable, &name)
 }
 
 pub(super) async fn run(
@@ -73,13 +91,15 @@ pub(super) async fn run(
     wanted: &BackupName,
     to: &Path,
     overwrite: bool,
+    skip_unreadable: bool,
     format: Format,
 ) -> Result<(), Failure> {
     let (volume, stored) = find::backup(repository, wanted, &[]).await?;
     let (place, job) = (volume.prefix, stored.job);
-    let name = full_name(&stored.record?, job.number);
+    let record = stored.record?;
+    let name = full_name(&record, job.number);
     let work = async {
-        let reader = BackupReader::open(&repository.bucket, place, job, &repository.cipher).await?;
+        let reader = open_reader(repository, (place, job), skip_unreadable).await?;
         Ok(backup_export::run(&reader, &name, to, overwrite, &StandardError).await?)
     };
     let exported = with_backup_hold(repository, (place, job), "backup export", work);
@@ -92,7 +112,7 @@ pub(super) async fn run(
             let data = size(data_bytes);
             eprint_line(&format!("exported {name}, with {data} of data"));
         }
-        return Ok(());
+        return unreadable::check(&record.unreadable, "the image");
     }
     let to = to.display().to_string();
     let pairs = [
@@ -100,7 +120,12 @@ pub(super) async fn run(
         ("data", size(data_bytes)),
         ("target", to.clone()),
     ];
-    let json = json!({ "backup": name, "dataBytes": data_bytes, "target": to });
+    let json = json!({
+        "backup": name,
+        "dataBytes": data_bytes,
+        "target": to,
+        "unreadable": unreadable::to_json(&record.unreadable),
+    });
     print_detail(format, "BackupExport", &name, &pairs, json);
-    Ok(())
+    unreadable::check(&record.unreadable, "the image")
 }

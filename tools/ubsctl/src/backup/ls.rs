@@ -3,6 +3,7 @@
 
 use crate::failure::Failure;
 use crate::output::{Format, Row, or_dash, print_detail, print_list, size, time};
+use crate::unreadable;
 use backup::format::pin::list_pins;
 use backup::format::{BackupRecord, Encryption, StoredBackup, list_backups};
 use backup::jobs::Repository;
@@ -32,7 +33,7 @@ pub(super) async fn run(
             let is_pinned = pins.iter().any(|pin| pin.job == stored.job);
             let is_late = stored.record.as_ref().is_ok_and(|record| record.late);
             // The note goes before the cluster, which is shown only if there are several.
-            let note = or_dash(&note(is_pinned, is_late));
+            let note = or_dash(&note(is_pinned, is_late, stored.is_incomplete()));
             row.cells.insert(row.cells.len() - 1, note);
             row.json["pinned"] = is_pinned.into();
             rows.push(row);
@@ -81,7 +82,7 @@ pub(super) async fn show(
     let name = full_name(&shown, job.number);
     let pins = list_pins(&repository.bucket, &volume.prefix).await?;
     let is_pinned = pins.iter().any(|pin| pin.job == job);
-    let pairs = [
+    let mut pairs = vec![
         ("backup", name.clone()),
         ("created", time(shown.snapshot.created_unix_ms)),
         ("snapshot", shown.snapshot.name.clone()),
@@ -90,10 +91,14 @@ pub(super) async fn show(
         ("replicas", shown.volume.replicas.to_string()),
         ("encrypted", yes_or_no(is_encrypted(encryption)).into()),
         ("schedule", shown.schedule.as_deref().unwrap_or("-").into()),
-        ("note", or_dash(&note(is_pinned, shown.late))),
+        (
+            "note",
+            or_dash(&note(is_pinned, shown.late, shown.is_incomplete())),
+        ),
         ("volume id", volume.prefix.volume.to_string()),
         ("cluster", volume.prefix.cluster.to_string()),
     ];
+    pairs.extend(unreadable::lines(&shown.unreadable).map(|line| ("unreadable", line)));
     let mut json = to_json(&volume, job.number, &shown);
     json["snapshot"] = shown.snapshot.name.into();
     json["encrypted"] = is_encrypted(encryption).into();
@@ -149,9 +154,13 @@ fn row(volume: &StoredVolume, volume_name: &str, id: BackupId, stored: &StoredBa
     row
 }
 
-/// Describes the role that a backup has for an S3 replica: `pinned`, `late`, both or neither.
-fn note(is_pinned: bool, is_late: bool) -> String {
-    let words = [is_pinned.then_some("pinned"), is_late.then_some("late")];
+/// Describes the role that a backup has for an S3 replica, and whether it lacks blocks.
+fn note(is_pinned: bool, is_late: bool, is_incomplete: bool) -> String {
+    let words = [
+        is_pinned.then_some("pinned"),
+        is_late.then_some("late"),
+        is_incomplete.then_some("incomplete"),
+    ];
     Vec::from_iter(words.into_iter().flatten()).join(",")
 }
 
@@ -185,5 +194,6 @@ pub(super) fn to_json(volume: &StoredVolume, number: u32, point: &BackupRecord) 
         "sentBytes": point.sent_bytes,
         "schedule": point.schedule,
         "late": point.late,
+        "unreadable": unreadable::to_json(&point.unreadable),
     })
 }

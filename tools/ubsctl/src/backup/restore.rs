@@ -1,12 +1,13 @@
 //! `ubsctl backup restore`: creates a volume from a backup.
 
 use super::BucketArg;
-use super::export::show_progress;
+use super::export::{open_reader, show_progress};
 use super::terminal::{Terminal, with_backup_hold};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{eprint_line, print_detail, size, whole_blocks};
 use crate::progress::progress;
+use crate::unreadable;
 use crate::volume::{Options, print_plan, until_ready};
 use backup::format::{BackupAddress, BackupReader};
 use backup::jobs::find::{self, BackupName, full_name};
@@ -48,6 +49,9 @@ pub(crate) struct Restore {
     /// are read, and the rest in the background.
     #[arg(long)]
     instant: bool,
+    /// Accept an incomplete backup: write zeroes in place of the blocks that it lacks, list them, and exit with 1.
+    #[arg(long, conflicts_with = "instant")]
+    skip_unreadable: bool,
     /// Give the new volume this size, which must be at least that of the backup [default: as in the backup]
     #[arg(long, value_parser = parse, allow_hyphen_values = true)]
     size: Option<u64>,
@@ -92,7 +96,7 @@ pub(super) async fn run(
     }
     let terminal = Terminal::default();
     let work = async {
-        let reader = BackupReader::open(&repository.bucket, place, job, &repository.cipher).await?;
+        let reader = open_reader(repository, (place, job), args.skip_unreadable).await?;
         let overrides = args.options.overrides(args.size.map(whole_blocks));
         let plan =
             restore::plan(&context.client, &reader, &name, &overrides, mode, &terminal).await?;
@@ -121,7 +125,7 @@ pub(super) async fn run(
             "ubsctl: {name} is a new volume and does not inherit schedules, except those that select it by label; \
              see `ubsctl schedule ls`"
         ));
-        Ok::<_, Failure>(())
+        unreadable::check(&point.unreadable, &format!("volume {name}"))
     };
     with_backup_hold(repository, (place, job), "backup restore", work).await
 }
@@ -162,6 +166,7 @@ async fn full(
         "id": volume.id.to_string(),
         "backup": from,
         "dataBytes": data_bytes,
+        "unreadable": unreadable::to_json(&reader.record().unreadable),
     });
     print_detail(context.format, "BackupRestore", &volume.name, &pairs, json);
     Ok(())

@@ -6,6 +6,8 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, document, eprint_line, print_detail, print_line, size};
 use crate::progress::{StandardError, progress};
+use crate::unreadable;
+use backup::format::UnreadablePolicy;
 use backup::snapshot_reader::{ChangedBlocks, runs};
 use futures::stream::TryStreamExt as _;
 use indicatif::ProgressDrawTarget;
@@ -13,8 +15,8 @@ use serde_json::json;
 use shardmap::units::BLOCK_BYTES;
 use std::io::IsTerminal as _;
 use std::path::Path;
+use transfer::Summary;
 use transfer::stream_export::{self, Output, Pair};
-use transfer::{Header, Summary, Totals};
 
 /// The width of the OFFSET column, which is enough for 16 PiB.
 const OFFSET_DIGITS: usize = 17;
@@ -136,16 +138,19 @@ pub(super) async fn export(
     of: &SnapshotName,
     since: Option<&str>,
     to: &Path,
+    skip_unreadable: bool,
 ) -> Result<(), Failure> {
     let out = Output::open(to, &StandardError)?;
     let pair = open_pair(context, of, since).await?;
     let streamed = out.is_stdout();
-    let Summary { header, totals } = stream_export::run(context.cluster(), &pair, out).await?;
-    print_result(context, &header, totals, streamed, to);
-    Ok(())
+    let policy = UnreadablePolicy::new(skip_unreadable);
+    let summary = stream_export::run(context.cluster(), &pair, out, &policy).await?;
+    print_result(context, &summary, streamed, to);
+    unreadable::check(&summary.unreadable, "the stream")
 }
 
-fn print_result(context: &Context, begin: &Header, totals: Totals, streamed: bool, to: &Path) {
+fn print_result(context: &Context, summary: &Summary, streamed: bool, to: &Path) {
+    let (begin, totals) = (&summary.header, summary.totals);
     let unit = u64::from(BLOCK_BYTES);
     let (data, zeroes) = (totals.data_blocks * unit, totals.zero_blocks * unit);
     let name = format!("{}@{}", begin.volume_name, begin.name);
@@ -167,6 +172,7 @@ fn print_result(context: &Context, begin: &Header, totals: Totals, streamed: boo
         "snapshot": name,
         "since": Some(&begin.since_name).filter(|s| !s.is_empty()),
         "dataBytes": data,
+        "unreadable": unreadable::to_json(&summary.unreadable),
         "zeroBytes": zeroes,
         "file": to.display().to_string(),
     });

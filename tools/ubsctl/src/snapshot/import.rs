@@ -5,6 +5,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{or_dash, print_detail, size};
 use crate::progress::StandardError;
+use crate::unreadable;
 use serde_json::json;
 use shardmap::units::BLOCK_BYTES;
 use std::path::Path;
@@ -17,7 +18,11 @@ pub(super) async fn run(
     overwrite: bool,
 ) -> Result<(), Failure> {
     stream_import::refuse_volume(context.cluster(), to).await?;
-    let Summary { header, totals } = stream_import::run(from, to, overwrite, &StandardError)?;
+    let Summary {
+        header,
+        totals,
+        unreadable: skipped,
+    } = stream_import::run(from, to, overwrite, &StandardError)?;
     let unit = u64::from(BLOCK_BYTES);
     let data = totals.data_blocks * unit;
     let name = format!("{}@{}", header.volume_name, header.name);
@@ -33,8 +38,9 @@ pub(super) async fn run(
         "since": Some(&header.since_name).filter(|s| !s.is_empty()),
         "dataBytes": data,
         "zeroBytes": totals.zero_blocks * unit,
+        "unreadable": unreadable::to_json(&skipped),
         "target": to.display().to_string(),
     });
     print_detail(context.format, "SnapshotImport", &name, &pairs, json);
-    Ok(())
+    unreadable::check(&skipped, "the imported snapshot")
 }

@@ -4,6 +4,8 @@ use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, eprint_line, print_detail, size};
+use crate::unreadable;
+use backup::format::UnreadablePolicy;
 use control_api::{SnapshotView, VolumeView};
 use serde_json::json;
 use std::path::PathBuf;
@@ -21,13 +23,18 @@ pub(crate) struct Export {
     /// Confirm overwriting the data on a block device.
     #[arg(long)]
     yes: bool,
+    /// Continue if no replica can read a block: write zeroes in its place, list such blocks, and exit with 1.
+    #[arg(long)]
+    skip_unreadable: bool,
 }
 
 pub(super) async fn run(context: &Context, export: &Export) -> Result<(), Failure> {
     let (volume, named_snapshot) = resolve(context, &export.volume).await?;
     let (cluster, snapshot) = (context.cluster(), named_snapshot.as_ref());
+    let policy = UnreadablePolicy::new(export.skip_unreadable);
     let Exported { copied, is_stdout } =
-        export::run(cluster, &volume, snapshot, &export.to, export.yes).await?;
+        export::run(cluster, &volume, snapshot, &export.to, export.yes, &policy).await?;
+    let skipped = policy.skipped();
     let snapshot = named_snapshot.map(|snapshot| snapshot.name);
     let source = match &snapshot {
         Some(snapshot) => format!("{}@{snapshot}", volume.name),
@@ -41,7 +48,7 @@ pub(super) async fn run(context: &Context, export: &Export) -> Result<(), Failur
                 copied.sector_size
             ));
         }
-        return Ok(());
+        return unreadable::check(&skipped, "the image");
     }
     let target = export.to.display().to_string();
     let pairs = [
@@ -59,9 +66,10 @@ pub(super) async fn run(context: &Context, export: &Export) -> Result<(), Failur
         "sectorSize": copied.sector_size.bytes(),
         "dataBytes": copied.data_bytes,
         "target": target,
+        "unreadable": unreadable::to_json(&skipped),
     });
     print_detail(context.format, "VolumeExport", &target, &pairs, json);
-    Ok(())
+    unreadable::check(&skipped, "the image")
 }
 
 /// Finds the volume, and the snapshot if the operator named one or named a view of one.

@@ -77,6 +77,7 @@ impl<'a> Chain<'a> {
             None => BackupBase::Full,
         };
         let plan = UploadPlan {
+            skip_unreadable: false,
             compaction: backup::format::CompactionPolicy::ORDINARY,
             volume,
             snapshot,

@@ -40,14 +40,15 @@ async fn scrub_is_reported(it: &Cluster, bad_blocks: u64) {
     it.metad.stores_until(reports).await;
 }
 
+pub(super) fn is_served(store: &StoreView) -> bool {
+    let health = store.report.as_ref().map(|report| report.health);
+    store.liveness == Liveness::Online && health == Some(StoreHealth::Online)
+}
+
 /// Ends the pause of a minute that the scrub takes after it has found a store empty.
 async fn restart_servers(it: &mut Cluster) {
     for number in 1..=3 {
-        let is_served = |stores: &[StoreView]| {
-            let store = &stores[number - 1];
-            let health = store.report.as_ref().map(|report| report.health);
-            store.liveness == Liveness::Online && health == Some(StoreHealth::Online)
-        };
+        let is_served = |stores: &[StoreView]| is_served(&stores[number - 1]);
         it.stop_one(number);
         it.metad.stores_until(|stores| !is_served(stores)).await;
         it.start(number);

@@ -1,0 +1,98 @@
+//! Tests exports, backups and restores of a volume with a block that is corrupt on every replica.
+
+use super::client::content;
+use super::healing::{corrupt, flipped};
+use serde_json::{Value, json};
+use testcluster::programs::Programs;
+use testcluster::run_in_dir;
+
+const LOST: u64 = 37;
+const LOST_OFFSET: &str = "offset 151552";
+
+/// Runs a command that must exit with 1 and print these texts on standard error. Returns its standard output.
+async fn fails(it: &Programs, line: &str, texts: &[&str]) -> Vec<u8> {
+    let output = it.try_ctl(line).await;
+    let message = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(1), "{line}: {message}");
+    assert!(
+        texts.iter().all(|text| message.contains(text)),
+        "{line}: {message}"
+    );
+    output.stdout
+}
+
+async fn lists_the_block(it: &Programs, line: &str) {
+    let printed = fails(
+        it,
+        &format!("{line} -o json"),
+        &[LOST_OFFSET, "is incomplete"],
+    )
+    .await;
+    let document: Value = serde_json::from_slice(&printed).unwrap();
+    let expected = json!([{ "offsetBytes": LOST * 4096, "lengthBytes": 4096 }]);
+    assert_eq!(document["unreadable"], expected, "{line}");
+}
+
+#[test]
+fn an_unreadable_block_is_skipped_only_on_request_and_is_always_reported() {
+    run_in_dir(async |dir| {
+        let mut it = Programs::new(dir);
+        it.write_bucket_file("site", it.start_s3_server(), None);
+        it.start().await;
+        let at = dir.display();
+        let mut blocks = Vec::from_iter((0..256).map(|lba| content(lba, 1)));
+        std::fs::write(it.path("image"), blocks.concat()).unwrap();
+        it.ctl(&format!("volume import v --from {at}/image --replicas 3"))
+            .await;
+        it.ctl("snapshot create v@s").await;
+        // Each store also has a corrupt block of its own, all within one read.
+        for (number, own) in (1..=3).zip(3..) {
+            corrupt(dir, number, (LOST, 1), &flipped(LOST, 1));
+            corrupt(dir, number, (own, 1), &flipped(own, 1));
+        }
+        blocks[usize::try_from(LOST).unwrap()].fill(0);
+
+        for (line, reason) in [
+            (format!("volume export v@s --to {at}/exported"), LOST_OFFSET),
+            (format!("snapshot export v@s --to {at}/stream"), LOST_OFFSET),
+            ("backup create v --bucket site".into(), LOST_OFFSET),
+            (
+                format!("backup export v --bucket site --to {at}/backup"),
+                "incomplete",
+            ),
+            ("backup restore v --bucket site --to w".into(), "incomplete"),
+        ] {
+            fails(&it, &line, &[reason, "--skip-unreadable"]).await;
+            lists_the_block(&it, &format!("{line} --skip-unreadable")).await;
+        }
+        lists_the_block(
+            &it,
+            &format!("snapshot import --from {at}/stream --to {at}/imported"),
+        )
+        .await;
+        lists_the_block(&it, "backup verify v --bucket site").await;
+        fails(
+            &it,
+            "backup restore v --bucket site --to x --instant",
+            &["incomplete"],
+        )
+        .await;
+        assert!(
+            it.ctl("backup ls --bucket site")
+                .await
+                .contains("incomplete")
+        );
+        assert!(
+            it.ctl("backup show v --bucket site")
+                .await
+                .contains(LOST_OFFSET)
+        );
+        it.ctl(&format!("volume export w --to {at}/restored")).await;
+        for name in ["exported", "imported", "backup", "restored"] {
+            assert!(
+                std::fs::read(it.path(name)).unwrap() == blocks.concat(),
+                "{name}"
+            );
+        }
+    });
+}
