@@ -2,7 +2,6 @@
 
 use crate::output::count_of;
 use crate::problem::Problem;
-use crate::resilver::eta;
 use control_api::{SliceView, SlowStoreView, StoreView, VolumeView};
 use shardmap::units::StoreId;
 
@@ -30,8 +29,8 @@ pub(crate) fn summary(store: &StoreView) -> Option<String> {
         _ if slow.evacuated && store.slices == 0 => "has evacuated it".to_owned(),
         _ if slow.evacuated => "is evacuating it".to_owned(),
         Some(s) => format!(
-            "evacuates it in {} if other stores can take its replicas",
-            eta(s)
+            "evacuates it in {} min if other stores can take its replicas",
+            s.div_ceil(60)
         ),
         None if slow.obstacle.is_empty() => return Some(reported),
         None => format!("does not evacuate it, because {}", slow.obstacle),
@@ -93,13 +92,7 @@ mod test {
         assert_eq!(store_problem(&store), None);
         store.slices = 0;
         for (evacuated, evacuated_in_s, obstacle, action, command) in [
-            (
-                false,
-                Some(90),
-                "",
-                "evacuates it in 1 min 30 s",
-                "evacuate",
-            ),
+            (false, Some(90), "", "evacuates it in 2 min", "evacuate"),
             (
                 false,
                 None,
