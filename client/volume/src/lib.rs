@@ -6,7 +6,6 @@
 
 pub mod api;
 pub mod core;
-pub mod latency;
 pub mod limits;
 pub mod shell;
 
@@ -15,6 +14,7 @@ pub use api::{
     Rejected, SecurityStatus, SlicePath, StoreStatus, ViewGrant, VolumeCounters, VolumeEvent,
     VolumeOptions, VolumeStatus, explain_attach,
 };
+pub use core::latency;
 pub use core::renewal::PathPolicy;
 pub use core::{
     AttachFault, CommandKind, CommandTrace, FailReason, HostFault, PresentBlocks, Progress,

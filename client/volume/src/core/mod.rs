@@ -19,6 +19,7 @@
 //! * `propose` in `membership/degrade.rs` removes one.
 
 pub mod event;
+pub mod latency;
 pub(crate) mod renewal;
 
 mod attach;

@@ -20,7 +20,7 @@ use super::members::{Members, Position};
 use super::missed_blocks::Missed;
 use super::purpose::{Purpose, SessionStep};
 use super::step::Step;
-use crate::latency::Latencies;
+use crate::core::latency::Latencies;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::RegionSet;
 use shardmap::generations::VolumeGenerations;

@@ -22,12 +22,12 @@ use crate::api::{
     AttachGrant, HostOp, HostRequest, MetadAnswer, MetadVerdict, RejectReason, Rejected, SlicePath,
     StoreStatus, ViewGrant, VolumeEvent, VolumeStatus,
 };
+use crate::core::latency::Latencies;
 use crate::core::renewal::Renewal;
 use crate::core::{
     Command, CommandId, Config, CopyId, Event, Grant, HostOpKind, MEMBERS_MAX, OpId, Outbox,
     Position, Replicator, RequestId, Timer, Verdict,
 };
-use crate::latency::Latencies;
 use crate::limits::HOST_OPS_MAX;
 use associations::{Link, Path, Server};
 use nvmf::initiator::{self, AssociationId, Initiator, InitiatorEvent};

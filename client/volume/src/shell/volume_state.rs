@@ -4,11 +4,11 @@
 use super::associations::Path;
 use super::open_ids::OpenIds;
 use crate::api::{AttachGrant, HostBuffer, ViewGrant, VolumeCounters, VolumeEvent};
+use crate::core::latency::Latencies;
 use crate::core::{
     AttachFault, CopyId, Effect, Event, HostFault, HostOpKind, MEMBERS_MAX, Members, OpId, Outbox,
     Payload, Position, PresentBlocks, Replicator, RequestId, Timer, View,
 };
-use crate::latency::Latencies;
 use reactor::{Buf, BufMut, TimerId};
 use shardmap::generations::{SnapshotReport, SnapshotStep};
 use shardmap::grant::{MembershipRequest, StoreFindings};

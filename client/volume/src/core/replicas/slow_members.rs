@@ -7,8 +7,8 @@
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use super::{Eviction, Outstanding, Replica, Replicas};
+use crate::core::latency::Latencies;
 use crate::core::{Members, Position, Purpose, Replicator, Step, Timer};
-use crate::latency::Latencies;
 use shardmap::units::Moment;
 
 /// A store that is removed within this time after joining waits longer before it may rejoin.

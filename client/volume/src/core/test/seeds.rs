@@ -93,7 +93,7 @@ fn plan_with_slow_stores(seed: u64) -> Plan {
     ];
     Plan {
         slow_stores: true,
-        fault_ms: [200, 1_500][(seed / 6 % 2) as usize],
+        fault_ms: [700, 4_000][(seed / 6 % 2) as usize],
         ..plans[(seed / 7 % 5) as usize](seed)
     }
 }
@@ -336,7 +336,7 @@ fn runs_with_two_stores_are_recorded() {
 
 #[test]
 fn runs_with_three_stores_are_recorded() {
-    record_runs(0..32, 3);
+    record_runs(0..56, 3);
 }
 
 /// Prints one-block runs in which clients keep running after they were superseded. `cargo xtask trace` replays them in

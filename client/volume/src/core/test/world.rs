@@ -333,9 +333,6 @@ impl World {
         }
         world.at(0, SimEvent::Attach);
         world.at(1, SimEvent::HostStep);
-        if plan.slow_stores {
-            world.slow_down(Position::new(0));
-        }
         if plan.fault_ms > 0 {
             world.at(plan.fault_ms * MS, SimEvent::Fault);
         }

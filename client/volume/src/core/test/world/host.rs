@@ -2,7 +2,7 @@
 
 use super::{HOT, HostCall, MS, SimEvent, World};
 use crate::core::test::store::blocks;
-use crate::core::{Event, HostFault, HostOpKind, OpId};
+use crate::core::{Event, HostFault, HostOpKind, OpId, Position};
 use shardmap::units::{BlockRange, Blocks, Lba};
 
 impl World {
@@ -26,6 +26,9 @@ impl World {
         }
         if ready && !self.detaching {
             self.ops_left -= 1;
+            if self.plan.slow_stores && self.ops_left + 10 == self.plan.host_ops {
+                self.slow_down(Position::new(0));
+            }
             return self.host_call();
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Latency histograms of a volume's host requests, from submission to completion.
+//! Latency histograms of a volume's host requests and of its commands to each store, from submission to completion.
 
 /// The first bucket ends at 2^15 ns, about 33 µs.
 const FIRST_BOUND_LOG2: u32 = 15;
