@@ -161,8 +161,8 @@ fn describe_balance(stores: &[StoreView]) -> String {
         .or_else(|| extremes(stores, "provisioned", |s| Some(s.provisioned_bytes)));
     match uneven {
         Some(extremes) => format!(
-            "nothing more can move: {extremes}; the remaining replicas are too large, have no other suitable \
-             store, or belong to clones or their origins"
+            "nothing more can move: {extremes}; the remaining replicas are too large or have no other suitable \
+             store; a volume and its clones move only together (see `ubsctl volume flatten`)"
         ),
         None => "stores are filled evenly".to_owned(),
     }

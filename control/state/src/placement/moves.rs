@@ -22,7 +22,7 @@ use planner::Planner;
 use s3_replica::S3Plan;
 use shardmap::map::FREE_SLOT;
 use shardmap::units::{Nsid, ReplicaId, StoreId, VolumeId};
-use split::Splitter;
+use split::{Splitter, Unplaced};
 use std::collections::{BTreeMap, BTreeSet};
 use surplus::Surplus;
 use types::MoveReason;
@@ -30,31 +30,54 @@ pub use types::{Move, MoveStatus, PlanInput, Usage};
 pub use unwanted::is_moving;
 use unwanted::{is_unwanted, misplaced};
 
+/// The number of times that a plan is repeated with more replicas split. Their pieces can take the space that another
+/// replica needed, so one repetition is not always enough.
+const REPLANS_MAX: usize = 3;
+
 /// Returns all pending moves, each with its status.
 pub fn moves(state: &State, input: &PlanInput) -> Vec<Move> {
     let stores = state.stores.iter();
     let drained = stores.filter(|(_, s)| state.admin_state_of(s) == AdminState::Draining);
     let drained: BTreeSet<StoreId> = drained.map(|(id, _)| *id).collect();
     let drained = &drained | &input.to_drain;
-    let even = input.rebalance || state.space_limits().even_out;
+    let mut unplaced = Unplaced::new();
+    for _ in 0..REPLANS_MAX {
+        let (moves, to_split) = plan(state, input, &drained, &unplaced);
+        if to_split.is_subset(&unplaced) {
+            return moves;
+        }
+        unplaced.extend(to_split);
+    }
+    plan(state, input, &drained, &unplaced).0
+}
+
+/// Plans the moves, and splits the shard groups in `unplaced`. Also returns the shard groups that have no target in
+/// this plan and could be split.
+fn plan(
+    state: &State,
+    input: &PlanInput,
+    drained: &BTreeSet<StoreId>,
+    unplaced: &Unplaced,
+) -> (Vec<Move>, Unplaced) {
+    let even = input.is_rebalancing(state);
     let gone = &input.lost | &input.full;
     let (mut all, mut yielding) = (Vec::new(), BTreeMap::new());
     let mut spare = Surplus {
         state,
         input,
-        drained: &drained,
-        pieces: Splitter::new(state, &drained),
+        drained,
+        pieces: Splitter::new(state, input, drained, unplaced),
         left: BTreeMap::new(),
     };
     let mut awaited = CloneMoves {
         state,
         input,
-        drained: &drained,
+        drained,
         found: BTreeMap::new(),
     };
     let volumes = state.volumes.iter();
     for (id, volume) in volumes.filter(|(_, v)| v.origin.is_none() && v.phase != Phase::Deleting) {
-        let blocking = creation::blocking_stores(state, input, &drained, volume);
+        let blocking = creation::blocking_stores(state, input, drained, volume);
         if !blocking.is_empty() {
             all.extend(
                 blocking
@@ -66,7 +89,7 @@ pub fn moves(state: &State, input: &PlanInput) -> Vec<Move> {
         let s3 = S3Plan::new(&mut spare, *id, &input.as_requested(*id, volume));
         let mut parts =
             || replicas_to_move(&mut spare, &mut awaited, *id, volume, &s3, even, &gone);
-        if s3.is_empty() && needs_no_move(state, input, &drained, *id, volume) {
+        if s3.is_empty() && needs_no_move(state, input, drained, *id, volume) {
             debug_assert!(parts().is_empty(), "volume {} moves", volume.name);
             continue;
         }
@@ -78,23 +101,26 @@ pub fn moves(state: &State, input: &PlanInput) -> Vec<Move> {
         false => Vec::new(),
     };
     if all.is_empty() && rebalance_moves.is_empty() {
-        return Vec::new();
+        return (Vec::new(), Unplaced::new());
     }
     sort_by_urgency(state, input, &mut all);
-    let mut planner = Planner::new(state, input, &drained, yielding);
+    let mut planner = Planner::new(state, input, drained, yielding);
     let each = |(volume, part)| planner.part(volume, part);
     let mut moves: Vec<Move> = all.into_iter().map(each).collect();
-    moves.extend(
-        rebalance_moves
-            .into_iter()
-            .map(|rebalance_move| planner.rebalance_move(rebalance_move)),
-    );
+    for rebalance_move in rebalance_moves {
+        moves.extend(planner.rebalance_move(rebalance_move));
+    }
     let back: Vec<Move> = moves
         .iter()
         .filter_map(|m| planner.cancel_if_full(m))
         .collect();
     moves.extend(back);
-    moves
+    let mut to_split = planner.unplaced;
+    to_split.retain(|(id, group)| {
+        let volume = input.as_requested(*id, &state.volumes[id]);
+        spare.pieces.can_split(&volume, *group)
+    });
+    (moves, to_split)
 }
 
 /// Stalled volumes go last. Of the others, those that have lost a replica go first, and then small ones, which finish
@@ -207,7 +233,7 @@ fn changed(
     held: &[ReplicaId],
     is_unwanted: impl Fn(ReplicaId) -> bool,
 ) -> Vec<MoveReason> {
-    let mut splitting = spare.pieces.replicas_to_split(volume);
+    let mut splitting = spare.pieces.replicas_to_split(id, volume);
     if volume.map.desired_replicas == 0 && splitting.is_empty() {
         return Vec::new();
     }
@@ -234,7 +260,7 @@ fn changed(
         .clone_of
         .and_then(|origin| spare.state.volumes.get(&origin.volume));
     let left = spare.groups_parent_leaves(volume);
-    let can_be_taken = |shard_group| spare.pieces.can_be_taken(volume, shard_group);
+    let can_be_taken = |shard_group| spare.pieces.can_be_taken(id, volume, shard_group);
     let lacks = volume.missing_groups(
         parent.map(|parent| (parent, &left)),
         &splitting,

@@ -30,13 +30,16 @@ impl Volume {
     }
 
     /// Iterates over a representative sample of the shards in a shard group.
-    fn shards_at(&self, shard_group: ShardGroup) -> impl Iterator<Item = ShardIndex> + '_ {
+    pub(super) fn shards_at(
+        &self,
+        shard_group: ShardGroup,
+    ) -> impl Iterator<Item = ShardIndex> + '_ {
         let round = self.map.period();
         round.filter(move |shard| self.map.holds(shard_group, *shard))
     }
 
     /// Returns whether a shard group belongs to a set of full replicas with the requested stride.
-    fn is_wide_enough(&self, shard_group: ShardGroup) -> bool {
+    pub(super) fn is_wide_enough(&self, shard_group: ShardGroup) -> bool {
         let replica_set = shard_group.replica_set;
         !replica_set.is_s3() && replica_set.stride_factor() == self.map.stride_factor()
     }

@@ -2,11 +2,15 @@
 //!
 //! Used space is evened out first, and provisioned space after it. The second step never makes the used space uneven
 //! again, so the two do not undo each other.
+//!
+//! A clone reads from its parent's slice, so a volume and its clones (its *family*) leave a store together.
 
+use super::clones::clones_at;
 use super::usage::UsageEstimator;
 use super::{PlanInput, is_moving};
-use crate::model::{AdminState, State, Store, Volume};
-use crate::query::{may_move, may_take, replica_bytes};
+use crate::model::{AdminState, Phase, State, Store, Volume};
+use crate::placement::replication::family;
+use crate::query::{conflicting_stores, domain_of, may_move, may_take, replica_bytes};
 use shardmap::map::ShardGroup;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::cmp::Reverse;
@@ -24,13 +28,13 @@ const COMPARED_STORES: usize = 8;
 const PLANNED_MAX: usize = 256;
 const EXAMINED_MAX: usize = 20_000;
 
-/// A rebalancing move of one slice.
+/// A rebalancing move of one slice, which the slices of its clones follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RebalanceMove {
     pub(super) volume: VolumeId,
     pub(super) from: ReplicaId,
+    pub(super) shard_group: ShardGroup,
     pub(super) to: StoreId,
-    pub(super) bytes: u64,
     /// False while one of the stores may not have reported an earlier move yet.
     pub(super) is_certain: bool,
 }
@@ -41,12 +45,14 @@ enum Measure {
     Provisioned,
 }
 
-/// A slice that may move.
+/// A slice that may move. The sizes include the slices of its clones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
     bytes: u64,
     volume: VolumeId,
     used_bytes: u64,
+    replica: ReplicaId,
+    shard_group: ShardGroup,
 }
 
 /// The load of a store when all moves have finished.
@@ -101,9 +107,9 @@ pub(super) fn rebalance_moves(state: &State, input: &PlanInput) -> Vec<Rebalance
     for measure in [Measure::Used, Measure::Provisioned] {
         loads.begin(measure);
         while planned.len() < PLANNED_MAX
-            && let Some((rebalance_move, used_bytes)) = loads.next(measure)
+            && let Some((rebalance_move, candidate)) = loads.next(measure)
         {
-            loads.execute(rebalance_move, used_bytes);
+            loads.execute(rebalance_move, candidate);
             planned.push(rebalance_move);
         }
     }
@@ -146,51 +152,115 @@ impl<'a> Loads<'a> {
             moving: BTreeSet::new(),
             examined: 0,
         };
-        let volumes = state.volumes.values();
-        let cloned: BTreeSet<VolumeId> = volumes.filter_map(|v| Some(v.clone_of?.volume)).collect();
-        for (id, volume) in state.volumes.iter().filter(|(_, v)| v.origin.is_none()) {
-            // Clones and their parents are not rebalanced, because they would have to move together.
-            let alone = volume.clone_of.is_none() && !cloned.contains(id);
-            let is_whole = volume.map.has_one_store_per_group()
-                && volume.leaving.is_empty()
-                && volume.out_of_sync().next().is_none();
-            let can_go = alone && is_whole && may_move(state, *id).is_ok();
-            loads.add(*id, volume, can_go);
+        // A clone that is being deleted does not follow its parent.
+        let is_first = |v: &Volume| v.clone_of.is_none() || v.phase == Phase::Deleting;
+        for (id, volume) in state.volumes.iter() {
+            if volume.origin.is_none() && is_first(volume) {
+                loads.add_family(*id, volume);
+            }
         }
         loads
     }
 
-    /// Adds a volume's slices to the loads. Of two stores in one shard group, only the newer one counts, because it
-    /// stays.
-    fn add(&mut self, id: VolumeId, volume: &Volume, can_go: bool) {
-        let mut parts: Vec<_> = volume.slices_by_slot().collect();
-        parts.sort_unstable_by_key(|(.., nsid)| *nsid);
-        let parts = parts.into_iter();
-        let stay: BTreeMap<ShardGroup, ReplicaId> = parts
-            .map(|(slot, store, _)| (volume.map.group_of_slot(slot), store))
-            .collect();
-        let has_just_arrived =
-            self.input.moved.contains(&id) && !is_moving(volume) && volume.map.replicas() == 1;
-        for (shard_group, store) in stay {
-            if let Some(load) = self.stores.get_mut(&store.real_id()) {
-                let bytes = replica_bytes(self.state.level(), volume, shard_group);
-                let used_bytes = match self.usage_matters {
-                    true => self.held.estimate(volume, shard_group, bytes),
-                    false => 0,
-                };
-                load.provisioned_bytes += bytes;
-                load.used_bytes += used_bytes;
-                load.is_uncertain |= has_just_arrived && self.usage_matters;
-                let part = Candidate {
-                    bytes,
-                    volume: id,
-                    used_bytes,
-                };
-                // An S3 slice holds little data, and only briefly, so moving it would even out nothing.
-                load.parts
-                    .extend((can_go && !shard_group.replica_set.is_s3()).then_some(part));
+    /// Adds the slices of a volume and of its clones to the loads. A clone counts on the store on which the volume
+    /// stays, even if it has not followed yet.
+    fn add_family(&mut self, id: VolumeId, volume: &Volume) {
+        let (state, family) = (self.state, family(self.state, id));
+        let stays = staying_stores(volume);
+        let mut sizes = BTreeMap::<ShardGroup, (u64, u64)>::new();
+        for member in &family {
+            for (shard_group, own) in staying_stores(&state.volumes[member]) {
+                // An S3 slice has no parent. It holds little data, and only briefly, so it is not moved.
+                let shared = stays
+                    .get(&shard_group)
+                    .filter(|_| !shard_group.replica_set.is_s3());
+                let store = shared.unwrap_or(&own).real_id();
+                if let Some((bytes, used_bytes)) = self.add_slice(*member, shard_group, store)
+                    && shared.is_some()
+                {
+                    let sum = sizes.entry(shard_group).or_default();
+                    *sum = (sum.0 + bytes, sum.1 + used_bytes);
+                }
             }
         }
+        if !family.iter().all(|member| self.can_go(*member)) {
+            return;
+        }
+        for (shard_group, (bytes, used_bytes)) in sizes {
+            let replica = stays[&shard_group];
+            let load = self.stores.get_mut(&replica.real_id());
+            load.expect("just added to").parts.push(Candidate {
+                bytes,
+                volume: id,
+                used_bytes,
+                replica,
+                shard_group,
+            });
+        }
+    }
+
+    /// Adds a slice to the load of a store, if the store takes part. Returns its provisioned and its used bytes.
+    fn add_slice(
+        &mut self,
+        id: VolumeId,
+        shard_group: ShardGroup,
+        store: StoreId,
+    ) -> Option<(u64, u64)> {
+        let (volume, load) = (&self.state.volumes[&id], self.stores.get_mut(&store)?);
+        let bytes = replica_bytes(self.state.level(), volume, shard_group);
+        let used_bytes = match self.usage_matters {
+            true => self.held.estimate(volume, shard_group, bytes),
+            false => 0,
+        };
+        let has_just_arrived =
+            self.input.moved.contains(&id) && !is_moving(volume) && volume.map.replicas() == 1;
+        load.provisioned_bytes += bytes;
+        load.used_bytes += used_bytes;
+        load.is_uncertain |= has_just_arrived && self.usage_matters;
+        Some((bytes, used_bytes))
+    }
+
+    /// Returns whether a volume is fully replicated, is not moving, and could finish a move.
+    fn can_go(&self, id: VolumeId) -> bool {
+        let volume = &self.state.volumes[&id];
+        volume.map.has_one_store_per_group()
+            && volume.leaving.is_empty()
+            && volume.out_of_sync().next().is_none()
+            && !self.input.stranded.contains(&id)
+            && may_move(self.state, id).is_ok()
+    }
+
+    /// Returns the volumes that move with a candidate, including its own.
+    fn members(&self, part: Candidate) -> Vec<VolumeId> {
+        let mut members = clones_at(self.state, part.volume, part.shard_group, part.replica);
+        members.push(part.volume);
+        members
+    }
+
+    /// Estimates the space that a candidate needs on its target.
+    fn held_bytes(&self, part: Candidate) -> u64 {
+        let of_member = |id| {
+            let volume = &self.state.volumes[&id];
+            let bytes = replica_bytes(self.state.level(), volume, part.shard_group);
+            self.held.estimate(volume, part.shard_group, bytes)
+        };
+        self.members(part).into_iter().map(of_member).sum()
+    }
+
+    /// Returns whether a store suits a candidate and all its clones, each of which may have its own S3 replica.
+    fn suits(&self, part: Candidate, to: StoreId) -> bool {
+        let state = self.state;
+        let suits_member = |id| {
+            let member = &state.volumes[&id];
+            let domain = |store| domain_of(state, state.domain_of(member)?, store);
+            let mut others = conflicting_stores(member, part.shard_group, &[]);
+            !self.input.too_small.contains(&(id, to))
+                && !others.any(|s| member.map.is_s3_store(s) && domain(s.real_id()) == domain(to))
+        };
+        let volume = &state.volumes[&part.volume];
+        volume.aliases_on(to).next().is_none()
+            && may_take(state, volume, part.shard_group, &[part.replica], to).is_ok()
+            && self.members(part).into_iter().all(suits_member)
     }
 
     fn begin(&mut self, measure: Measure) {
@@ -203,8 +273,8 @@ impl<'a> Loads<'a> {
         }
     }
 
-    /// Returns the next move, and the used bytes that it moves.
-    fn next(&mut self, measure: Measure) -> Option<(RebalanceMove, u64)> {
+    /// Returns the next move, and the slices that it moves.
+    fn next(&mut self, measure: Measure) -> Option<(RebalanceMove, Candidate)> {
         let mut by_load: Vec<StoreId> = self.stores.keys().copied().collect();
         by_load.sort_by_cached_key(|store| (self.stores[store].share(measure), *store));
         let emptiest: Vec<StoreId> = by_load.iter().take(COMPARED_STORES).copied().collect();
@@ -228,7 +298,7 @@ impl<'a> Loads<'a> {
         from: StoreId,
         to: StoreId,
         measure: Measure,
-    ) -> Option<(RebalanceMove, u64)> {
+    ) -> Option<(RebalanceMove, Candidate)> {
         let (source, target) = (&self.stores[&from], &self.stores[&to]);
         let used_range = self.used_range();
         for candidate in &source.parts {
@@ -236,31 +306,19 @@ impl<'a> Loads<'a> {
                 return None;
             }
             self.examined += 1;
-            let (id, bytes) = (candidate.volume, candidate.bytes);
-            let volume = &self.state.volumes[&id];
-            let part = volume
-                .aliases_on(from)
-                .find(|part| !volume.map.is_s3_store(*part));
-            let shard_group = part.and_then(|part| volume.map.group_of_store(part));
-            let Some((part, shard_group)) = part.zip(shard_group) else {
-                continue;
-            };
-            if !self.moving.contains(&id)
-                && !self.input.too_small.contains(&(id, to))
-                && volume.aliases_on(to).next().is_none()
+            if !self.moving.contains(&candidate.volume)
                 && is_improvement(measure, (source, target), *candidate, used_range)
-                && target.has_capacity(bytes, self.held.estimate(volume, shard_group, bytes))
-                && may_take(self.state, volume, shard_group, &[part], to).is_ok()
+                && self.suits(*candidate, to)
+                && target.has_capacity(candidate.bytes, self.held_bytes(*candidate))
             {
-                let is_certain = !source.is_uncertain && !target.is_uncertain;
                 let rebalance_move = RebalanceMove {
-                    volume: id,
-                    from: part,
+                    volume: candidate.volume,
+                    from: candidate.replica,
+                    shard_group: candidate.shard_group,
                     to,
-                    bytes,
-                    is_certain,
+                    is_certain: !source.is_uncertain && !target.is_uncertain,
                 };
-                return Some((rebalance_move, candidate.used_bytes));
+                return Some((rebalance_move, *candidate));
             }
         }
         None
@@ -272,32 +330,33 @@ impl<'a> Loads<'a> {
         (shares().min().unwrap_or(0), shares().max().unwrap_or(0))
     }
 
-    fn execute(&mut self, rebalance_move: RebalanceMove, used_bytes: u64) {
+    fn execute(&mut self, rebalance_move: RebalanceMove, part: Candidate) {
         self.moving.insert(rebalance_move.volume);
         let source = self
             .stores
             .get_mut(&rebalance_move.from.real_id())
             .expect("the source has a load");
-        source.provisioned_bytes -= rebalance_move.bytes;
-        source.used_bytes -= used_bytes;
+        source.provisioned_bytes -= part.bytes;
+        source.used_bytes -= part.used_bytes;
         source.is_uncertain |= !rebalance_move.is_certain;
-        let volume = &self.state.volumes[&rebalance_move.volume];
-        let shard_group = volume
-            .map
-            .group_of_store(rebalance_move.from)
-            .expect("the store has a replica slot");
-        let held_bytes = self
-            .held
-            .estimate(volume, shard_group, rebalance_move.bytes);
+        let held_bytes = self.held_bytes(part);
         let target = self
             .stores
             .get_mut(&rebalance_move.to)
             .expect("the target has a load");
-        target.provisioned_bytes += rebalance_move.bytes;
-        target.used_bytes += used_bytes;
+        target.provisioned_bytes += part.bytes;
+        target.used_bytes += part.used_bytes;
         target.free_bytes = target.free_bytes.saturating_sub(held_bytes);
         target.is_uncertain |= !rebalance_move.is_certain;
     }
+}
+
+/// Returns the store of each shard group of a volume. Of two stores in one group, the newer one stays.
+fn staying_stores(volume: &Volume) -> BTreeMap<ShardGroup, ReplicaId> {
+    let mut parts: Vec<_> = volume.slices_by_slot().collect();
+    parts.sort_unstable_by_key(|(.., nsid)| *nsid);
+    let with_group = |(slot, store, _)| (volume.map.group_of_slot(slot), store);
+    parts.into_iter().map(with_group).collect()
 }
 
 /// Returns whether moving a slice makes two stores more even. `least` and `most` are the extreme shares of used space.

@@ -5,6 +5,7 @@ use super::capacity::{Capacity, Need, no_capacity_for_clone, no_target};
 use super::clones::{clones_at, gathering_disk, split_clones, target_of_clones};
 use super::creation::{Substitute, has_failed, should_start_without, substitutes};
 use super::s3_replica::would_join_both_kinds;
+use super::split::Unplaced;
 use super::usage::UsageEstimator;
 use super::{Move, MoveReason, MoveStatus, PlanInput, is_moving, is_unwanted, misplaced};
 use crate::indexes::SliceKey;
@@ -41,6 +42,7 @@ pub(super) struct Planner<'a> {
     placed: BTreeMap<VolumeId, Vec<(ShardGroup, StoreId)>>,
     /// The surplus full replicas of each volume, whose failure domains its S3 slices may use.
     yielding: BTreeMap<VolumeId, Vec<ReplicaId>>,
+    pub(super) unplaced: Unplaced,
 }
 
 impl<'a> Planner<'a> {
@@ -71,6 +73,7 @@ impl<'a> Planner<'a> {
             domains: BTreeMap::new(),
             placed: BTreeMap::new(),
             yielding,
+            unplaced: Unplaced::new(),
         };
         planner.count_running_moves();
         planner
@@ -358,7 +361,7 @@ impl<'a> Planner<'a> {
                 }
             };
         }
-        self.plan_target(id, from, shard_group, &gone)
+        self.plan_target(id, from, from, shard_group, &gone)
     }
 
     /// Returns the volume that determines the store of a clone's shard group. An S3 slice has no parent.
@@ -434,7 +437,7 @@ impl<'a> Planner<'a> {
             return MoveStatus::Waits;
         }
         let Some(parent) = self.parent_to_follow(volume, shard_group) else {
-            return self.plan_target(id, from, shard_group, &[]);
+            return self.plan_target(id, from, piece_of, shard_group, &[]);
         };
         if piece_of == FREE_SLOT
             && self.input.replication.is_none()
@@ -497,12 +500,14 @@ impl<'a> Planner<'a> {
         self.begin(from, to, clone)
     }
 
-    /// Chooses a target for a replica, ignoring the volume's replicas on the stores in `gone`. The target must also
-    /// have capacity for the clones that follow.
+    /// Chooses a target for a replica that is copied from `from`, ignoring the volume's replicas on the stores in
+    /// `gone`. The target must also have capacity for the clones that follow from `replaced`, which is [`FREE_SLOT`]
+    /// for an additional replica.
     fn plan_target(
         &mut self,
         id: VolumeId,
         from: ReplicaId,
+        replaced: ReplicaId,
         shard_group: ShardGroup,
         gone: &[ReplicaId],
     ) -> MoveStatus {
@@ -513,13 +518,16 @@ impl<'a> Planner<'a> {
         {
             return MoveStatus::Stuck(refusal);
         }
-        let leaves = (!gone.is_empty()).then_some(from);
-        let clones = leaves.map_or_else(Vec::new, |from| clones_at(state, id, shard_group, from));
+        let whole = volume.map.group_of_store(replaced);
+        let clones = whole.map_or_else(Vec::new, |whole| clones_at(state, id, whole, replaced));
         let clones = clones.iter().map(|clone| &state.volumes[clone]);
         let own = self.need(volume, shard_group);
         let all = own + clones.map(|clone| self.need(clone, shard_group)).sum();
-        match self.choose_target(id, from, shard_group, gone, own, all) {
-            Err(refusal) => MoveStatus::Stuck(refusal),
+        match self.choose_target(id, replaced, shard_group, gone, own, all) {
+            Err(refusal) => {
+                self.unplaced.insert((id, shard_group));
+                MoveStatus::Stuck(refusal)
+            }
             Ok((_, false)) => MoveStatus::Waits,
             Ok(_) if next_free_slot(state, id, shard_group).is_none() => {
                 MoveStatus::Stuck(no_free_slot(volume))
@@ -652,20 +660,21 @@ impl<'a> Planner<'a> {
         parts
     }
 
-    pub(super) fn rebalance_move(&mut self, rebalance_move: RebalanceMove) -> Move {
+    /// Returns the move of a volume for a rebalance, and then those of its clones, which wait for it.
+    pub(super) fn rebalance_move(&mut self, rebalance_move: RebalanceMove) -> Vec<Move> {
         let RebalanceMove {
             volume,
             from,
+            shard_group,
             to,
-            bytes,
             is_certain,
         } = rebalance_move;
-        let record = &self.state.volumes[&volume];
-        let shard_group = record
-            .map
-            .group_of_store(from)
-            .expect("the store has a replica slot");
-        let need = self.need(record, shard_group);
+        let state = self.state;
+        let record = &state.volumes[&volume];
+        let mut family = vec![volume];
+        family.extend(clones_at(state, volume, shard_group, from));
+        let members = family.iter().map(|id| &state.volumes[id]);
+        let need = members.map(|member| self.need(member, shard_group)).sum();
         let capacity = self.capacity_of(to);
         let takes = capacity.is_some_and(|capacity| {
             let takes = capacity.receiving < CONCURRENT_MOVES_MAX && capacity.has(need);
@@ -679,14 +688,19 @@ impl<'a> Planner<'a> {
             true => self.begin(from, to.first_replica(), record),
             false => MoveStatus::Waits,
         };
-        Move {
-            volume,
-            from,
-            shard_group,
-            is_piece: false,
-            bytes,
-            step,
-        }
+        let steps = std::iter::once(step).chain(std::iter::repeat(MoveStatus::Waits));
+        let move_of = |(volume, step)| {
+            let member = &state.volumes[&volume];
+            Move {
+                volume,
+                from: record.alias_in(from, member).expect("it is on that store"),
+                shard_group,
+                is_piece: false,
+                bytes: replica_bytes(state.level(), member, shard_group),
+                step,
+            }
+        };
+        family.into_iter().zip(steps).map(move_of).collect()
     }
 
     /// Begins a move if the source is not too busy. An out-of-sync source is not read, so only the target's load counts

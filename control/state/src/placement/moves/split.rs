@@ -2,54 +2,83 @@
 //!
 //! Consider a volume with three replicas that is spread over all five servers. Every server shares some shards with
 //! every other, so none can replace another. Yet each single shard has two servers without a replica of it.
+//! With six servers one store could take all the shards, and the replica is split if that store is offline or full.
 //!
 //! The numbered rules are in `docs/internals/replication-moves.md`.
 
+use super::PlanInput;
 use crate::model::{AdminState, Domain, State, Volume};
-use crate::query::{conflicting_stores, domain_of, successor};
+use crate::query::{conflicting_stores, domain_of, next_free_slot, successor};
 use shardmap::map::ShardGroup;
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{ReplicaId, StoreId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The shard groups for which the planner has found no target.
+pub(super) type Unplaced = BTreeSet<(VolumeId, ShardGroup)>;
 
 pub(super) struct Splitter<'a> {
     state: &'a State,
+    input: &'a PlanInput,
     drained: &'a BTreeSet<StoreId>,
+    unplaced: &'a Unplaced,
     /// Caches the failure domains that accept new slices, for each kind of failure domain.
     domains: BTreeMap<&'a Domain, BTreeSet<String>>,
 }
 
 impl<'a> Splitter<'a> {
-    pub(super) const fn new(state: &'a State, drained: &'a BTreeSet<StoreId>) -> Self {
+    pub(super) const fn new(
+        state: &'a State,
+        input: &'a PlanInput,
+        drained: &'a BTreeSet<StoreId>,
+        unplaced: &'a Unplaced,
+    ) -> Self {
         Self {
             state,
+            input,
             drained,
+            unplaced,
             domains: BTreeMap::new(),
         }
     }
 
-    /// Returns the draining stores of a volume whose shards must be split among several others. An in-sync store of a
-    /// clone waits until the parent is about to leave it.
-    pub(super) fn replicas_to_split(&mut self, volume: &Volume) -> Vec<ReplicaId> {
-        let drained = self.drained;
-        let is_drained = |store: &ReplicaId| drained.contains(&store.real_id());
+    /// Returns the draining stores of a volume whose shards must be split among several others, and their replacements
+    /// that cannot finish. An in-sync store of a clone waits until the parent is about to leave it.
+    pub(super) fn replicas_to_split(&mut self, id: VolumeId, volume: &Volume) -> Vec<ReplicaId> {
         let must_split = |(slot, from): &(u16, ReplicaId)| {
-            is_drained(from)
+            self.must_leave(volume, *from)
                 && !volume.leaving.contains(from)
                 && !volume.joining.contains(from)
                 && (volume.clone_of.is_none() || !volume.isr.contains(from))
-                && successor(volume, *from).is_none_or(|replacement| is_drained(&replacement))
-                && !self.can_be_taken(volume, volume.map.group_of_slot(*slot))
+                && successor(volume, *from).is_none_or(|other| self.must_leave(volume, other))
+                && !self.can_be_taken(id, volume, volume.map.group_of_slot(*slot))
         };
         let splitting = volume.map.full_slots().filter(must_split);
         splitting.map(|(_, store)| store).collect()
     }
 
+    /// Returns whether a store is draining, or was to replace a draining store and is lost or full. A move from an
+    /// in-sync store to a full one does not count, because the planner cancels it first to free the space.
+    fn must_leave(&self, volume: &Volume, store: ReplicaId) -> bool {
+        let (input, disk) = (self.input, store.real_id());
+        let cannot_replace = |source: ReplicaId| {
+            let is_full = input.full.contains(&disk) && !volume.isr.contains(&source);
+            self.drained.contains(&source.real_id()) && (is_full || input.lost.contains(&disk))
+        };
+        self.drained.contains(&disk)
+            || !volume.isr.contains(&store) && successor(volume, store).is_some_and(cannot_replace)
+    }
+
     /// Returns whether a single store may hold a shard group. A clone can have the group only where its parent has it,
     /// and does not wait for that if the parent also has these shards in other groups.
-    pub(super) fn can_be_taken(&mut self, volume: &Volume, shard_group: ShardGroup) -> bool {
+    pub(super) fn can_be_taken(
+        &mut self,
+        id: VolumeId,
+        volume: &Volume,
+        shard_group: ShardGroup,
+    ) -> bool {
         let Some(origin) = volume.clone_of else {
-            return !self.needs_split(volume, shard_group);
+            return !self.needs_split(id, volume, shard_group);
         };
         let parent = self.state.volumes.get(&origin.volume);
         parent.is_none_or(|parent| {
@@ -58,31 +87,66 @@ impl<'a> Splitter<'a> {
         })
     }
 
-    /// Returns whether every failure domain already has some shards of the group, although there are enough domains for
-    /// the replicas of each shard.
-    fn needs_split(&mut self, volume: &Volume, shard_group: ShardGroup) -> bool {
+    /// Returns whether a shard group must be split: every failure domain already has some of its shards, or the planner
+    /// has found no target in the other domains. A split that has begun continues, so that a target which comes and
+    /// goes cannot restart the copy forever.
+    fn needs_split(&mut self, id: VolumeId, volume: &Volume, shard_group: ShardGroup) -> bool {
         let (state, drained) = (self.state, self.drained);
-        let has_pieces =
-            shard_group.replica_set == ReplicaSet::FIRST && volume.map.stride_factor() == 1;
-        let rule = state.domain_of(volume);
-        let Some(rule) = rule.filter(|_| has_pieces) else {
+        let Some((rule, taken)) = self.domains_for_pieces(volume, shard_group) else {
             return false;
         };
-        let domain = |store: StoreId| {
-            let is_there = !drained.contains(&store);
-            domain_of(state, rule, store).filter(|_| is_there)
-        };
         let all = self.domains.entry(rule).or_insert_with(|| {
-            let stores = state.stores.iter();
+            let stores = state.stores.iter().filter(|(id, _)| !drained.contains(id));
             let active = stores.filter(|(_, s)| state.admin_state_of(s) == AdminState::Active);
-            active.filter_map(|(id, _)| domain(*id)).collect()
+            active
+                .filter_map(|(id, _)| domain_of(state, rule, *id))
+                .collect()
         });
-        let taken: BTreeSet<String> = conflicting_stores(volume, shard_group, &[])
-            .filter_map(|replica| domain(replica.real_id()))
+        let is_wanted = self.unplaced.contains(&(id, shard_group))
+            || pieces(volume, shard_group).any(|(_, exists)| exists);
+        let has_slot = |(piece, exists)| exists || next_free_slot(state, id, piece).is_some();
+        all.is_subset(&taken) || is_wanted && pieces(volume, shard_group).all(has_slot)
+    }
+
+    /// Returns whether the pieces of a shard group could use failure domains that the whole group cannot.
+    pub(super) fn can_split(&self, volume: &Volume, shard_group: ShardGroup) -> bool {
+        self.domains_for_pieces(volume, shard_group).is_some()
+    }
+
+    /// Returns the volume's kind of failure domain and the domains that have some shards of the group, if these are
+    /// enough for the replicas of each shard.
+    fn domains_for_pieces(
+        &self,
+        volume: &Volume,
+        shard_group: ShardGroup,
+    ) -> Option<(&'a Domain, BTreeSet<String>)> {
+        let has_pieces =
+            shard_group.replica_set == ReplicaSet::FIRST && volume.map.stride_factor() == 1;
+        let rule = self.state.domain_of(volume).filter(|_| has_pieces)?;
+        let own: Vec<ReplicaId> = volume.map.stores_of_group(shard_group).collect();
+        let taken: BTreeSet<String> = conflicting_stores(volume, shard_group, &own)
+            .filter(|replica| !self.drained.contains(&replica.real_id()))
+            .filter_map(|replica| domain_of(self.state, rule, replica.real_id()))
             .collect();
         let has_s3 =
             volume.wanted_s3_replica().is_some() && volume.map.s3_stores().next().is_some();
-        taken.len() >= usize::from(volume.map.replicas()) + usize::from(has_s3)
-            && all.is_subset(&taken)
+        let needed = usize::from(volume.map.replicas()) + usize::from(has_s3);
+        (taken.len() >= needed).then_some((rule, taken))
     }
+}
+
+/// Iterates over the pieces of a shard group. Each item is a group with the position of the piece, and whether the
+/// piece exists: its shard has enough other replicas, including one in an additional replica set.
+fn pieces(volume: &Volume, whole: ShardGroup) -> impl Iterator<Item = (ShardGroup, bool)> {
+    let map = &volume.map;
+    volume.shards_at(whole).map(move |shard| {
+        let counts = |other: &ShardGroup| {
+            *other != whole && volume.is_wide_enough(*other) && !volume.is_group_leaving(*other)
+        };
+        let others = || map.groups_of_shard(shard).filter(counts);
+        let exists = others().count() >= usize::from(map.replicas())
+            && others().any(|other| other.replica_set != ReplicaSet::FIRST);
+        let position = u16::try_from(shard.0 % u32::from(map.stride())).expect("below the stride");
+        (ShardGroup { position, ..whole }, exists)
+    })
 }

@@ -60,7 +60,7 @@ impl Surplus<'_> {
         if all.iter().any(is_left) {
             all.retain(is_left);
         }
-        let splitting = self.pieces.replicas_to_split(volume);
+        let splitting = self.pieces.replicas_to_split(id, volume);
         volume.spared(
             all.into_iter().map(|(_, store)| store),
             &splitting,

@@ -141,6 +141,11 @@ pub struct PlanInput {
 }
 
 impl PlanInput {
+    /// Returns whether a rebalance is in progress, or is part of the dry run.
+    pub(super) fn is_rebalancing(&self, state: &State) -> bool {
+        self.rebalance || state.space_limits().even_out
+    }
+
     /// Returns the failure domain to enforce for a volume, if its replication was changed after its creation.
     pub(super) fn domain_of(&self, state: &State, id: VolumeId, volume: &Volume) -> Option<Domain> {
         if let Some(replication) = self.replication.as_ref().filter(|c| c.volume == id) {

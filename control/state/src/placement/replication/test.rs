@@ -320,8 +320,10 @@ fn replicas_move_until_they_are_in_different_failure_domains() {
 
 mod capacity;
 mod random_runs;
+mod rebalance;
 mod split;
 mod stride;
+mod unusable_targets;
 
 #[test]
 fn invalid_replica_counts_are_refused() {

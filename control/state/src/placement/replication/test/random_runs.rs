@@ -2,12 +2,15 @@
 //! during moves. Whenever no move can proceed the plan must give a reason, and with enough servers every volume must
 //! reach its requested placement.
 
-use super::{change, cloned_as, lab, remove_dropped_slices};
+use super::{change, cloned_as, lab, lab_of, remove_dropped_slices};
 use crate::fixtures::s3_replica::BUCKET;
 use crate::placement::moves::{Move, MoveStatus, PlanInput, moves};
 use crate::query::{is_beside_s3_slice, successor};
 use crate::test::{TestCluster, VOL, requests, server, store, volume};
-use crate::{AdminState, Command, Domain, NewVolume, Origin, Reply, Volume, VolumeChange};
+use crate::{
+    AdminState, Command, Domain, NewSpaceLimits, NewStore, NewVolume, Origin, Reply, Volume,
+    VolumeChange,
+};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use shardmap::level::Level;
@@ -39,6 +42,8 @@ enum Operation {
     Flatten(usize),
     /// Request this many full replicas, with or without an S3 replica.
     S3Replica(usize, u8, bool),
+    /// Start or stop a rebalance.
+    Rebalance(bool),
 }
 
 fn any_operation() -> impl Strategy<Value = Operation> {
@@ -65,6 +70,10 @@ fn any_operation_with_s3() -> impl Strategy<Value = Operation> {
 
 fn any_operation_with_flatten() -> impl Strategy<Value = Operation> {
     prop_oneof![12 => any_operation(), 1 => (0..60usize).prop_map(Operation::Flatten)]
+}
+
+fn any_operation_with_rebalance() -> impl Strategy<Value = Operation> {
+    prop_oneof![6 => any_operation(), 1 => prop::bool::weighted(0.7).prop_map(Operation::Rebalance)]
 }
 
 /// An action that the leader or a holder can take next.
@@ -101,6 +110,12 @@ impl Model {
             }
             Operation::Lose(at) => self.lose(self.store_at(at)),
             Operation::Add => self.add(),
+            Operation::Rebalance(is_on) => {
+                self.it.run(Command::SetSpaceLimits(NewSpaceLimits {
+                    even_out: Some(is_on),
+                    ..NewSpaceLimits::default()
+                }));
+            }
             Operation::Replicas(at, replicas) => {
                 let volume = self.volume_at(at);
                 self.it.run(change(volume, replicas, Domain::Server));
@@ -559,6 +574,25 @@ proptest! {
     ) {
         let mut years = Model::new(servers, replicas);
         years.perform(&Operation::Clone(0));
+        history.iter().for_each(|operation| years.perform(operation));
+        years.end();
+    }
+
+    #[test]
+    fn no_history_with_rebalances_ends_in_waiting(
+        replicas in 2..=REPLICAS_MAX,
+        history in prop::collection::vec(any_operation_with_rebalance(), 1..12),
+    ) {
+        let mut it = lab_of(3, NewVolume { replicas, size_bytes: 8 << 30, ..volume("v") });
+        cloned_as(&mut it, &[]);
+        let mut years = Model { it, lost: BTreeSet::new() };
+        years.perform(&Operation::Clone(0));
+        // Of two stores with the same slices, the larger one is emptier.
+        years.it.run(server(4));
+        let Command::RegisterStore(new) = store(4, 4) else { unreachable!() };
+        years.it.run(Command::RegisterStore(NewStore { size_bytes: 256 << 30, ..new }));
+        years.perform(&Operation::Rebalance(true));
+        prop_assert!(years.work(0), "the rebalance begins");
         history.iter().for_each(|operation| years.perform(operation));
         years.end();
     }
