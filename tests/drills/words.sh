@@ -6,7 +6,7 @@ set -eu
 work=${DRILL_DIR:?run tests/drills/run.sh}
 pages=${DRILL_PAGES:-docs/operating}
 dir=$work/cluster
-machine= load= gap=0 copies=3
+machine= load= gap=0 copies=3 disks=1
 
 say() { printf '\n== %s\n' "$*"; }
 now() { cut -d. -f1 /proc/uptime; }
@@ -74,13 +74,13 @@ trap 'exit 130' INT TERM
 has_ublk() { [ -c /dev/ublk-control ]; }
 
 # begin SERVERS [OPTION...]: starts a cluster and a load on a new volume, by default with three replicas on three
-# servers.
+# servers. Each server has $disks stores.
 begin() {
     _servers=$1
     shift
     [ $# -gt 0 ] || set -- --stride 3
     has_ublk && _clientd= || _clientd=--no-clientd
-    ubsctl dev up --dir "$dir" --storageds "$_servers" --store-bytes 512MiB --timeout 300 $_clientd
+    ubsctl dev up --dir "$dir" --storageds "$_servers" --stores "$disks" --store-bytes 512MiB --timeout 300 $_clientd
     UBS_METAD=$(sed -n 's/^address = "\(.*\)"/\1/p' "$dir/metad1.toml" | paste -s -d, -)
     export UBS_METAD
     ubsctl volume create data --size 128MiB "$@" --wait
@@ -137,6 +137,6 @@ end() {
 }
 in_sync() { [ "$(ubsctl volume show data -o json | grep -c '"inSync": true')" -ge "$1" ]; }
 
-# store_of SERVER: prints the name of the server's store, as `ubsctl store ls` shows it.
+# store_of SERVER: prints the names of the server's stores, as `ubsctl store ls` shows them.
 store_of() { ubsctl store ls --no-headers | awk -v server="$1" '$2 ~ server {print $1}'; }
 store_is() { ubsctl store ls --no-headers | grep -q "^$1 .* $2\( \|$\)"; }

@@ -97,7 +97,7 @@ impl fmt::Display for Cause {
             Self::FailedOnHost => "it has failed on its host",
             Self::StalledOnHost => "IO is stalled on its host",
             Self::GrowthBlocked => {
-                "a replica is offline, and the volume cannot finish growing without it"
+                "a replica is offline, and the volume has not finished growing"
             }
             Self::ReplicasMissing => "a replica is offline or out of sync",
             Self::S3ReplicaProblem => "the gateway of its S3 replica reports a problem",
@@ -210,10 +210,20 @@ pub fn verification_failure(volume: &VolumeView) -> Option<&str> {
     (is_current && has_failed).then_some(report.note.as_str())
 }
 
-/// The slices that must still grow, and whose stores do not answer.
+/// The slices that a growth waits for. Out-of-sync slices count only if it has not finished with the in-sync ones: a new
+/// shard may need them, or the cluster is below level 14.
+pub fn awaited_by_growth(volume: &VolumeView) -> impl Iterator<Item = &SliceView> {
+    let smaller = volume
+        .slices
+        .iter()
+        .filter(|s| s.size_blocks < volume.growing_to);
+    let awaits_in_sync = smaller.clone().any(|s| s.in_sync);
+    smaller.filter(move |s| s.in_sync || !awaits_in_sync)
+}
+
+/// The slices that a growth waits for, and whose stores do not answer.
 pub fn blocking_growth(volume: &VolumeView) -> impl Iterator<Item = &SliceView> {
-    let slices = volume.slices.iter();
-    slices.filter(|s| s.size_blocks < volume.growing_to && s.liveness >= Liveness::Suspect)
+    awaited_by_growth(volume).filter(|s| s.liveness >= Liveness::Suspect)
 }
 
 fn degraded_cause(volume: &VolumeView, available: u8, possible: u8) -> Option<Cause> {

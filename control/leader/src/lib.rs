@@ -20,6 +20,7 @@
 //! For a store that is slow, `slow_time.rs` measures and `slow_stores.rs` decides.
 
 pub mod access;
+mod blocked_growth;
 mod command_admission;
 pub mod data_path;
 mod events;
@@ -54,6 +55,7 @@ pub use pagination::Page;
 pub use periodic_duties::Outcome;
 pub use upgrade::Program;
 
+use blocked_growth::GrowthAttempts;
 use control_api::Report;
 use control_state::{Refusal, State};
 use events::Event;
@@ -109,6 +111,7 @@ pub struct Leader {
     schedule: DutySchedule,
     members: Members,
     expiry_guard: ExpiryGuard,
+    growth_attempts: GrowthAttempts,
     /// The driver takes these after every call, so they do not accumulate.
     events: Vec<Event>,
 }
@@ -131,6 +134,7 @@ impl Leader {
         Self {
             health,
             schedule: DutySchedule::new(now),
+            growth_attempts: GrowthAttempts::default(),
             members,
             expiry_guard: ExpiryGuard::default(),
             events: Vec::new(),

@@ -6,6 +6,7 @@
 use crate::LeaderView;
 use control_api::{Liveness, Reporter, StoreHealth, VerificationBlockers};
 use control_state::{Command, HostId, Refusal, RefusalCode, Volume};
+use shardmap::map::VolumeMap;
 use shardmap::units::{ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
@@ -90,16 +91,14 @@ impl LeaderView<'_> {
     /// Returns the stores that an offline resilver of this volume does not wait for: those that are being replaced, and
     /// unreachable ones that the volume is leaving anyway. A replaced store that keeps returning for a moment is not
     /// awaited either, because every attempt might coincide with such a moment. It stays in sync if it answers.
+    /// The same applies to offline stores that keep the volume from growing.
     pub(crate) fn stores_not_awaited(&self, id: VolumeId) -> BTreeSet<StoreId> {
-        let leaving = self
-            .state
-            .volumes
-            .get(&id)
-            .into_iter()
-            .flat_map(|v| &v.leaving);
+        let volume = self.state.volumes.get(&id);
+        let leaving = volume.iter().flat_map(|v| &v.leaving);
         let unreachable = leaving.filter(|store| !self.is_available(**store));
         unreachable
             .map(|store| store.real_id())
+            .chain(volume.iter().flat_map(|v| self.stores_to_grow_without(v)))
             .chain(self.stores_to_replace())
             .chain(self.health.outages.unstable())
             .collect()
@@ -108,7 +107,13 @@ impl LeaderView<'_> {
     /// Returns whether a snapshot is pending and the in-sync stores that report meet the volume's minimum in every
     /// shard. The storaged makes the actual decision, from the stores that answer it (rule H3).
     fn can_snapshot_degraded(&self, volume: &Volume) -> bool {
-        let map = &volume.map;
+        volume.verified
+            && volume.has_unfinished_snapshot()
+            && self.has_minimum_online(volume, &volume.map)
+    }
+
+    /// Returns whether the in-sync stores that report meet the volume's minimum in every shard of `map`.
+    pub(crate) fn has_minimum_online(&self, volume: &Volume, map: &VolumeMap) -> bool {
         let reports = |store: ReplicaId| volume.isr.contains(&store) && self.is_available(store);
         let has_minimum = |shard| {
             let replicas = map.usable_replicas(shard, |shard_group| {
@@ -116,9 +121,7 @@ impl LeaderView<'_> {
             });
             replicas >= usize::from(volume.min_in_sync.max(1))
         };
-        volume.verified
-            && volume.has_unfinished_snapshot()
-            && map.existing_period().all(has_minimum)
+        map.existing_period().all(has_minimum)
     }
 
     /// Returns the refusal for a target store that has not created its slice yet.
@@ -223,7 +226,7 @@ impl LeaderView<'_> {
     }
 
     /// Returns the first server that reports and has an in-sync store of the volume. Gateways come last.
-    fn next_resilver_server(&self, volume: &Volume) -> Option<ServerId> {
+    pub(crate) fn next_resilver_server(&self, volume: &Volume) -> Option<ServerId> {
         let (gateways, full): (Vec<&ReplicaId>, Vec<_>) =
             volume.isr.iter().partition(|s| volume.map.is_s3_store(**s));
         let stores = full.into_iter().chain(gateways);

@@ -3,7 +3,7 @@
 //! Most duties scan all volumes, and the leader has one thread. Each tick therefore runs one duty only, and the driver
 //! serves clients between two ticks.
 
-use crate::{Leader, Time, slow_stores, store_replacement};
+use crate::{Leader, LeaderView, Time, slow_stores, store_replacement};
 use control_state::{Command, State};
 use shardmap::units::Moment;
 
@@ -18,6 +18,7 @@ const QUICK_PLAN_NS: u64 = 20_000_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Duty {
     ReassignResilvers,
+    UnblockGrowth,
     ExpireTrash,
     DropRetainedSnapshots,
     EndMaintenanceMode,
@@ -30,6 +31,7 @@ enum Duty {
 
 const ROUND: &[Duty] = &[
     Duty::ReassignResilvers,
+    Duty::UnblockGrowth,
     Duty::ExpireTrash,
     Duty::DropRetainedSnapshots,
     Duty::EndMaintenanceMode,
@@ -148,6 +150,11 @@ impl Leader {
         let Time { now, unix_ms } = time;
         match duty {
             Duty::ReassignResilvers => self.view(state, now).reassign_resilvers(),
+            Duty::UnblockGrowth => {
+                let health = &self.health;
+                self.growth_attempts
+                    .start_due(LeaderView { state, health, now })
+            }
             Duty::ExpireTrash => {
                 let mut commands = self.view(state, now).expire_trash(unix_ms);
                 self.expiry_guard.filter(state, now, &mut commands);

@@ -165,7 +165,7 @@ fn choose_in_sync<'a>(
     missing_shard(&chosen).map_or(Ok((chosen, needed)), Err)
 }
 
-/// A volume gets a new size only after all its slices have grown, so no data lies beyond the smallest one (rule T12).
+/// A volume grows only after its in-sync slices have, so no data lies beyond the smallest of them (rule T12).
 fn smallest_size(slices: &[Found<'_>]) -> u64 {
     let sizes = slices.iter().map(|found| found.slice.size_blocks);
     sizes.min().unwrap_or(0)

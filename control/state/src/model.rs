@@ -292,7 +292,8 @@ pub struct Slice {
     pub position: u16,
     /// The provisioned size: the number of bytes that the slice can grow to.
     pub provisioned_bytes: u64,
-    /// The slice exists: its storaged confirmed it, or a holder added it to the in-sync set.
+    /// The slice exists: its storaged confirmed it, or a holder added it to the in-sync set. A slice that has missed a
+    /// growth must be confirmed again.
     pub confirmed: bool,
     /// The volume size that the slice covers, in blocks, as last reported by its storaged.
     pub size_blocks: u64,

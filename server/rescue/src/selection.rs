@@ -204,7 +204,7 @@ impl Selection {
             let has_checksums = (r.has_checksums, slice.clean);
             Reverse((version(r), has_all_blocks(r), age, has_checksums))
         });
-        // A volume gets a new size only after all its slices have grown (rule T12).
+        // A volume gets a new size only after all its in-sync slices have grown (rule T12).
         let newest = usable.iter().filter(|r| version(r) == version(usable[0]));
         let size_blocks = newest.map(|r| r.slice.spec.size_blocks).min();
         let size_blocks = size_blocks.expect("a usable replica");

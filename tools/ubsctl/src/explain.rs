@@ -13,7 +13,9 @@ use crate::recovery::{how_to_delete, verification_problems};
 use crate::s3_replica;
 use crate::slow_stores::replica_problem;
 use crate::volume::flatten;
-use control_api::health::{assess, awaits_acceptance, blocking_growth, in_sync_replicas};
+use control_api::health::{
+    assess, awaited_by_growth, awaits_acceptance, blocking_growth, in_sync_replicas,
+};
 use control_api::{
     Liveness, MoveStage, MoveView, SliceView, StoreHealth, StoreView, VolumeHealth, VolumeView,
     connection_errors,
@@ -200,8 +202,7 @@ fn offline_resilver(v: &VolumeView) -> String {
 
 fn growth(v: &VolumeView) -> String {
     let to = size(v.growing_to * u64::from(BLOCK_BYTES));
-    let smaller = v.slices.iter().filter(|s| s.size_blocks < v.growing_to);
-    let waits: Vec<String> = smaller
+    let waits: Vec<String> = awaited_by_growth(v)
         .map(|s| format!("{} on {}", s.store.real_id(), s.server_name))
         .collect();
     if waits.is_empty() {
@@ -210,7 +211,7 @@ fn growth(v: &VolumeView) -> String {
         );
     }
     format!(
-        "it grows to {to} as soon as all its replicas have grown; waiting for: {}",
+        "it grows to {to} as soon as its replicas have grown; waiting for: {}",
         waits.join(", ")
     )
 }
@@ -227,12 +228,17 @@ pub(crate) fn blocked_growth(v: &VolumeView) -> Vec<Problem> {
     };
     let problem = |s: &SliceView| {
         let (id, server) = (s.store.real_id(), &s.server_name);
+        let without = match s.in_sync {
+            true => {
+                "wait until it counts as offline, if the other replicas meet --min-in-sync and no upgrade is \
+                     unfinished; otherwise"
+            }
+            false => "run `ubsctl upgrade finish` if an upgrade is unfinished, or",
+        };
         Problem::new(
+            format!("its growth waits for {id} on {server}, which does not answer"),
             format!(
-                "it keeps its old size until {id} on {server}, which does not answer, has grown its replica"
-            ),
-            format!(
-                "bring {id} back online, or replace its disk (`ubsctl store replace {id} DEVICE`), or move \
+                "{without} bring {id} back online, or replace its disk (`ubsctl store replace {id} DEVICE`), or move \
                  its replicas to a spare store (`ubsctl store evacuate {id}`){fewer}"
             ),
         )

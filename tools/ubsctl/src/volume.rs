@@ -146,7 +146,7 @@ pub(crate) enum Verb {
         ubsctl volume grow data --size 200GiB --wait\n  \
         resize2fs /dev/ublkb0      # ext4, mounted or not\n  \
         xfs_growfs /mnt/data       # xfs, mounted\n\
-        The volume has its new size when each store has grown its part of it. With Linux 6.16 or \
+        The volume has its new size when each in-sync store has grown its part of it. With Linux 6.16 or \
         later, a ublk device grows at once; on earlier kernels, detach and attach the volume."
     )]
     Grow {

@@ -260,20 +260,14 @@ impl Step<'_> {
             });
         }
         check_members(volume, &new_isr)?;
-        let staying: BTreeSet<ReplicaId> = volume.isr.intersection(&new_isr).copied().collect();
-        if let Some(shard) = shard_without(&volume.map, &staying) {
-            return Err(Refusal::new(
-                RefusalCode::LastReplica,
-                format!(
-                    "volume {}: {shard} would be left without an in-sync replica",
-                    volume.name
-                ),
-                "bring one of its stores back first",
-            ));
-        }
+        check_keeps_all_shards(volume, &new_isr)?;
         if new_isr == volume.isr {
             return Ok(Reply::IsrSet(volume.seq));
         }
+        if let Some(stale) = self.reject_small_slices(id, &new_isr) {
+            return Ok(stale);
+        }
+        let volume = self.volume(id)?;
         let left = volume.isr.difference(&new_isr).copied().collect();
         let joined: Vec<ReplicaId> = new_isr.difference(&volume.isr).copied().collect();
         volume.reverted &= joined.is_empty(); // a resilver has read all snapshots
@@ -293,6 +287,21 @@ impl Step<'_> {
         self.review_paused_removals(id);
         Ok(Reply::IsrSet(seq))
     }
+}
+
+/// Refuses a set in which some shard keeps none of its in-sync replicas.
+fn check_keeps_all_shards(volume: &Volume, new_isr: &BTreeSet<ReplicaId>) -> Result<(), Refusal> {
+    let Some(shard) = shard_without(&volume.map, &(&volume.isr & new_isr)) else {
+        return Ok(());
+    };
+    Err(Refusal::new(
+        RefusalCode::LastReplica,
+        format!(
+            "volume {}: {shard} would be left without an in-sync replica",
+            volume.name
+        ),
+        "bring one of its stores back first",
+    ))
 }
 
 /// Refuses a set that names a store outside the volume's stride set.

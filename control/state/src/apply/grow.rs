@@ -1,10 +1,13 @@
-//! Online growth of a volume. The stores grow their slices first. When the last one has confirmed, the volume gets its
-//! new size and its host is notified.
+//! Online growth of a volume (rules V18 to V20). The stores grow their slices first. When the last in-sync one has
+//! confirmed, the volume gets its new size and its host is notified. Below level 14, it waits for the other slices too.
 //!
 //! ```text
 //! GrowVolume:    old size, growing to N; the storageds are asked for slices of size N
-//! ConfirmSlice:  every slice has size N ──► size N
+//! ConfirmSlice:  every in-sync slice has size N ──► size N
+//! SetIsr:        a slice that missed the growth joins only after its storaged has confirmed size N
 //! ```
+//!
+//! The numbered rules are in `docs/internals/replication-moves.md`.
 
 use super::super::command::{Change, Reply};
 use super::super::indexes::SliceKey;
@@ -14,8 +17,10 @@ use super::Step;
 use super::volume::check_size;
 use crate::query::{bytes_at, check_not_view, not_ready, shard_without};
 use crate::wording::text;
+use shardmap::level::Level;
 use shardmap::map::VolumeMap;
-use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId, format_bytes};
+use shardmap::units::{BLOCK_BYTES, Nsid, ReplicaId, StoreId, VolumeId, format_bytes};
+use std::collections::BTreeSet;
 
 impl Step<'_> {
     pub(super) fn grow_volume(&mut self, id: VolumeId, size_bytes: u64) -> Result<Reply, Refusal> {
@@ -116,7 +121,7 @@ impl Step<'_> {
         self.finish_growth(id);
     }
 
-    /// Gives the volume its new size if all slices have grown, and every shard, including the new ones, has an in-sync
+    /// Gives the volume its new size if its slices have grown, and every shard, including the new ones, has an in-sync
     /// replica. After a restore of metad, the in-sync replicas are known only when the volume is verified (rule T12).
     pub(super) fn finish_growth(&mut self, id: VolumeId) {
         if self.is_outdated(id) {
@@ -126,7 +131,11 @@ impl Step<'_> {
         let Some(to) = volume.growing_to else {
             return;
         };
-        let has = |n: &Nsid| self.state.slices[n].size_blocks >= to;
+        let skips_stale = self.can_grow_degraded(id);
+        let has = |nsid: &Nsid| {
+            let slice = &self.state.slices[nsid];
+            slice.size_blocks >= to || skips_stale && !volume.isr.contains(&slice.store)
+        };
         let grown = VolumeMap {
             size_blocks: to,
             ..volume.map.clone()
@@ -135,10 +144,56 @@ impl Step<'_> {
             return;
         }
         let volume = self.state.volumes.get_mut(&id).expect("just read");
+        for nsid in &volume.slices {
+            if self.state.slices[nsid].size_blocks < to {
+                // Its storaged confirms the slice again when it has grown it. One that was never confirmed may have
+                // been created with the old size.
+                let slice = self.state.slices.get_mut(nsid).expect("just read");
+                slice.confirmed = false;
+                if slice.size_blocks == 0 {
+                    slice.size_blocks = volume.map.size_blocks;
+                }
+            }
+        }
         volume.map = grown;
         volume.growing_to = None;
         self.emit(Change::VolumeGrown(id, to * u64::from(BLOCK_BYTES)));
         self.wake_holders(id);
+    }
+
+    /// Returns whether the volume is growing, and need not wait for its out-of-sync slices.
+    pub(super) fn can_grow_degraded(&self, id: VolumeId) -> bool {
+        let volume = self.state.volumes.get(&id);
+        self.state.level() >= Level(14)
+            && volume.is_some_and(|v| v.growing_to.is_some() && v.phase != Phase::Deleting)
+    }
+
+    /// Returns whether a slice may be smaller than its volume. Always false below level 14.
+    pub(super) fn has_missed_growth(&self, nsid: Nsid) -> bool {
+        let slice = &self.state.slices[&nsid];
+        let size_blocks = self.state.volumes[&slice.volume].map.size_blocks;
+        self.state.level() >= Level(14) && (1..size_blocks).contains(&slice.size_blocks)
+    }
+
+    /// Rejects a new in-sync set that adds a slice which has missed a growth (rule V19). The holder would repeat a
+    /// refused request forever. The unchanged set gets a new version instead, which proves to the holder that no copy
+    /// of its request can still be granted.
+    pub(super) fn reject_small_slices(
+        &mut self,
+        id: VolumeId,
+        new_isr: &BTreeSet<ReplicaId>,
+    ) -> Option<Reply> {
+        let volume = &self.state.volumes[&id];
+        let joining = new_isr - &volume.isr;
+        volume
+            .slices_by_slot()
+            .find(|(_, store, nsid)| joining.contains(store) && self.has_missed_growth(*nsid))?;
+        let volume = self.state.volumes.get_mut(&id).expect("just read");
+        volume.seq.0 += 1;
+        Some(Reply::Stale {
+            seq: volume.seq,
+            isr: volume.isr.clone(),
+        })
     }
 }
 

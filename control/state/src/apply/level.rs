@@ -56,10 +56,12 @@ impl Step<'_> {
         if level == Level(13) {
             self.adopt_backup_snapshots();
         }
-        // From level 12, a storaged verifies unverified volumes against their stores.
-        let unsure = self.state.volumes.iter().filter(|(_, v)| !v.verified);
-        let unsure: Vec<VolumeId> = unsure.map(|(id, _)| *id).collect();
-        unsure.into_iter().for_each(|id| self.touch(id));
+        // From level 12, a storaged verifies unverified volumes against their stores. From level 14, a growth does not
+        // wait for out-of-sync stores.
+        let volumes = self.state.volumes.iter();
+        let waiting = volumes.filter(|(id, v)| !v.verified || self.can_grow_degraded(**id));
+        let waiting: Vec<VolumeId> = waiting.map(|(id, _)| *id).collect();
+        waiting.into_iter().for_each(|id| self.touch(id));
         for id in without {
             let server = self.state.servers.get_mut(&id);
             server.expect("checked above").left_out = true;

@@ -44,6 +44,9 @@ impl Step<'_> {
             self.end_retired(id);
             self.end_moves(id);
             self.end_s3_removal(id);
+            if self.can_grow_degraded(id) {
+                self.finish_growth(id);
+            }
             self.review(id);
         }
     }
@@ -189,6 +192,7 @@ impl Step<'_> {
     }
 
     /// Assigns the offline resilver to another server. The epoch that the new server requests fences the previous one.
+    /// For a growing volume it starts a new attempt in any case, which can remove offline stores (rule V18).
     pub(super) fn assign_offline_resilver(
         &mut self,
         id: VolumeId,
@@ -198,7 +202,11 @@ impl Step<'_> {
         let Some(volume) = self.state.volumes.get(&id) else {
             return Err(Refusal::not_found("volume", id));
         };
-        let Some(before) = volume.offline_resilver.filter(|m| m.server != server) else {
+        let before = match self.can_grow_degraded(id) {
+            true => needed_offline_resilver(self.state, due_index, (id, volume), true),
+            false => volume.offline_resilver.filter(|m| m.server != server),
+        };
+        let Some(before) = before else {
             return Ok(Reply::Done);
         };
         if !resilver_candidates(self.state, volume).contains(&server) {

@@ -42,7 +42,7 @@ impl Step<'_> {
             return Err(Refusal::not_found("store", id));
         }
         let here = self.state.slices.by_key(SliceKey::Store(id));
-        let here = here.filter(|(_, s)| s.confirmed);
+        let here = here.filter(|(nsid, s)| s.confirmed || self.has_missed_growth(**nsid));
         let volumes: BTreeSet<VolumeId> = here.map(|(_, s)| s.volume).collect();
         let (mut kept, mut lost) = (BTreeSet::new(), BTreeSet::new());
         for volume in volumes {

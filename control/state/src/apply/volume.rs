@@ -469,6 +469,11 @@ impl Step<'_> {
         let id = slice.volume;
         let size = self.state.volumes[&id].map.size_blocks;
         if size_blocks < size {
+            if self.has_missed_growth(nsid) {
+                // The growth has overtaken this confirmation. The storaged sends another one.
+                self.wake_store(store);
+                return Ok(Reply::Done);
+            }
             return Err(Refusal::invalid(
                 format!("{nsid} on {store} has {size_blocks} blocks and its volume {size}"),
                 "make it as large as the volume",

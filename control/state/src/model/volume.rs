@@ -147,7 +147,7 @@ pub struct Volume {
     pub map: VolumeMap,
     /// The stride set it took its stores from.
     pub set: SetId,
-    /// During a growth, the size in blocks that the volume gets when every slice has grown.
+    /// During a growth, the size in blocks that the volume gets when its in-sync slices have grown.
     pub growing_to: Option<u64>,
     /// One slice for each occupied replica slot, in slot order.
     pub slices: Vec<Nsid>,

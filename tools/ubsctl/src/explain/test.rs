@@ -405,10 +405,15 @@ fn a_blocked_growth_names_the_store_and_the_remedies() {
     let mut v = volume([true, true, false]);
     assert_eq!(blocked_growth(&v), []);
     v.growing_to = 2 << 20;
+    assert_eq!(blocked_growth(&v), [], "the in-sync replicas may be enough");
+    for slice in &mut v.slices[..2] {
+        slice.size_blocks = v.growing_to;
+    }
     let text = lines(&v, EMPTY_CLUSTER).join("\n");
     for expected in [
-        "cannot finish growing",
-        "keeps its old size until store-3 on s3, which does not answer,",
+        "has not finished growing",
+        "its growth waits for store-3 on s3, which does not answer",
+        "`ubsctl upgrade finish`",
         "`ubsctl store evacuate store-3`",
         "`ubsctl volume set v --replicas 2`",
     ] {

@@ -143,7 +143,12 @@ fn print_slices(v: &VolumeView) {
             (false, _, true) => "joining",
             (false, _, false) => "out of sync",
         };
-        let made = if s.confirmed { sync } else { "not created yet" };
+        // A slice that has missed a growth exists, although it must be confirmed again.
+        let made = if s.confirmed || s.size_blocks > 0 {
+            sync
+        } else {
+            "not created yet"
+        };
         let is_slow = v.slow_stores.contains(&s.store.real_id());
         let made = format!("{made}{}", if is_slow { ", slow" } else { "" });
         let (server, nsid) = (s.server_name.clone(), s.nsid.0.to_string());

@@ -376,8 +376,8 @@ fn level_12_does_not_place_a_volume_again() {
 }
 
 #[test]
-fn a_volume_grows_when_its_dead_store_has_been_replaced() {
-    let mut it = TestCluster::with_servers(3);
+fn at_level_13_a_volume_grows_when_its_dead_store_has_been_replaced() {
+    let mut it = TestCluster::at_level(Level(13), 3);
     it.ready_volume();
     add_server(&mut it, 4);
     let size_bytes = 2 << 30;

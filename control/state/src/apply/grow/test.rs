@@ -1,9 +1,11 @@
 //! Tests of growing a volume.
 
 use crate::desired_state::{attachments_of_host, slices_of_server};
-use crate::test::{TestCluster, VOL};
-use crate::{Command, HostId, NewSpaceLimits, RefusalCode, Reply};
-use shardmap::units::{Nsid, ServerId};
+use crate::test::{TestCluster, VOL, replicas, requests, server, store};
+use crate::{Command, HostId, NewSpaceLimits, RefusalCode, Reply, VolumeChange};
+use shardmap::level::Level;
+use shardmap::units::{MembershipSeq, Nsid, ReplicaId, ServerId, StoreId};
+use std::collections::BTreeSet;
 
 const MIB: u64 = 1 << 20;
 
@@ -82,4 +84,93 @@ fn a_volume_cannot_shrink_or_outgrow_its_stores() {
         "it is growing"
     );
     assert_eq!(it.run(grow(now + 3 * MIB)), Reply::Done, "further");
+}
+
+const OLD_BLOCKS: u64 = 1 << 18;
+const NEW_BLOCKS: u64 = 2 * OLD_BLOCKS;
+
+fn slice_on(it: &TestCluster, store: u32) -> Nsid {
+    let mut slices = it.state.volumes[&VOL].slices_by_slot();
+    slices.find(|(_, s, _)| s.0 == store).unwrap().2
+}
+
+fn confirm_on(it: &mut TestCluster, store: u32, size_blocks: u64) {
+    let nsid = slice_on(it, store);
+    has(it, nsid, size_blocks);
+}
+
+fn size_blocks(it: &TestCluster) -> u64 {
+    it.state.volumes[&VOL].map.size_blocks
+}
+
+/// Builds a volume whose growth waits for store 3.
+fn waiting_for_store_3(level: Level) -> TestCluster {
+    let mut it = TestCluster::at_level(level, 3);
+    it.ready_volume();
+    it.run(grow(NEW_BLOCKS * 4096));
+    confirm_on(&mut it, 1, NEW_BLOCKS);
+    confirm_on(&mut it, 2, NEW_BLOCKS);
+    assert_eq!(size_blocks(&it), OLD_BLOCKS);
+    it
+}
+
+#[test]
+fn from_level_14_a_growth_does_not_wait_for_an_out_of_sync_store() {
+    for (level, expected) in [(13, OLD_BLOCKS), (14, NEW_BLOCKS)] {
+        let mut it = waiting_for_store_3(Level(level));
+        it.run(Command::DeclareStoreLost { store: StoreId(3) });
+        assert_eq!(size_blocks(&it), expected);
+        it.run(Command::SetLevel {
+            level: Level(14),
+            without: BTreeSet::new(),
+            without_members: BTreeSet::new(),
+        });
+        assert_eq!(size_blocks(&it), NEW_BLOCKS);
+    }
+}
+
+/// Store 3 has its old slice. Store 4 has created a new one, and its confirmation is late.
+#[test]
+fn a_slice_that_missed_a_growth_joins_only_after_it_has_grown() {
+    for late in [3, 4] {
+        let mut it = waiting_for_store_3(Level::NEWEST);
+        it.run(server(4));
+        it.run(store(4, 4));
+        let change = VolumeChange::Move {
+            from: ReplicaId(3),
+            to: ReplicaId(4),
+        };
+        it.run(Command::ChangeVolume {
+            volume: VOL,
+            change,
+        });
+        let epoch = it.attach(1).epoch;
+        it.run(requests::set_isr(VOL, epoch, 1, replicas(&[1, 2])));
+        assert_eq!(size_blocks(&it), NEW_BLOCKS);
+
+        let join = |seq| requests::set_isr(VOL, epoch, seq, replicas(&[1, 2, late]));
+        let rejected = Reply::Stale {
+            seq: MembershipSeq(3),
+            isr: replicas(&[1, 2]),
+        };
+        confirm_on(&mut it, late, OLD_BLOCKS);
+        assert_eq!(it.run(join(2)), rejected);
+        confirm_on(&mut it, late, NEW_BLOCKS);
+        assert_eq!(
+            it.run(join(2)),
+            rejected,
+            "the holder has abandoned that request"
+        );
+        assert_eq!(it.run(join(3)), Reply::IsrSet(MembershipSeq(4)));
+    }
+}
+
+/// The store may have become the only in-sync one after the metadata backup.
+#[test]
+fn after_a_restore_a_reverted_store_keeps_a_slice_that_missed_a_growth() {
+    let (mut it, store) = (waiting_for_store_3(Level::NEWEST), StoreId(3));
+    it.run(Command::DeclareStoreLost { store });
+    it.run(Command::BeginLineage { lineage: 2 });
+    let kept = Reply::Kept([slice_on(&it, 3)].into());
+    assert_eq!(it.run(Command::ReportReverted { store }), kept);
 }

@@ -169,9 +169,8 @@ fn a_failed_store_with_a_clone_stays_although_its_replacement_joined() {
     assert_eq!(slots(&it), [1, 2, 3, 0, 4]);
 }
 
-/// The growth was waiting for the dead store to grow its slice.
 #[test]
-fn a_volume_that_waits_for_a_dead_store_to_grow_moves_away_from_it_and_grows() {
+fn a_volume_grows_while_it_moves_away_from_a_dead_store() {
     let (mut it, epoch) = lab();
     set_isr(&mut it, epoch, &[1, 3]);
     it.run(Command::GrowVolume {
@@ -193,9 +192,9 @@ fn a_volume_that_waits_for_a_dead_store_to_grow_moves_away_from_it_and_grows() {
     for store in [1, 3, 4] {
         confirm(&mut it, store);
     }
-    assert!(it.state.volumes[&VOL].growing_to.is_some());
-    set_isr(&mut it, epoch, &[1, 3, 4]);
     assert_eq!(it.state.volumes[&VOL].map.size_bytes(), 2 << 30);
+    set_isr(&mut it, epoch, &[1, 3, 4]);
+    assert_eq!(it.state.volumes[&VOL].out_of_sync().next(), None);
 }
 
 #[test]

@@ -69,6 +69,25 @@ fn a_lost_server_is_replaced_for_a_detached_volume() {
 }
 
 #[test]
+fn a_volume_grows_without_an_offline_store_that_cannot_be_replaced() {
+    run_in_dir(async |dir| {
+        let mut it = Cluster::begin(dir, "").await;
+        it.stop_one(2);
+        ubsctl(&it, &["volume", "grow", "v", "--size", "48MiB"], 0).await;
+        let has_grown = |v: &VolumeView| v.growing_to == 0 && in_sync(v) == [1, 3];
+        it.metad.volume_until("grown", has_grown).await;
+        it.start(2);
+        let has_returned = |v: &VolumeView| {
+            in_sync(v) == [1, 2, 3] && v.slices.iter().all(|s| s.size_blocks == v.map.size_blocks)
+        };
+        it.metad
+            .volume_until("fully replicated", has_returned)
+            .await;
+        it.stop();
+    });
+}
+
+#[test]
 fn a_rebalance_moves_slices_to_a_new_server() {
     run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
