@@ -63,9 +63,6 @@ impl Core {
     ) -> Result<(), StoreFault> {
         let slice = self.slice_of(nsid)?;
         let range = slice.check_block(lba)?;
-        if slice.incomplete {
-            return Err(StoreFault::Incomplete { nsid });
-        }
         let generation = slice.owner_of(generation);
         slice.check_restored(range, generation)?;
         slice.check_has_content()?;

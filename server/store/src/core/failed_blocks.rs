@@ -212,7 +212,17 @@ impl Core {
     /// reserved for this store's own write failures, because the store is poisoned when the list overflows.
     pub(super) fn check_space_for_lost(&self) -> Result<(), StoreFault> {
         let max = FAILED_EXTENTS_MAX / 2;
-        if self.failed.list().len() < max {
+        let active = self.active.iter().flatten();
+        let unlisted = active.filter(|it| {
+            matches!(
+                it.kind,
+                Kind::Write {
+                    marks_lost: true,
+                    ..
+                }
+            ) && !it.listed_failed
+        });
+        if self.failed.list().len() + unlisted.count() < max {
             Ok(())
         } else {
             Err(StoreFault::TooManyLost { max })

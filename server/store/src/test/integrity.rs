@@ -251,6 +251,9 @@ fn data_from_another_replica_heals_a_block_only_if_its_checksum_matches() {
     }
     assert!(read(&mut rig).is_ok());
     assert!(rig.read(4, 20, 1).unwrap() == pattern(20, 5));
+    // The target of an interrupted resilver may have the last good copy.
+    rig.run(4, StoreOp::SetIncomplete).unwrap();
+    assert!(read(&mut rig).is_ok());
     rig.stop();
 }
 

@@ -335,6 +335,21 @@ fn lost_blocks_take_at_most_half_of_the_failed_block_list() {
     world.ok(1, write(0, 16, true));
 }
 
+#[test]
+fn lost_blocks_that_are_still_being_written_count_towards_that_limit() {
+    let mut world = World::with(64 << 20, 16 * 512, Some(64));
+    let max = FAILED_EXTENTS_MAX / 2;
+    let lose = |extent: usize| Command::MarkLost(Lba(extent as u64 * 16), Generation(0));
+    for extent in 1..max {
+        world.ok(1, lose(extent));
+    }
+    world.submit(1, lose(0));
+    assert_eq!(
+        world.run(1, lose(max)),
+        Err(StoreFault::TooManyLost { max })
+    );
+}
+
 fn extents(world: &World) -> u64 {
     let usage = world.core.usage();
     (usage.capacity_bytes - usage.free_bytes) / 65_536
