@@ -32,7 +32,7 @@ pub const RESILVER_SHARE_PERCENT_DEFAULT: u8 = 30;
 /// What is added to that share while a shard has only one full replica in sync.
 pub const LAST_COPY_SHARE_PERCENT: u8 = 20;
 /// How long a resilver retries a block that no member can read, in milliseconds. The first time outlasts the delay
-/// before a server tries to heal it, and the second its longest backoff.
+/// before a server tries to heal it, and the second a passing outage of its whole disk.
 pub const UNREADABLE_WAIT_MS: (u64, u64) = (20_000, 360_000);
 /// The number of such blocks at which a resilver is aborted. A server remembers no more for healing.
 pub const UNREADABLE_BLOCKS_MAX: usize = 1024;

@@ -61,6 +61,8 @@ pub(super) struct Missed {
     pub(super) is_known: bool,
     /// `todo` was filled from write-intent bits, so blocks leave it when the store turns out to have them.
     pub(super) is_from_bits: bool,
+    /// The blocks of `todo` that were unflushed when the store restarted. It may have kept them.
+    pub(super) maybe_kept: BlockSet,
     /// The store's incarnation when its resilver was planned, if that plan came from a scan of the present blocks.
     pub(super) planned_for: Option<Incarnation>,
     /// Regions whose write-intent bits the store must set before it joins (rule T11). Its slice is not incomplete, so
@@ -78,6 +80,7 @@ impl Missed {
     pub(super) fn start_tracking(&mut self) {
         (self.is_known, self.is_from_bits, self.planned_for) = (true, false, None);
         self.unmarked.clear();
+        self.maybe_kept.clear();
     }
 
     /// Records that the store has received this range.
@@ -88,7 +91,9 @@ impl Missed {
 
     /// Handles a store that has lost its cache. Blocks that were found equal may have been only there, so the next
     /// resilver starts from the write-intent bits again. Model: `FRecompare`.
-    pub(super) fn forget_comparisons(&mut self) {
+    pub(super) fn on_cache_lost(&mut self, unflushed: &BlockSet) {
+        self.todo.blocks.merge(unflushed);
+        self.maybe_kept.merge(unflushed);
         self.is_known &= !self.is_from_bits;
     }
 

@@ -15,6 +15,7 @@ pub(super) mod compare;
 mod copy_window;
 mod corrupt_blocks;
 mod progress;
+mod read_errors;
 pub(super) mod reconcile;
 pub(super) mod resilver;
 mod throttle;
@@ -23,13 +24,12 @@ mod unreadable_blocks;
 
 use super::range_lock::Holder;
 use super::{
-    Command, CopyFor, CopyId, Effect, Fault, Members, Payload, Position, Purpose, Replicator, Step,
+    Command, CopyFor, CopyId, Effect, Members, Payload, Position, Purpose, Replicator, Step,
     TraceEvent,
 };
 use crate::limits::S3_READS_MAX;
 use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Moment};
 use std::collections::BTreeMap;
-use unreadable_blocks::Decision;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CopyStage {
@@ -288,6 +288,10 @@ impl Replicator {
         let Some(at) = source.filter(|at| self.replicas[*at].accepts_read(S3_READS_MAX)) else {
             return self.on_no_source(id, step);
         };
+        self.read_copy_from(id, at, step);
+    }
+
+    fn read_copy_from(&mut self, id: CopyId, at: Position, step: &mut Step) {
         let copy = self.copies.all.get_mut(&id).expect("just seen");
         copy.stage = CopyStage::Reading(at);
         let what = Command::Read {
@@ -306,6 +310,9 @@ impl Replicator {
         let CopyStage::Reading(from) = copy.stage else {
             unreachable!("nothing was read")
         };
+        if copy.is_to_target() && copy.targets.has(from) {
+            return self.on_target_read(id, zero_blocks & 1 == 0, step);
+        }
         copy.stage = CopyStage::Writing;
         copy.content = Content::Data { zero_blocks };
         if copy.is_to_target() {
@@ -414,107 +421,6 @@ impl Replicator {
         if let Some(copy) = self.copies.all.get_mut(&id) {
             copy.stage = CopyStage::Sourcing;
             self.advance_copy(id, step);
-        }
-    }
-
-    /// Handles a read error on the source by trying another source, if there is one.
-    pub(super) fn on_copy_unreadable(
-        &mut self,
-        id: CopyId,
-        at: Position,
-        fault: Fault,
-        step: &mut Step,
-    ) {
-        let Some(copy) = self.copies.all.get_mut(&id) else {
-            return;
-        };
-        copy.tried.insert(at);
-        if fault == Fault::Lost {
-            copy.lost.insert(at);
-        } else if copy.purpose == CopyFor::Reconcile {
-            // The digests of an S3 slice may not have revealed that it has lost a block.
-            let unreadable = copy.lost.and(self.layout.s3()).with(at);
-            unreadable
-                .iter()
-                .for_each(|at| self.reconcile.exclude_source(at));
-            return self.abandon_copy(id, step);
-        } else if fault == Fault::Medium && !self.layout.s3().has(at) {
-            copy.unreadable.insert(at); // the error of an S3 slice may concern its whole bucket
-        }
-        copy.stage = CopyStage::Sourcing;
-        self.advance_copy(id, step);
-    }
-
-    /// Handles a copy without a usable source: either the possible sources are offline, or all have failed the read.
-    /// The latter can also become true later, when an offline member is removed.
-    fn on_no_source(&mut self, id: CopyId, step: &mut Step) {
-        let copy = &self.copies.all[&id];
-        let members = copy.replicas.and(self.membership.ack_set());
-        let all_bad = !members.is_empty() && copy.lost.or(copy.unreadable).covers(members);
-        let readable = copy.replicas.and(self.membership.read_set());
-        let all_failed = !copy.tried.is_empty() && copy.tried.covers(readable);
-        match copy.purpose {
-            CopyFor::Repair => self.end_copy(id, step),
-            CopyFor::Resilver | CopyFor::CatchUp | CopyFor::Reconcile if all_bad => {
-                self.bisect_copy(id, step);
-            }
-            CopyFor::Resilver | CopyFor::CatchUp if all_failed => self.abort_transfer(step),
-            CopyFor::Resilver | CopyFor::CatchUp | CopyFor::Reconcile => {}
-        }
-    }
-
-    fn abort_transfer(&mut self, step: &mut Step) {
-        self.abort_resilver(step);
-        self.abort_catch_up(step);
-    }
-
-    /// Halves a copy in which every member has a bad block, to find that block by bisection. The other half is copied
-    /// later.
-    fn bisect_copy(&mut self, id: CopyId, step: &mut Step) {
-        let copy = self.copies.all.get_mut(&id).expect("just seen");
-        let range = copy.range;
-        let Some(half) = BlockRange::new(range.start(), Blocks(range.blocks().0 / 2)) else {
-            return self.on_bad_block(id, step);
-        };
-        copy.range = half;
-        (copy.tried, copy.lost, copy.unreadable) = Default::default();
-        if let Some(source) = copy.source {
-            let rest = Blocks(range.blocks().0 - half.blocks().0);
-            let rest = BlockRange::new(half.end(), rest).expect("the larger half");
-            self.reconcile.requeue(rest, source, copy.targets);
-        }
-        self.advance_copy(id, step);
-    }
-
-    /// Handles a block that no member can read. The targets record it as lost, at once if all members have done so.
-    fn on_bad_block(&mut self, id: CopyId, step: &mut Step) {
-        let copy = self.copies.all.get_mut(&id).expect("just seen");
-        let may_have_it = |at| {
-            let target = &self.replicas[at];
-            let is_inexact =
-                target.missed.is_from_bits || target.predates_restore(self.membership.seq());
-            is_inexact && !target.status().incomplete
-        };
-        let decision = if copy.unreadable.is_empty() {
-            Decision::RecordAsLost
-        } else {
-            let (lba, may_have_it) = (copy.range.start(), copy.targets.iter().any(may_have_it));
-            self.transfer
-                .unreadable
-                .on_failed(step.now, lba, may_have_it)
-        };
-        match decision {
-            Decision::RecordAsLost => {
-                copy.stage = CopyStage::Writing;
-                copy.content = Content::Lost;
-                copy.targets = copy.targets.minus(copy.lost);
-                self.advance_copy(id, step);
-            }
-            Decision::RetryLater => {
-                self.copies.note_failed_attempt();
-                self.end_copy(id, step);
-            }
-            Decision::Abort => self.abort_transfer(step),
         }
     }
 

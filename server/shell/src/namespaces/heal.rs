@@ -137,7 +137,6 @@ fn reread_result(fault: &StoreFault) -> RereadResult {
         | StoreFault::BlockOffloaded { .. }
         | StoreFault::OutOfRange { .. }
         | StoreFault::ShardNotHere { .. } => RereadResult::Freed,
-        // An incomplete slice is resilvered first, and the block is reread after that.
         StoreFault::NotRestoredYet { .. }
         | StoreFault::Incomplete { .. }
         | StoreFault::Busy { .. }

@@ -144,7 +144,7 @@ impl Replicator {
         extents_with(to_compare, parts.find(|part| part.overlaps(next))?)
     }
 
-    /// Requests the digests of a range. Returns false if no member can be read now.
+    /// Requests the digests of a range. Returns false if that has to wait.
     pub(super) fn compare_range(
         &mut self,
         range: BlockRange,
@@ -167,6 +167,9 @@ impl Replicator {
         if !self.layout.s3().and(stores).is_empty() {
             // An S3 slice has no digests of offloaded blocks, and a backup may replace the older data that it shows.
             // Copy the whole window, so that the reads are sequential.
+            if !self.todo().blocks.is_empty() {
+                return false;
+            }
             let from = range.regions().next().expect("never empty");
             let window = self.layout.window(from).expect("inside the volume");
             self.todo_mut()

@@ -115,6 +115,8 @@ struct Work {
     next: Option<Generation>,
     /// Members with a medium error in this region, which cannot be the source.
     bad_sources: Members,
+    /// Copying block by block could not make the members equal.
+    blocks_failed: bool,
     found: Comparison,
 }
 
@@ -178,6 +180,22 @@ impl Reconcile {
         if let Some(work) = &mut self.work {
             work.found.again = true;
         }
+    }
+
+    /// Returns whether no member could compute the digests of the current region, so that each block comes from any
+    /// member that has it.
+    pub(super) fn copies_by_block(&self) -> bool {
+        let mut found = self.work.iter().map(|work| &work.found);
+        found.any(|it| {
+            it.sources
+                .is_some_and(|sources| it.unreadable.covers(sources))
+        })
+    }
+
+    /// Makes the next comparison treat the current region as unreadable, unless a member can read it by then.
+    pub(super) fn give_up_blocks(&mut self) {
+        self.work_mut().blocks_failed = true;
+        self.compare_later();
     }
 
     /// Queues part of a chunk to be copied later.
@@ -337,6 +355,7 @@ impl Replicator {
             generation,
             next,
             bad_sources: Members::EMPTY,
+            blocks_failed: false,
             found: Comparison::default(),
         });
         self.advance_reconcile(step); // a write that failed meanwhile may require a flush
@@ -370,7 +389,7 @@ impl Replicator {
     /// removed as far as that is safe, and a single remaining member needs no comparison.
     fn on_all_unreadable(&mut self, members: Members, step: &mut Step) {
         let work = self.reconcile.work_mut();
-        work.bad_sources = Members::EMPTY;
+        (work.bad_sources, work.blocks_failed) = (Members::EMPTY, false);
         work.found = Comparison::default();
         members.iter().for_each(|at| self.fail_store(at, step));
     }
@@ -381,7 +400,8 @@ impl Replicator {
         let readable = self
             .replicas
             .usable(members.and(self.membership.read_set()));
-        if work.found.lost.covers(members) {
+        let has_lost = !work.found.lost.and(members).is_empty();
+        if has_lost && work.found.unreadable.covers(members) && !work.blocks_failed {
             // Each member may still have blocks that the others lack. Everything is copied, block by block where
             // necessary.
             return readable.iter().take(1).collect();

@@ -1,7 +1,8 @@
-//! Decides when a resilver gives up on a block that no member can read (rule S7).
+//! Decides when a resilver stops retrying a block that no member can read (rule S7).
 //!
 //! The error may be transient, and a server may heal the block from a slice that is out of sync. So the resilver copies
-//! everything else, and retries the block at growing intervals. Only then does the target record it as lost.
+//! everything else, and retries the block at growing intervals. Only then does the target record it as lost, and never
+//! in place of data that may be the last good copy.
 //!
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
@@ -24,6 +25,8 @@ struct Retries {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
     RetryLater,
+    /// Find out whether the target has data there.
+    ReadTarget,
     RecordAsLost,
     /// So many blocks are unreadable that the disks have failed as a whole.
     Abort,
@@ -58,9 +61,11 @@ impl UnreadableBlocks {
             self.disks_work = false;
         }
         let (short_ms, long_ms) = UNREADABLE_WAIT_MS;
-        let is_doubtful = target_may_have_it || !self.disks_work;
         let retries = self.blocks.entry(lba).or_default();
-        if retries.waited_ms >= if is_doubtful { long_ms } else { short_ms } {
+        if retries.waited_ms >= short_ms && target_may_have_it {
+            return Decision::ReadTarget;
+        }
+        if retries.waited_ms >= if self.disks_work { short_ms } else { long_ms } {
             return Decision::RecordAsLost;
         }
         retries.interval_ms += BACKOFF_MS;

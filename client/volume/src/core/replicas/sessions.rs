@@ -123,8 +123,7 @@ impl Replicator {
                 });
             }
             if suspected || !in_sync && enabled(Mechanism::RecopyLostWrites) {
-                replica.missed.todo.blocks.merge(&lost);
-                replica.missed.forget_comparisons();
+                replica.missed.on_cache_lost(&lost);
             }
         }
         replica.session = Session::Learning;

@@ -119,13 +119,34 @@ fn a_disk_that_fails_every_read_for_minutes_loses_no_block() {
     assert_eq!(recorded_lost(&script), [0; 0]);
 }
 
-/// The source's server can heal the block from the target, but may wait five minutes before it tries again.
 #[test]
-fn a_block_that_the_target_may_hold_is_kept_until_the_source_could_heal_it() {
+fn a_block_that_only_the_target_can_read_is_not_overwritten() {
     let mut script = super::repair_cost::attached_without_store_1(&[range(0, 40)]);
-    let fault = |at, block, _| (at == 0 && block == 5).then_some(Fault::Medium);
-    assert_eq!(resilver_with(&mut script, fault), Some(371));
+    let on_source = |at, block, _| (at == 0 && block == 5).then_some(Fault::Medium);
+    assert_eq!(resilver_with(&mut script, on_source), None);
+    assert_eq!(recorded_lost(&script), [0; 0]);
+
+    let mut script = super::repair_cost::attached_without_store_1(&[range(0, 40)]);
+    let everywhere = |_, block, _| (block == 5).then_some(Fault::Medium);
+    assert_eq!(resilver_with(&mut script, everywhere), Some(22));
     assert_copied_once(&script, 40, &[5]);
+}
+
+#[test]
+fn reconciliation_keeps_members_that_have_one_block_corrupt_and_lost() {
+    let mut script = Script::new(2);
+    script.stores[0].marks = vec![0];
+    script.step(crate::core::Event::Start);
+    let opened = (0..2).flat_map(|store| script.open(store)).collect();
+    let fault = |at: usize, block| (block == 5).then_some([Fault::Medium, Fault::Lost][at]);
+    assert_eq!(serve_with(&mut script, opened, fault), []);
+    assert!(script.traced.contains(&TraceEvent::Reconciled));
+    assert!(
+        !script
+            .sent
+            .iter()
+            .any(|(_, what)| matches!(what, Command::MarkLost(..)))
+    );
 }
 
 #[test]

@@ -1,0 +1,143 @@
+//! Handles the read errors of copies (rules S7 and C2). A copy tries the other members, and then narrows its range down
+//! to a block that none of them can read.
+//!
+//! The numbered rules are in `docs/internals/replication-failures.md` and `replication-io.md`.
+
+use super::unreadable_blocks::Decision;
+use super::{Content, CopyStage};
+use crate::core::{CopyFor, CopyId, Fault, Position, Replicator, Step};
+use shardmap::units::{BlockRange, Blocks};
+
+impl Replicator {
+    /// Handles a read error on the source by trying another source, if there is one.
+    pub(in crate::core) fn on_copy_unreadable(
+        &mut self,
+        id: CopyId,
+        at: Position,
+        fault: Fault,
+        step: &mut Step,
+    ) {
+        let Some(copy) = self.copies.all.get_mut(&id) else {
+            return;
+        };
+        if copy.is_to_target() && copy.targets.has(at) {
+            return self.on_target_read(id, !matches!(fault, Fault::Medium | Fault::Lost), step);
+        }
+        copy.tried.insert(at);
+        // The error of an S3 slice may concern its whole bucket.
+        let is_bad_block = fault == Fault::Medium && !self.layout.s3().has(at);
+        let reconciles = copy.purpose == CopyFor::Reconcile;
+        if fault == Fault::Lost {
+            copy.lost.insert(at);
+        } else if is_bad_block && (!reconciles || self.reconcile.copies_by_block()) {
+            copy.unreadable.insert(at);
+        } else if reconciles {
+            // The digests of an S3 slice may not have revealed that it has lost a block.
+            let unreadable = copy.lost.and(self.layout.s3()).with(at);
+            unreadable
+                .iter()
+                .for_each(|at| self.reconcile.exclude_source(at));
+            return self.abandon_copy(id, step);
+        }
+        copy.stage = CopyStage::Sourcing;
+        self.advance_copy(id, step);
+    }
+
+    /// Handles a copy without a usable source: either the possible sources are offline, or all have failed the read.
+    /// The latter can also become true later, when an offline member is removed.
+    pub(super) fn on_no_source(&mut self, id: CopyId, step: &mut Step) {
+        let copy = &self.copies.all[&id];
+        let members = copy.replicas.and(self.membership.ack_set());
+        let all_bad = !members.is_empty() && copy.lost.or(copy.unreadable).covers(members);
+        let readable = copy.replicas.and(self.membership.read_set());
+        let all_failed = !copy.tried.is_empty() && copy.tried.covers(readable);
+        match copy.purpose {
+            CopyFor::Repair => self.end_copy(id, step),
+            CopyFor::Resilver | CopyFor::CatchUp | CopyFor::Reconcile if all_bad => {
+                self.bisect_copy(id, step);
+            }
+            CopyFor::Resilver | CopyFor::CatchUp if all_failed => self.abort_transfer(step),
+            CopyFor::Resilver | CopyFor::CatchUp | CopyFor::Reconcile => {}
+        }
+    }
+
+    fn abort_transfer(&mut self, step: &mut Step) {
+        self.abort_resilver(step);
+        self.abort_catch_up(step);
+    }
+
+    /// Halves a copy in which every member has a bad block, to find that block by bisection. The other half is copied
+    /// later.
+    fn bisect_copy(&mut self, id: CopyId, step: &mut Step) {
+        let copy = self.copies.all.get_mut(&id).expect("just seen");
+        let range = copy.range;
+        let Some(half) = BlockRange::new(range.start(), Blocks(range.blocks().0 / 2)) else {
+            return self.on_bad_block(id, step);
+        };
+        copy.range = half;
+        (copy.tried, copy.lost, copy.unreadable) = Default::default();
+        if let Some(source) = copy.source {
+            let rest = Blocks(range.blocks().0 - half.blocks().0);
+            let rest = BlockRange::new(half.end(), rest).expect("the larger half");
+            self.reconcile.requeue(rest, source, copy.targets);
+        }
+        self.advance_copy(id, step);
+    }
+
+    /// Handles a block that no member can read. The targets record it as lost, at once if all members have done so.
+    fn on_bad_block(&mut self, id: CopyId, step: &mut Step) {
+        let copy = &self.copies.all[&id];
+        if copy.unreadable.is_empty() {
+            return self.record_as_lost(id, step);
+        }
+        if copy.purpose == CopyFor::Reconcile {
+            // One member may read the block again later, and then has the only version. Several might differ.
+            if copy.unreadable.count() > 1 {
+                self.reconcile.give_up_blocks();
+            }
+            return self.end_copy(id, step);
+        }
+        let may_have_it = copy.targets.iter().any(|at| {
+            let target = &self.replicas[at];
+            let is_unknown = target.missed.is_from_bits
+                || target.missed.maybe_kept.intersects(copy.range)
+                || target.predates_restore(self.membership.seq());
+            is_unknown && !target.status().incomplete
+        });
+        self.retry_or_give_up(id, may_have_it, step);
+    }
+
+    /// Continues with a bad block once it is known whether the target has data there. Such data may be stale or the
+    /// last good copy, so it can be neither served nor overwritten.
+    pub(super) fn on_target_read(&mut self, id: CopyId, has_data: bool, step: &mut Step) {
+        if has_data {
+            self.abort_transfer(step);
+        } else {
+            self.retry_or_give_up(id, false, step);
+        }
+    }
+
+    fn retry_or_give_up(&mut self, id: CopyId, target_may_have_it: bool, step: &mut Step) {
+        let (copy, unreadable) = (&self.copies.all[&id], &mut self.transfer.unreadable);
+        match unreadable.on_failed(step.now, copy.range.start(), target_may_have_it) {
+            Decision::RetryLater => {
+                self.copies.steps += 1; // the wait is bounded, so it counts as progress
+                self.end_copy(id, step);
+            }
+            Decision::ReadTarget => match self.replicas.usable(copy.targets).iter().next() {
+                Some(target) => self.read_copy_from(id, target, step),
+                None => self.abort_transfer(step),
+            },
+            Decision::RecordAsLost => self.record_as_lost(id, step),
+            Decision::Abort => self.abort_transfer(step),
+        }
+    }
+
+    fn record_as_lost(&mut self, id: CopyId, step: &mut Step) {
+        let copy = self.copies.all.get_mut(&id).expect("just seen");
+        copy.stage = CopyStage::Writing;
+        copy.content = Content::Lost;
+        copy.targets = copy.targets.minus(copy.lost);
+        self.advance_copy(id, step);
+    }
+}
