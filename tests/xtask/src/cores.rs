@@ -79,6 +79,15 @@ const FORBIDDEN_PATHS: &[(&[&str], &str)] = &[
         &["control_api", "wall_clock"],
         "reads a clock; pass the time as an argument",
     ),
+    (&["std", "sync", "RwLock"], "uses threads"),
+    (
+        &["jiff", "Timestamp", "now"],
+        "reads a clock; pass the time as an argument",
+    ),
+    (
+        &["uuid", "Uuid", "new_v4"],
+        "is random; pass the ID as an argument",
+    ),
     (&["control_api", "link"], "does network IO"),
     (&["tokio"], "needs an async runtime"),
     (&["futures"], "needs an async runtime"),
@@ -128,9 +137,10 @@ pub(crate) fn check(file: &str, text: &str) -> Result<Vec<Finding>> {
     }
     let module = module_of(file);
     let mut findings = Vec::new();
-    for path_use in Outline::parse(file, text)?.mentions {
-        let reason = forbidden_reason(&path_use)
-            .or_else(|| own.and_then(|own| import_outside_core(&path_use, &module, own)));
+    let outline = Outline::parse(file, text)?;
+    for path_use in &outline.mentions {
+        let reason = forbidden_reason(&expand(path_use, &outline))
+            .or_else(|| own.and_then(|own| import_outside_core(path_use, &module, own)));
         if let Some(reason) = reason {
             let path = path_use.segments.join("::");
             let text = format!("core {core} mentions {path}, which {reason}");
@@ -168,6 +178,23 @@ fn module_of(file: &str) -> Vec<String> {
         .filter(|p| !matches!(*p, "mod" | "lib"))
         .map(str::to_owned)
         .collect()
+}
+
+/// Replaces an imported name at the start of a path by its full path, and ends a glob import with `*`.
+fn expand(path_use: &PathUse, outline: &Outline) -> PathUse {
+    let mut segments = path_use.segments.clone();
+    if outline.globs.contains(&segments) {
+        segments.push("*".to_owned());
+    }
+    if let [first, _, ..] = &segments[..]
+        && let Some(imported) = outline.imports.get(first)
+    {
+        segments = [imported, &segments[1..]].concat();
+    }
+    PathUse {
+        segments,
+        ..*path_use
+    }
 }
 
 fn forbidden_reason(path_use: &PathUse) -> Option<String> {
@@ -250,6 +277,10 @@ mod test {
             "f.await;",
             "assert!(std::fs::exists(path));",
             "std::thread::spawn(f);",
+            "use std::io; io::stdin();",
+            "use libc as c; c::sync();",
+            "use tracing::*;",
+            "use uuid::Uuid; Uuid::new_v4();",
         ] {
             assert_eq!(found("server/store/src/core/map.rs", text), 1, "{text}");
             assert_eq!(found("shardmap/src/map.rs", text), 1, "{text}");
