@@ -150,6 +150,13 @@ impl TestHost {
     }
 }
 
+/// A timer that only makes the event loop run.
+const WAKE_UP: reactor::Token = reactor::Token {
+    owner: 2,
+    index: 0,
+    value: 0,
+};
+
 struct Collector {
     initiator: Initiator,
     events: VecDeque<InitiatorEvent>,
@@ -157,6 +164,9 @@ struct Collector {
 
 impl App for Collector {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
+        if completion.token == WAKE_UP {
+            return;
+        }
         let mut events = Vec::new();
         self.initiator.on_completion(io, completion, &mut events);
         self.events.extend(events);
@@ -217,6 +227,10 @@ impl Connection {
     }
 
     fn send(&mut self, request: Request) -> Result<(), Failure> {
+        // The driver's clock has stood still since the last call, and the deadline must not count from then.
+        self.app
+            .with_io(&mut self.driver, |_, io| io.arm(WAKE_UP, 0));
+        self.driver.run_once(&mut self.app);
         let association = self.association;
         let is_accepted = self.app.with_io(&mut self.driver, |app, io| {
             let submitted = app.initiator.submit(io, association, 0, request);
