@@ -534,6 +534,8 @@ fn a_check_reads_everything_and_changes_nothing() {
     let used = rig.store.slice(Nsid(4)).unwrap().used_blocks;
     let busy = Store::check(&path).unwrap_err();
     assert!(busy.to_string().contains("in use"), "{busy}");
+    // A clean stop empties the journal, so the image with records is taken before it.
+    let mut damaged = std::fs::read(&path).unwrap();
     rig.stop();
     let before = std::fs::read(&path).unwrap();
     let status = Store::check(&path).unwrap();
@@ -541,11 +543,10 @@ fn a_check_reads_everything_and_changes_nothing() {
     assert_eq!(status.capacity_bytes - status.free_bytes, used * 4096);
     assert!(std::fs::read(&path).unwrap() == before);
     // A single flipped bit in the journal is detected.
-    let at = before
+    let at = damaged
         .windows(4)
         .position(|w| w == b"UBSJ")
         .expect("a record");
-    let mut damaged = before;
     damaged[at + 40] ^= 1;
     std::fs::write(&path, damaged).unwrap();
     let fault = Store::check(&path).unwrap_err();
