@@ -135,6 +135,9 @@ impl Tear {
     }
 }
 
+/// Receives the time and the data of a write.
+type WriteObserver = Box<dyn FnMut(u64, &[u8])>;
+
 /// A backing file or block device of a node. It outlives the node's processes.
 pub struct Disk {
     kind: FileKind,
@@ -160,6 +163,12 @@ pub struct Disk {
     pub(super) latency_outliers: Option<(u64, (u64, u64))>,
     /// The latency range of writes, if they are slowed down. Other ops overtake them.
     pub(super) slow_writes_ns: Option<(u64, u64)>,
+    /// The latency that is added to every op.
+    extra_latency_ns: u64,
+    bytes_per_s: Option<u64>,
+    /// When the disk will have transferred the data of all submitted ops.
+    busy_until_ns: u64,
+    pub(super) write_observer: Option<WriteObserver>,
     /// Whether the disk is open exclusively.
     pub(super) locked: bool,
 }
@@ -194,6 +203,10 @@ impl Disk {
             delay_ns: None,
             latency_outliers: None,
             slow_writes_ns: None,
+            extra_latency_ns: 0,
+            bytes_per_s: None,
+            busy_until_ns: 0,
+            write_observer: None,
             locked: false,
         }
     }
@@ -224,6 +237,30 @@ impl Disk {
     pub fn set_sector_bytes(&mut self, sector_bytes: usize) {
         assert!(sector_bytes > 0);
         self.sector_bytes = sector_bytes;
+    }
+
+    /// Adds a fixed latency to every op, whatever other latency is set.
+    pub fn set_extra_latency(&mut self, latency_ns: u64) {
+        self.extra_latency_ns = latency_ns;
+    }
+
+    /// Limits the bandwidth that reads and writes share. Ops then queue in the order of their submission.
+    pub fn set_bandwidth(&mut self, bytes_per_s: Option<u64>) {
+        assert!(bytes_per_s != Some(0));
+        self.bytes_per_s = bytes_per_s;
+    }
+
+    /// Calls `observer` with the time and the data of every write that completes from now on, even with an error.
+    pub fn observe_writes(&mut self, observer: impl FnMut(u64, &[u8]) + 'static) {
+        self.write_observer = Some(Box::new(observer));
+    }
+
+    /// Queues an op that transfers `bytes`. Returns when it would complete without its random latency.
+    pub(super) fn enqueue(&mut self, now_ns: u64, bytes: u32) -> u64 {
+        let transfer_ns = |rate| u64::from(bytes) * 1_000_000_000 / rate;
+        self.busy_until_ns =
+            self.busy_until_ns.max(now_ns) + self.bytes_per_s.map_or(0, transfer_ns);
+        self.busy_until_ns + self.extra_latency_ns
     }
 
     /// Allows failed writes to be partly applied from now on, torn at 512-byte sector boundaries.
@@ -522,6 +559,17 @@ mod test {
         assert_eq!(at(&disk, 100, 10_000), bytes);
         assert_eq!(at(&disk, 0, 100), [0; 100]);
         assert_eq!(at(&disk, 10_100, 50), [0; 50]);
+    }
+
+    #[test]
+    fn ops_share_the_bandwidth_but_overlap_in_their_extra_latency() {
+        let mut disk = disk();
+        assert_eq!(disk.enqueue(5, 4096), 5);
+        disk.set_bandwidth(Some(1_000_000_000));
+        disk.set_extra_latency(7);
+        assert_eq!(disk.enqueue(10, 100), 117);
+        assert_eq!(disk.enqueue(10, 100), 217);
+        assert_eq!(disk.enqueue(1000, 100), 1107);
     }
 
     #[test]

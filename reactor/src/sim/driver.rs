@@ -100,7 +100,11 @@ impl State {
             HandleKind::File(path) => {
                 op.flush_position = it.disks[path].flush_position();
                 let incarnation = it.incarnation;
-                let disk = &it.disks[path];
+                let disk = it
+                    .disks
+                    .get_mut(path)
+                    .expect("sim: disks are never removed");
+                let ready_ns = disk.enqueue(self.now_ns, transfer_bytes(&op.op));
                 let mut delay_ns = disk.delay_ns.unwrap_or(self.config.disk_ns);
                 if let Some((one_in, slow_ns)) = disk.latency_outliers
                     && self.prng.chance(1, one_in)
@@ -110,7 +114,7 @@ impl State {
                 if let Some(slow_ns) = disk.slow_writes_ns.filter(|_| writing) {
                     delay_ns = slow_ns;
                 }
-                let at_ns = self.now_ns + self.draw(delay_ns);
+                let at_ns = ready_ns + self.draw(delay_ns);
                 self.schedule(
                     at_ns,
                     Action::Disk {
@@ -316,5 +320,16 @@ impl Driver for SimDriver {
             .doorbells
             .push((token, rung.clone()));
         Ok(Doorbell::new(move || rung.store(true, SeqCst)))
+    }
+}
+
+/// Returns the number of bytes that an op transfers to or from a disk.
+fn transfer_bytes(op: &Op) -> u32 {
+    if let Op::Read { into, .. } = op {
+        into.len_bytes()
+    } else if let Op::Write { from, .. } = op {
+        from.len_bytes()
+    } else {
+        0
     }
 }

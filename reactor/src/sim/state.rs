@@ -503,6 +503,9 @@ impl State {
         if disk.stuck {
             return disk.waiting.push((incarnation, key));
         }
+        if let (Op::Write { from, .. }, Some(observer)) = (&op.op, &mut disk.write_observer) {
+            observer(self.now_ns, from.bytes());
+        }
         let result = match &mut op.op {
             Op::Read {
                 offset_bytes, into, ..
