@@ -7,6 +7,7 @@
 mod search;
 
 use self::search::{Finding, Search};
+use crate::cost_plan::cost_seeds;
 use crate::sim::run::run;
 use crate::sim::s3::s3_seeds;
 use crate::sim::security::FIRST_SECURE_SEED;
@@ -17,6 +18,8 @@ use std::collections::BTreeMap;
 
 /// The canaries that only seeds with security can catch.
 const SECURITY_CANARIES: [&str; 3] = ["ticket", "proved-name", "revoked"];
+/// The canaries that only cost seeds can catch.
+const COST_CANARIES: [&str; 3] = ["compare-first", "resilver-share", "remove-slow"];
 
 /// Choose the canaries to run and the seeds to try.
 #[derive(Clone, Debug, Args)]
@@ -29,7 +32,7 @@ pub(crate) struct Canary {
     /// Try at most this many seeds for each canary
     #[arg(long, default_value_t = 200)]
     seeds: usize,
-    /// Start at this seed; the canaries of S3 replicas add 10^13, and those of security 7 * 10^13
+    /// Start at this seed; the canaries of S3 replicas add 10^13, those of cost 6 * 10^13, and those of security 7 * 10^13
     #[arg(long, default_value_t = 1)]
     first: u64,
     /// Run only this seed
@@ -51,6 +54,8 @@ impl Canary {
     fn seeds_for(&self, mechanism: Mechanism) -> Vec<u64> {
         if mechanism.name().starts_with("offload-") {
             s3_seeds(self.first).take(self.seeds).collect()
+        } else if COST_CANARIES.contains(&mechanism.name()) {
+            cost_seeds(self.first).take(self.seeds).collect()
         } else if SECURITY_CANARIES.contains(&mechanism.name()) {
             (FIRST_SECURE_SEED + self.first..)
                 .take(self.seeds)

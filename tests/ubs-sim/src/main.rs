@@ -8,6 +8,7 @@
 mod args;
 #[cfg(debug_assertions)]
 mod canary;
+mod cost_plan;
 mod panics;
 mod plan;
 mod rare_paths;

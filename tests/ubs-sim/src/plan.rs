@@ -1,6 +1,8 @@
 //! Derives the configuration of a simulation run (`Plan`) from its random seed: the cluster's size, the volume's
 //! options and the workload. All of it is chosen before the first event.
 
+use crate::cost_plan::Scenario;
+use reactor::ArenaConfig;
 use reactor::sim::Prng;
 use shardmap::map::Layout;
 use shardmap::units::{EXTENT_BLOCKS, REGION_BLOCKS, REGION_BYTES};
@@ -17,6 +19,7 @@ const DEPTH_SALT: u64 = 0x6465_6570_0000_0000;
 const QUEUE_SALT: u64 = 0x7175_6575_6500_0000;
 const CACHE_SALT: u64 = 0x6361_6368_6500_0000;
 const MARKS_SALT: u64 = 0x6d61_726b_7300_0000;
+const LATE_SALT: u64 = 0x6c61_7465_0000_0000;
 const POWER_SALT: u64 = 0x726f_6f6d_0000_0000;
 
 /// The size of a store's device in bytes, or the smallest size if they differ.
@@ -86,6 +89,25 @@ impl WriteThrough {
             1 => Self::All,
             _ => Self::None,
         }
+    }
+}
+
+/// A disk that becomes slow, and stays slow for as long as faults are injected.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LateDisk {
+    pub(crate) from_s: u64,
+    pub(crate) late_ms: u64,
+    /// Selects one of the main volume's stores, modulo their number.
+    pub(crate) nth: usize,
+}
+
+impl LateDisk {
+    fn draw(prng: &mut Prng) -> Option<Self> {
+        prng.chance(1, 8).then(|| Self {
+            from_s: prng.below(300),
+            late_ms: [20, 50, 200, 2_000][index(prng, 4)],
+            nth: index(prng, 1 << 16),
+        })
     }
 }
 
@@ -161,6 +183,9 @@ pub(crate) struct Plan {
     pub(crate) snapshot_every_ms: Option<u64>,
     /// At the end, the volume must recover while it is detached, before a host attaches it again.
     pub(crate) recovers_detached: bool,
+    pub(crate) late_disk: Option<LateDisk>,
+    /// The scenario of a cost seed, which replaces the random faults and the random load.
+    pub(crate) cost: Option<Scenario>,
 }
 
 impl Plan {
@@ -186,7 +211,33 @@ impl Plan {
         if Prng::new(seed ^ MARKS_SALT).chance(1, 4) {
             plan.options.write_intent_bytes_max = 2 * REGION_BYTES;
         }
-        plan
+        plan.late_disk = LateDisk::draw(&mut Prng::new(seed ^ LATE_SALT));
+        match Scenario::of(seed) {
+            Some(scenario) => plan.for_cost(scenario, prng),
+            None => plan,
+        }
+    }
+
+    /// Returns a plan with clientd's default settings, for which the bounds on cost hold, and with a spare server.
+    fn for_cost(self, scenario: Scenario, prng: &mut Prng) -> Self {
+        let has_three = scenario.needs_three_replicas() || prng.chance(2, 3);
+        let replicas = if has_three { 3 } else { 2 };
+        let defaults = nvmf::initiator::Config::new(0, String::new(), [0; 16]);
+        Self {
+            servers: usize::from(replicas) + 1,
+            hosts: 2,
+            replicas,
+            stride: replicas.into(),
+            size_bytes: DEVICE_BYTES / 2,
+            options: VolumeOptions::default(),
+            host_buffers: Some(ArenaConfig::default().slot_counts),
+            queue_depth: defaults.queue_depth,
+            kato_ms: defaults.kato_ms,
+            deadline_ms: defaults.command_deadline_ms,
+            late_disk: None,
+            cost: Some(scenario),
+            ..self
+        }
     }
 
     fn draw(prng: &mut Prng) -> Self {
@@ -250,6 +301,8 @@ impl Plan {
             fault_every_ms: pick(prng, &[3_000, 4_000, 5_000, 10_000]),
             snapshot_every_ms: None,
             recovers_detached: false,
+            late_disk: None,
+            cost: None,
         }
     }
 

@@ -166,6 +166,9 @@ rare! {
     /// All machines started at once, and metad last.
     PoweredOnTogether = "everything powered on at once, metad last", true;
     StoreStopped = "store stopped cleanly", true;
+    LateDisk = "disk slow until the faults end", true;
+    FoundSlow = "store found to be slow", true;
+    FastAgain = "store no longer slow", true;
     /// Stores of a server were served by its second reactor.
     SecondReactor = "served by a second reactor", true;
     /// A storaged returned at another address.

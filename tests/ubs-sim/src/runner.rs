@@ -1,6 +1,7 @@
 //! Runs seeds on all cores and reports the results.
 
 use crate::args::{Many, Record};
+use crate::cost_plan::is_cost_seed;
 use crate::rare_paths::{Counts, Rare, SeedKind};
 use crate::seeds::seeds_to_run;
 use crate::sim::run::{Outcome, run};
@@ -73,6 +74,7 @@ struct Summary {
     /// How many of the seeds had S3 replicas.
     s3_seeds: u64,
     secure_seeds: u64,
+    cost_seeds: u64,
     virtual_ns: u64,
     faults: u64,
     ops: u64,
@@ -87,6 +89,7 @@ impl Summary {
         self.seeds += 1;
         self.s3_seeds += u64::from(has_s3_replicas(outcome.seed));
         self.secure_seeds += u64::from(has_security(outcome.seed));
+        self.cost_seeds += u64::from(is_cost_seed(outcome.seed));
         self.virtual_ns += outcome.virtual_ns;
         self.faults += outcome.faults;
         self.ops += outcome.ops;
@@ -100,7 +103,10 @@ impl Summary {
     /// Returns the number of seeds of a kind, and how many the check of their rare paths needs.
     const fn coverage_seeds(&self, kind: SeedKind) -> (u64, u64) {
         match kind {
-            SeedKind::WithoutS3Replicas => (self.seeds - self.s3_seeds, SEEDS_FOR_COVERAGE),
+            SeedKind::WithoutS3Replicas => (
+                self.seeds - self.s3_seeds - self.cost_seeds,
+                SEEDS_FOR_COVERAGE,
+            ),
             SeedKind::WithS3Replicas => (self.s3_seeds, S3_SEEDS_FOR_COVERAGE),
             SeedKind::WithSecurity => (self.secure_seeds, SECURE_SEEDS_FOR_COVERAGE),
         }
@@ -205,6 +211,7 @@ fn print_json(summary: &Summary, missing: &[&str], elapsed_s: f64) {
         "seeds": summary.seeds,
         "s3_seeds": summary.s3_seeds,
         "secure_seeds": summary.secure_seeds,
+        "cost_seeds": summary.cost_seeds,
         "simulated_s": seconds(summary.virtual_ns),
         "elapsed_s": elapsed_s,
         "faults": summary.faults,

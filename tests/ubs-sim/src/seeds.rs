@@ -1,12 +1,15 @@
 //! Chooses the seeds of `ubs-sim run`, and their order.
 
 use crate::args::Many;
+use crate::cost_plan::cost_seeds;
 use crate::sim::s3::s3_seeds;
 use crate::sim::security::FIRST_SECURE_SEED;
 use anyhow::{Context, Result};
 
 /// One run in this many has S3 replicas.
 const S3_PERIOD: usize = 4;
+/// One run in this many is a cost seed.
+const COST_PERIOD: usize = 16;
 /// One new seed in this many is replaced by a seed with security.
 const SECURE_PERIOD: u64 = 3;
 
@@ -16,10 +19,14 @@ pub(crate) fn seeds_to_run(many: &Many) -> Result<Vec<u64>> {
     for file in &many.file {
         from_files.extend(load_seeds(file)?);
     }
-    let s3_count = if many.s3_replicas {
-        many.seeds
+    let (s3_count, cost_count) = if many.cost {
+        (0, many.seeds)
+    } else if many.s3_replicas {
+        (many.seeds, 0)
+    } else if many.secure {
+        (many.seeds / S3_PERIOD, 0)
     } else {
-        many.seeds / S3_PERIOD
+        (many.seeds / S3_PERIOD, many.seeds / COST_PERIOD)
     };
     let with_security = |seed: u64| {
         let is_chosen = many.secure || seed.is_multiple_of(SECURE_PERIOD);
@@ -30,17 +37,23 @@ pub(crate) fn seeds_to_run(many: &Many) -> Result<Vec<u64>> {
         }
     };
     let new = (many.first..)
-        .take(many.seeds - s3_count)
+        .take(many.seeds - s3_count - cost_count)
         .map(with_security);
     let s3 = s3_seeds(many.first).take(s3_count).map(with_security);
-    Ok(interleave(from_files.into_iter().chain(new), s3))
+    let seeds = interleave(from_files.into_iter().chain(new), s3, S3_PERIOD);
+    let cost = cost_seeds(many.first).take(cost_count);
+    Ok(interleave(seeds.into_iter(), cost, COST_PERIOD))
 }
 
-/// Puts a seed with S3 replicas at every fourth position, so that an interrupted run has its share.
-fn interleave(mut others: impl Iterator<Item = u64>, s3: impl Iterator<Item = u64>) -> Vec<u64> {
+/// Ends each `period` seeds with one of `special`, so that an interrupted run has its share of them.
+fn interleave(
+    mut others: impl Iterator<Item = u64>,
+    special: impl Iterator<Item = u64>,
+    period: usize,
+) -> Vec<u64> {
     let mut seeds = Vec::new();
-    for seed in s3 {
-        seeds.extend(others.by_ref().take(S3_PERIOD - 1));
+    for seed in special {
+        seeds.extend(others.by_ref().take(period - 1));
         seeds.push(seed);
     }
     seeds.extend(others);
@@ -64,6 +77,7 @@ fn load_seeds(path: &std::path::Path) -> Result<Vec<u64>> {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::cost_plan::FIRST_COST_SEED as COST;
     use crate::sim::s3::FIRST_S3_SEED as S3;
     use crate::sim::security::FIRST_SECURE_SEED as SECURE;
 
@@ -74,6 +88,7 @@ mod test {
             file: Vec::new(),
             s3_replicas: false,
             secure: false,
+            cost: false,
             jobs: None,
             json: false,
         }
@@ -110,6 +125,20 @@ mod test {
             seeds,
             [from_file, vec![1_000_000, 1_000_001, SECURE + 1_000_002]].concat()
         );
+    }
+
+    #[test]
+    fn every_sixteenth_seed_is_a_cost_seed_unless_all_are() {
+        let seeds = seeds_to_run(&many(3, 32)).unwrap();
+        assert_eq!(
+            (seeds.len(), seeds[15], seeds[31]),
+            (32, COST + 3, COST + 4)
+        );
+        let only = Many {
+            cost: true,
+            ..many(3, 2)
+        };
+        assert_eq!(seeds_to_run(&only).unwrap(), [COST + 3, COST + 4]);
     }
 
     #[test]

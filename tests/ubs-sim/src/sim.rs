@@ -6,6 +6,7 @@ mod bay;
 mod clocks;
 mod clones;
 mod corruption;
+mod cost;
 mod device;
 mod disk_failures;
 mod disks;
@@ -67,6 +68,7 @@ use self::security::Security;
 use self::server::Server;
 use self::snapshots::Snapshots;
 use self::task::{CriticalMoment, Party, Task};
+use crate::cost_plan::is_cost_seed;
 use crate::plan::{Plan, WriteThrough};
 use crate::rare_paths::Counts;
 use crate::timeline::Timeline;
@@ -143,6 +145,9 @@ fn disk_layout_of(
 
 /// Draws the other volumes, and gives the plan enough hosts and buffers for them.
 fn neighbours_of(seed: u64, plan: &mut Plan) -> Neighbours {
+    if plan.cost.is_some() {
+        return Neighbours::none();
+    }
     let neighbours = Neighbours::draw(seed);
     // Each volume needs some buffers, so a crowd gets the full number.
     plan.host_buffers.take_if(|_| neighbours.are_a_crowd());
@@ -241,6 +246,9 @@ pub(crate) struct Sim {
 
 impl Sim {
     pub(crate) fn new(seed: u64, show: bool) -> Self {
+        if is_cost_seed(seed) {
+            return Self::for_cost(seed, show);
+        }
         let mut sim = Self::draw(seed, Losses::draw, S3Plan::draw, show);
         if sim.losses.is_some() {
             sim.neighbours = Neighbours::mixed(seed);
@@ -251,6 +259,14 @@ impl Sim {
             // The small store cannot take a full replica.
             (sim.neighbours, sim.moves) = (Neighbours::none(), None);
         }
+        sim
+    }
+
+    /// Creates the simulation of a cost seed, in which the random faults and the random load never begin.
+    fn for_cost(seed: u64, show: bool) -> Self {
+        let mut sim = Self::draw(seed, |_, _| None, |_, _| None, show);
+        (sim.faults_ended, sim.leader.has_batch) = (true, false);
+        (sim.backups, sim.reverts) = (None, None);
         sim
     }
 
@@ -439,7 +455,7 @@ impl Sim {
     /// Draws a clock offset and drift for a new process.
     pub(crate) fn draw_clock(&mut self) -> (u64, u32) {
         let ahead_ns = self.control_prng.below(100_000 * SECOND_NS);
-        let fast_ppm = if self.control_prng.chance(1, 4) {
+        let fast_ppm = if self.control_prng.chance(1, 4) && self.plan.cost.is_none() {
             300_000
         } else {
             200
@@ -464,8 +480,12 @@ impl Sim {
     }
 
     /// Runs until `done` holds. Returns false if `seconds` virtual seconds pass first, or if there is a finding.
-    pub(crate) fn run_to(&mut self, seconds: u64, mut done: impl FnMut(&Self) -> bool) -> bool {
-        let until_ns = self.world.now_ns() + seconds * SECOND_NS;
+    pub(crate) fn run_to(&mut self, seconds: u64, done: impl FnMut(&Self) -> bool) -> bool {
+        self.run_until_ns(self.world.now_ns() + seconds * SECOND_NS, done)
+    }
+
+    /// Like `run_to`, with a point in virtual time as the limit.
+    fn run_until_ns(&mut self, until_ns: u64, mut done: impl FnMut(&Self) -> bool) -> bool {
         while self.finding.is_none() {
             while let Some(item) = self.inbox.take() {
                 self.on_inbox_event(item);

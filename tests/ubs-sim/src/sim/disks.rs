@@ -49,7 +49,7 @@ impl DiskLayout {
             return losses.draw_disks();
         }
         let mut prng = Prng::new(seed ^ DISK_SALT);
-        if plan.servers > SERVERS_MAX || !prng.chance(1, SEVERAL_IN) {
+        if plan.cost.is_some() || plan.servers > SERVERS_MAX || !prng.chance(1, SEVERAL_IN) {
             return Self {
                 sizes: vec![vec![DEVICE_BYTES]; plan.servers],
                 domain: Domain::Server,

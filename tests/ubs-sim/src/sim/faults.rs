@@ -46,6 +46,25 @@ const KINDS: &[(u64, InjectFn)] = &[
 ];
 
 impl Sim {
+    /// Runs the period of faults, during which the plan may make one disk slow.
+    pub(crate) fn run_faults_for(&mut self, seconds: u64) {
+        let Some(late) = self.plan.late_disk else {
+            return self.run_for(seconds);
+        };
+        self.run_for(late.from_s);
+        let slots: Vec<_> = self.main_volume().map.slots().collect();
+        let (_, store) = slots[late.nth % slots.len()];
+        self.make_disk_late(self.bay_of(store), late.late_ms);
+        self.rare.note(Rare::LateDisk);
+        self.run_for(seconds - late.from_s);
+    }
+
+    /// Adds latency to every operation of a disk. Neither time nor a restart cures it.
+    pub(crate) fn make_disk_late(&mut self, bay: Bay, late_ms: u64) {
+        self.log_fault(format_args!("server {bay}: disk stays {late_ms} ms late"));
+        self.medium_mut(bay).set_extra_latency(late_ms * 1_000_000);
+    }
+
     /// Injects a fault, now or at the next critical moment, and schedules the next one.
     pub(crate) fn on_fault(&mut self) {
         if self.faults_ended {
@@ -715,6 +734,7 @@ impl Sim {
                 self.end_fault(FaultEnd::StuckDisk(bay));
                 self.end_fault(FaultEnd::DelayedOps(bay));
                 self.recover_disk(bay);
+                self.medium_mut(bay).set_extra_latency(0);
                 self.medium_mut(bay).clear_faults();
             }
             self.schedule(0, Task::Boot(Party::Server(server)));

@@ -676,6 +676,11 @@ impl Sim {
                 self.on_moment(moment);
             }
         }
+        self.track_transition(index, what);
+    }
+
+    /// Updates what the simulator knows about the host's volume, and counts rare paths.
+    fn track_transition(&mut self, index: usize, what: TraceEvent) {
         let up = self.metad.up;
         let stores = self.main_volume().map.stores.clone();
         let host = &mut self.hosts[index];
@@ -695,6 +700,8 @@ impl Sim {
                 host.isr = members.filter(|store| *store != FREE_SLOT).collect();
             }
             TraceEvent::Suspect { .. } => rare.note(Rare::Suspect),
+            TraceEvent::Slow { .. } => rare.note(Rare::FoundSlow),
+            TraceEvent::NoLongerSlow { .. } => rare.note(Rare::FastAgain),
             TraceEvent::Join { .. } => rare.note(Rare::Joined),
             TraceEvent::Establish { regions } => {
                 host.reconciling = regions > 0;
@@ -729,8 +736,6 @@ impl Sim {
             | TraceEvent::Stamp { .. }
             | TraceEvent::Planned { .. }
             | TraceEvent::RsFlush { .. }
-            | TraceEvent::Slow { .. }
-            | TraceEvent::NoLongerSlow { .. }
             | TraceEvent::HeadBegun { .. }
             | TraceEvent::SnapshotDurable { .. }
             | TraceEvent::CatchUp { .. }

@@ -168,7 +168,8 @@ impl Sim {
     }
 
     pub(crate) fn control_delay_ns(&mut self) -> u64 {
-        let slow = self.control_prng.chance(1, 20);
+        // A bound on a pause can hold only while metad answers promptly.
+        let slow = self.control_prng.chance(1, 20) && self.plan.cost.is_none();
         self.control_prng
             .within(200_000, if slow { 300_000_000 } else { 5_000_000 })
     }

@@ -54,7 +54,10 @@ pub(crate) struct Outcome {
 /// Runs a seed. A panic of the code under test is a finding.
 pub(crate) fn run(seed: u64, show: bool) -> Outcome {
     let mut sim = Sim::new(seed, show);
-    run_with_faults(&mut sim, run_and_check);
+    match sim.plan.cost {
+        Some(scenario) => run_with_faults(&mut sim, |sim| sim.run_cost_seed(scenario)),
+        None => run_with_faults(&mut sim, run_and_check),
+    }
     let outcome = Outcome {
         seed,
         kind: sim.kind,
@@ -141,7 +144,7 @@ fn run_and_check(sim: &mut Sim) {
     sim.begin_s3_replicas();
     sim.begin_security();
     sim.check_health_later();
-    sim.run_for(FAULTS_S);
+    sim.run_faults_for(FAULTS_S);
     sim.end_faults_and_recover();
     sim.check_security_completes();
     sim.check_restore_is_complete();

@@ -20,6 +20,7 @@ use self::executor::Executor;
 use self::gateways::Gateways;
 use self::offloaded_data::OffloadedData;
 use self::snapshot_views::SnapshotViews;
+use crate::cost_plan::is_cost_seed;
 use crate::plan::{DEVICE_BYTES, JOURNAL_BYTES, Plan};
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
@@ -37,8 +38,8 @@ use uuid::Uuid;
 
 /// A salt that gives S3 replicas a random stream of their own.
 const S3_SALT: u64 = 0x7333_0035_730e_e800;
-/// This seed and the higher ones have S3 replicas, unless they have permanent losses. The secure seeds repeat that
-/// division. The first seed that CI derives from a commit is lower.
+/// This seed and the higher ones have S3 replicas, unless they have permanent losses or are cost seeds. The secure
+/// seeds repeat that division. The first seed that CI derives from a commit is lower.
 pub(crate) const FIRST_S3_SEED: u64 = 10_000_000_000_000;
 /// One in this many of those has only two servers, and a gateway store that is far smaller than the volume.
 const SMALL_GATEWAY_ONE_IN: u64 = 5;
@@ -48,11 +49,11 @@ const SMALL_DATA_MIB: (u64, u64) = (3, 6);
 
 /// Lists the seeds with S3 replicas, from `FIRST_S3_SEED + first` on.
 pub(crate) fn s3_seeds(first: u64) -> impl Iterator<Item = u64> {
-    (FIRST_S3_SEED + first..).filter(|seed| has_s3_replicas(*seed))
+    (FIRST_S3_SEED + first % FIRST_S3_SEED..).filter(|seed| has_s3_replicas(*seed))
 }
 
 pub(crate) const fn has_s3_replicas(seed: u64) -> bool {
-    seed % FIRST_SECURE_SEED >= FIRST_S3_SEED && !has_losses(seed)
+    seed % FIRST_SECURE_SEED >= FIRST_S3_SEED && !has_losses(seed) && !is_cost_seed(seed)
 }
 
 /// The choices that must be made before the cluster is built.

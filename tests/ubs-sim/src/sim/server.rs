@@ -202,6 +202,8 @@ impl Sim {
         let (inbox, stats) = (self.inbox.clone(), Arc::clone(&server.stats));
         let heals = self.corruption.is_enabled();
         let records = self.recorder.as_ref().is_some_and(|r| r.needs_stores());
+        // This scrub is far more frequent than a real one, and would distort the measurements of a cost seed.
+        let scrubs = self.plan.cost.is_none();
         let mut requests = None;
         self.world.set_clock(node, clock.0, clock.1);
         let app = self.world.boot(node, |io| {
@@ -228,7 +230,7 @@ impl Sim {
                 mailbox,
                 Box::new(send_event),
             )
-            .with_scrub(Some(ScrubPace {
+            .with_scrub(scrubs.then_some(ScrubPace {
                 period: std::time::Duration::from_secs(20),
                 bytes_per_s_max: Some(4 << 20),
             }));
@@ -361,7 +363,9 @@ impl Sim {
                 }
                 self.on_server_down(index, true);
                 self.rare.note(Rare::StoreStopped);
-                self.restart_server(index, (1_000_000, 8_000_000_000));
+                if self.plan.cost.is_none() {
+                    self.restart_server(index, (1_000_000, 8_000_000_000));
+                }
             }
         }
     }

@@ -337,7 +337,8 @@ impl Sim {
     /// Returns the blocks that the oracle must track. The final discard skips those that were never written, because
     /// they are zero before and after.
     fn blocks_to_track(&self, range: Range<u64>) -> Vec<u64> {
-        let noted = |block: &u64| !self.faults_ended || self.write_log.was_written(*block);
+        let tracks_all = !self.faults_ended || self.plan.cost.is_some();
+        let noted = |block: &u64| tracks_all || self.write_log.was_written(*block);
         range.filter(noted).collect()
     }
 

@@ -1,0 +1,84 @@
+//! Runs the cost seeds, which check what a fault costs in bytes and in time.
+//!
+//! Random faults would make any bound meaningless, so each seed injects one kind of fault into a healthy cluster. All
+//! measurements come from the simulated disks and the application, not from the counters of the code under test.
+
+mod copied_bytes;
+mod copy_log;
+mod load;
+mod pauses;
+mod resilver_time;
+mod slow_disks;
+
+use crate::cost_plan::Scenario;
+use crate::plan::index;
+use crate::sim::Sim;
+use crate::sim::bay::Bay;
+
+/// The virtual seconds after which a step counts as stuck.
+const TIMEOUT_S: u64 = 300;
+
+impl Sim {
+    pub(crate) fn run_cost_seed(&mut self, scenario: Scenario) {
+        if self.run_scenario(scenario).is_some() {
+            self.read_everything();
+            self.check_replicas_equal();
+        }
+    }
+
+    /// Runs a scenario. Like all of its steps, this returns `None` once there is a finding.
+    fn run_scenario(&mut self, scenario: Scenario) -> Option<()> {
+        self.wait_until_in_sync()?;
+        match scenario {
+            Scenario::CopiedBytes(attachment) => self.check_copied_bytes(attachment),
+            Scenario::LightLoad => self.check_resilver_under_light_load(),
+            Scenario::SaturatingLoad => self.check_resilver_under_saturating_load(),
+            Scenario::SlowDisk => self.check_slow_disk(),
+            Scenario::PlannedStop => self.check_planned_stops(),
+            Scenario::FrozenServer => self.check_frozen_servers(),
+            Scenario::UniformOverload => self.check_uniform_overload(),
+        }
+    }
+
+    fn wait_until(&mut self, what: &str, done: impl FnMut(&Self) -> bool) -> Option<()> {
+        self.wait_for(TIMEOUT_S, what, done).then_some(())
+    }
+
+    fn wait_until_in_sync(&mut self) -> Option<()> {
+        self.wait_until("all replicas are in sync", Self::all_members_are_in_sync)
+    }
+
+    /// Logs a measurement, and reports a violation if it is above the limit.
+    fn require_at_most(&mut self, what: &str, measured: u64, limit: u64) -> Option<()> {
+        let text = format!("{what}: {measured}, and the maximum is {limit}");
+        self.require(measured <= limit, text)
+    }
+
+    /// Logs a measurement, and reports a violation if it is below the limit.
+    fn require_at_least(&mut self, what: &str, measured: u64, limit: u64) -> Option<()> {
+        let text = format!("{what}: {measured}, and the minimum is {limit}");
+        self.require(measured >= limit, text)
+    }
+
+    fn require(&mut self, holds: bool, text: String) -> Option<()> {
+        self.log(format_args!("COST {text}"));
+        if !holds {
+            self.fail(text);
+        }
+        self.finding.is_none().then_some(())
+    }
+
+    /// Returns the disks whose replicas are in sync according to metad.
+    fn disks_in_sync(&self) -> Vec<Bay> {
+        let isr = self.main_volume().isr.iter();
+        isr.map(|store| self.bay_of(*store)).collect()
+    }
+
+    fn is_in_sync(&self, bay: Bay) -> bool {
+        self.disks_in_sync().contains(&bay)
+    }
+
+    fn choose<T: Copy>(&mut self, among: &[T]) -> T {
+        among[index(&mut self.fault_prng, among.len())]
+    }
+}
