@@ -60,6 +60,8 @@ struct Piece {
     tried: Members,
     /// Stores that have not yet restored these blocks from the backup. Other stores are asked first.
     restoring: Members,
+    /// A full replica was still restoring these blocks at the deadline. That is no medium error: a retry may succeed.
+    timed_out: bool,
     /// The store to which a command is in flight.
     at: Option<Position>,
     done: bool,
@@ -375,9 +377,7 @@ impl View {
                 if piece.restoring.covers(piece.replicas) {
                     piece.restoring = Members::one(at);
                 }
-                if step.now >= until && !is_s3 {
-                    piece.tried = piece.replicas;
-                }
+                piece.timed_out = step.now >= until && !is_s3;
             }
             Err(
                 Fault::Fenced
@@ -464,6 +464,7 @@ impl View {
             replicas: self.layout.replica_set(piece),
             tried: Members::EMPTY,
             restoring: Members::EMPTY,
+            timed_out: false,
             at: None,
             done: false,
         };
@@ -535,6 +536,10 @@ impl View {
         for (index, piece) in op.pieces.iter().enumerate() {
             if piece.done || piece.at.is_some() {
                 continue;
+            }
+            if piece.timed_out {
+                fault = Some(HostFault::Failed);
+                break;
             }
             if piece.tried.covers(piece.replicas) {
                 fault = Some(HostFault::Medium);

@@ -291,8 +291,18 @@ fn a_read_of_blocks_that_are_not_restored_yet_alternates_between_stores_until_it
         script.now += 2_000 * MS;
         asked = script.done(&asked[0], Err(Fault::NotRestoredYet));
     }
-    assert_eq!(asked, ends(1, Err(HostFault::Medium)));
+    assert_eq!(asked, ends(1, Err(HostFault::Failed)));
     assert_eq!(script.now, VIEW_TIMEOUT_MS * MS);
+}
+
+#[test]
+fn a_block_is_not_unreadable_while_one_store_is_still_restoring_it() {
+    let mut script = Script::attached();
+    let first = script.read(1, 0, 1);
+    let second = script.done(&first[0], Err(Fault::Medium));
+    script.now += VIEW_TIMEOUT_MS * MS;
+    let ended = script.done(&second[0], Err(Fault::NotRestoredYet));
+    assert_eq!(ended, ends(1, Err(HostFault::Failed)));
 }
 
 /// The store has not answered by the deadline, and there is nothing to do until it answers.
