@@ -29,8 +29,9 @@ pub enum BackupError {
     TakenOver,
     /// A read of a snapshot that begins at this offset has failed on every replica.
     #[error(
-        "no replica can read the block at byte offset {offset_bytes} of the volume; overwrite or discard it, or run \
-         the backup or export with --skip-unreadable to continue without it"
+        "no replica can read the block at byte offset {offset_bytes} of the volume; run the backup or export with \
+         --skip-unreadable to continue without it; recover its data from an earlier backup or snapshot before you \
+         overwrite or discard it"
     )]
     Unreadable { offset_bytes: u64 },
     #[error(

@@ -291,20 +291,17 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
             return Ok(Vec::new());
         };
         let mut keep = retained(lease, backups, retention).await?;
-        if newest.is_incomplete() {
-            // This backup may have the last copy of the blocks that the newer ones lack.
-            let is_complete =
-                |b: &&StoredBackup| b.record.is_ok() && !b.is_late() && !b.is_incomplete();
-            keep.extend(
-                backups
-                    .iter()
-                    .rfind(is_complete)
-                    .map(|backup| backup.job.number),
-            );
+        keep.insert(newest.job.number);
+        // The newest complete backup before an incomplete one may have the last copy of the missing blocks.
+        let mut last_complete = None;
+        for backup in backups.iter().filter(|b| b.record.is_ok() && !b.is_late()) {
+            if !backup.is_incomplete() {
+                last_complete = Some(backup.job.number);
+            } else if keep.contains(&backup.job.number) {
+                keep.extend(last_complete);
+            }
         }
-        let is_expired = |job: &Job| {
-            *job != newest.job && !keep.contains(&job.number) && !protected.contains(job)
-        };
+        let is_expired = |job: &Job| !keep.contains(&job.number) && !protected.contains(job);
         let expired: Vec<Job> = backups.iter().map(|b| b.job).filter(is_expired).collect();
         if expired.is_empty() || !enabled(Mechanism::NewestCheck) {
             return Ok(expired);

@@ -53,6 +53,7 @@ impl World {
             error.contains(&format!("offset {} ", lba * 4096)),
             "{error}"
         );
+        assert!(error.contains("recover its data"), "{error}");
         assert!(error.contains("--skip-unreadable"), "{error}");
     }
 }
@@ -99,6 +100,23 @@ fn retention_keeps_the_newest_complete_backup() {
     world.back_up_without(&[5]);
     world.time.run(world.prune("data", 1)).unwrap();
     assert_eq!(world.numbers(), [2, 4]);
+}
+
+#[test]
+fn retention_keeps_a_complete_backup_before_each_retained_incomplete_one() {
+    let world = world();
+    world.back_up();
+    for _ in 0..2 {
+        world.cluster.write([5]);
+        world.make_unreadable(5);
+        world.back_up_without(&[5]);
+        world.cluster.write([5]);
+        world.back_up();
+    }
+    for (keep, left) in [(4, &[1, 2, 3, 4, 5][..]), (2, &[3, 4, 5]), (1, &[5])] {
+        world.time.run(world.prune("data", keep)).unwrap();
+        assert_eq!(world.numbers(), left);
+    }
 }
 
 #[test]

@@ -12,7 +12,10 @@ use backup::format::BackupError;
 use backup::jobs::find::{StoredVolume, full_name};
 use backup::jobs::{CreateOptions, CreatedBackup, DeletedBackups, Outcome, Process, Repository};
 use backup::jobs::{create, keep_newest};
+use control_api::client::MetadError;
+use control_state::Refusal;
 use futures::FutureExt as _;
+use shardmap::level::Level;
 use uuid::Uuid;
 
 #[derive(clap::Args)]
@@ -37,12 +40,24 @@ pub(crate) struct Args {
     skip_unreadable: bool,
 }
 
+/// Refuses an incomplete backup until the upgrade is finished, because the retention of release 0.2 would delete the
+/// last complete backup in its favor.
+fn check_may_skip(level: Level) -> Result<(), Refusal> {
+    if level < Level(14) {
+        return Err(Refusal::needs_level(Level(14), level));
+    }
+    Ok(())
+}
+
 pub(super) async fn run(
     context: &Context,
     repository: &Repository,
     args: Args,
 ) -> Result<(), Failure> {
     let volume = context.volume(&args.volume).await?;
+    if args.skip_unreadable {
+        check_may_skip(context.client.cluster().await?.level).map_err(MetadError::Refused)?;
+    }
     let newest = args.keep.map(keep_newest);
     let mut options = CreateOptions::new(Uuid::from_bytes(volume.id.0));
     options.skip_unreadable = args.skip_unreadable;
@@ -105,4 +120,15 @@ pub(super) fn print(context: &Context, created: &CreatedBackup) {
         json["deleted"] = deleted.into();
     }
     print_detail(context.format, "Backup", &name, &pairs, json);
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn skipping_unreadable_blocks_needs_level_14() {
+        let allowed = [12, 13, 14].map(|level| check_may_skip(Level(level)).is_ok());
+        assert_eq!(allowed, [false, false, true]);
+    }
 }
