@@ -121,7 +121,12 @@ impl LeaderView<'_> {
     pub(crate) fn slow_stores_to_avoid(&self) -> BTreeSet<StoreId> {
         let mut stores = self.state.stores.iter();
         let is_evacuating = stores.any(|(id, s)| s.evacuated_as_slow && self.has_replicas(*id));
-        if is_evacuating && self.stores_to_replace().is_empty() {
+        let is_replacing = || {
+            self.stores_to_replace()
+                .iter()
+                .any(|id| self.has_replicas(*id))
+        };
+        if is_evacuating && !is_replacing() {
             self.slow_reports().into_keys().collect()
         } else {
             BTreeSet::new()
@@ -255,6 +260,7 @@ impl LeaderView<'_> {
         input.to_drain.insert(store);
         input.avoid.extend(reports.keys());
         input.thorough = true;
+        input.stranded.clear(); // the planner would not search for targets for these volumes
         let is_stuck = |step: &MoveStatus| matches!(step, MoveStatus::Stuck(_));
         let mut planned = moves(self.state, &input).into_iter();
         match planned.find(|m| m.from.real_id() == store && is_stuck(&m.step)) {

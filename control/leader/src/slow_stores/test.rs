@@ -328,3 +328,37 @@ fn keeping_slow_replicas_reaches_the_host_and_prevents_the_evacuation() {
     lab.reports(1, SECOND, &[2]);
     lab.assert_not_evacuated(2, "volume v, which is set to keep");
 }
+
+#[test]
+fn slow_targets_are_avoided_unless_a_lost_store_has_replicas() {
+    for (lost, is_avoided) in [(20, true), (1, false)] {
+        let mut lab = Lab::new(20);
+        lab.offline_server = Some(lost);
+        lab.run(2 * AFTER_S);
+        lab.it.run(Command::EvacuateSlowStore { store: StoreId(2) });
+        lab.reports(1, VOL, &[3]);
+        lab.send_reports().unwrap();
+        let view = lab.leader.view(&lab.it.state, lab.now);
+        assert_eq!(view.stores_to_replace(), [StoreId(lost)].into());
+        assert_eq!(
+            view.slow_stores_to_avoid().contains(&StoreId(3)),
+            is_avoided
+        );
+    }
+}
+
+#[test]
+fn a_volume_of_an_offline_host_needs_a_target_too() {
+    let mut lab = Lab::new(3);
+    lab.it.attach_volume(SECOND, 1);
+    lab.reports(1, VOL, &[]);
+    lab.run(ROUND_S);
+    lab.slow.clear();
+    lab.run(40);
+    let view = lab.leader.view(&lab.it.state, lab.now);
+    assert_eq!(view.plan_input().stranded, [VOL, SECOND].into());
+    let obstacle = view
+        .check_targets(StoreId(2), &BTreeMap::new())
+        .unwrap_err();
+    assert!(obstacle.contains("cannot move"), "{obstacle}");
+}
