@@ -141,6 +141,18 @@ mod test {
     }
 
     #[test]
+    fn a_reverted_store_does_not_count_toward_the_minimum() {
+        for (minimum, removed) in [(1, stores(&[3])), (2, stores(&[]))] {
+            let mut it = growing(Level::NEWEST, minimum);
+            it.state.volumes.get_mut(&VOL).unwrap().reverted_stores = [ReplicaId(2)].into();
+            assert_eq!(
+                view(&it.state, &reports(30), 30).stores_not_awaited(VOL),
+                removed
+            );
+        }
+    }
+
+    #[test]
     fn no_store_is_removed_below_the_minimum_or_before_the_upgrade() {
         for it in [growing(Level::NEWEST, 3), growing(Level(13), 1)] {
             assert_eq!(

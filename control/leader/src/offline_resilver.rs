@@ -112,9 +112,11 @@ impl LeaderView<'_> {
             && self.has_minimum_online(volume, &volume.map)
     }
 
-    /// Returns whether the in-sync stores that report meet the volume's minimum in every shard of `map`.
+    /// Returns whether the in-sync stores that report meet the volume's minimum in every shard of `map`. A reverted
+    /// store does not count, because it may lack acknowledged writes.
     pub(crate) fn has_minimum_online(&self, volume: &Volume, map: &VolumeMap) -> bool {
-        let reports = |store: ReplicaId| volume.isr.contains(&store) && self.is_available(store);
+        let intact = &volume.isr - &volume.reverted_stores;
+        let reports = |store: ReplicaId| intact.contains(&store) && self.is_available(store);
         let has_minimum = |shard| {
             let replicas = map.usable_replicas(shard, |shard_group| {
                 map.stores_of_group(shard_group).any(reports)
