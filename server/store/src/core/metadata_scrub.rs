@@ -1,5 +1,8 @@
-//! The scrub of the metadata. It reads the structures that the next open will need, one per command, and has a damaged
+//! The scrub of the metadata. It reads the structures that are in use, one per command, and has a damaged
 //! one rewritten from memory: a checksum block by the checksum cache, and everything else by a checkpoint.
+//!
+//! It reads only the used part of the journal. An open reads the whole ring and fails at any read error, so an
+//! unreadable block in the unused part can fail the next open although the scrub has found nothing.
 //!
 //! The scrub blocks no writer, so a structure may move or change while it is read. A mismatch therefore counts only if
 //! nothing could have rewritten the structure meanwhile. Otherwise the next command reads it again.
