@@ -172,7 +172,8 @@ impl Default for Paths {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct VolumeConfig {
-    /// How long a store may be disconnected before the volume continues without it, 0 to 600 000.
+    /// How long a store may be disconnected before the volume continues without it, 0 to 600 000. Up to 2000, the
+    /// volume does not wait at all for a server that stops cleanly.
     pub(crate) degrade_grace_ms: u64,
     /// How long an attach waits for stores, 100 to 600 000.
     pub(crate) attach_wait_ms: u64,

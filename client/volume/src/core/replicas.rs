@@ -77,6 +77,8 @@ pub(super) struct Replica {
     has_path: bool,
     /// The server has announced on this connection that it is about to stop.
     is_stopping: bool,
+    /// When the server last announced a stop.
+    stop_announced_at: Option<Moment>,
     session: Session,
     /// The number of the current session, which identifies commands of older sessions.
     session_no: u32,

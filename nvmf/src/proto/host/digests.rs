@@ -2,6 +2,7 @@
 
 use super::{LostReason, Protection};
 use crate::proto::pdu::{Digests, Fes};
+use crate::proto::status::Status;
 
 /// The explicit digest settings of a host. `None` selects the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +36,7 @@ impl LostReason {
     /// Returns whether the host or the controller ended the association because of a wrong digest.
     pub fn is_digest_error(self) -> bool {
         matches!(self, Self::DataDigest { .. })
+            || matches!(self, Self::Refused { status, .. } if status == Status::TRANSIENT_TRANSPORT)
             || matches!(self, Self::ProtocolViolation { fatal, .. } if fatal.fes == Fes::HeaderDigest)
             || matches!(self, Self::PeerTerminated { fes, .. } if fes == Fes::HeaderDigest as u16)
     }

@@ -54,10 +54,13 @@ impl Replicator {
             return;
         }
         let since = self.membership.failed_since;
-        if self.covers_all_shards(pending.isr, self.replicas.responded(pending.isr, since)) {
+        let is_wanted = !self.has_better_removal(pending.isr);
+        if is_wanted
+            && self.covers_all_shards(pending.isr, self.replicas.responded(pending.isr, since))
+        {
             return self.repeat_request(step);
         }
-        if self.covers_all_shards(pending.isr, self.replicas.usable(pending.isr)) {
+        if is_wanted && self.covers_all_shards(pending.isr, self.replicas.usable(pending.isr)) {
             return self.replicas.ping(pending.isr, since, step);
         }
         if let Some(safe) = self.safe_removal(step) {
@@ -66,6 +69,19 @@ impl Replicator {
             let asked = self.membership.pending.as_mut().expect("just asked");
             asked.both = pending.both.and(safe);
         }
+    }
+
+    /// Returns whether a requested set would suspend IO by now, while the removal of other members would not.
+    fn has_better_removal(&self, requested: Members) -> bool {
+        let meets_minimum = |isr: Members| {
+            let usable = self.replicas.usable(isr);
+            let mut sets = self.layout.replica_sets();
+            sets.all(|set| {
+                self.layout.count_independent(set.and(usable)) >= self.membership.min_in_sync
+            })
+        };
+        let (wanted, _) = self.removal_candidates();
+        wanted != self.membership.isr && meets_minimum(wanted) && !meets_minimum(requested)
     }
 
     /// Returns a smaller in-sync set that is safe to request now. If there is none only because the remaining members
@@ -134,7 +150,10 @@ impl Replicator {
             let leaving = replica.eviction() == Some(Eviction::Leaving);
             let lost = replica.is_suspect() || self.may_remove_offline(*at);
             match replica.eviction() {
-                Some(reason) if reason.is_optional() => self.can_spare(*at, reason, relied_on),
+                // No stamp is sent during a change, and writes wait for the stamps.
+                Some(reason) if reason.is_optional() => {
+                    self.membership.is_stamped() && self.can_spare(*at, reason, relied_on)
+                }
                 reason => reason.is_some() && (lost || leaving),
             }
         };

@@ -9,6 +9,9 @@ use super::Eviction;
 use crate::core::{Members, Phase, Position, Replicator, Step};
 use shardmap::canary::{Mechanism, enabled};
 
+/// How long a server serves after it has announced its stop.
+const NOTICE_MS: u64 = 2_000;
+
 impl Eviction {
     pub(in crate::core) const fn is_optional(self) -> bool {
         matches!(self, Self::Lagging | Self::Stopping)
@@ -20,6 +23,7 @@ impl Replicator {
         for at in stopping.iter() {
             let replica = &mut self.replicas[at];
             replica.is_stopping = replica.has_path;
+            replica.stop_announced_at = Some(step.now);
         }
         step.wake_waiting = true;
     }
@@ -43,12 +47,30 @@ impl Replicator {
         let remaining = self.replicas.filter(others, |r| {
             r.is_usable() && r.eviction.is_none() && !r.is_stopping
         });
-        let full_min = if reason == Eviction::Lagging { 2 } else { 1 };
         self.layout.replica_sets_with(at).all(|set| {
+            let stops_alone = reason == Eviction::Stopping && !self.follows_another_stop(at, set);
+            let full_min = if stops_alone { 1 } else { 2 };
             let set = set.and(remaining);
             self.layout.count_independent(set) >= full_min
                 && self.membership.has_enough(set, &self.layout)
         })
+    }
+
+    /// Returns whether another store of the set has announced its stop at about the same time, as when the whole cluster
+    /// is shut down.
+    fn follows_another_stop(&self, at: Position, set: Members) -> bool {
+        let mut others = set
+            .without(at)
+            .iter()
+            .filter_map(|other| self.replicas[other].stop_announced_at);
+        others.any(|other| Some(other.plus_ms(NOTICE_MS)) > self.replicas[at].stop_announced_at)
+    }
+
+    /// Returns whether a stopping member is removed now. A long grace period says that writes should wait for restarts.
+    fn is_removable_for_stop(&self, at: Position) -> bool {
+        self.replicas[at].is_stopping
+            && self.config.degrade_grace_ms <= NOTICE_MS
+            && self.can_spare(at, Eviction::Stopping, self.membership.ack_set())
     }
 
     /// Returns whether the volume needs a store even if it is slow: too few replicas would remain, its slice is being
@@ -81,7 +103,7 @@ impl Replicator {
             return;
         }
         for at in self.replicas.open(members).iter() {
-            if self.replicas[at].is_stopping && self.can_spare(at, Eviction::Stopping, members) {
+            if self.is_removable_for_stop(at) {
                 self.replicas[at].evict(Eviction::Stopping);
             } else if self.membership.isr().has(at) && self.is_removable_for_lag(at) {
                 self.replicas[at].evict(Eviction::Lagging);

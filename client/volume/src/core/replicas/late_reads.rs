@@ -12,6 +12,8 @@ use shardmap::units::{BlockRange, Moment};
 /// A read is late after this time, or after [`LATE_FACTOR`] times the usual latency if that is longer.
 const LATE_NS_MIN: u64 = 50_000_000;
 const LATE_FACTOR: u64 = 8;
+/// A read also waits for as long as the other replica would take, up to this limit. That estimate may be outdated.
+const OTHER_NS_MAX: u64 = 150_000_000;
 /// The minimum interval between two checks, each of which visits all commands.
 const CHECK_INTERVAL_MS_MIN: u64 = 10;
 
@@ -33,7 +35,10 @@ impl Replicas {
         let other_ns = others.iter().map(|at| self[at].read_ns).min()?;
         let usual_ns = other_ns.min(self[read.to].read_ns);
         Some(Moment(
-            read.sent_at.0 + LATE_NS_MIN.max(LATE_FACTOR * usual_ns).max(other_ns),
+            read.sent_at.0
+                + LATE_NS_MIN
+                    .max(LATE_FACTOR * usual_ns)
+                    .max(other_ns.min(OTHER_NS_MAX)),
         ))
     }
 }

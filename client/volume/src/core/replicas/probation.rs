@@ -1,7 +1,7 @@
 //! Decides when a store that was removed for being slow may return (rules D9 and D11), and for how long a store is
 //! reported as slow.
 //!
-//! A store on *probation* has a session but is not resilvered. Every second it is sent the stamp that it already holds,
+//! A store on *probation* has a session but is not resilvered. It is regularly sent the stamp that it already holds,
 //! which changes nothing but takes a journal write. The timer is armed only while a store is slow or on probation.
 //!
 //! The numbered rules are in `docs/internals/replication-failures.md`.
@@ -13,7 +13,8 @@ use crate::core::{
 };
 use shardmap::units::Moment;
 
-const PROBE_INTERVAL_MS: u64 = 1_000;
+/// The interval after a fast probe, and the limit to which it doubles after slow ones.
+const PROBE_INTERVAL_MS: (u64, u64) = (1_000, 8_000);
 /// How long all probes must be fast.
 const FAST_MS: u64 = 10_000;
 /// The minimum interval between two probes of a member, which show how long a journal write normally takes.
@@ -27,6 +28,7 @@ pub(super) struct Probation {
     /// The earliest time of the return, which is later after every removal (rule D9).
     return_at: Moment,
     probe_at: Moment,
+    interval_ms: u64,
     /// When the first of an unbroken series of fast probes was sent.
     pub(super) fast_since: Option<Moment>,
 }
@@ -74,6 +76,7 @@ impl Replicas {
             reason,
             return_at: now.plus_ms(pause.min(longest)),
             probe_at: now,
+            interval_ms: PROBE_INTERVAL_MS.0,
             fast_since: None,
         });
     }
@@ -167,7 +170,7 @@ impl Replicator {
         if step.now < probation.probe_at {
             return Some(probation.probe_at);
         }
-        probation.probe_at = step.now.plus_ms(PROBE_INTERVAL_MS);
+        probation.probe_at = step.now.plus_ms(PROBE_INTERVAL_MS.0);
         self.replicas.probe_journal(at, step);
         None
     }
@@ -183,6 +186,7 @@ impl Replicator {
             return;
         };
         if is_fast {
+            probation.interval_ms = PROBE_INTERVAL_MS.0;
             let since = *probation.fast_since.get_or_insert(probe.sent_at);
             if step.now >= since.plus_ms(FAST_MS).max(probation.return_at) {
                 replica.probation = None;
@@ -190,6 +194,8 @@ impl Replicator {
             }
         } else {
             probation.fast_since = None;
+            probation.probe_at = probe.sent_at.plus_ms(probation.interval_ms);
+            probation.interval_ms = (2 * probation.interval_ms).min(PROBE_INTERVAL_MS.1);
             replica.report_slow(step);
         }
         if took_ns > LONG_NS {
