@@ -329,7 +329,9 @@ fn the_initiator_disconnects_a_controller_that_answers_commands_without_reading_
             machine.connect(world, rig.at),
         )
     });
-    let client = Client::new(world, client::config(OWN_HOST));
+    let mut config = client::config(OWN_HOST);
+    config.header_digest = Some(false); // the test reads and forges PDUs
+    let client = Client::new(world, config);
     let association = client.start(world, at);
     let mut last_command = Vec::new();
     for _ in 0..100 {

@@ -190,7 +190,7 @@ mod test {
             r#"ubs_metad_server_online{server="s2"} 0"#,
             r#"ubs_metad_store_faulted{store="store-1",server="s1"} 1"#,
             r#"ubs_metad_store_slow_hosts{store="store-1",server="s1"} 0"#,
-            r#"ubs_metad_store_slow_hosts{store="store-2",server="s2"} 3"#,
+            r#"ubs_metad_store_slow_hosts{store="store-2",server="s1"} 3"#,
             r#"ubs_metad_volumes{kind="unavailable"} 1"#,
             r#"ubs_metad_volume_health{volume="data",uuid="00000000-0000-0000-0000-000000000000"} 2"#,
             r#"ubs_metad_volume_replicas{volume="data",kind="wanted"} 3"#,

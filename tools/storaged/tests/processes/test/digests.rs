@@ -83,7 +83,7 @@ fn an_import_and_an_export_repeat_what_was_corrupted_in_transit() {
             .await;
         it.metad.stores_until(|stores| is_served(&stores[0])).await;
 
-        let image = Vec::from_iter((0..256).map(|lba| content(lba, 1))).concat();
+        let image = Vec::from_iter((0..1024).map(|lba| content(lba, 1))).concat();
         std::fs::write(it.path("image"), &image).unwrap();
         it.ctl(&format!(
             "volume import v --from {} --replicas 1",

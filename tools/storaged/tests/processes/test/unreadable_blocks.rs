@@ -40,7 +40,7 @@ fn an_unreadable_block_is_skipped_only_on_request_and_is_always_reported() {
         it.write_bucket_file("site", it.start_s3_server(), None);
         it.start().await;
         let at = dir.display();
-        let mut blocks = Vec::from_iter((0..256).map(|lba| content(lba, 1)));
+        let mut blocks = Vec::from_iter((0..1024).map(|lba| content(lba, 1)));
         std::fs::write(it.path("image"), blocks.concat()).unwrap();
         it.ctl(&format!("volume import v --from {at}/image --replicas 3"))
             .await;
