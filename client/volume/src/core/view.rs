@@ -104,6 +104,8 @@ impl Op {
 #[derive(Clone, Copy, Debug, Default)]
 struct Store {
     source_state: SourceState,
+    /// The store has answered that it does not have the snapshot, because it is out of sync.
+    lacks_snapshot: bool,
     /// The number of commands in flight to the store.
     outstanding: u32,
     /// Until this time, reads wait for a full replica that is connecting, instead of going to an S3 slice.
@@ -269,6 +271,7 @@ impl View {
             }
             self.set_state(at, SourceState::Offline, step);
             self.store_mut(at).outstanding = 0;
+            self.store_mut(at).lacks_snapshot = false;
         }
         let all = std::mem::take(&mut self.commands).into_iter();
         let (ended, rest): (Vec<_>, Vec<_>) = all.partition(|(_, (to, _))| lost.has(*to));
@@ -322,10 +325,11 @@ impl View {
             }
             Ok(_) | Err(_) => false,
         };
+        self.store_mut(at).lacks_snapshot = result.is_ok() && !complete;
         if !complete {
             let was_expected = self.stores[at.index()].is_expected(step.now);
             self.back_off(at, step);
-            if was_expected {
+            if was_expected || result.is_ok() {
                 self.advance_all(step);
             }
             return;
@@ -541,7 +545,8 @@ impl View {
                 fault = Some(HostFault::Failed);
                 break;
             }
-            if piece.tried.covers(piece.replicas) {
+            let mut untried = piece.replicas.minus(piece.tried).iter();
+            if !piece.tried.is_empty() && untried.all(|at| self.stores[at.index()].lacks_snapshot) {
                 fault = Some(HostFault::Medium);
                 break;
             }

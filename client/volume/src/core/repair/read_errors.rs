@@ -93,7 +93,7 @@ impl Replicator {
         if copy.purpose == CopyFor::Reconcile {
             // One member may read the block again later, and then has the only version. Several might differ.
             if copy.unreadable.count() > 1 {
-                self.reconcile.give_up_blocks();
+                self.reconcile.abort_copy_by_block();
             }
             return self.end_copy(id, step);
         }
@@ -104,7 +104,7 @@ impl Replicator {
                 || target.predates_restore(self.membership.seq());
             is_unknown && !target.status().incomplete
         });
-        self.retry_or_give_up(id, may_have_it, step);
+        self.retry_or_record(id, may_have_it, step);
     }
 
     /// Continues with a bad block once it is known whether the target has data there. Such data may be stale or the
@@ -113,15 +113,16 @@ impl Replicator {
         if has_data {
             self.abort_transfer(step);
         } else {
-            self.retry_or_give_up(id, false, step);
+            self.retry_or_record(id, false, step);
         }
     }
 
-    fn retry_or_give_up(&mut self, id: CopyId, target_may_have_it: bool, step: &mut Step) {
+    fn retry_or_record(&mut self, id: CopyId, target_may_have_it: bool, step: &mut Step) {
         let (copy, unreadable) = (&self.copies.all[&id], &mut self.transfer.unreadable);
         match unreadable.on_failed(step.now, copy.range.start(), target_may_have_it) {
             Decision::RetryLater => {
                 self.copies.steps += 1; // the wait is bounded, so it counts as progress
+                self.report_progress(step);
                 self.end_copy(id, step);
             }
             Decision::ReadTarget => match self.replicas.usable(copy.targets).iter().next() {

@@ -193,7 +193,7 @@ impl Reconcile {
     }
 
     /// Makes the next comparison treat the current region as unreadable, unless a member can read it by then.
-    pub(super) fn give_up_blocks(&mut self) {
+    pub(super) fn abort_copy_by_block(&mut self) {
         self.work_mut().blocks_failed = true;
         self.compare_later();
     }

@@ -1,6 +1,6 @@
 //! Removes a store that still answers, because it lags (rule D11) or has announced its stop (rule D13).
 //!
-//! Unlike the removal of a failed store, this one is optional. It is decided anew after every change, and is cancelled
+//! Unlike the removal of a failed store, this one is optional. It is decided again after every change, and is cancelled
 //! if the volume needs the store.
 //!
 //! The numbered rules are in `docs/internals/replication-failures.md`.

@@ -257,6 +257,19 @@ fn a_read_fails_only_if_the_same_block_is_bad_on_every_store() {
 }
 
 #[test]
+fn an_unreadable_block_does_not_wait_for_a_store_that_lacks_the_snapshot() {
+    let mut script = Script::started();
+    script.connect(0, SnapshotState::Complete);
+    script.connect(2, SnapshotState::Complete);
+    let read = script.read(1, 5, 1);
+    assert_eq!(script.done(&read[0], Err(Fault::Medium)), []);
+    assert_eq!(
+        script.connect(1, SnapshotState::Pending),
+        ends(1, Err(HostFault::Medium))
+    );
+}
+
+#[test]
 fn a_refusing_store_is_retried_and_an_unanswered_read_times_out() {
     let mut script = Script::attached();
     let first = script.read(1, 0, 1);
