@@ -32,7 +32,7 @@ pub(crate) fn check(blocks: &UnreadableBlocks, result: &str) -> Result<(), Failu
     }
     lines(blocks).for_each(|line| eprint_line(&format!("ubsctl: unreadable: {line}")));
     Err(Failure::error(format!(
-        "{result} is incomplete: it has zeroes in place of {} that no replica could read, and all other data; an \
+        "{result} is incomplete: it has zeroes in place of {} that no replica could read, but all other data is intact; an \
          earlier backup may have the missing blocks",
         size(blocks.len() as u64 * u64::from(BLOCK_BYTES))
     )))
