@@ -86,6 +86,9 @@ Nothing == UNCHANGED vars
 \* this resilver.
 StartRsUnheard(s) == s \in se \ cl.isr /\ ~(cl.isr \subseteq se) /\ Nothing
 
+\* Plan may be silent, but the code neither copies nor completes before it has reported the plan.
+PlanReported == \E i \in 1..l : Traces[k][i].a = "planned" /\ \A j \in i..l : Traces[k][j].a # "resilver"
+
 Told(x) == owed' = x
 
 Step ==
@@ -118,9 +121,9 @@ Step ==
     [] Ev.a = "marks"    -> (IF Ev.s \in rs.wait THEN AskMarks(Ev.s) \/ AskMarksOfOthers(Ev.s) ELSE Nothing)
                             /\ Told(owed)
     [] Ev.a = "presence" -> (IF Ev.s \in rs.wait THEN AskPresence(Ev.s) ELSE Nothing) /\ Told(owed)
-    [] Ev.a = "source"   -> CopyRead(B, Ev.s) /\ Told(owed)
+    [] Ev.a = "source"   -> PlanReported /\ CopyRead(B, Ev.s) /\ Told(owed)
     [] Ev.a = "copied"   -> rs.t = Ev.s /\ CopyLand(B) /\ Told(owed)
-    [] Ev.a = "complete" -> rs.t = Ev.s /\ Complete /\ Told(owed)
+    [] Ev.a = "complete" -> rs.t = Ev.s /\ PlanReported /\ Complete /\ Told(owed)
     [] Ev.a = "stable"   -> (Stable \/ Nothing) /\ Told(owed)
 
 \* A session ends before the store leaves, even if the code reports both at once.
