@@ -323,7 +323,7 @@ impl Cluster {
                 "foreground IOPS during / after",
                 found.iops_during / found.iops_after,
                 Bound::AtLeast,
-                (0.6, 0.5),
+                (0.7, 0.5),
             ),
             row(
                 "foreground p99 during / after",
