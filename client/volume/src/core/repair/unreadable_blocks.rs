@@ -1,8 +1,8 @@
 //! Decides when a resilver stops retrying a block that no member can read (rule S7).
 //!
 //! The error may be transient, and a server may heal the block from a slice that is out of sync. So the resilver copies
-//! everything else, and retries the block at growing intervals. Only then does the target record it as lost, and never
-//! in place of data that may be the last good copy.
+//! everything else, and retries the block at growing intervals. Only then does the target record it as lost, unless its
+//! slice is complete and has data there that may be current.
 //!
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
