@@ -9,6 +9,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 const MAGIC: [u8; 4] = *b"UBSD";
 pub const PAGES_PER_DIRECTORY_PAGE: u32 = 4032 * 4;
+/// The version in an [`empty`] page. Stored parities depend on it, so it does not follow [`VERSION`].
+const EMPTY_VERSION: u16 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PageCopy {
@@ -51,6 +53,16 @@ pub fn encode(
     checkpoint: u64,
     copies: impl Iterator<Item = PageCopy>,
 ) -> Vec<u8> {
+    encode_version(VERSION, store, index, checkpoint, copies)
+}
+
+fn encode_version(
+    version: u16,
+    store: [u8; 16],
+    index: u32,
+    checkpoint: u64,
+    copies: impl Iterator<Item = PageCopy>,
+) -> Vec<u8> {
     let mut states = [0u8; 4032];
     for (i, copy) in copies.enumerate() {
         states[i / 4] |= copy.bits() << (i % 4 * 2);
@@ -58,7 +70,7 @@ pub fn encode(
     let raw = Raw {
         checksum: 0.into(),
         magic: MAGIC,
-        version: VERSION.into(),
+        version: version.into(),
         reserved_a: 0.into(),
         index: index.into(),
         store,
@@ -71,9 +83,10 @@ pub fn encode(
     bytes
 }
 
-/// Encodes a directory page as `prepare` and a growth write it: all its pages are free.
+/// Encodes a directory page as `prepare` and a growth write it: all its pages are free. The parity holds the
+/// difference of each directory page from these bytes, so they must never change.
 pub fn empty(store: [u8; 16], index: u32) -> Vec<u8> {
-    encode(store, index, 0, std::iter::empty())
+    encode_version(EMPTY_VERSION, store, index, 0, std::iter::empty())
 }
 
 /// Validates one directory page and returns the current copy of each of its pages, in order. An all-zero page is
@@ -99,6 +112,21 @@ pub fn decode(bytes: &[u8], store: [u8; 16], index: u32) -> Result<Vec<PageCopy>
 mod test {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn the_empty_page_on_which_stored_parities_depend_never_changes() {
+        let mut stored = [
+            &b"....UBSD"[..],
+            &[3, 0, 0, 0, 7, 0, 0, 0],
+            &[1; 16],
+            &[0; 4064],
+        ]
+        .concat();
+        let checksum = crc_fast::crc32_iscsi(&stored[4..]);
+        stored[..4].copy_from_slice(&checksum.to_le_bytes());
+        assert_eq!(empty([1; 16], 7), stored);
+        assert!(decode(&stored, [1; 16], 7).is_ok());
+    }
 
     proptest! {
         #[test]
