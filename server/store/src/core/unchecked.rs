@@ -49,16 +49,33 @@ pub(super) struct Unchecked {
 
 impl Unchecked {
     fn of(slice: &Slice) -> Self {
-        let mut extents = BTreeMap::<u32, RoaringBitmap>::new();
+        // A store can have 16 million marked extents per TiB, so the snapshots are not searched for each of them.
+        let generations = &slice.generations;
+        let owners = generations
+            .snapshots()
+            .keys()
+            .copied()
+            .chain([generations.head()]);
+        let mut writable: Vec<_> = owners
+            .filter(|owner| slice.check_writable(Generation(*owner)).is_ok())
+            .map(|owner| (generations.owned_by(owner), RoaringBitmap::new()))
+            .collect();
         for (written_in, extent) in slice.marks.iter().flat_map(|region| slice.cells_of(region)) {
-            let owner = slice.generations.owner_of(written_in);
-            if slice.check_writable(Generation(owner)).is_ok() {
-                extents.entry(owner).or_default().insert(extent);
+            let nth = writable.partition_point(|(owned, _)| *owned.end() < written_in);
+            if let Some((owned, extents)) = writable.get_mut(nth)
+                && owned.contains(&written_in)
+            {
+                extents.insert(extent);
             }
         }
+        let used = writable
+            .into_iter()
+            .filter(|(_, extents)| !extents.is_empty());
         Self {
             regions: slice.marks.clone(),
-            extents,
+            extents: used
+                .map(|(owned, extents)| (*owned.end(), extents))
+                .collect(),
             epoch: slice.epoch,
             crash_peers: slice.stamp.isr,
             ..Self::default()
