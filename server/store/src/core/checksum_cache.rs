@@ -11,11 +11,13 @@
 //!   verified only if no write to the block was in flight during it.
 
 mod backlog;
+mod damage;
 mod resident;
 #[cfg(test)]
 mod test;
 
 use self::backlog::Backlog;
+use self::damage::DamagedBlocks;
 use self::resident::{Resident, ResidentBlocks};
 use super::checksum_log::ChecksumLog;
 use super::format::checksums::{CHECKSUM_EXTENTS, CHECKSUMS, Checksums as Values, UNKNOWN, encode};
@@ -217,6 +219,7 @@ pub(super) struct Checksums {
     flushing: Option<u64>,
     batches: Vec<Batch>,
     pub(super) backlog: Backlog,
+    pub(super) damaged: DamagedBlocks,
     /// The batch of a checkpoint starts when the backlog is empty.
     checkpoint_waits: bool,
     /// Extents whose on-disk checksums may be stale. These checksums are discarded when they are loaded.
@@ -401,6 +404,9 @@ impl Checksums {
         self.clock += 1;
         log.push(block, checksum);
         let (checksum_block, slot) = position(block);
+        if checksum == UNKNOWN {
+            self.damaged.on_checksum_discarded(checksum_block);
+        }
         match self.resident.get_mut(checksum_block) {
             Some(resident) => {
                 if resident.is_clean() {
@@ -503,6 +509,12 @@ impl Checksums {
             return Vec::new();
         };
         let is_stored = values.is_some();
+        self.damaged.on_loaded(checksum_block, is_stored);
+        if self.backlog.discards_checksum(checksum_block)
+            || loading.changes.iter().any(|(_, value)| *value == UNKNOWN)
+        {
+            self.damaged.on_checksum_discarded(checksum_block);
+        }
         let (mut values, next_change) =
             values.unwrap_or_else(|| (Box::new([UNKNOWN; CHECKSUMS]), 0));
         let mut changed = self.backlog.apply(checksum_block, next_change, &mut values);
@@ -589,6 +601,7 @@ impl Checksums {
     pub(super) fn on_written(&mut self, checksum_block: u32) {
         self.writes -= 1;
         self.completed += 1;
+        self.damaged.on_written(checksum_block);
         let resident = self
             .resident
             .get_mut(checksum_block)

@@ -16,6 +16,7 @@ use crate::limits::{
 };
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{Lba, Nsid, REGION_BLOCKS};
+use slice::recovery::BlockState;
 
 /// Returns the number of checksum blocks that fit into the configured memory budget, or into the default one.
 pub(super) fn checksums_limit(geometry: &Geometry, budget_bytes: Option<u64>) -> usize {
@@ -166,6 +167,9 @@ impl Core {
         };
         let mut blocks = VerifiedBlocks::new();
         self.verify(nsid, check, sums, &mut blocks);
+        if blocks.iter().any(|b| b.state == BlockState::ChecksumLost) {
+            self.on_checksum_lost(check.span.checksum_block());
+        }
         let is_decided = match check.requester {
             Requester::Read { id, lba, .. } => self.adopt_blocks(id, lba, &mut check, &mut blocks),
             Requester::Confirm(id, offered) => {
@@ -266,13 +270,7 @@ impl Core {
             }
         };
         if damaged {
-            self.counts.checksum_blocks_damaged += 1;
-            self.metadata_damage.push(MetadataDamage {
-                structure: "checksum block",
-                offset_bytes: self.sb.geometry.checksums_block_offset(checksum_block),
-                unreadable: read.is_err(),
-                may_be_torn: false,
-            });
+            self.report_checksum_block(checksum_block, read.is_err());
         }
         let checksums = self.checksums.as_mut().expect("the block is in flight");
         let values = decoded
@@ -281,6 +279,25 @@ impl Core {
             .zip(read.ok().map(next_change));
         for (check, sums) in checksums.on_read(checksum_block, values) {
             self.check(check, &sums, out);
+        }
+    }
+
+    fn on_checksum_lost(&mut self, checksum_block: u32) {
+        if self.checksums_mut().damaged.is_suspect(checksum_block) {
+            self.report_checksum_block(checksum_block, false);
+        }
+    }
+
+    /// Reports a damaged checksum block once, however often it is loaded before it is rewritten.
+    fn report_checksum_block(&mut self, checksum_block: u32, unreadable: bool) {
+        if self.checksums_mut().damaged.insert(checksum_block) {
+            self.counts.checksum_blocks_damaged += 1;
+            self.metadata_damage.push(MetadataDamage {
+                structure: "checksum block",
+                offset_bytes: self.sb.geometry.checksums_block_offset(checksum_block),
+                unreadable,
+                may_be_torn: false,
+            });
         }
     }
 

@@ -2,7 +2,7 @@
 //! A block is updated when it is loaded, so opening a store reads none of them.
 
 use crate::core::format::checksum_changes::ChecksumChanges;
-use crate::core::format::checksums::{CHECKSUMS, Checksums as Values};
+use crate::core::format::checksums::{CHECKSUMS, Checksums as Values, UNKNOWN};
 use roaring::RoaringBitmap;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,6 +69,24 @@ impl Backlog {
         Some(next)
     }
 
+    /// Returns the replayed changes of a block that has not been loaded yet.
+    fn changes_of(&self, checksum_block: u32) -> &[Replayed] {
+        if !self.outdated.contains(checksum_block) {
+            return &[];
+        }
+        let [start, end] = [checksum_block, checksum_block + 1].map(|number| {
+            let first = u64::from(number) * CHECKSUMS as u64;
+            self.replayed.partition_point(|change| change.block < first)
+        });
+        &self.replayed[start..end]
+    }
+
+    /// Returns whether one of those changes makes a checksum unknown.
+    pub(super) fn discards_checksum(&self, checksum_block: u32) -> bool {
+        let changes = self.changes_of(checksum_block);
+        changes.iter().any(|change| change.checksum == UNKNOWN)
+    }
+
     /// Applies the replayed changes from number `from` on to a block that was read. Returns whether there were any.
     pub(in crate::core) fn apply(
         &self,
@@ -76,15 +94,9 @@ impl Backlog {
         from: u64,
         values: &mut Values,
     ) -> bool {
-        if !self.outdated.contains(checksum_block) {
-            return false;
-        }
-        let [start, end] = [checksum_block, checksum_block + 1].map(|number| {
-            let first = u64::from(number) * CHECKSUMS as u64;
-            self.replayed.partition_point(|change| change.block < first)
-        });
         let mut changed = false;
-        for change in self.replayed[start..end]
+        for change in self
+            .changes_of(checksum_block)
             .iter()
             .filter(|change| change.number >= from)
         {
