@@ -14,6 +14,8 @@ pub struct Replica {
     pub disk: usize,
     pub path: PathBuf,
     pub has_checksums: bool,
+    /// The disk has lost a write of its metadata, so the slice's stamp and extent map may be outdated.
+    pub has_lost_write: bool,
     pub slice: SliceState,
     pub generations: VolumeGenerations,
 }
@@ -58,6 +60,7 @@ pub fn volumes(disks: &Disks) -> Vec<Volume> {
             disk: index,
             path: disk.path.clone(),
             has_checksums: disk.store.has_checksums(),
+            has_lost_write: disk.store.has_lost_write(),
             slice,
             generations: disk.store.generations(slice.spec.nsid).expect("listed"),
         })

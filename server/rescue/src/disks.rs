@@ -62,6 +62,11 @@ pub enum DiskError {
     #[error("{path} is damaged: {reason}; do not erase it, but omit it to read the other disks")]
     Damaged { path: PathBuf, reason: String },
     #[error(
+        "{path} has lost a write of its metadata, so any of its data may be wrong; do not erase it, but omit it to \
+         read the other disks, or pass --accept-lost-write to `ls`, `export` or `map`"
+    )]
+    LostWrite { path: PathBuf },
+    #[error(
         "{path} belongs to cluster {cluster}, but {other} belongs to cluster {other_cluster}; name the disks of one \
          cluster only"
     )]
@@ -91,6 +96,7 @@ impl DiskError {
         let reason = match open {
             OpenFault::InUse { .. } => return Self::InUse { path },
             OpenFault::NotAStore { .. } => return Self::NotAStore { path },
+            OpenFault::LostWrite { .. } => return Self::LostWrite { path },
             OpenFault::SuperblockCorrupt { .. } => "both superblocks are corrupt".to_owned(),
             OpenFault::MetadataCorrupt {
                 what,
@@ -153,23 +159,35 @@ pub struct Disks(Vec<Disk>);
 impl Disks {
     /// Opens every path. Refuses a disk that is in use, is damaged, or belongs to another cluster than the first.
     pub fn open<P: AsRef<Path>>(paths: &[P]) -> Result<Self, DiskError> {
+        Self::open_with(paths, false)
+    }
+
+    /// Like `open`, but can accept disks that have lost a write of their metadata.
+    pub fn open_with<P: AsRef<Path>>(
+        paths: &[P],
+        accept_lost_write: bool,
+    ) -> Result<Self, DiskError> {
         if paths.is_empty() {
             return Err(DiskError::NoDisks);
         }
         let mut disks = Self(Vec::new());
         for path in paths {
-            disks.add(path.as_ref().to_owned())?;
+            disks.add(path.as_ref().to_owned(), accept_lost_write)?;
         }
         Ok(disks)
     }
 
-    fn add(&mut self, path: PathBuf) -> Result<(), DiskError> {
+    fn add(&mut self, path: PathBuf, accept_lost_write: bool) -> Result<(), DiskError> {
         let identity = identify(&path)?;
         if let Some(other) = self.at(&path) {
             let other = other.path.clone();
             return Err(DiskError::Repeated { path, other });
         }
-        let store = OfflineStore::open(&path).map_err(|fault| DiskError::of(&path, fault))?;
+        let store = match accept_lost_write {
+            true => OfflineStore::open_accepting_lost_write(&path),
+            false => OfflineStore::open(&path),
+        };
+        let store = store.map_err(|fault| DiskError::of(&path, fault))?;
         let disk = Disk {
             path,
             store,

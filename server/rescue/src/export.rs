@@ -45,6 +45,8 @@ pub struct Report {
     pub guesses: Guesses,
     /// The byte ranges in which a store has guessed some more blocks without recording which.
     pub approximate_guesses: Vec<Range<u64>>,
+    /// Some of the unverified blocks come from a disk that has lost a write of its metadata.
+    pub has_lost_write: bool,
     /// The byte ranges that the image lacks. They read as zeroes.
     pub missing: Vec<Range<u64>>,
     /// The number of bytes that this run could not copy, by reason.
@@ -254,6 +256,8 @@ impl Copier<'_> {
         }
         if result != Block::Verified && version == self.record.newest {
             self.record.unverified_blocks += count;
+            let sources = self.reader.selection().sources(Lba(blocks.start));
+            self.record.has_lost_write |= sources.iter().any(|source| source.has_lost_write);
             if result == Block::Guessed {
                 self.record.guesses.0.extend(blocks.clone());
             }
@@ -270,6 +274,7 @@ impl Copier<'_> {
             unverified_blocks: self.record.unverified_blocks,
             guesses: self.record.guesses.clone(),
             approximate_guesses: self.record.approximate_guesses.clone(),
+            has_lost_write: self.record.has_lost_write,
             missing: gaps.map(|gap| bytes(gap.start)..bytes(gap.end)).collect(),
             reasons: self.reasons,
             stale_bytes: bytes(self.record.stale_blocks()),

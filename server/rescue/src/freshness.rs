@@ -36,6 +36,10 @@ pub enum Doubt {
         "an in-sync replica missed the last attachment, so its disk may be an old image of the store"
     )]
     MissedAttachment,
+    #[error(
+        "the disk of an in-sync replica has lost a write, so its record of the in-sync replicas may be outdated"
+    )]
+    LostWrite,
 }
 
 /// What the stamps prove about the replicas with the newest stamp.
@@ -113,6 +117,10 @@ impl<'a> Membership<'a> {
         if stamps.any(|s| s.seq == newest.seq && !s.isr.is_empty() && s.isr != newest.isr) {
             return Proof::Conflict;
         }
+        let members = || volume.replicas.iter().filter(|r| self.includes(r));
+        if members().any(|r| r.has_lost_write) {
+            return Proof::Unconfirmed(Doubt::LostWrite);
+        }
         let witness = &self.witness.slice;
         if is_unstamped(self.witness) {
             // An open-access volume never moves, so a slice with data is its only replica.
@@ -121,7 +129,6 @@ impl<'a> Membership<'a> {
                 false => Proof::Unconfirmed(Doubt::NeverUsed),
             };
         }
-        let members = || volume.replicas.iter().filter(|r| self.includes(r));
         let present = members().map(slot).fold(Members::EMPTY, Members::or);
         let epochs = || members().map(|r| r.slice.epoch);
         if present != self.in_sync {

@@ -33,7 +33,7 @@ pub enum Unavailable {
 pub(crate) enum Block {
     /// The data matches its checksum, or is a hole.
     Verified,
-    /// No replica has a checksum for the data.
+    /// No replica has a checksum for the data, or the extent map may be outdated.
     Unverified,
     /// The data may have been written just before a crash, or may be corrupt.
     Guessed,
@@ -183,7 +183,10 @@ impl VolumeReader {
                     .iter()
                     .map(|(states, data)| (states[nth], &data[bytes()])),
             );
-            let (chosen, result) = vote::choose(&copies, self.options.accept_unverified);
+            let (chosen, mut result) = vote::choose(&copies, self.options.accept_unverified);
+            if first.has_lost_write && result == Block::Verified {
+                result = Block::Unverified;
+            }
             let has_data =
                 copies[chosen].0 != BlockState::Zero && !matches!(result, Block::Unavailable(_));
             if let Some(other) = chosen.checked_sub(1) {

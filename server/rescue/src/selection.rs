@@ -119,6 +119,7 @@ pub(crate) struct Source {
     pub(crate) epoch: Epoch,
     pub(crate) open_id: OpenId,
     pub(crate) has_checksums: bool,
+    pub(crate) has_lost_write: bool,
     /// False if blocks without an entry in the extent map are in a bucket instead of being zero.
     pub(crate) has_all_blocks: bool,
 }
@@ -204,8 +205,8 @@ impl Selection {
         usable.sort_by_key(|r| {
             let slice = &r.slice;
             let age = (slice.epoch, slice.head);
-            let has_checksums = (r.has_checksums, slice.clean);
-            Reverse((version(r), has_all_blocks(r), age, has_checksums))
+            let trust = (!r.has_lost_write, r.has_checksums, slice.clean);
+            Reverse((version(r), has_all_blocks(r), age, trust))
         });
         // A volume gets a new size only after all its in-sync slices have grown (rule T12).
         let newest = usable.iter().filter(|r| version(r) == version(usable[0]));
@@ -230,6 +231,7 @@ impl Selection {
             epoch: replica.slice.epoch,
             open_id: replica.slice.open_id,
             has_checksums: replica.has_checksums,
+            has_lost_write: replica.has_lost_write,
             has_all_blocks: has_all_blocks(replica),
         };
         let sources = |replicas: &Vec<&Replica>| replicas.iter().map(source).collect();
@@ -258,6 +260,11 @@ impl Selection {
         Some(format!(
             "the contents may be partial, because the {operation} did not finish; {remedy}"
         ))
+    }
+
+    /// Returns whether some shard is read from a disk that has lost a write of its metadata.
+    pub fn has_lost_write(&self) -> bool {
+        self.all_sources().any(|source| source.has_lost_write)
     }
 
     pub const fn shard_count(&self) -> u64 {
@@ -356,6 +363,10 @@ fn holders<'a>(
     let mut holders: Vec<&Replica> = usable.iter().copied().filter(holds).collect();
     let newest = holders.first().map(|r| version(r));
     holders.retain(|r| Some(version(r)) == newest);
+    // A wrong block from a disk that has lost a write can pass its checksum, so it must not complete an intact replica.
+    if holders.first().is_some_and(|r| !r.has_lost_write) {
+        holders.retain(|r| !r.has_lost_write);
+    }
     holders
 }
 

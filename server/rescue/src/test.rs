@@ -1,6 +1,7 @@
 //! Tests of reads and exports, on real stores in files.
 
 mod exports;
+mod lost_write;
 mod reads;
 mod stored;
 mod writer;

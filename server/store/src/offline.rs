@@ -29,14 +29,28 @@ pub struct OfflineStore {
     path: PathBuf,
     checksum_blocks: ChecksumBlocks,
     damage: Vec<MetadataDamage>,
+    has_lost_write: bool,
 }
 
 impl OfflineStore {
     /// Reads and checks all metadata, like [`Store::check`](crate::Store::check). Fails with [`OpenFault::InUse`] if a
     /// storaged has the store open.
     pub fn open(path: &Path) -> Result<Self, StoreFault> {
-        let (mut core, file, status) = open_checked(path)?;
+        Self::load(path, false)
+    }
+
+    /// Like `open`, but also opens a store that fails with [`OpenFault::LostWrite`].
+    pub fn open_accepting_lost_write(path: &Path) -> Result<Self, StoreFault> {
+        match Self::open(path) {
+            Err(StoreFault::Open(OpenFault::LostWrite { .. })) => Self::load(path, true),
+            result => result,
+        }
+    }
+
+    fn load(path: &Path, has_lost_write: bool) -> Result<Self, StoreFault> {
+        let (mut core, file, status) = open_checked(path, has_lost_write)?;
         Ok(Self {
+            has_lost_write,
             damage: core.take_metadata_damage(),
             core,
             status,
@@ -44,6 +58,12 @@ impl OfflineStore {
             path: path.to_owned(),
             checksum_blocks: ChecksumBlocks::default(),
         })
+    }
+
+    /// Returns whether some metadata may be outdated. Neither a hole nor a matching checksum then proves anything,
+    /// because the extent map may lack an extent, or name one that now has other data.
+    pub const fn has_lost_write(&self) -> bool {
+        self.has_lost_write
     }
 
     pub const fn status(&self) -> &OpenStatus {

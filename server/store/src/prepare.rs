@@ -253,7 +253,7 @@ impl Store {
     /// Reads and checks all metadata of a store that is not in use (fsck). It runs the code that opens a store, but
     /// writes nothing. This call blocks.
     pub fn check(path: &Path) -> Result<OpenStatus, StoreFault> {
-        open_checked(path).map(|(_, _, status)| status)
+        open_checked(path, false).map(|(_, _, status)| status)
     }
 }
 
@@ -267,7 +267,10 @@ fn readable_superblocks<E>([a, b, spare]: [Result<Vec<u8>, E>; 3]) -> Result<[Ve
 }
 
 /// Opens a store in check-only mode, and returns its core, its device and its status.
-pub(crate) fn open_checked(path: &Path) -> Result<(Core, File, OpenStatus), StoreFault> {
+pub(crate) fn open_checked(
+    path: &Path,
+    accept_lost_write: bool,
+) -> Result<(Core, File, OpenStatus), StoreFault> {
     // Refuse a running store, because its writes in progress would look like corruption.
     let target = open_target(path, Access::Examine, None).map_err(|e| {
         let path = path.display().to_string();
@@ -290,6 +293,9 @@ pub(crate) fn open_checked(path: &Path) -> Result<(Core, File, OpenStatus), Stor
         check_only: true,
         revert_check: RevertCheck::default(),
     });
+    if accept_lost_write {
+        core.accept_lost_write();
+    }
     let mut effects = VecDeque::new();
     let mut out = Vec::new();
     core.step(Moment(0), Event::Start, &mut out);

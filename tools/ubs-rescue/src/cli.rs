@@ -55,6 +55,8 @@ mod test {
             ("map v --from a b --accept-stale --sector-size 512", true),
             ("map v@1 --bucket site --timeout 5", true),
             ("map v", false),
+            ("map v --from a --accept-lost-write", true),
+            ("map v --bucket site --accept-lost-write", false),
             ("map v --from a --bucket site", false),
             ("map v --from a --timeout 5", false),
             ("map v --bucket site --partial", false),

@@ -2,7 +2,7 @@
 
 use crate::failure::Failure;
 use crate::output::{self, eprint, print_document, print_line, size, warn};
-use crate::volume_source::{Policy, check, select, warn_of_guesses};
+use crate::volume_source::{LOST_WRITE_DATA, Policy, check, select, warn_of_guesses};
 use rescue::export::{Export, Progress, Report};
 use rescue::{BlockSource as _, Target, VolumeReader};
 use serde_json::{Value, json};
@@ -73,10 +73,14 @@ fn print_warnings(reader: &VolumeReader, report: &Report) {
     if report.unverified_blocks > 0 {
         let blocks = report.unverified_blocks;
         let bytes = size(blocks * u64::from(BLOCK_BYTES));
+        let reason = if report.has_lost_write {
+            format!("it includes {LOST_WRITE_DATA}")
+        } else {
+            "it was guessed or no replica has a checksum for it; a store lacks checksums if they are damaged, if it \
+             was prepared without them, or if it crashed before it had the checksum journal".to_owned()
+        };
         warn(&format!(
-            "{bytes} of the image ({blocks} blocks) could not be verified, because it was guessed or no replica has a \
-             checksum for it; a store lacks checksums if they are damaged, if it was prepared without them, or if it \
-             crashed before it had the checksum journal"
+            "{bytes} of the image ({blocks} blocks) could not be verified, because {reason}"
         ));
     }
     warn_of_guesses(&report.guesses);
@@ -85,7 +89,10 @@ fn print_warnings(reader: &VolumeReader, report: &Report) {
 fn describe_complete(report: &Report, size_bytes: u64) -> String {
     let (path, written) = (report.path.display(), size(report.written_bytes));
     let total = size(size_bytes);
-    let text = format!("{path} is complete: {total}, of which this run wrote {written}");
+    let mut text = format!("{path} is complete: {total}, of which this run wrote {written}");
+    if report.has_lost_write {
+        text += &format!("\nIt contains {LOST_WRITE_DATA}. Check it before you use it.");
+    }
     let guessed = match (report.guesses.blocks(), report.approximate_guesses.len()) {
         (0, 0) => return text,
         (blocks, 0) => format!("blocks: {blocks}"),
@@ -128,6 +135,7 @@ fn to_json(reader: &VolumeReader, report: &Report) -> Value {
         "sizeBytes": reader.size(),
         "writtenBytes": report.written_bytes,
         "unverifiedBlocks": report.unverified_blocks,
+        "lostWrite": report.has_lost_write,
         "staleBytes": report.stale_bytes,
         "missingBytes": report.missing_bytes(),
         "missing": ranges(&report.missing),
@@ -193,6 +201,7 @@ mod test {
             unverified_blocks: 0,
             guesses: rescue::Guesses::default(),
             approximate_guesses: Vec::new(),
+            has_lost_write: false,
             missing: Vec::new(),
             reasons: std::collections::BTreeMap::new(),
             stale_bytes: 0,
@@ -203,5 +212,7 @@ mod test {
         report.guesses = rescue::Guesses::default();
         report.approximate_guesses.push(0..8192);
         assert!(describe_complete(&report, 8192).contains("approximate ranges: 1"));
+        report.has_lost_write = true;
+        assert!(describe_complete(&report, 8192).contains("has lost a write"));
     }
 }

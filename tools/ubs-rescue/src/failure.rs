@@ -47,6 +47,7 @@ impl From<DiskError> for Failure {
             DiskError::InUse { .. }
             | DiskError::NotAStore { .. }
             | DiskError::Damaged { .. }
+            | DiskError::LostWrite { .. }
             | DiskError::OtherCluster { .. }
             | DiskError::Copy { .. } => Self::Unsafe(text),
         }

@@ -1,7 +1,8 @@
 //! `ubs-rescue ls`: lists the volumes and snapshots on a set of disks, and how much of each the disks have.
 
 use crate::failure::Failure;
-use crate::output::{self, print_document, print_line, print_table, size};
+use crate::output::{self, print_document, print_line, print_table, size, warn};
+use crate::volume_source::LOST_WRITE_DATA;
 use rescue::catalog::{self, Replica, Volume};
 use rescue::{Coverage, Disk, Disks, SelectError, Selection, Staleness, Target};
 use serde_json::{Value, json};
@@ -17,6 +18,9 @@ pub(crate) struct Args {
     /// The disks or files of the stores. No storaged may be using them.
     #[arg(value_name = "DISK", required = true)]
     disks: Vec<PathBuf>,
+    /// Include a disk that has lost a write of its metadata. Its list of volumes and snapshots may be outdated.
+    #[arg(long)]
+    accept_lost_write: bool,
     #[command(flatten)]
     output: output::Options,
 }
@@ -29,8 +33,9 @@ struct Entry<'a> {
 }
 
 /// Returns the stable word for how current the selected data is.
-pub(crate) const fn freshness(selection: &Selection) -> &'static str {
+pub(crate) fn freshness(selection: &Selection) -> &'static str {
     match selection.staleness {
+        None if selection.has_lost_write() => "unconfirmed",
         None => "current",
         Some(Staleness::Unconfirmed { .. } | Staleness::Conflict { .. }) => "unconfirmed",
         Some(Staleness::Stale { .. }) => "stale",
@@ -58,8 +63,9 @@ impl<'a> Entry<'a> {
         })
     }
 
-    const fn state(&self) -> &'static str {
+    fn state(&self) -> &'static str {
         match &self.selection {
+            Ok(selection) if selection.has_lost_write() => "damaged",
             Ok(selection) if !selection.unfinished.is_nothing() => "unfinished",
             Ok(selection) => freshness(selection),
             Err(SelectError::Pending { .. }) => "pending",
@@ -122,6 +128,9 @@ impl<'a> Entry<'a> {
     fn to_json(&self, disks: &Disks) -> Value {
         let coverage = self.coverage();
         let reason = match &self.selection {
+            Ok(selection) if selection.has_lost_write() => {
+                Some(format!("it contains {LOST_WRITE_DATA}"))
+            }
             Ok(selection) => selection
                 .describe_unfinished()
                 .or_else(|| selection.staleness.as_ref().map(ToString::to_string)),
@@ -169,6 +178,7 @@ fn disk_json(disk: &Disk) -> Value {
         "uuid": disk.uuid(),
         "clean": status.clean,
         "checksums": disk.store.has_checksums(),
+        "lostWrite": disk.store.has_lost_write(),
         "usedBytes": status.capacity_bytes - status.free_bytes,
     })
 }
@@ -184,7 +194,13 @@ fn disk_row(disk: &Disk) -> [String; 4] {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
-    let disks = Disks::open(&args.disks)?;
+    let disks = Disks::open_with(&args.disks, args.accept_lost_write)?;
+    for disk in disks.all().iter().filter(|d| d.store.has_lost_write()) {
+        let path = disk.path.display();
+        warn(&format!(
+            "{path} has lost a write of its metadata, so this list may be outdated"
+        ));
+    }
     let volumes = catalog::volumes(&disks);
     let entries: Vec<Entry<'_>> = volumes.iter().flat_map(Entry::all_of).collect();
     if args.output.is_json() {
@@ -210,6 +226,9 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         if let Some(unfinished) = selection.describe_unfinished() {
             print_line(&format!("\n{}: {unfinished}.", selection.target))?;
         }
+    }
+    if entries.iter().any(|entry| entry.state() == "damaged") {
+        print_line(&format!("\ndamaged: it contains {LOST_WRITE_DATA}."))?;
     }
     if entries.iter().any(|entry| entry.state() == "unconfirmed") {
         print_line(

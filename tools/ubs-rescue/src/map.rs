@@ -50,7 +50,13 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
             disk.display()
         ));
     }
-    if reader.unverified_blocks() > 0 {
+    if reader.unverified_blocks() > 0 && reader.selection().has_lost_write() {
+        warn(&format!(
+            "{} blocks were read without verification, and may include {}",
+            reader.unverified_blocks(),
+            volume_source::LOST_WRITE_DATA
+        ));
+    } else if reader.unverified_blocks() > 0 {
         warn(&format!(
             "{} blocks were read without verification, because no replica has a checksum for them; this is normal \
              for data that was written shortly before a crash",

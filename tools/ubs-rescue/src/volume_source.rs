@@ -23,7 +23,15 @@ pub(crate) struct Policy {
     /// Read a volume whose rollback, import or restore did not finish, and whose contents may be partial.
     #[arg(long)]
     accept_unfinished: bool,
+    /// Read from a disk that has lost a write of its metadata, if no other disk has the same shards. Any of its data
+    /// may be wrong.
+    #[arg(long)]
+    accept_lost_write: bool,
 }
+
+/// Describes data that --accept-lost-write has made readable.
+pub(crate) const LOST_WRITE_DATA: &str = "data from a disk that has lost a write of its metadata; such data may be \
+    outdated, read as zeroes, or belong to another volume";
 
 /// The options of a verb that shows a volume as a device.
 #[derive(clap::Args)]
@@ -69,7 +77,7 @@ pub(crate) fn select(
     policy: &Policy,
     sector_size: u32,
 ) -> Result<VolumeReader, Failure> {
-    let disks = Disks::open(from)?;
+    let disks = Disks::open_with(from, policy.accept_lost_write)?;
     let selection = Selection::of(&catalog::volumes(&disks), target)?;
     for disk in disks.all() {
         for damage in disk
@@ -83,6 +91,9 @@ pub(crate) fn select(
                 disk.path.display()
             ));
         }
+    }
+    if selection.has_lost_write() {
+        warn(&format!("{target} contains {LOST_WRITE_DATA}"));
     }
     for disk in &selection.ignored {
         let disk = disk.display();

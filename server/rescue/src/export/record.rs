@@ -28,6 +28,9 @@ pub(super) struct Record {
     /// The byte ranges in which a store of any run has guessed some blocks without recording which.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) approximate_guesses: Vec<Range<u64>>,
+    /// Some blocks of the newest version come from a disk that has lost a write of its metadata.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_lost_write: bool,
     /// Maps the first block of each copied range to its end and its version. The ranges do not overlap.
     copied: BTreeMap<u64, (u64, Version)>,
     /// The state in which the stores with the newest version were read, by UUID. Empty for a snapshot.
@@ -68,6 +71,7 @@ impl Record {
             unverified_blocks: 0,
             guesses: Guesses::default(),
             approximate_guesses: Vec::new(),
+            has_lost_write: false,
             copied: BTreeMap::new(),
             stores: BTreeMap::new(),
         }
@@ -98,6 +102,7 @@ impl Record {
         if version > self.newest {
             (self.newest, self.unverified_blocks) = (version, 0);
             self.guesses = Guesses::default();
+            self.has_lost_write = false;
             self.stores.clear();
         }
     }

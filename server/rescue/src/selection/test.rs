@@ -65,6 +65,7 @@ fn replica(slot: u16, (stride, replicas): (u16, u8), (seq, isr): (u64, u64)) -> 
         disk: slot.into(),
         path: disk(slot),
         has_checksums: true,
+        has_lost_write: false,
         slice,
         generations: VolumeGenerations::of(2, [(1, SnapshotState::Complete)]),
     }

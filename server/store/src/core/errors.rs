@@ -250,6 +250,13 @@ pub enum OpenFault {
         index: u64,
         reason: &'static str,
     },
+    /// All pages are valid, but some page or the parity is outdated, and no mirror replaces it.
+    #[error(
+        "{path}: the pages of checkpoint {checkpoint} do not match their parity, so the disk has lost a write; {}; \
+         otherwise copy its data with `ubs-rescue export --accept-lost-write`",
+        wipe_advice(.path)
+    )]
+    LostWrite { path: String, checkpoint: u64 },
     /// A journal record that was durable is no longer readable: an acknowledged change is lost.
     #[error(
         "{path}: journal record {sequence} is corrupt although record {proof} proves that it was \

@@ -38,6 +38,12 @@ impl Core {
         std::mem::take(&mut self.metadata_damage)
     }
 
+    /// Makes a check use pages that do not match their parity. Call this before the open starts.
+    pub(crate) fn accept_lost_write(&mut self) {
+        assert!(self.config.check_only, "outdated pages must not be served");
+        self.opening().damage.accepts_lost_write = true;
+    }
+
     /// Handles a failed read.
     pub(super) fn on_unreadable(&mut self, read: MetaRead, errno: i32) -> Result<(), OpenFault> {
         let fault = OpenFault::Device {
@@ -262,6 +268,7 @@ impl Core {
         }
         match self.parity_remainder().filter(|it| !it.is_empty()) {
             None => Ok(true),
+            Some(_) if self.opening().damage.accepts_lost_write => Ok(true),
             Some(_) if is_second_pass => Err(self.lost_write_fault()),
             Some(mismatch) => {
                 self.opening().damage.mismatches.insert(stage, mismatch);
@@ -281,11 +288,9 @@ impl Core {
     }
 
     fn lost_write_fault(&self) -> OpenFault {
-        OpenFault::MetadataCorrupt {
+        OpenFault::LostWrite {
             path: self.config.path.clone(),
-            what: "checkpoint",
-            index: self.sb.checkpoint,
-            reason: "its pages do not match their parity, so the disk has lost a write",
+            checkpoint: self.sb.checkpoint,
         }
     }
 

@@ -83,6 +83,8 @@ pub(super) struct OpenDamage {
     pub(super) open_history_faults: Vec<OpenFault>,
     /// For each stage that is repeated because its pages did not match the parity: the parity minus those pages.
     pub(super) mismatches: BTreeMap<Stage, PageSum>,
+    /// Valid pages are used even if they do not match the parity.
+    pub(super) accepts_lost_write: bool,
     /// What is wrong with each primary copy whose mirror is being read.
     pub(super) primary_faults: BTreeMap<Mirrored, OpenFault>,
     /// The page without a valid copy, which is reconstructed when the other pages have been read.
