@@ -11,7 +11,7 @@ use control_api::{
     ResilverReport, SlowReplica, StoreHealth, StoreReport, VolumeReport,
 };
 use control_state::{ClientId, HostId, limits};
-use shardmap::units::{Generation, Moment, ServerId, StoreId, VolumeId};
+use shardmap::units::{Generation, Moment, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use uuid::Uuid;
@@ -96,8 +96,8 @@ pub(crate) struct HealthReports {
     too_small: BTreeMap<(VolumeId, StoreId), Moment>,
     /// When each volume was last seen moving.
     moved: BTreeMap<VolumeId, Moment>,
-    /// The generation that each volume's resilver was copying, and when that was last reported.
-    resilvering: BTreeMap<VolumeId, (Generation, Moment)>,
+    /// The target of each volume's resilver and the generation that it was copying, and when that was last reported.
+    resilvering: BTreeMap<VolumeId, ((ReplicaId, Generation), Moment)>,
 }
 
 impl HealthReports {
@@ -116,10 +116,14 @@ impl HealthReports {
         self.since = now;
     }
 
-    /// Returns the generation that the volume's resilver is copying.
-    pub(crate) fn resilver_generation(&self, now: Moment, volume: VolumeId) -> Option<Generation> {
-        let (generation, at) = self.resilvering.get(&volume)?;
-        (now < at.plus_ms(RESILVER_TIMEOUT_MS)).then_some(*generation)
+    /// Returns the target of the volume's resilver, and the generation that it is copying.
+    pub(crate) fn resilver_position(
+        &self,
+        now: Moment,
+        volume: VolumeId,
+    ) -> Option<(ReplicaId, Generation)> {
+        let (position, at) = self.resilvering.get(&volume)?;
+        (now < at.plus_ms(RESILVER_TIMEOUT_MS)).then_some(*position)
     }
 
     /// Returns whether a resilver may be running that was reported only to the previous leader.
@@ -339,7 +343,7 @@ impl HealthReports {
             if resilver.outcome != ResilverOutcome::Running {
                 self.record_ended_resilver(*resilver);
             } else if resilver.generation > Generation(0) {
-                let resilvering = (resilver.generation, now);
+                let resilvering = ((resilver.store, resilver.generation), now);
                 self.resilvering.insert(resilver.volume, resilvering);
             }
         }

@@ -9,7 +9,7 @@
 use crate::LeaderView;
 use control_state::{Command, Volume, VolumeChange};
 use shardmap::level::Level;
-use shardmap::units::{Generation, StoreId, VolumeId};
+use shardmap::units::{Generation, ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 /// The maximum number of snapshots that one round drops.
@@ -56,7 +56,7 @@ impl LeaderView<'_> {
     /// Returns the command that replaces a snapshot's deletion if a resilver needs the snapshot.
     fn deferred_deletion(&self, id: VolumeId, snapshot: Generation) -> Option<Command> {
         let volume = self.state.volumes.get(&id)?;
-        let copying = self.health.resilver_generation(self.now, id);
+        let copying = self.health.resilver_position(self.now, id);
         let is_copied = copying.is_some_and(|copying| needs(volume, copying, snapshot));
         let is_retained = self.state.level() >= Level(12)
             && (is_copied && is_stale(volume) || self.is_used_by_s3_replica(volume, snapshot))
@@ -73,7 +73,7 @@ impl LeaderView<'_> {
         let retained =
             volumes.flat_map(|(id, v)| v.retained.keys().map(move |retained| (*id, v, *retained)));
         let unneeded = retained.filter(|(id, volume, retained)| {
-            let is_needed = match self.health.resilver_generation(self.now, *id) {
+            let is_needed = match self.health.resilver_position(self.now, *id) {
                 Some(copying) => needs(volume, copying, *retained),
                 None => self.health.may_have_unreported_resilvers(self.now),
             };
@@ -88,14 +88,23 @@ impl LeaderView<'_> {
 }
 
 /// Returns whether a resilver needs a snapshot. It reads one generation, and compares it with the preceding snapshot.
-fn needs(volume: &Volume, copying: Generation, snapshot: Generation) -> bool {
+///
+/// Nothing is retained for a resilver to an S3 slice, because the next backup replaces its work. That resilver may be
+/// waiting for the backup to free space, and an unreadable snapshot makes every backup fail until it is dropped.
+fn needs(
+    volume: &Volume,
+    (target, copying): (ReplicaId, Generation),
+    snapshot: Generation,
+) -> bool {
     let before = volume.generations().complete().rfind(|s| *s < copying);
-    snapshot == copying || Some(snapshot) == before
+    !volume.map.is_s3_store(target) && (snapshot == copying || Some(snapshot) == before)
 }
 
-/// Returns whether the volume has a replica to resilver.
+/// Returns whether the volume has a full replica to resilver.
 fn is_stale(volume: &Volume) -> bool {
-    volume.out_of_sync().next().is_some()
+    volume
+        .out_of_sync()
+        .any(|store| !volume.map.is_s3_store(store))
 }
 
 /// Returns whether a volume may retain snapshots. Nothing is retained on a full store, because the operator deletes

@@ -5,6 +5,7 @@ use crate::fixtures::first_report;
 use crate::health_reports::HealthReports;
 use control_api::{ReportContents, Reporter, ResilverOutcome, ResilverReport, StoreReport};
 use control_state::fixtures::{TestCluster, VOL, replicas, requests};
+use control_state::placement::moves::PlanInput;
 use control_state::{Command, HostId, Origin, Reply, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::{Generation, Moment, ReplicaId, ServerId, StoreId, VolumeId};
@@ -154,6 +155,31 @@ fn nothing_is_retained_on_a_full_store() {
     lab.report(Reporter::Server(ServerId(1)), contents);
     assert_eq!(lab.view().deferred_deletion(VOL, Generation(2)), None);
     assert_eq!(lab.after(5), [2, 3, 4]);
+}
+
+#[test]
+fn nothing_is_retained_for_a_resilver_to_an_s3_slice() {
+    let mut lab = Lab::degraded();
+    lab.it = TestCluster::awaiting_backup(3);
+    for _ in 1..=3 {
+        lab.it.back_up(VOL);
+    }
+    lab.it.advance_moves(&PlanInput::default());
+    assert!(lab.it.state.volumes[&VOL].out_of_sync().eq([ReplicaId(3)]));
+
+    let (volume, change) = (VOL, VolumeChange::DeleteAndRetain(Generation(1)));
+    lab.it.run(Command::ChangeVolume { volume, change });
+    lab.health.begin(lab.now);
+    assert_eq!(lab.after(5), [2, 3], "a new leader awaits no report");
+
+    lab.copies(2);
+    assert_eq!(lab.view().deferred_deletion(VOL, Generation(2)), None);
+    lab.it.state.volumes.get_mut(&VOL).unwrap().isr.clear();
+    assert_eq!(
+        lab.view().deferred_deletion(VOL, Generation(2)),
+        None,
+        "a full replica is out of sync too"
+    );
 }
 
 #[test]
