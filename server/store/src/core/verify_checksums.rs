@@ -15,7 +15,7 @@ use crate::limits::{
     CHECKSUM_CACHE_DIVISOR,
 };
 use shardmap::canary::{Mechanism, enabled};
-use shardmap::units::{Lba, Nsid, REGION_BLOCKS};
+use shardmap::units::{EXTENT_BLOCKS, Lba, Nsid, REGION_BLOCKS};
 use slice::recovery::BlockState;
 
 /// Returns the number of checksum blocks that fit into the configured memory budget, or into the default one.
@@ -365,14 +365,13 @@ impl super::slice::Slice {
     pub(super) fn cells_of(&self, region: u32) -> impl Iterator<Item = (u32, u32)> + '_ {
         let first = u64::from(region) * u64::from(REGION_BLOCKS);
         let end = (first + u64::from(REGION_BLOCKS)).min(self.spec.size_blocks);
-        let extents = (first..end).step_by(shardmap::units::EXTENT_BLOCKS as usize);
-        extents.flat_map(|lba| {
-            let (leaf, index) = self.locate(Lba(lba));
-            let cells = self.leaves.get(&leaf).map(|l| l.cells(index, u32::MAX));
-            cells
-                .into_iter()
-                .flatten()
-                .filter_map(|(generation, cell)| Some((generation, cell.physical?)))
-        })
+        // A region lies in one leaf. An open after a crash may visit every region, so the leaf is looked up only once.
+        let (number, start) = self.locate(Lba(first));
+        let count = end.saturating_sub(first).div_ceil(EXTENT_BLOCKS.into());
+        let mut indexes = start..start + u16::try_from(count).expect("at most one region");
+        let leaf = self.leaves.get(&number);
+        std::iter::from_fn(move || Some(leaf?.cells(indexes.next()?, u32::MAX)))
+            .flatten()
+            .filter_map(|(generation, cell)| Some((generation, cell.physical?)))
     }
 }
