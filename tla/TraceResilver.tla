@@ -31,6 +31,8 @@
 (*   Attach                attach     TraceEvent::Establish without regions, *)
 (*                                    or the first Reconciled                *)
 (*                         early      a write precedes that event            *)
+(*   (no step)             left       the store was removed between          *)
+(*                                    TraceEvent::Establish and that event   *)
 (*   ClientGone            gone       the client was killed or failed        *)
 (*   StoreCrash            crash      the power cut, with what it left; in a *)
 (*                                    cluster when the store is open again   *)
@@ -90,6 +92,21 @@ StartRsUnheard(s) == s \in se \ cl.isr /\ ~(cl.isr \subseteq se) /\ Nothing
 \* Plan may be silent, but the code neither copies nor completes before it has reported the plan.
 PlanReported == \E i \in 1..l : Traces[k][i].a = "planned" /\ \A j \in i..l : Traces[k][j].a # "resilver"
 
+\* The client has read the target's marks ahead of this resilver: at the attach, if the store left during the
+\* reconciliation, or in order to copy snapshots to it.
+MarksReadBefore ==
+  LET T == Traces[k] IN
+  \E i \in 1..(l - 1) : /\ T[i].a \in {"left", "marks"} /\ T[i].s = rs.t
+                        /\ \A j \in i..(l - 1) : T[j].a # "gone" /\ ~(T[j].a = "planned" /\ T[j].s = rs.t)
+
+\* A member keeps its session and answers writes until metad has recorded its removal, for example if it is slow. The
+\* model reaches the same state through ConnBreak, Propose, Reopen and Land.
+ProposeConnected(out) ==
+  /\ Others /\ cl.up /\ Joining = {} /\ out \notin cl.out
+  /\ out \cap Usable # {} /\ (cl.isr \ out) \cap Usable # {}
+  /\ cl' = [cl EXCEPT !.out = @ \cup {out}]
+  /\ UNCHANGED <<d, se, w, cp, rs, g>>
+
 Told(x) == owed' = x
 
 Step ==
@@ -103,11 +120,12 @@ Step ==
     [] Ev.a = "open"     -> /\ (Reopen(Ev.s) /\ (Ev.s \in cl'.sus) = Ev.sus) \/ (Ev.sus /\ ReopenOfOthers(Ev.s))
                             /\ Told(owed)
     [] Ev.a = "break"    -> (IF Ev.s \in se THEN ConnBreak(Ev.s) ELSE Nothing) /\ Told(owed)
-    [] Ev.a = "propose"  -> Propose(cl.isr \ Ev.m) /\ Told(owed)
+    [] Ev.a = "propose"  -> (Propose(cl.isr \ Ev.m) \/ ProposeConnected(cl.isr \ Ev.m)) /\ Told(owed)
     [] Ev.a = "exclude"  -> Exclude(cl.isr \ Ev.m) /\ Told(owed)
     [] Ev.a = "join"     -> rs.t = Ev.s /\ Join /\ Told(owed)
     [] Ev.a = "attach"   -> (\E src \in Ev.m : AttachExcept(Ev.m, src, {})) /\ Reads(Cont(cl'.cur[B])) = Ev.v /\ Told(0)
     [] Ev.a = "early"    -> (\E src \in Ev.m : AttachExcept(Ev.m, src, {B})) /\ Told(0)
+    [] Ev.a = "left"     -> cl.up /\ Ev.s \notin cl.isr /\ Nothing /\ Told(owed)
     [] Ev.a = "gone"     -> ClientGone /\ Told(0)
     [] Ev.a = "crash"    -> StoreCrash(Ev.s) /\ Reads(Cont(d'[Ev.s].v[B])) = Ev.v /\ Told(owed)
     [] Ev.a = "loss"     -> DiskLoss(Ev.s) /\ Told(owed)
@@ -138,6 +156,7 @@ Silent ==
         \/ CopyLate(B) \/ JoinLate \/ Inherit \/ Leaves
         \/ Ev.a = "source" /\ Doubt(B)
         \/ rs # NoRs /\ (rs.t \in cl.wit \/ d[rs.t].blank) /\ AskMarks(rs.t)    \* Plan ignores these marks
+        \/ rs.ph = "marks" /\ MarksReadBefore /\ AskMarks(rs.t)
         \/ Plan    \* the code reports it only after its scan of the present blocks
         \/ \E s \in Stores : Digest(B, s) \/ SkipEqual(B, s)
         \/ (Ev.a = "gone" /\ Stable)    \* the client died before it learned that the marks were cleared

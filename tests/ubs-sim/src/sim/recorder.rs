@@ -212,6 +212,7 @@ impl Sim {
             TraceEvent::Establish { regions: 0 } | TraceEvent::Reconciled => {
                 return Some(ClientEvent::Serves);
             }
+            TraceEvent::Establish { .. } => return Some(ClientEvent::Reconciles),
             TraceEvent::Stable => return Some(ClientEvent::Stable),
             TraceEvent::Suspect { .. }
             | TraceEvent::Verify { .. }
@@ -223,7 +224,6 @@ impl Sim {
             | TraceEvent::ReadyToExit { .. }
             | TraceEvent::Lost { .. }
             | TraceEvent::Stamp { .. }
-            | TraceEvent::Establish { .. }
             | TraceEvent::RsFlush { .. }
             | TraceEvent::Resilvered(_)
             | TraceEvent::HeadBegun { .. }
@@ -258,9 +258,9 @@ impl Sim {
     }
 
     /// Returns, as a TLA+ boolean, whether a host considers a store suspect after opening a session with it.
-    fn suspects(&self, host: usize, store: ReplicaId) -> &'static str {
-        let status = self.status_of(host);
-        let suspect = status.is_some_and(|s| s.stores[&store].state == StoreState::Suspect);
-        if suspect { "TRUE" } else { "FALSE" }
+    /// Returns `None` if the volume has failed in the same step, so that its state is gone.
+    fn suspects(&self, host: usize, store: ReplicaId) -> Option<&'static str> {
+        let suspect = self.status_of(host)?.stores[&store].state == StoreState::Suspect;
+        Some(if suspect { "TRUE" } else { "FALSE" })
     }
 }

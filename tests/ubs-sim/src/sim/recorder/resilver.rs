@@ -18,6 +18,8 @@ struct Client {
     /// The smaller in-sync set that the client has requested, if any.
     proposed: Option<BTreeSet<ReplicaId>>,
     open: BTreeSet<ReplicaId>,
+    /// The in-sync set when the reconciliation began.
+    reconciling: BTreeSet<ReplicaId>,
     /// The client serves the block.
     attached: bool,
     requests: Requests,
@@ -208,6 +210,7 @@ impl Sim {
             ClientEvent::Disconnected(store) => recorder.disconnected(*store),
             ClientEvent::Learned(isr) => recorder.members(isr.clone()),
             ClientEvent::Proposes(isr) => recorder.propose(isr.clone()),
+            ClientEvent::Reconciles => client.reconciling.clone_from(&client.isr),
             ClientEvent::Serves => self.record_attached(host, "attach"),
             ClientEvent::StartsResilver(store) => {
                 self.record_attached(host, "attach");
@@ -294,7 +297,9 @@ impl Sim {
     }
 
     fn record_open(&mut self, host: usize, store: ReplicaId) {
-        let suspect = self.suspects(host, store);
+        let Some(suspect) = self.suspects(host, store) else {
+            return;
+        };
         if let Some(recorder) = self.resilver() {
             let name = recorder.trace.name(store);
             recorder
@@ -320,6 +325,7 @@ impl Sim {
             client.open.clone(),
             client.proposed.clone(),
         );
+        let left = &client.reconciling - &isr;
         let first = isr.first().copied();
         let value = self.value_on(first);
         let Some(recorder) = self.resilver() else {
@@ -330,6 +336,9 @@ impl Sim {
         };
         let fields = format!("{}, v |-> {value}", recorder.trace.set(&isr));
         recorder.trace.log(action, &fields);
+        for store in left {
+            recorder.trace.store("left", store);
+        }
         // A store whose removal was requested had no session at that moment, but may have one by now.
         let smaller = asked.filter(|to| to.is_subset(&isr));
         let stay = smaller.clone().unwrap_or_else(|| isr.clone());

@@ -441,7 +441,9 @@ impl Sim {
             ClientEvent::Opened(store) => {
                 client.open.insert(*store);
                 let fields = format!("s |-> {}, sus |-> ", shard.trace.name(*store));
-                let suspect = self.suspects(host, *store);
+                let Some(suspect) = self.suspects(host, *store) else {
+                    return;
+                };
                 let shard = self.shard().expect("checked above");
                 shard.log("open", epoch, &(fields + suspect));
             }
@@ -464,7 +466,7 @@ impl Sim {
             ClientEvent::Sent(command) => self.shard_sent(host, epoch, command),
             ClientEvent::Answered(command) => shard.heard(epoch, command),
             // The stores report these actions themselves.
-            ClientEvent::Planned(_) | ClientEvent::Stable => {}
+            ClientEvent::Reconciles | ClientEvent::Planned(_) | ClientEvent::Stable => {}
         }
     }
 

@@ -17,6 +17,8 @@ pub(super) enum ClientEvent {
     Proposes(BTreeSet<ReplicaId>),
     ProposesJoin(ReplicaId, BTreeSet<ReplicaId>),
     Learned(BTreeSet<ReplicaId>),
+    /// The client has read the recent blocks of all members, and begins to reconcile them.
+    Reconciles,
     /// All blocks are equal on all members.
     Serves,
     StartsResilver(ReplicaId),
