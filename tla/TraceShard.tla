@@ -188,9 +188,12 @@ Step ==
 -----------------------------------------------------------------------------
 (* Silent steps *)
 
+\* Flushes for which no client waits any more. In a cluster, any later flush of their store could be one of them.
+Abandoned == {x \in net : Others /\ x.t = "F" /\ x.v # cl[x.e].fl.v}
+
 \* The flush before this one was for other blocks, and was sent too early to cover this one.
 GiveUp ==
-  /\ Covers /\ cl[E].fl # NoFl /\ (To({"F"}) = {} \/ S \notin cl[E].fl.cov)
+  /\ Covers /\ cl[E].fl # NoFl /\ (To({"F"}) \subseteq Abandoned \/ S \notin cl[E].fl.cov)
   /\ cl' = [cl EXCEPT ![E].fl = NoFl]
   /\ net' = {x \in net : x.e # E \/ x.t # "F"}
   /\ UNCHANGED <<md, bk, d, m, g>>
@@ -267,8 +270,8 @@ TNext == /\ l <= Len(Traces[k]) /\ k' = k
             \/ l' = l /\ Silent
 TSpec == TInit /\ [][TNext]_tvars
 
-\* Event counters do not distinguish states.
-View == <<md, d, m, cl, net, g.nv, g.est, g.ev, g.fv, g.legal, g.bad, k, l>>
+\* Event counters do not distinguish states. Neither do abandoned flushes, each of which would double their number.
+View == <<md, d, m, cl, net \ Abandoned, g.nv, g.est, g.ev, g.fv, g.legal, g.bad, k, l>>
 
 \* Always true; reports to the runner how far each trace was matched.
 ASSUME \A i \in 1..Len(Traces) : TLCSet(i, 0)
