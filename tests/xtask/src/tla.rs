@@ -8,6 +8,7 @@ mod checker;
 mod checks;
 mod generator;
 mod outcome;
+mod recording;
 pub(crate) mod trace;
 
 use std::path::{Path, PathBuf};

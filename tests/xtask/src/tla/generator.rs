@@ -21,6 +21,32 @@ enum Arguments {
     /// The test to run.
     Test(&'static str),
     Words(&'static [&'static str]),
+    /// The simulator records for this model, and only runs with this number of stores are used.
+    Record {
+        model: &'static str,
+        stores: usize,
+    },
+}
+
+/// A generator that has been built.
+#[derive(Debug)]
+pub(super) struct Program {
+    path: PathBuf,
+    arguments: Arguments,
+}
+
+impl Program {
+    /// Runs the program, and returns its standard output. Only the simulator takes a seed.
+    pub(super) fn run(&self, root: &Path, seed: Option<u64>) -> Result<String> {
+        let mut program = Command::new(&self.path);
+        program.current_dir(root);
+        match self.arguments {
+            Arguments::Test(name) => program.args([name, "--nocapture"]),
+            Arguments::Words(words) => program.args(words),
+            Arguments::Record { model, .. } => program.args(["record", "--model", model]),
+        };
+        output(program.args(seed.map(|seed| seed.to_string())))
+    }
 }
 
 impl TraceGenerator {
@@ -42,26 +68,23 @@ impl TraceGenerator {
     }
 
     /// Uses `ubs-sim`, the cluster simulator.
-    pub(super) const fn simulator(words: &'static [&'static str]) -> Self {
+    pub(super) const fn simulator(model: &'static str, stores: usize) -> Self {
         Self {
             build: &["build", "--workspace", "--bin", "ubs-sim"],
             target: ("ubs-sim", false),
-            arguments: Arguments::Words(words),
+            arguments: Arguments::Record { model, stores },
         }
     }
 
-    /// Builds and runs the program, and returns its standard output.
-    pub(super) fn run(&self, root: &Path) -> Result<String> {
-        let mut program = Command::new(self.build(root)?);
-        program.current_dir(root);
+    /// Returns the number of stores that a run must have, if the program is the simulator.
+    pub(super) const fn simulated_stores(&self) -> Option<usize> {
         match self.arguments {
-            Arguments::Test(name) => program.args([name, "--nocapture"]),
-            Arguments::Words(words) => program.args(words),
-        };
-        output(&mut program)
+            Arguments::Record { stores, .. } => Some(stores),
+            Arguments::Test(_) | Arguments::Words(_) => None,
+        }
     }
 
-    fn build(&self, root: &Path) -> Result<PathBuf> {
+    pub(super) fn build(&self, root: &Path) -> Result<Program> {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let mut build = Command::new(cargo);
         build
@@ -79,7 +102,10 @@ impl TraceGenerator {
                 let path = artifact
                     .executable
                     .context("cargo reported no path for the program")?;
-                return Ok(path.into_std_path_buf());
+                return Ok(Program {
+                    path: path.into_std_path_buf(),
+                    arguments: self.arguments,
+                });
             }
         }
         anyhow::bail!(

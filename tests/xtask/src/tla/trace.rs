@@ -11,6 +11,7 @@ use clap::Args;
 use super::checker::{Checker, Job, TlcRun};
 use super::generator::TraceGenerator;
 use super::outcome::{Outcome, outcome_of};
+use super::recording::{Recording, Run, stores_of};
 use super::{JOBS_MAX, fresh_dir, jobs_that_fit, run_in_parallel};
 
 const HEAP_MB: u64 = 1_500;
@@ -80,20 +81,14 @@ const SOURCES: &[Source] = &[
     Source {
         module: "TraceShard",
         runs: "clusters-of-three",
-        generator: TraceGenerator::simulator(&[
-            "record", "--model", "shard", "119", "37", "58", "502", "550", "326", "46", "283", "1",
-            "7", "53",
-        ]),
+        generator: TraceGenerator::simulator("shard", 3),
         writes_other_blocks: true,
         tampers: &[SHARD_TAMPERS, SHARD_CLUSTER_TAMPERS],
     },
     Source {
         module: "TraceShard",
         runs: "clusters-of-two",
-        generator: TraceGenerator::simulator(&[
-            "record", "--model", "shard", "88", "133", "74", "48", "62", "103", "109", "28", "681",
-            "807",
-        ]),
+        generator: TraceGenerator::simulator("shard", 2),
         writes_other_blocks: true,
         tampers: &[SHARD_TAMPERS, PAIR_TAMPERS, SHARD_CLUSTER_TAMPERS],
     },
@@ -176,18 +171,14 @@ const SOURCES: &[Source] = &[
     Source {
         module: "TraceResilver",
         runs: "clusters-of-two",
-        generator: TraceGenerator::simulator(&[
-            "record", "2", "11", "57", "62", "28", "43", "48", "50", "60",
-        ]),
+        generator: TraceGenerator::simulator("resilver", 2),
         writes_other_blocks: true,
         tampers: &[RESILVER_TAMPERS, CLUSTER_TAMPERS],
     },
     Source {
         module: "TraceResilver",
         runs: "clusters-of-three",
-        generator: TraceGenerator::simulator(&[
-            "record", "46", "1", "15", "168", "191", "303", "7", "9", "20",
-        ]),
+        generator: TraceGenerator::simulator("resilver", 3),
         writes_other_blocks: true,
         tampers: &[RESILVER_TAMPERS, CLUSTER_TAMPERS],
     },
@@ -426,18 +417,10 @@ pub(crate) fn run(root: &Path, args: &TraceArgs) -> Result<bool> {
     let chosen = |s: &&Source| [s.module, s.runs].iter().any(|name| name.contains(only));
     let sources: Vec<_> = SOURCES.iter().filter(chosen).collect();
     ensure!(!sources.is_empty(), "no trace source matches {only}");
-    let traces = sources.iter().map(|source| record(root, source));
-    let traces: Vec<_> = traces.collect::<Result<_>>()?;
-    let recorded = || sources.iter().copied().zip(&traces);
-    let jobs: Vec<_> = recorded()
-        .flat_map(|(source, traces)| [(source, traces, true), (source, traces, false)])
-        .collect();
     let parallel_jobs = jobs_that_fit(JOBS_MAX, HEAP_MB)?;
-    let tallies = run_in_parallel(parallel_jobs, &jobs, |(source, traces, real)| {
-        let tally = match real {
-            true => check_real_traces(root, &checker, source, traces)?,
-            false => check_tampered_traces(root, &checker, source, traces)?,
-        };
+    let tallies = run_in_parallel(parallel_jobs, &sources, |source| {
+        let tally = check_source(root, &checker, source)
+            .with_context(|| format!("{}, {}", source.module, source.runs))?;
         tally.lines.iter().for_each(|line| println!("{line}"));
         Ok(tally)
     })?;
@@ -455,6 +438,14 @@ struct Tally {
     lines: Vec<String>,
 }
 
+fn check_source(root: &Path, checker: &Checker, source: &Source) -> Result<Tally> {
+    let mut recording = Recording::start(root, &source.generator)?;
+    // The tampering comes first, because it selects further runs.
+    let mut tally = check_tampered_traces(root, checker, source, &mut recording)?;
+    check_real_traces(root, checker, source, &recording, &mut tally)?;
+    Ok(tally)
+}
+
 /// The number of events that are shown of a rejected trace, ending with the one that the model cannot explain.
 const EVENTS_SHOWN: usize = 10;
 
@@ -462,30 +453,31 @@ fn check_real_traces(
     root: &Path,
     checker: &Checker,
     source: &Source,
-    traces: &[Vec<String>],
-) -> Result<Tally> {
-    let mut tally = Tally::default();
+    recording: &Recording<'_>,
+    tally: &mut Tally,
+) -> Result<()> {
+    let traces: Vec<_> = recording.traces().map(<[String]>::to_vec).collect();
     let (name, runs) = (source.module, source.runs);
     let Validation {
         events: followed,
         seconds,
         violated: broken,
-    } = validate(root, checker, source, "true", traces)?;
+    } = validate(root, checker, source, "true", &traces)?;
     if let Some(invariant) = broken {
         tally.failed += 1;
         tally.lines.push(format!(
             "FAILED {name}, {runs}: {invariant} is violated; see tlc.out"
         ));
     }
-    for (index, (trace, at)) in traces.iter().zip(followed).enumerate() {
+    for (Run { name: run, trace }, at) in recording.runs.iter().zip(followed) {
         if at == trace.len() {
             tally.passed += 1;
             continue;
         }
         tally.failed += 1;
-        let (run, event) = (index + 1, at + 1);
+        let event = at + 1;
         tally.lines.push(format!(
-            "FAILED {name}, {runs}: the model rejects run {run} at event {event}:"
+            "FAILED {name}, {runs}: the model rejects {run} at event {event}:"
         ));
         let shown = &trace[event.saturating_sub(EVENTS_SHOWN)..event];
         tally.lines.extend(shown.iter().map(|l| format!("    {l}")));
@@ -495,21 +487,24 @@ fn check_real_traces(
         "{name}, {runs}: {} runs, {events} events, {seconds:.1} s",
         traces.len()
     ));
-    Ok(tally)
+    Ok(())
 }
 
 fn check_tampered_traces(
     root: &Path,
     checker: &Checker,
     source: &Source,
-    traces: &[Vec<String>],
+    recording: &mut Recording<'_>,
 ) -> Result<Tally> {
     let mut tally = Tally::default();
     let (name, runs) = (source.module, source.runs);
     let mut left: Vec<Tamper> = source.tampers.iter().copied().flatten().copied().collect();
     let (mut tried, mut took_s) = (0, 0.0);
     for nth in 0..ATTEMPTS {
-        let broken = |how: &Tamper| Some((*how, tampered(*how, traces).nth(nth)?));
+        recording.search(&left, nth + 1, |how, trace| {
+            tampered(how, [trace]).next().is_some()
+        })?;
+        let broken = |how: &Tamper| Some((*how, tampered(*how, recording.traces()).nth(nth)?));
         let (how, invalid): (Vec<_>, Vec<_>) = left.iter().filter_map(broken).unzip();
         if invalid.is_empty() {
             break;
@@ -527,7 +522,7 @@ fn check_tampered_traces(
     }
     for how in left {
         tally.failed += 1;
-        let reason = match tampered(how, traces).take(ATTEMPTS).count() {
+        let reason = match tampered(how, recording.traces()).take(ATTEMPTS).count() {
             0 => "applies to no run".to_owned(),
             some => format!("accepted in {some} runs"),
         };
@@ -539,24 +534,6 @@ fn check_tampered_traces(
         "{name}, {runs}: {tried} runs that were tampered with, {took_s:.1} s"
     ));
     Ok(tally)
-}
-
-fn record(root: &Path, source: &Source) -> Result<Vec<Vec<String>>> {
-    let text = source
-        .generator
-        .run(root)
-        .with_context(|| format!("{}, {}", source.module, source.runs))?;
-    let runs = text.split("\n\n").map(|run| {
-        let lines = run.lines().filter(|line| line.starts_with("[a |-> "));
-        lines.map(str::to_owned).collect::<Vec<_>>()
-    });
-    let runs: Vec<_> = runs.filter(|run| !run.is_empty()).collect();
-    ensure!(
-        !runs.is_empty(),
-        "{}: the program printed no trace",
-        source.module
-    );
-    Ok(runs)
 }
 
 /// The result of validating a set of traces.
@@ -638,11 +615,7 @@ fn progress(done: &TlcRun, traces: usize) -> Vec<usize> {
 
 /// Generates the module `TraceData`, which contains the traces.
 fn data(traces: &[Vec<String>], others: bool) -> String {
-    let stores: BTreeSet<&str> = traces
-        .iter()
-        .flatten()
-        .flat_map(|line| stores_of(line))
-        .collect();
+    let stores: BTreeSet<&str> = traces.iter().flat_map(|trace| stores_of(trace)).collect();
     let stores: Vec<_> = stores.into_iter().collect();
     let epochs = traces
         .iter()
@@ -667,15 +640,6 @@ fn data(traces: &[Vec<String>], others: bool) -> String {
     text
 }
 
-/// Returns the store names in a record, including their quotes.
-fn stores_of(line: &str) -> impl Iterator<Item = &str> {
-    let words = line.split(|c: char| !c.is_ascii_alphanumeric() && c != '"');
-    words.filter(|w| {
-        let number = w.strip_prefix("\"s").and_then(|w| w.strip_suffix('"'));
-        number.is_some_and(|n| n.parse::<u16>().is_ok())
-    })
-}
-
 /// Returns the client's epoch, if the record is about a client.
 fn epoch_of(line: &str) -> Option<u64> {
     let rest = line.split(", e |-> ").nth(1)?;
@@ -693,9 +657,12 @@ fn subject(line: &str) -> Option<&str> {
 }
 
 /// Returns a tampered copy of each trace to which `how` applies.
-fn tampered(how: Tamper, traces: &[Vec<String>]) -> impl Iterator<Item = Vec<String>> {
-    traces.iter().filter_map(move |trace| {
-        let mut trace = trace.clone();
+fn tampered(
+    how: Tamper,
+    traces: impl IntoIterator<Item: AsRef<[String]>>,
+) -> impl Iterator<Item = Vec<String>> {
+    traces.into_iter().filter_map(move |trace| {
+        let mut trace = trace.as_ref().to_vec();
         match how {
             Tamper::Drop(what) => {
                 let at = trace.iter().position(|l| kind(l) == what)?;
@@ -769,7 +736,7 @@ mod test {
     fn tampering_changes_the_requested_event() {
         let order = |how| -> Option<String> {
             Some(
-                tampered(how, &runs())
+                tampered(how, runs())
                     .next()?
                     .iter()
                     .map(|l| kind(l))
@@ -785,16 +752,14 @@ mod test {
         ];
         let mut late = commands.map(str::to_owned).to_vec();
         late.push("[a |-> \"opens\", e |-> 2, s |-> \"s0\", h |-> TRUE]".to_owned());
-        let late = tampered(Tamper::Late("W", "opens"), &[late])
-            .next()
-            .unwrap();
+        let late = tampered(Tamper::Late("W", "opens"), [late]).next().unwrap();
         let late: String = late.iter().map(|l| kind(l)).collect();
         assert_eq!(late, "xopensW");
         let acks = ["[a |-> \"x\", e |-> 2]", "[a |-> \"b\", e |-> 1]"];
         let acks = acks.map(str::to_owned).to_vec();
-        let invented = tampered(Tamper::Invent("b", "z"), &[acks]).next().unwrap();
+        let invented = tampered(Tamper::Invent("b", "z"), [acks]).next().unwrap();
         assert_eq!(invented[2], "[a |-> \"z\", e |-> 1]");
-        let altered = tampered(Tamper::Alter("b", "v |-> 1", "v |-> 2"), &runs())
+        let altered = tampered(Tamper::Alter("b", "v |-> 1", "v |-> 2"), runs())
             .next()
             .unwrap();
         assert_eq!(altered[1], "[a |-> \"b\", v |-> 2]");
