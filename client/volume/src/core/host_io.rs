@@ -373,13 +373,26 @@ impl Replicator {
             .iter()
             .filter(|(_, request)| is_late(request));
         for id in late.map(|(id, _)| *id).collect::<Vec<_>>() {
-            if self.host.requests.remove(&id).expect("just seen").stage == Stage::Locking {
-                self.lock.release(Holder::Host(id));
-            }
-            self.host.parked.retain(|parked| *parked != id);
-            step.complete(id, Err(HostFault::Medium));
-            self.after_host_request(step);
+            self.fail_waiting(id, step);
         }
+    }
+
+    /// Fails the parked requests that need any of these blocks, which a vote cannot decide (rule C2).
+    pub(super) fn fail_parked_on(&mut self, blocks: &BlockSet, step: &mut Step) {
+        let parked = self.host.parked.iter().copied();
+        let failed = parked.filter(|id| blocks.intersects(self.host.requests[id].range));
+        for id in failed.collect::<Vec<_>>() {
+            self.fail_waiting(id, step);
+        }
+    }
+
+    fn fail_waiting(&mut self, id: OpId, step: &mut Step) {
+        if self.host.requests.remove(&id).expect("just seen").stage == Stage::Locking {
+            self.lock.release(Holder::Host(id));
+        }
+        self.host.parked.retain(|parked| *parked != id);
+        step.complete(id, Err(HostFault::Medium));
+        self.after_host_request(step);
     }
 
     /// Starts a request that has got its lock.

@@ -74,6 +74,10 @@ struct Copy {
     unreadable: Members,
     /// The stores that were asked about a range that no member can read, and their answers.
     reports: BTreeMap<Position, Option<BlockReport>>,
+    /// The generation of the last inspection. It is an older one if the store inherits the block.
+    inspected: Generation,
+    /// The sources in `unreadable` whose disk has answered, with corrupt data.
+    corrupt: Members,
     content: Content,
 }
 
@@ -244,6 +248,8 @@ impl Replicator {
             lost: Members::EMPTY,
             unreadable: Members::EMPTY,
             reports: BTreeMap::new(),
+            inspected: generation,
+            corrupt: Members::EMPTY,
             content,
         };
         self.copies.all.insert(id, copy);
@@ -377,6 +383,19 @@ impl Replicator {
         copy.done.insert(at);
         let ((range, _), durable) = (copy.next_write(), copy.purpose.is_durable());
         self.note_written(at, range, durable, step);
+        self.advance_copy(id, step);
+    }
+
+    /// Handles a member that has no space for a copy of a vote. If it only cannot record a block as lost, it stays a
+    /// member, because its resilver would stop at the same block (rule C2).
+    pub(super) fn on_vote_target_full(&mut self, id: CopyId, at: Position, step: &mut Step) {
+        let copy = self.copies.all.get_mut(&id);
+        let Some(copy) = copy.filter(|copy| copy.content == Content::Lost) else {
+            return self.fail_store(at, step);
+        };
+        copy.sent.remove(at);
+        copy.targets.remove(at);
+        self.reconcile.on_lost_refused(copy.range, at);
         self.advance_copy(id, step);
     }
 

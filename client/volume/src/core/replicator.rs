@@ -422,6 +422,9 @@ impl Replicator {
             Purpose::HostWrite(piece) => self.on_write_fault(piece, at, fault, step),
             Purpose::CopyRead(copy, _) => self.on_copy_unreadable(copy, at, fault, step),
             Purpose::CopyWrite(copy, CopyFor::Repair) => self.repair_refused(copy, at, step),
+            Purpose::CopyWrite(copy, CopyFor::Reconcile) if fault == Fault::NoSpace => {
+                self.on_vote_target_full(copy, at, step);
+            }
             Purpose::Inspect(round) => self.on_inspect_fault(round, at, fault, step),
             Purpose::DigestCheck(number) => self.on_digests(at, number, None, step),
             // A source refuses the query, because the snapshot was deleted meanwhile.

@@ -6,7 +6,7 @@
 use super::unreadable_blocks::Decision;
 use super::{Content, CopyStage};
 use crate::core::{Command, CopyFor, CopyId, Fault, Members, Position, Purpose, Replicator, Step};
-use shardmap::units::{BlockRange, Blocks};
+use shardmap::units::{BlockRange, Blocks, Generation};
 use slice::recovery::{BlockReport, BlockState};
 
 /// Returns whether the target's block is certainly not the one that a member cannot read. If either of them inherits
@@ -34,7 +34,8 @@ impl Replicator {
             return self.on_target_read(id, !matches!(fault, Fault::Medium | Fault::Lost), step);
         }
         if copy.purpose == CopyFor::Reconcile {
-            self.reconcile.on_copy_abandoned(copy.range, Some(at));
+            self.reconcile
+                .on_copy_abandoned(copy.range, Some((at, fault)));
             return self.end_copy(id, step);
         }
         copy.tried.insert(at);
@@ -85,7 +86,7 @@ impl Replicator {
             return self.on_bad_block(id, step);
         };
         copy.range = half;
-        (copy.tried, copy.lost, copy.unreadable) = Default::default();
+        (copy.tried, copy.lost, copy.unreadable, copy.corrupt) = Default::default();
         copy.reports.clear();
         self.advance_copy(id, step);
     }
@@ -149,13 +150,20 @@ impl Replicator {
             return false;
         };
         copy.reports.insert(at, None);
-        copy.stage = CopyStage::Reading(at);
-        let what = Command::Inspect(copy.range, copy.generation);
-        self.replicas
-            .send(at, Purpose::CopyRead(id, copy.purpose), what, step);
+        let generation = copy.generation;
+        self.inspect_on(id, at, generation, step);
         true
     }
 
+    fn inspect_on(&mut self, id: CopyId, at: Position, generation: Generation, step: &mut Step) {
+        let copy = self.copies.all.get_mut(&id).expect("just seen");
+        (copy.stage, copy.inspected) = (CopyStage::Reading(at), generation);
+        let what = Command::Inspect(copy.range, generation);
+        self.replicas
+            .send(at, Purpose::CopyRead(id, copy.purpose), what, step);
+    }
+
+    /// Handles a store's reports. A member that inherits a block is asked about its snapshots, newest first.
     pub(in crate::core) fn on_bad_block_inspected(
         &mut self,
         id: CopyId,
@@ -166,12 +174,26 @@ impl Replicator {
         let Some(copy) = self.copies.all.get_mut(&id) else {
             return;
         };
-        copy.reports.insert(at, reports.first().copied());
+        if copy.inspected == copy.generation {
+            copy.reports.insert(at, reports.first().copied());
+        }
         if copy.targets.has(at) {
             return self.inspect_bad_block(id, step);
         }
-        if reports.iter().any(|it| it.state == BlockState::Corrupt) {
+        let has = |state| reports.iter().any(|it| it.state == state);
+        let replica = &self.replicas[at];
+        if has(BlockState::Corrupt) {
             copy.unreadable.insert(at);
+            copy.corrupt.insert(at);
+        } else if has(BlockState::Unwritten)
+            && let Some((&older, _)) = replica
+                .generations
+                .snapshots
+                .range(..copy.inspected)
+                .next_back()
+            && older > replica.status().offloaded
+        {
+            return self.inspect_on(id, at, older, step);
         }
         copy.stage = CopyStage::Sourcing;
         self.advance_copy(id, step);
@@ -179,9 +201,7 @@ impl Replicator {
 
     fn retry_or_record(&mut self, id: CopyId, target_may_have_it: bool, step: &mut Step) {
         let (copy, unreadable) = (&self.copies.all[&id], &mut self.transfer.unreadable);
-        let is_corrupt = copy.unreadable.iter().all(
-            |at| matches!(copy.reports.get(&at), Some(Some(it)) if it.state == BlockState::Corrupt),
-        );
+        let is_corrupt = copy.corrupt.covers(copy.unreadable);
         match unreadable.on_failed(step.now, copy.range.start(), target_may_have_it, is_corrupt) {
             Decision::RetryLater => {
                 self.copies.steps += 1; // the wait is bounded, so it counts as progress

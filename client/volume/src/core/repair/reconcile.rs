@@ -32,6 +32,8 @@ pub(in crate::core) struct Reconcile {
     postponed: BlockSet,
     /// The blocks whose vote needs a store that is missing or cannot read them (rule Q4).
     deferred: BlockSet,
+    /// The blocks that have restarted the wait, because several devices fail to read them (rule C2).
+    unreadable: BlockSet,
     deferred_since: Option<Moment>,
     retry_at: Option<Moment>,
     /// The offline stores that the deferred blocks wait for, and those that have been reported.

@@ -1,10 +1,12 @@
 //! Tests of resilvers, reads and reconciliation when members have lost or corrupt blocks.
 
+use super::cluster::{Cluster, NEW};
 use super::resilvering::copied;
-use super::script::{MS, Script, at, discard, done, failed, range};
+use super::script::{MS, Script, at, discard, done, failed, is_write, range, write};
 use crate::core::{
     Answer, Command, Effect, Event, Fault, HostFault, HostOpKind, Members, Timer, TraceEvent,
 };
+use crate::limits::GUESS_WAIT_MS;
 use shardmap::units::{Lba, ReplicaId};
 use slice::recovery::BlockState;
 
@@ -250,4 +252,54 @@ fn a_request_to_record_a_block_as_lost_waits_for_every_member() {
     assert_eq!(recorded_lost(&script), [5]);
     let refused = script.host(2, HostOpKind::MarkLost(range(5, 2)));
     assert_eq!(refused, [failed(2, HostFault::Range)]);
+}
+
+/// The digest of the extent fails with the error of block 4. Only a corrupt block can return in several versions.
+#[test]
+fn a_vote_by_digests_tells_a_lost_block_from_its_corrupt_neighbour() {
+    for (lost, corrupt) in [(4, 5), (5, 4)] {
+        let mut script = Script::new(2);
+        script.stores[0].marks = vec![0];
+        script.stores[1].tracks_blocks = false;
+        script.step(Event::Start);
+        let opened = (0..2).flat_map(|store| script.open(store)).collect();
+        let fault = |_, block| {
+            let medium = (block == corrupt).then_some(Fault::Medium);
+            medium.or((block == lost).then_some(Fault::Lost))
+        };
+        assert_eq!(serve_with(&mut script, opened, fault), []);
+        script.now += GUESS_WAIT_MS * MS;
+        let retried = script.timer(Timer::Reconcile);
+        assert_eq!(serve_with(&mut script, retried, fault), []);
+        assert!(script.traced.contains(&TraceEvent::Reconciled));
+        assert_eq!(recorded_lost(&script), [corrupt]);
+    }
+}
+
+#[test]
+fn a_resilver_waits_minutes_for_an_inherited_block_only_if_a_disk_fails_the_read() {
+    for is_corrupt in [true, false] {
+        let mut cluster = Cluster::filled(2);
+        cluster.snapshot();
+        cluster.snapshot();
+        cluster.hold(|to, what| to == 0 && is_write(what));
+        cluster.submit(write(5, true), NEW);
+        cluster.crash_host();
+        cluster.stop(1);
+        cluster.attach();
+        if is_corrupt {
+            cluster.corrupt(0, 5);
+        } else {
+            cluster.stores[0].unreadable.insert(5);
+        }
+        cluster.hold(|_, what| matches!(what, Command::MarkLost(..)));
+        cluster.start(&[1]);
+        cluster.pass_ms(60_000);
+        assert_eq!(cluster.held.len(), usize::from(is_corrupt));
+        cluster.pass_ms(360_000);
+        assert!(matches!(
+            cluster.held[..],
+            [(_, 1, Command::MarkLost(Lba(5), _))]
+        ));
+    }
 }

@@ -1,8 +1,9 @@
 //! Tests of the vote on a block that no member can read (rule C2).
 
-use super::cluster::{Cluster, NEW};
+use super::cluster::{Cluster, NEW, NEWER, OLD};
 use super::script::{at, is_inspect, is_write, members, write};
-use crate::core::{Answer, Command, Event, Fault, TraceEvent};
+use super::store::Release;
+use crate::core::{Answer, Command, Event, Fault, HostFault, TraceEvent};
 use crate::limits::GUESS_WAIT_MS;
 use shardmap::units::Lba;
 use slice::recovery::BlockState::{Corrupt, Lost, Proven, Unreadable};
@@ -17,7 +18,7 @@ fn voting(stores: u16) -> Cluster {
     cluster.write(5, NEW);
     cluster.crash_host();
     cluster.start(&outside);
-    cluster.hold(|_, what| is_inspect(what) || matches!(what, Command::MarkLost(..)));
+    cluster.hold(|_, what| is_inspect(what) || is_mark_lost(what));
     cluster.attach();
     assert_eq!(
         (cluster.metad.isr, cluster.held.len()),
@@ -112,7 +113,7 @@ fn members_that_inherit_a_corrupt_block_have_the_same_version() {
     cluster.submit(write(5, true), NEW);
     cluster.crash_host();
     (0..3).for_each(|store| cluster.corrupt(store, 5));
-    cluster.hold(|_, what| matches!(what, Command::MarkLost(..)));
+    cluster.hold(|_, what| is_mark_lost(what));
     cluster.attach();
     cluster.pass_ms(GUESS_WAIT_MS);
     assert_eq!(finish(cluster), [2]);
@@ -144,4 +145,125 @@ fn a_block_is_retried_if_the_vote_that_deferred_it_outlasts_the_wait() {
     assert_eq!(cluster.held.len(), 1);
     cluster.stores[1].unreadable.clear();
     cluster.assert_recovers(5, NEW);
+}
+
+fn is_mark_lost(what: &Command) -> bool {
+    matches!(what, Command::MarkLost(..))
+}
+
+#[test]
+fn an_offline_store_is_awaited_before_a_version_of_a_corrupt_block_is_chosen() {
+    let copies = [(Corrupt, 7), (Corrupt, 8), (Proven, 8)];
+    for returns in [true, false] {
+        let mut cluster = voting(3);
+        cluster.stop(2);
+        cluster.client.traced.clear();
+        report(&mut cluster, &copies[..2]);
+        assert!(cluster.held.is_empty());
+        cluster.begin_read(5);
+        let mut traced = cluster.client.traced.iter();
+        assert!(
+            traced.any(|it| matches!(it, TraceEvent::AwaitsStore { store, .. } if store.0 == 3))
+        );
+        if returns {
+            cluster.start(&[2]);
+            report(&mut cluster, &copies);
+        } else {
+            cluster.pass_ms(GUESS_WAIT_MS);
+            report(&mut cluster, &copies[..2]);
+        }
+        assert_eq!(finish(cluster), [usize::from(!returns)]);
+    }
+}
+
+/// Returns a volume of two members whose host has crashed during a write of block 5. It is attached after `damage`.
+fn damaged(damage: fn(&mut Cluster, usize)) -> Cluster {
+    let mut cluster = Cluster::filled(2);
+    cluster.hold(|to, what| to == 1 && is_write(what));
+    cluster.submit(write(5, true), NEW);
+    cluster.crash_host();
+    (0..2).for_each(|store| damage(&mut cluster, store));
+    cluster.hold(|_, what| is_mark_lost(what));
+    cluster.attach();
+    cluster
+}
+
+fn make_unreadable(cluster: &mut Cluster, store: usize) {
+    cluster.stores[store].unreadable.insert(5);
+}
+
+fn corrupt_with_release_0_3(cluster: &mut Cluster, store: usize) {
+    cluster.stores[1].release = Release::Old;
+    cluster.corrupt(store, 5);
+}
+
+#[test]
+fn only_one_copy_of_unknown_version_is_kept_after_the_wait() {
+    for damage in [make_unreadable, corrupt_with_release_0_3] {
+        let mut cluster = damaged(damage);
+        cluster.pass_ms(GUESS_WAIT_MS - 1);
+        assert!(cluster.held.is_empty());
+        assert_eq!(cluster.read(4), Ok(OLD));
+        cluster.write(6, NEWER);
+        cluster.pass_ms(1);
+        assert_eq!(finish(cluster), [1]);
+    }
+}
+
+#[test]
+fn unreadable_copies_get_a_full_wait_even_if_an_earlier_wait_has_expired() {
+    let mut cluster = voting(2);
+    report(&mut cluster, &[(Corrupt, 7), (Unreadable, 0)]);
+    cluster.pass_ms(GUESS_WAIT_MS);
+    report(&mut cluster, &[(Unreadable, 0); 2]);
+    assert!(cluster.held.is_empty());
+    cluster.assert_recovers(5, NEW);
+}
+
+#[test]
+fn a_member_with_a_full_list_keeps_a_corrupt_copy_that_no_store_can_heal() {
+    let mut cluster = damaged(|cluster, store| cluster.corrupt(store, 5));
+    cluster.fail_held(Fault::NoSpace);
+    assert_eq!(cluster.read(5), Err(HostFault::Medium));
+    assert_eq!(finish(cluster), [0; 0]);
+}
+
+/// Returns a volume whose members cannot read their versions of block 5, and have no space to record it as lost.
+fn undecidable() -> Cluster {
+    let mut cluster = damaged(make_unreadable);
+    cluster.pass_ms(GUESS_WAIT_MS);
+    cluster.fail_held(Fault::NoSpace);
+    cluster.hold(|_, what| is_mark_lost(what));
+    cluster.pass_ms(GUESS_WAIT_MS);
+    assert!(cluster.held.is_empty() && cluster.client.armed.is_empty());
+    cluster
+}
+
+#[test]
+fn an_undecidable_block_fails_only_its_own_reads_until_it_is_written() {
+    let mut cluster = undecidable();
+    let read = cluster.begin_read(5);
+    cluster.fail_held(Fault::NoSpace);
+    assert_eq!(cluster.result(read), Some(Err(HostFault::Medium)));
+    assert_eq!(cluster.read(4), Ok(OLD));
+    cluster.write(5, NEWER);
+    cluster.assert_recovers(5, NEWER);
+    assert_eq!(finish(cluster), [0; 0]);
+}
+
+#[test]
+fn an_undecidable_block_gets_one_version_when_the_devices_recover() {
+    let mut cluster = undecidable();
+    (0..2).for_each(|store| cluster.stores[store].unreadable.clear());
+    assert_eq!(cluster.read(5), Ok(NEW));
+    cluster.assert_recovers(5, NEW);
+}
+
+#[test]
+fn an_undecidable_block_does_not_stop_a_snapshot() {
+    let mut cluster = undecidable();
+    cluster.snapshot();
+    cluster.fail_held(Fault::NoSpace);
+    assert_eq!(cluster.metad.generations.pending(), None);
+    assert_eq!(finish(cluster), [0; 0]);
 }

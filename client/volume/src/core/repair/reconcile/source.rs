@@ -14,6 +14,8 @@ pub(super) struct Voters {
     pub(super) members: Members,
     /// The members that have failed a write to these blocks.
     pub(super) failed: Members,
+    /// The members that have no space to record a block as lost.
+    pub(super) full: Members,
     pub(super) unchecked: Members,
     pub(super) s3: Members,
     /// The out-of-sync stores that can answer, and those that are offline.
@@ -23,6 +25,8 @@ pub(super) struct Voters {
     pub(super) may_wait: bool,
     /// A request, a snapshot or a resilver waits for the result.
     pub(super) is_needed: bool,
+    /// A snapshot or a resilver waits. Unlike a request, it must not fail because of one block.
+    pub(super) must_finish: bool,
 }
 
 /// The crash peers for one doubtful block (rule I5).
@@ -42,12 +46,24 @@ pub(super) enum Choice {
     /// These out-of-sync stores must answer first.
     Ask(Members),
     Defer,
-    /// No member can read the block, and healing can bring back only one version.
+    /// No member can read the block.
+    NoSource,
+}
+
+/// What happens to a block that no member can read (rule C2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fallback {
     Leave,
-    /// No member can read the block, and healing could give these corrupt copies another version than the others.
+    /// These out-of-sync stores must answer first.
+    Ask(Members),
+    /// A copy that a device fails to read would be overwritten. The error may be transient, so it gets a full wait.
+    RestartWait,
+    /// The block waits for a device, or for these offline stores.
+    Defer(Members),
+    /// These copies could return with another version than the one that is kept.
     MarkLost(Members),
-    /// The devices of several members fail the read, and may hold different versions.
-    Conflict,
+    /// Such a copy cannot be recorded as lost. The block stays undecided, and its reads fail.
+    FailReads,
 }
 
 /// The stores' reports about one block.
@@ -59,14 +75,17 @@ pub(super) struct Ballot {
 }
 
 impl Ballot {
-    /// Adds a store's report. `has_failed` says that the store could not supply the block as a source.
-    pub(super) fn add(&mut self, at: Position, mut report: BlockReport, has_failed: bool) {
+    /// Adds a store's report. `failed` is the state of a copy that the store could not supply as a source.
+    pub(super) fn add(
+        &mut self,
+        at: Position,
+        mut report: BlockReport,
+        failed: Option<BlockState>,
+    ) {
         if report.state == BlockState::Unwritten {
             self.inherited.insert(at);
         }
-        if has_failed && !matches!(report.state, BlockState::Corrupt | BlockState::Lost) {
-            report.state = BlockState::Unreadable;
-        }
+        report.state = failed.unwrap_or(report.state);
         self.reports.push((at, report));
     }
 
@@ -125,7 +144,7 @@ impl Ballot {
             let may_be_doubtful = !unreadable.and(voters.unchecked).is_empty();
             return match may_be_doubtful && voters.may_wait {
                 true => Choice::Defer,
-                false => self.without_source(voters),
+                false => Choice::NoSource,
             };
         };
         let lacks_peer = !crash_peers.all.and(voters.missing).is_empty();
@@ -172,7 +191,8 @@ impl Ballot {
     }
 
     /// Decides on a block that no member can read, so that at most one version of it can return (rule C2).
-    fn without_source(&self, voters: &Voters) -> Choice {
+    /// `is_retry` says that the block has already restarted the wait.
+    pub(super) fn without_source(&self, voters: &Voters, is_retry: bool) -> Fallback {
         let checksum = |at| self.report_of(at).checksum;
         let same_version = |at| match self.inherited.has(at) {
             true => self.inherited.and(voters.members),
@@ -186,24 +206,35 @@ impl Ballot {
             self.stores(|report| report.state == BlockState::Corrupt && report.checksum != 0);
         let may_return = healable.and(voters.members).or(unreadable);
         let readable = self.stores(|report| report.state.has_digest());
-        let kept = may_return.iter().min_by_key(|at| {
+        let can_be_healed = |at| !same_version(at).and(readable).is_empty();
+        let Some(kept) = may_return.iter().min_by_key(|at| {
             (
                 !unreadable.has(*at),
-                same_version(*at).and(readable).is_empty(),
+                !can_be_healed(*at),
+                unreadable.and(voters.unchecked).has(*at), // it would lose its checksum (rule I3)
             )
-        });
-        let others = kept.map_or(Members::EMPTY, |at| may_return.minus(same_version(at)));
+        }) else {
+            return Fallback::Leave;
+        };
+        let others = may_return.minus(same_version(kept));
+        let may_recover = !others.and(unreadable).is_empty();
         let unasked = voters.available.minus(self.stores(|_| true));
         if others.is_empty() {
-            Choice::Leave
-        } else if !others.and(unreadable).is_empty() {
-            Choice::Conflict
+            Fallback::Leave
+        } else if may_recover && !is_retry {
+            Fallback::RestartWait
         } else if !unreadable.is_empty() && voters.may_wait {
-            Choice::Defer
-        } else if !unasked.is_empty() {
-            Choice::Ask(unasked)
+            Fallback::Defer(Members::EMPTY)
+        } else if unreadable.is_empty() && !unasked.is_empty() {
+            Fallback::Ask(unasked)
+        } else if !can_be_healed(kept) && !voters.missing.is_empty() && voters.may_wait {
+            Fallback::Defer(voters.missing)
+        } else if !voters.full.covers(others) {
+            Fallback::MarkLost(others.minus(voters.full))
+        } else if (may_recover || !voters.missing.is_empty()) && !voters.must_finish {
+            Fallback::FailReads
         } else {
-            Choice::MarkLost(others)
+            Fallback::Leave
         }
     }
 }

@@ -15,7 +15,7 @@ mod locking;
 mod offloaded;
 
 use super::Reconcile;
-use super::source::{Ballot, Choice, CrashPeers, Voters};
+use super::source::{Ballot, Choice, CrashPeers, Fallback, Voters};
 use crate::core::repair::Copy;
 use crate::core::replicas::Replica;
 use crate::core::{
@@ -46,7 +46,10 @@ struct Plan {
     /// The copies that have not started. No two of them overlap.
     chunks: VecDeque<Chunk>,
     deferred: BlockSet,
-    /// The offline crash peers that the deferred blocks wait for.
+    /// The deferred blocks that restart the wait, and those whose reads fail (rule C2).
+    unreadable: BlockSet,
+    conflicts: BlockSet,
+    /// The offline stores that the deferred blocks wait for.
     awaited: Members,
     /// The S3 slices that may show the data of a deleted snapshot where the source has zeroes (rule X10).
     need_zeroes: Members,
@@ -76,6 +79,28 @@ impl Plan {
         }
     }
 
+    /// Plans a block that no member can read.
+    fn fall_back(
+        &mut self,
+        block: BlockRange,
+        fallback: Fallback,
+        writable: Members,
+    ) -> Result<(), Undecided> {
+        match fallback {
+            Fallback::Leave => return Ok(()),
+            Fallback::Ask(stores) => return Err(Undecided::Ask(stores)),
+            Fallback::MarkLost(others) => {
+                self.copy(block, None, others.and(writable));
+                return Ok(());
+            }
+            Fallback::RestartWait => self.unreadable.insert(block),
+            Fallback::Defer(stores) => self.awaited = self.awaited.or(stores),
+            Fallback::FailReads => self.conflicts.insert(block),
+        }
+        self.deferred.insert(block);
+        Ok(())
+    }
+
     fn copy(&mut self, block: BlockRange, source: Option<Position>, targets: Members) {
         let continues = |last: &&mut Chunk| {
             (last.range.end(), last.source, last.targets) == (block.start(), source, targets)
@@ -101,7 +126,6 @@ enum Undecided {
     Ask(Members),
     /// A digest of many blocks does not show which of them are bad.
     Split,
-    Conflict,
 }
 
 /// One inspection of the blocks in one generation, and what follows from it.
@@ -142,7 +166,9 @@ pub(super) struct Vote {
     generation: Generation,
     next: Option<Generation>,
     /// The reads that sources have failed in this generation. A copy counts as unreadable after its second failure.
-    failed_reads: Vec<(Position, BlockRange)>,
+    failed_reads: Vec<(Position, BlockRange, Fault)>,
+    /// The members that had no space to record a block as lost.
+    full: Members,
     /// The blocks that were deferred in an earlier generation.
     deferred: BlockSet,
     round: Round,
@@ -153,18 +179,33 @@ impl Vote {
         matches!(self.stage, Stage::SnapshotOnly | Stage::Locked)
     }
 
-    fn is_unreadable(&self, at: Position, block: BlockRange) -> bool {
+    /// Returns the error of a copy that has failed twice. The second read covered no other block.
+    fn read_fault(&self, at: Position, block: BlockRange) -> Option<Fault> {
         let failures = self.failed_reads.iter();
         failures
-            .filter(|(of, read)| *of == at && read.overlaps(block))
-            .count()
-            > 1
+            .filter(|(of, read, _)| *of == at && read.overlaps(block))
+            .nth(1)
+            .map(|(.., fault)| *fault)
+    }
+
+    fn is_unreadable(&self, at: Position, block: BlockRange) -> bool {
+        self.read_fault(at, block).is_some()
     }
 
     fn ballot(&self, index: usize, block: BlockRange) -> Ballot {
         let mut ballot = Ballot::default();
         for (at, reports) in &self.round.reports {
-            ballot.add(*at, reports[index], self.is_unreadable(*at, block));
+            // The error of a digest may concern another block of the extent.
+            let state_after = |fault| match (self.round.by_hash, fault, reports[index].state) {
+                (true, Fault::Lost, _) => BlockState::Lost,
+                (false, _, state @ (BlockState::Corrupt | BlockState::Lost)) => state,
+                _ => BlockState::Unreadable,
+            };
+            ballot.add(
+                *at,
+                reports[index],
+                self.read_fault(*at, block).map(state_after),
+            );
         }
         ballot
     }
@@ -220,16 +261,27 @@ impl Reconcile {
         step.wake_waiting = true;
     }
 
-    /// Handles a copy that has ended without data. `failed` is the source, if it cannot read the range.
+    /// Handles a copy that has ended without data. `failed` is the source and its error, if it cannot read the range.
     pub(in crate::core) fn on_copy_abandoned(
         &mut self,
         range: BlockRange,
-        failed: Option<Position>,
+        failed: Option<(Position, Fault)>,
     ) {
         for vote in self.votes.values_mut().filter(|v| v.range.overlaps(range)) {
             if let Some(plan) = &mut vote.round.plan {
                 plan.is_outdated = true;
-                vote.failed_reads.extend(failed.map(|at| (at, range)));
+                vote.failed_reads
+                    .extend(failed.map(|(at, fault)| (at, range, fault)));
+            }
+        }
+    }
+
+    /// Repeats the round in which a member had no space to record this block as lost.
+    pub(in crate::core) fn on_lost_refused(&mut self, block: BlockRange, at: Position) {
+        for vote in self.votes.values_mut().filter(|v| v.range.overlaps(block)) {
+            if let Some(plan) = &mut vote.round.plan {
+                plan.is_outdated = true;
+                vote.full.insert(at);
             }
         }
     }
@@ -417,6 +469,7 @@ impl Replicator {
         Voters {
             members,
             failed: failed.copied().unwrap_or_default(),
+            full: vote.full,
             unchecked: self.replicas.filter(stores, |r| r.status().unchecked),
             s3: self.layout.s3(),
             available: self.replicas.filter(outside, can_answer),
@@ -425,6 +478,7 @@ impl Replicator {
                 .collect(),
             may_wait: self.reconcile.may_wait(self.now),
             is_needed: vote.is_wanted || self.is_reconcile_awaited(),
+            must_finish: self.is_reconcile_awaited(),
         }
     }
 
@@ -483,14 +537,13 @@ impl Replicator {
                     plan.awaited = plan.awaited.or(peers.all.and(voters.missing));
                     continue;
                 }
-                (Choice::MarkLost(others), _) => {
-                    plan.copy(block, None, others.and(writable));
+                (Choice::NoSource, _) if may_split => return Err(Undecided::Split),
+                (Choice::NoSource, Some(at)) => (at, false),
+                (Choice::NoSource, None) => {
+                    let is_retry = self.reconcile.unreadable.intersects(block);
+                    plan.fall_back(block, ballot.without_source(&voters, is_retry), writable)?;
                     continue;
                 }
-                (Choice::Leave | Choice::Conflict, _) if may_split => return Err(Undecided::Split),
-                (Choice::Leave | Choice::Conflict, Some(at)) => (at, false),
-                (Choice::Leave, None) => continue,
-                (Choice::Conflict, None) => return Err(Undecided::Conflict),
             };
             plan.confirm(block, &ballot, (source, is_guess), members);
             let presumed = vote
@@ -521,12 +574,6 @@ impl Replicator {
                 self.reconcile.todo.insert(rest.expect("the larger half"));
                 self.reconcile.vote_mut(id).range = half;
                 self.reconcile.new_round(id, step);
-            }
-            // The errors may be transient. If they persist, members are removed as far as that is safe, and a single
-            // member has only one version.
-            Err(Undecided::Conflict) => {
-                self.reconcile.vote_mut(id).failed_reads.clear();
-                members.iter().for_each(|at| self.fail_store(at, step));
             }
         }
     }
@@ -565,6 +612,11 @@ impl Replicator {
             self.invalidate_resilver(generation, step);
             self.invalidate_catch_up(generation);
         }
+        if !plan.unreadable.is_empty() {
+            self.reconcile.unreadable.merge(&plan.unreadable);
+            self.reconcile.deferred_since = Some(step.now);
+        }
+        self.fail_parked_on(&plan.conflicts, step);
         self.reconcile.awaited = self.reconcile.awaited.or(plan.awaited);
         self.reconcile.vote_mut(id).round.plan = Some(plan);
         self.carry_out_plan(id, step);
@@ -624,6 +676,9 @@ impl Replicator {
             self.reconcile.new_round(id, step);
         } else {
             let vote = self.end_vote(id, step);
+            let mut unreadable = self.reconcile.unreadable.take(vote.range);
+            unreadable.intersect(&vote.deferred);
+            self.reconcile.unreadable.merge(&unreadable);
             self.note_vote_missed(&vote);
             self.copies.note_window();
         }

@@ -8,7 +8,7 @@
 
 use super::{Round, Stage, Vote};
 use crate::core::range_lock::Holder;
-use crate::core::{Replicator, Step};
+use crate::core::{Members, Replicator, Step};
 use crate::limits::VOTES_QUEUED_MAX;
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation};
@@ -36,6 +36,7 @@ impl Replicator {
             generation: Generation::default(),
             next: None,
             failed_reads: Vec::new(),
+            full: Members::EMPTY,
             deferred: BlockSet::new(),
             round: Round::default(),
         };
