@@ -434,8 +434,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
             },
         };
         let uploaded = upload(&self.lease, cipher, plan, &source, &progress).await;
-        let (uploaded, report) =
-            uploaded.map_err(|error| self.name_late_snapshot(error, &snapshot))?;
+        let (uploaded, report) = self.name_late_snapshot(uploaded, &snapshot).await?;
         self.check_borrowed_snapshots().await?;
         if !late {
             self.check_still_exists(&snapshot.record).await?;

@@ -78,15 +78,31 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
 
     /// Adds the name of the snapshot to the error of a late backup that could not read it. Such a snapshot makes every
     /// run fail, and no write to the volume changes it.
-    pub(super) fn name_late_snapshot(&self, error: JobError, snapshot: &SnapshotInfo) -> JobError {
-        if self.is_late.get() && (matches!(error, JobError::Failed(_)) || error.is_unreadable()) {
-            return JobError::Failed(format!(
-                "the S3 replica needs a backup of the older snapshot {}@{}, so delete that snapshot and its clones if \
-                 it stays unreadable: {error}",
-                self.volume.name, snapshot.record.name
-            ));
-        }
-        error
+    pub(super) async fn name_late_snapshot<T>(
+        &self,
+        result: Result<T, JobError>,
+        snapshot: &SnapshotInfo,
+    ) -> Result<T, JobError> {
+        let is_concerned =
+            |error: &JobError| matches!(error, JobError::Failed(_)) || error.is_unreadable();
+        let error = match result {
+            Err(error) if self.is_late.get() && is_concerned(&error) => error,
+            other => return other,
+        };
+        let remedy = match self.cluster.snapshots(self.prefix.volume).await {
+            Ok(all) if all.iter().any(|other| other.record == snapshot.record) => {
+                ", so delete that snapshot and its clones if it stays unreadable"
+            }
+            Ok(_) => {
+                ", which is deleted but is retained while a clone or a resilver needs it; if it stays unreadable, \
+                 delete its clones and wait until the full replicas are in sync"
+            }
+            Err(_) => "", // the error of the upload is the one to report
+        };
+        Err(JobError::Failed(format!(
+            "the S3 replica needs a backup of the older snapshot {}@{}{remedy}: {error}",
+            self.volume.name, snapshot.record.name
+        )))
     }
 
     /// Fails if an older snapshot that this job has read, or has compared with, no longer exists. A user or a schedule

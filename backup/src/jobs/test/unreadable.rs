@@ -4,7 +4,7 @@ use super::model::{PAGE, block};
 use super::world::{Damage, World};
 use super::{assert_unsafe, world};
 use crate::format::{BackupError, BackupReader, Object};
-use crate::jobs::{CreateOptions, CreatedBackup};
+use crate::jobs::{CreateOptions, CreatedBackup, Owner};
 use crate::restore::CachedReader;
 
 impl World {
@@ -148,4 +148,23 @@ fn an_s3_replica_never_uses_an_incomplete_backup() {
     assert!(world.cluster.state().s3_backup.is_none());
     world.cluster.state().retained.clear();
     assert_eq!(world.back_up().record.older_snapshots, Some(Vec::new()));
+}
+
+#[test]
+fn the_error_asks_for_the_deletion_of_an_older_snapshot_only_if_it_exists() {
+    let world = world();
+    world.add_s3_replica();
+    world.make_unreadable(5);
+    world.cluster.state().snapshot("monday", Owner::Unrecorded);
+    let error = || {
+        world
+            .time
+            .run(world.create(world.options()))
+            .unwrap_err()
+            .to_string()
+    };
+    assert!(error().contains("@monday, so delete that snapshot"));
+    let monday = world.cluster.state().snapshots.remove(0);
+    world.cluster.state().retained.push(monday);
+    assert!(error().contains("@monday, which is deleted but is retained"));
 }
