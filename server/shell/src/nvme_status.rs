@@ -44,13 +44,13 @@ pub(crate) fn status_of(fault: &StoreFault) -> Status {
         | StoreFault::ParentUnreadable { .. } => Status::UNRECOVERED_READ,
         // A hash never waits for the bucket. The client copies the range instead of comparing it.
         StoreFault::BlockOffloaded { .. } => Status::UNRECOVERED_READ,
-        StoreFault::NotRestoredYet { .. } => Status::BLOCK_NOT_RESTORED,
+        StoreFault::NotRestoredYet { .. } | StoreFault::NotOffloadedYet { .. } => {
+            Status::BLOCK_NOT_RESTORED
+        }
         StoreFault::Medium { .. } => Status::WRITE_FAULT,
         // The reply to a growth request carries the details of this error.
         StoreFault::Growth(_) => Status::INVALID_FIELD,
-        StoreFault::Busy { .. } | StoreFault::NoBuffer | StoreFault::NotOffloadedYet { .. } => {
-            Status::COMMAND_INTERRUPTED
-        }
+        StoreFault::Busy { .. } | StoreFault::NoBuffer => Status::COMMAND_INTERRUPTED,
         StoreFault::Open(_) => Status::STORE_FAULTED,
         // The store will return. Until then its path is down, as if the server were offline.
         StoreFault::Stopping | StoreFault::Poisoned { .. } => Status::PATH_INACCESSIBLE,
@@ -128,6 +128,12 @@ mod test {
 
     const fn libc_eio() -> i32 {
         5
+    }
+
+    #[test]
+    fn a_blank_s3_slice_differs_from_a_busy_store() {
+        let blank = StoreFault::NotOffloadedYet { nsid: Nsid(1) };
+        assert_eq!(status_of(&blank), Status::BLOCK_NOT_RESTORED);
     }
 
     #[test]

@@ -75,6 +75,8 @@ pub(super) struct Replica {
     pub(super) store: ReplicaId,
     /// The store holds a slice of the S3 replica.
     is_s3: bool,
+    /// The S3 slice has refused the last open on this connection, because it is blank and has no backup yet.
+    pub(super) awaits_first_offload: bool,
     /// The connection is up, so commands can be sent.
     has_path: bool,
     /// The server has announced on this connection that it is about to stop.

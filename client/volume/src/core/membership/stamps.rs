@@ -48,9 +48,13 @@ impl Replicator {
 
     /// Returns whether all members have answered and none vouches. The members from before the last join have then lost
     /// their disks and their stamps, so they cannot confirm an older membership to a restored metad.
+    ///
+    /// A blank S3 slice answers by refusing the open. It may need a new backup, which needs this client.
     fn all_vouchers_lost(&self) -> bool {
-        let isr = self.membership.isr;
-        self.replicas.open(isr) == isr && !self.is_vouched(isr)
+        let others = self
+            .replicas
+            .filter(self.membership.isr, |r| !r.awaits_first_offload);
+        self.replicas.open(others) == others && !self.is_vouched(others)
     }
 
     /// Returns whether one of these stores vouches for the membership (rule T4). A store vouches if it was a member

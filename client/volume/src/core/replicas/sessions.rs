@@ -33,6 +33,7 @@ impl Replicator {
             let replica = &mut self.replicas[at];
             (replica.has_path, replica.outstanding, replica.s3_reads) = (false, 0, 0);
             (replica.is_stopping, replica.lag) = (false, WriteLag::default());
+            replica.awaits_first_offload = false;
             replica.end_slow_report(step);
             step.wake_waiting = true;
         }
@@ -90,6 +91,7 @@ impl Replicator {
 
     pub(in crate::core) fn on_open_refused(&mut self, at: Position, fault: Fault, step: &mut Step) {
         self.replicas[at].session = Session::Closed;
+        self.replicas[at].awaits_first_offload = fault == Fault::NotRestoredYet;
         step.wake_waiting = true;
         match fault {
             Fault::Fenced => return self.fail(FailReason::Fenced, step),
@@ -110,6 +112,7 @@ impl Replicator {
         let in_sync = self.membership.may_be_member(at);
         let replica = &mut self.replicas[at];
         assert_eq!(replica.session, Session::Opening);
+        replica.awaits_first_offload = false;
         let was = replica.incarnation.replace(incarnation);
         if was != Some(incarnation) {
             replica.unsettled.on_restart();

@@ -3,8 +3,12 @@
 //!
 //! The numbered rules are in `docs/internals/replication-moves.md`.
 
-use super::script::{MS, Script, ask, at, done, grant, members, sends, write};
-use crate::core::{Answer, AttachFault, Command, Effect, Event, Grant, Members, StoreState, Timer};
+use super::script::{
+    MS, Script, ask, at, config, done, grant, grant_with_s3, members, sends, write,
+};
+use crate::core::{
+    Answer, AttachFault, Command, Effect, Event, Fault, Grant, Members, StoreState, Timer,
+};
 use shardmap::units::MembershipSeq;
 
 /// Starts an attach with both stores in sync at version 3, and with these stamps on them.
@@ -66,6 +70,27 @@ fn a_store_that_joined_stays_alone_if_the_older_member_has_lost_its_medium() {
     assert_eq!(stamped(&asked), [1], "no other store vouches");
     let asked = script.serve(asked);
     assert_eq!(script.answer_pings(asked), [ask(0, 3, &[1])]);
+}
+
+#[test]
+fn a_store_that_joined_stays_alone_if_the_older_member_is_a_blank_s3_slice() {
+    let needed = Effect::AttachFailed(AttachFault::StoresNeeded(members(&[1])));
+    for (refusal, outcome) in [
+        (Fault::NotRestoredYet, ask(0, 3, &[0])),
+        (Fault::Transient, needed),
+    ] {
+        let grant = Grant {
+            seq: MembershipSeq(3),
+            ..grant_with_s3(1, &[])
+        };
+        let mut script = Script::with(config(1), grant);
+        script.stores[0].stamp = (2, members(&[1]));
+        script.step(Event::Start);
+        let open = script.step(Event::PathUp(at(1)));
+        script.fault(sends(&open)[0].0, refusal);
+        let effects = attach_with_only(0, &mut script);
+        assert!(effects.contains(&outcome), "{refusal:?}: {effects:?}");
+    }
 }
 
 #[test]
