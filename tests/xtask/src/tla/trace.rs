@@ -49,6 +49,9 @@ enum Tamper {
     /// Removes the last event of the first kind that precedes an event of the second kind. If the latter names a tag or
     /// a store, the removed event must name the same one.
     DropNeeded(&'static str, &'static str),
+    /// Removes a resilver's copy that changes the target's data, and that no write replaces before the target is
+    /// complete. About half of all copies are not needed in this sense.
+    DropCopy,
     /// Moves an event of the first kind before the preceding event of the second kind for the same tag or store.
     Early(&'static str, &'static str),
     /// Moves an event of the first kind to just after a later event of the second kind, for the same store and from a
@@ -350,7 +353,7 @@ const SHARD_TAMPERS: &[Tamper] = &[
     Tamper::DropNeeded("C", "serve"),
     Tamper::DropNeeded("propose", "commit"),
     Tamper::DropNeeded("commit", "learn"),
-    Tamper::DropNeeded("copy", "complete"),
+    Tamper::DropCopy,
     Tamper::DropNeeded("F", "complete"),
     Tamper::DropNeeded("complete", "join"),
     Tamper::DropNeeded("resilver", "join"),
@@ -642,8 +645,7 @@ fn data(traces: &[Vec<String>], others: bool) -> String {
 
 /// Returns the client's epoch, if the record is about a client.
 fn epoch_of(line: &str) -> Option<u64> {
-    let rest = line.split(", e |-> ").nth(1)?;
-    rest.split([',', ']']).next()?.parse().ok()
+    field(line, ", e |-> ")?.parse().ok()
 }
 
 fn kind(line: &str) -> &str {
@@ -652,8 +654,32 @@ fn kind(line: &str) -> &str {
 
 /// Returns the tag or store that an event is about.
 fn subject(line: &str) -> Option<&str> {
-    let field = |name: &str| line.split(name).nth(1)?.split([',', ']']).next();
-    field("t |-> ").or_else(|| field("s |-> "))
+    field(line, "t |-> ").or_else(|| field(line, "s |-> "))
+}
+
+fn field<'a>(line: &'a str, prefix: &str) -> Option<&'a str> {
+    line.split(prefix).nth(1)?.split([',', ']']).next()
+}
+
+/// Returns whether [`Tamper::DropCopy`] applies to the event at this index.
+fn is_needed_copy(trace: &[String], at: usize) -> bool {
+    let value = |line| field(line, "v |-> ");
+    let copy = trace[at].as_str();
+    // A blank or discarded block already reads as zeroes.
+    if kind(copy) != "copy" || value(copy) == Some("0") {
+        return false;
+    }
+    let of_target = |line: &&String| subject(line) == subject(copy);
+    let held = trace[..at]
+        .iter()
+        .rev()
+        .filter(of_target)
+        .find_map(|line| value(line));
+    let next = trace[at + 1..]
+        .iter()
+        .filter(of_target)
+        .find(|line| kind(line) != "F");
+    held != value(copy) && next.is_some_and(|line| kind(line) == "complete")
 }
 
 /// Returns a tampered copy of each trace to which `how` applies.
@@ -678,6 +704,10 @@ fn tampered(
                     let before = trace[..n].iter().rposition(needed);
                     before.filter(|_| kind(line) == by)
                 })?;
+                trace.remove(at);
+            }
+            Tamper::DropCopy => {
+                let at = (0..trace.len()).find(|at| is_needed_copy(&trace, *at))?;
                 trace.remove(at);
             }
             Tamper::Early(what, before) => {
@@ -763,6 +793,24 @@ mod test {
             .next()
             .unwrap();
         assert_eq!(altered[1], "[a |-> \"b\", v |-> 2]");
+    }
+
+    #[test]
+    fn only_a_copy_that_the_target_needs_is_dropped() {
+        let applies = |held: u32, copied: u32, next: &str| {
+            let events = [
+                ("crash", held),
+                ("copy", copied),
+                (next, 9),
+                ("complete", 9),
+            ];
+            let trace = events.map(|(a, v)| format!("[a |-> \"{a}\", s |-> \"s0\", v |-> {v}]"));
+            tampered(Tamper::DropCopy, [trace]).next().is_some()
+        };
+        assert!(applies(1, 2, "F"));
+        assert!(!applies(2, 2, "F"));
+        assert!(!applies(1, 0, "F"));
+        assert!(!applies(1, 2, "W"));
     }
 
     #[test]
