@@ -2,7 +2,6 @@
 //! means for the read, the scrub or the copy.
 
 use super::active::Purpose;
-use super::cell::{lanes, present_lanes};
 use super::checksum_cache::{Check, Span};
 use super::checksum_log::Mode;
 use super::errors::StoreFault;
@@ -12,7 +11,7 @@ use super::status::{BadBlock, Stamp};
 use super::unchecked::Suspicion;
 use super::{Core, Kind};
 use shardmap::map::Shape;
-use shardmap::units::{EXTENT_BLOCKS, Generation, Lba, MembershipSeq, Nsid};
+use shardmap::units::{Generation, Lba, MembershipSeq, Nsid};
 use slice::recovery::BlockState;
 use smallvec::SmallVec;
 
@@ -117,20 +116,22 @@ impl Core {
         }
     }
 
-    /// Returns the slice and the generation that own a block which the slice reads at `lba`, if it is still mapped.
+    /// Returns the slice and the generation that own a block which the slice reads at `lba`. Returns `None` if no read
+    /// reaches the block any more, because it is unmapped, offloaded, or hidden by newer data of its owner.
     pub(super) fn location_of_block(&self, nsid: u32, lba: Lba, block: u64) -> Option<BadBlock> {
         let extent = *Span::of_block(block).extents().start();
-        let lane = lanes(1 << (block % u64::from(EXTENT_BLOCKS)));
         self.parent_chain(nsid, u32::MAX)
             .iter()
             .find_map(|(slice, upto)| {
                 let (leaf, index) = slice.locate(lba);
                 let mut cells = slice.leaves.get(&leaf)?.cells(index, *upto);
-                let (written_in, cell) = cells.find(|(_, cell)| cell.physical == Some(extent))?;
-                (present_lanes(cell.states) & lane != 0).then(|| BadBlock {
+                let (written_in, _) = cells.find(|(_, cell)| cell.physical == Some(extent))?;
+                let generation = Generation(slice.generations.owner_of(written_in));
+                let shown = self.own_block(slice.spec.nsid, lba, generation);
+                (shown == Some(block)).then_some(BadBlock {
                     nsid: slice.spec.nsid,
                     volume: slice.spec.volume,
-                    generation: Generation(slice.generations.owner_of(written_in)),
+                    generation,
                     lba,
                 })
             })
@@ -176,14 +177,11 @@ impl Core {
         check.guessed == durable
     }
 
-    /// Counts verified blocks, and records which of them are checked or corrupt.
+    /// Counts verified blocks, and records which of them are checked.
     fn note_verified(&mut self, nsid: u32, blocks: &[VerifiedBlock]) {
         for block in blocks {
             self.counts.blocks_verified += u64::from(block.state == BlockState::Proven);
             self.counts.blocks_unverified += u64::from(block.state == BlockState::Unverified);
-            if block.state == BlockState::Corrupt {
-                self.note_corrupt(nsid, block.number, block.read);
-            }
         }
         let checked = blocks
             .iter()
@@ -203,7 +201,12 @@ impl Core {
         let nsid = self.active_mut(id).nsid;
         self.note_verified(nsid, blocks);
         for (block, lba) in blocks.iter().zip((lba.0..).map(Lba)) {
-            if block.state == BlockState::Doubtful {
+            if block.state == BlockState::Corrupt {
+                // The block may have been doubtful until a discard or an offload replaced it during this read.
+                if self.location_of_block(nsid, lba, block.number).is_some() {
+                    self.note_corrupt(nsid, block.number, block.read);
+                }
+            } else if block.state == BlockState::Doubtful {
                 self.suspect(
                     nsid,
                     lba,
@@ -278,8 +281,12 @@ impl Core {
         blocks: &[VerifiedBlock],
         out: &mut Outbox,
     ) {
-        self.note_verified(self.copying_slice(), blocks);
+        let nsid = self.copying_slice();
+        self.note_verified(nsid, blocks);
         for (block, copy) in blocks.iter().zip(to.numbers()) {
+            if block.state == BlockState::Corrupt {
+                self.note_corrupt(nsid, block.number, block.read);
+            }
             // Copying a block proves nothing about its content.
             if block.lacks_checksum() && self.checksum_log.mode != Mode::Off {
                 self.set_checksum(copy, UNKNOWN);

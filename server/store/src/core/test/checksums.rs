@@ -589,6 +589,24 @@ pub(super) fn scrub_pass(world: &mut World) -> Vec<Scrubbed> {
 }
 
 #[test]
+fn a_doubtful_block_that_newer_data_hides_does_not_become_corrupt() {
+    let mut world = world();
+    world.ok(1, write(0, 2, true));
+    world.ok(1, write(0, 2, true));
+    world.lose_power(|| false);
+    world.reopen();
+    world.open_session(1);
+    world.inspect(1, 0, 0, 2);
+    world.ok(1, Command::BeginGeneration(Generation(2)));
+    world.ok(1, write(1, 10, true));
+    // The merge cannot copy the first block, so the snapshot's cell remains.
+    world.ok(1, Command::Local(Local::DropGeneration(Generation(1))));
+    world.ok(1, Command::Settle { all_in_sync: true });
+    assert_eq!(world.core.counts().blocks_doubtful, 2);
+    assert!(world.to_heal.iter().map(|block| block.lba).eq([Lba(0)]));
+}
+
+#[test]
 fn a_scrub_reads_every_cell_once_and_locates_corrupt_blocks() {
     let mut world = world();
     world.ok(1, write(0, 20, true));

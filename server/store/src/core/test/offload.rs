@@ -253,6 +253,28 @@ fn invalid_requests_about_s3_slices_change_nothing() {
 }
 
 #[test]
+fn a_doubtful_block_that_is_offloaded_does_not_become_corrupt() {
+    let mut world = gateway();
+    world.ok(S3, write(0, 4, true));
+    world.ok(S3, write(1, 1, true));
+    world.lose_power(|| false);
+    world.reopen();
+    world.open_session(S3);
+    world.inspect(S3, 0, 1, 1);
+    let scrub = world.submit(S3, Command::Local(Local::Scrub));
+    let held = std::mem::take(&mut world.order);
+    let id = world.submit(S3, offload(&[1, 2]));
+    while world.complete(0) {}
+    assert_eq!(world.take_response(id), Ok(Response::Done));
+    world.order = held;
+    world.settle();
+    world.take_response(scrub).unwrap();
+    let counts = world.core.counts();
+    assert_eq!((counts.blocks_doubtful, counts.blocks_corrupt), (1, 0));
+    assert_eq!(world.to_heal, []);
+}
+
+#[test]
 fn offloaded_cells_are_hidden_before_they_are_freed() {
     let mut world = gateway();
     offload_without_freeing(&mut world);
