@@ -63,10 +63,27 @@ Ev == Traces[k][l]
 B  == CHOOSE b \in Blocks : TRUE
 Reads(x) == IF x = -1 THEN 0 ELSE x
 
-\* The target's last flush was sent before a write to it was answered.
+\* The target's last flush was sent before a write to it was answered, so the client counts that write as unflushed.
+\* The store executed the flush either after the write (FlushTPart) or before it (FlushTAhead).
 FlushTPart == /\ cl.up /\ rs.ph = "copying" /\ Copied /\ rs.t \in Usable
               /\ rs' = [rs EXCEPT !.ph = "inheriting"]
-              /\ UNCHANGED <<d, se, cl, w, cp, g>>
+              /\ d' = [d EXCEPT ![rs.t].pd[B] = {d[rs.t].v[B]}]
+              /\ UNCHANGED <<se, cl, w, cp, g>>
+
+FlushTAhead ==
+  LET T == Traces[k] IN
+  /\ Ev.a = "land" /\ Ev.s = rs.t
+  /\ \E i \in l..Len(T) : /\ T[i].a = "flush" /\ T[i].s = rs.t /\ ~T[i].c
+                          /\ \A j \in l..i : T[j].a \notin {"complete", "drop", "gone"}
+  /\ FlushT
+
+\* A flush of the host does not wait for a copy that reached the target after the flush was sent.
+AckFlushDuringCopy ==
+  LET T == Traces[k] IN
+  /\ cl.up /\ rs.ph = "copying" /\ WS \cap cl.sus = {} /\ \A s \in cl.isr : cl.unf[s] = {}
+  /\ \E i \in 1..l : T[i].a = "copied" /\ \A j \in i..l : T[j].a # "land"
+  /\ g' = [g EXCEPT !.leg[B] = {n \in @ : n >= cl.cur[B]}]
+  /\ UNCHANGED <<d, se, cl, w, cp, rs>>
 
 \* Another block of the region was written.
 AskMarksOfOthers(s) ==
@@ -115,7 +132,8 @@ Step ==
     [] Ev.a = "ack"      -> IF owed = Ev.v THEN Nothing /\ Told(0)
                             ELSE owed = 0 /\ AckWrite(B) /\ w[B].n = Ev.v /\ Told(0)
     [] Ev.a = "flushed"  -> /\ Told(owed)    \* before reconciliation, the flush covers nothing
-                            /\ (~cl.up /\ Nothing) \/ AckFlush \/ (g.leg[B] = {n \in g.leg[B] : n >= cl.cur[B]} /\ Nothing)
+                            /\ \/ (~cl.up /\ Nothing) \/ AckFlush \/ AckFlushDuringCopy
+                               \/ (g.leg[B] = {n \in g.leg[B] : n >= cl.cur[B]} /\ Nothing)
     [] Ev.a = "read"     -> cl.up /\ Reads(Cont(cl.cur[B])) = Ev.v /\ Nothing /\ Told(owed)
     [] Ev.a = "open"     -> /\ (Reopen(Ev.s) /\ (Ev.s \in cl'.sus) = Ev.sus) \/ (Ev.sus /\ ReopenOfOthers(Ev.s))
                             /\ Told(owed)
@@ -153,7 +171,7 @@ Leaves == Ev.a \in {"exclude", "propose", "crash"}
 Silent ==
   \/ /\ Told(owed)
      /\ \/ \E s \in Stores : LandLate(s, B) \/ AskPresenceOf(s) \/ \E src \in Stores : HalfAttach(src, s, B)
-        \/ CopyLate(B) \/ JoinLate \/ Inherit \/ Leaves
+        \/ CopyLate(B) \/ JoinLate \/ Inherit \/ Leaves \/ FlushTAhead
         \/ Ev.a = "source" /\ Doubt(B)
         \/ rs # NoRs /\ (rs.t \in cl.wit \/ d[rs.t].blank) /\ AskMarks(rs.t)    \* Plan ignores these marks
         \/ rs.ph = "marks" /\ MarksReadBefore /\ AskMarks(rs.t)

@@ -15,6 +15,8 @@ pub(super) struct Recorder {
     lines: Vec<String>,
     /// The in-sync set as the client knows it.
     isr: Members,
+    /// The in-sync set when the reconciliation began.
+    reconciling: Members,
     open: Members,
     /// The client serves IO, and the block is reconciled or overwritten.
     attached: bool,
@@ -83,6 +85,7 @@ impl World {
 
     pub(super) fn record_start(&mut self) {
         self.recorder.isr = self.metad.isr;
+        self.recorder.reconciling = Members::EMPTY;
         self.recorder.open = Members::EMPTY;
         self.recorder.attached = false;
         self.recorder.writing = false;
@@ -224,8 +227,8 @@ impl World {
             TraceEvent::Planned { store, .. } => self.recorder.store("planned", position(store)),
             TraceEvent::DropRs { store } => self.recorder.store("drop", position(store)),
             TraceEvent::Stable => self.recorder.log("stable", ""),
-            TraceEvent::Establish { .. }
-            | TraceEvent::Sent(_)
+            TraceEvent::Establish { .. } => self.recorder.reconciling = self.recorder.isr,
+            TraceEvent::Sent(_)
             | TraceEvent::Answered(_)
             | TraceEvent::Propose { .. }
             | TraceEvent::Suspect { .. }
@@ -269,6 +272,8 @@ impl World {
         let value = self.recorder.number(self.stores[first.index()].value(0));
         let fields = format!("{}, v |-> {value}", set(isr));
         self.recorder.log(action, &fields);
+        let left = self.recorder.reconciling.minus(isr);
+        left.iter().for_each(|at| self.recorder.store("left", at));
         // A member whose removal is pending had no session when that was requested, but may have one by now.
         let client = self.client.as_ref();
         let pending = client.and_then(|c| c.machine.membership.pending());
