@@ -44,7 +44,8 @@ CONSTANTS
   FStop,         \* I3: a slice stays unchecked across a clean stop
   FFinding,      \* I4: replay restores the findings
   FOrder,        \* I4: a finding is not journaled before the block's checksum
-  FForget,       \* I5: a store names no crash peers to a client that survived the crash
+  FKeepPeers,    \* I5: a store keeps its crash peers for the client after one that survived the crash
+  FUnflushed,    \* I5: it also passes on which blocks they may have lost
   FMissedWrite,  \* I5: a removed member is no crash peer for a block that was written without it
   FStamped,      \* I5: a vote waits for the stamps of a removal
   FDigest,       \* Q: copies are compared by digest, not by checksum
@@ -122,7 +123,11 @@ Idle == [kind |-> "idle", value |-> None, done |-> {}, reports |-> {}, source |-
 
 Init ==
   /\ st = [s \in Stores |-> [copy |-> [b \in Blocks |-> NewCopy], marked |-> TRUE, stamp |-> Stores,
-                             unchecked |-> FALSE, peers |-> {}]]
+                             unchecked |-> FALSE,
+                             atCrash   |-> {},     \* the crash peers
+                             peers     |-> {},     \* those that it names to its client
+                             survivor  |-> FALSE,  \* that client was attached at the crash
+                             unflushed |-> {}]]    \* the blocks that the peers may have lost
   /\ isr = Stores
   /\ cl = [NewClient EXCEPT !.serves = TRUE]
   /\ rep = [s \in Stores |-> [NewReplica EXCEPT !.open = TRUE, !.opened = TRUE, !.known = TRUE]]
@@ -161,9 +166,11 @@ Written(x, v, fua) ==
   [Coarse(Checked(x)) EXCEPT !.data = v, !.older = IF fua THEN {} ELSE (@ \cup {x.data}) \ {v},
                              !.sum = Entry(v), !.settled = FALSE]
 
-AllChecked(z) == [Each(z, LAMBDA x : [x EXCEPT !.unchecked = FALSE]) EXCEPT !.unchecked = FALSE, !.peers = {}]
-Unchecked(z)  == IF ~z.marked THEN z
-                 ELSE [Each(z, LAMBDA x : [x EXCEPT !.unchecked = TRUE]) EXCEPT !.unchecked = TRUE, !.peers = z.stamp]
+WithDoubt(z, unchecked, peers) ==
+  [Each(z, LAMBDA x : [x EXCEPT !.unchecked = unchecked])
+     EXCEPT !.unchecked = unchecked, !.atCrash = peers, !.peers = peers, !.survivor = FALSE, !.unflushed = {}]
+AllChecked(z) == WithDoubt(z, FALSE, {})
+Unchecked(z)  == IF z.marked THEN WithDoubt(z, TRUE, z.stamp) ELSE z
 
 \* The slice after a crash that left the contents `left` on its disk.
 Replayed(z, left) ==
@@ -213,8 +220,13 @@ Changed(s) == {b \in Blocks : Copy(s, b).changed}
 \* The first Settle of a session settles nothing.
 Opened(s) ==
   LET z == Each(st[s], LAMBDA x : IF x.recent > 0 THEN [x EXCEPT !.recent = 2] ELSE x)
-  IN IF ~rep[s].opened THEN (IF FOpen THEN Each(z, Synced) ELSE z)
-     ELSE IF rep[s].reopened /\ FForget THEN [z EXCEPT !.peers = {}] ELSE z
+  IN IF ~rep[s].opened
+     THEN [(IF FOpen THEN Each(z, Synced) ELSE z) EXCEPT !.peers = IF FKeepPeers THEN z.atCrash ELSE @, !.survivor = FALSE]
+     ELSE IF rep[s].reopened THEN [z EXCEPT !.peers = {}, !.survivor = z.unchecked] ELSE z
+
+\* SetUnflushed. The store keeps the first list.
+Told(s, z) == IF FUnflushed /\ z.survivor /\ z.unflushed = {}
+              THEN [z EXCEPT !.unflushed = UNION {rep[t].unflushed \cup rep[t].missed : t \in z.stamp \ {s}}] ELSE z
 
 Open(s) ==
   LET r        == rep[s]
@@ -223,7 +235,7 @@ Open(s) ==
       doubtful == IF r.crashed /\ st[s].unchecked /\ FUnsettled THEN r.current ELSE {}
       trusted  == s \in isr /\ ~suspect
   IN /\ ~r.open
-     /\ st' = [st EXCEPT ![s] = Opened(s)]
+     /\ st' = [st EXCEPT ![s] = IF trusted THEN Told(s, Opened(s)) ELSE Opened(s)]
      /\ rep' = [rep EXCEPT ![s] = [r EXCEPT !.open = TRUE, !.opened = TRUE, !.crashed = FALSE, !.reopened = FALSE,
                                             !.unflushed = @ \ lost, !.current = IF r.crashed THEN {} ELSE @,
                                             !.suspect = suspect, !.barrier = Writing,
@@ -358,7 +370,10 @@ Supported(R) == IF ~FProven /\ In(R, "doubtful") # {} THEN In(R, "doubtful")
 
 Guessable(b)  == In(From(b, isr), "doubtful")
 CrashPeers(b) == UNION {st[s].peers \cup {t \in Stores : b \in rep[t].peerFor} : s \in Of(Guessable(b))} \ isr
+\* The members that doubt the block, and crashed under an earlier client.
+Inherited(b)  == {s \in Of(Guessable(b)) : ~st[s].survivor}
 MaybeStale(b) == {s \in Stores : FMaybeLost /\ b \in rep[s].maybeLost}
+                   \cup UNION {st[s].atCrash : s \in {t \in Inherited(b) : b \in st[t].unflushed}}
 \* The out-of-sync stores that Q3 consults.
 Consulted(b) == IF ~FPeers \/ Supported(From(b, isr)) # {} THEN {}
                 ELSE IF FOnlyPeers THEN CrashPeers(b) ELSE Stores \ isr
@@ -576,7 +591,8 @@ ProvenKept == \A b \in Blocks : op[b].value = Bad => \A s \in Awaited(b) \cap is
 \* peers count as members, unless they may have lost the block or the wait for one has expired.
 NoNeedlessGuess ==
   \A b \in Blocks : MayDecide(b) /\ MustGuess(b) =>
-    LET voters == isr \cup (IF Consulted(b) \subseteq Usable THEN CrashPeers(b) \ MaybeStale(b) ELSE {})
+    LET peers  == CrashPeers(b) \cup UNION {st[s].atCrash : s \in Inherited(b)}
+        voters == isr \cup (IF Consulted(b) \subseteq Usable THEN peers \ MaybeStale(b) ELSE {})
     IN \A s \in voters : \A t \in voters \ {s} :
          /\ ~(Copy(s, b).settled /\ Copy(t, b).settled)
          /\ used.corrupt = 0 => Copy(s, b).data # Copy(t, b).data

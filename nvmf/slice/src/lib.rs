@@ -14,7 +14,7 @@ pub mod wire;
 
 pub use members::Members;
 
-use recovery::{BlockReport, Confirmation, WrittenSet};
+use recovery::{BlockReport, Confirmation, UnflushedBlocks, WrittenSet};
 use roaring::RoaringBitmap;
 use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::generations::VolumeGenerations;
@@ -136,6 +136,11 @@ pub enum Command<R, W, L = Infallible> {
         /// Every store of the volume is in sync.
         all_in_sync: bool,
     },
+    /// Tells an unchecked slice which blocks its crash peers may have lost. Only the first such command of the client
+    /// that survived the crash has an effect.
+    SetUnflushed(UnflushedBlocks),
+    /// Reads those blocks.
+    ReadUnflushed,
     /// A command from a server to its own store. It is never sent over the network.
     Local(L),
 }
@@ -186,11 +191,11 @@ pub struct SliceStatus {
     /// For a slice of an S3 replica, the newest snapshot that it reads from the bucket. That snapshot and the older
     /// ones are complete even if the slice is `incomplete`. Zero for every other slice.
     pub offloaded: Generation,
-    /// The store accepts Inspect, Confirm, ReadWritten and Settle. Release 0.3 and earlier do not.
+    /// The store accepts Inspect and the other commands for crash recovery. Release 0.3 and earlier do not.
     pub tracks_blocks: bool,
     /// The store has crashed, and the slice may have doubtful blocks.
     pub unchecked: bool,
-    /// The stores that hold a legal value of each doubtful block.
+    /// The stores that hold a legal value of each doubtful block, except those of [`Command::ReadUnflushed`].
     pub crash_peers: Members,
     /// See [`Stamp::unfinished`].
     pub unfinished: Unfinished,
@@ -275,6 +280,8 @@ pub enum Response<P = BlockSet, L = Infallible> {
     Hashes(Vec<u64>),
     /// The response to [`Command::Inspect`], with one report for each block.
     Inspected(Vec<BlockReport>),
+    /// The response to [`Command::ReadUnflushed`].
+    Unflushed(UnflushedBlocks),
     /// The response to [`Command::ClearMarks`]: the number of write-intent bits that remain.
     MarksLeft(u64),
     /// The response to [`Command::ReadGenerations`].

@@ -2,10 +2,14 @@
 //!
 //! The numbered rules are in `docs/internals/replication-integrity.md`.
 
-use shardmap::units::Lba;
+use shardmap::dirty::BlockSet;
+use shardmap::units::{Lba, REGION_BLOCKS};
+use std::ops::Range;
 
 /// The maximum number of blocks in one Inspect or Confirm.
 pub const INSPECT_BLOCKS_MAX: u32 = 256;
+/// The maximum number of runs in [`UnflushedBlocks`].
+pub(crate) const UNFLUSHED_RUNS_MAX: u32 = 2048;
 /// The size of an encoded [`BlockReport`].
 pub(crate) const BLOCK_REPORT_BYTES: u32 = 16;
 
@@ -80,4 +84,28 @@ pub enum WrittenSet {
     Recent,
     /// The blocks in which it may differ from any complete slice. They include the recent ones.
     Changed,
+}
+
+/// The blocks whose last write a crash peer may have lost (rule I5), as ascending runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UnflushedBlocks(pub(crate) Vec<Range<u64>>);
+
+impl UnflushedBlocks {
+    /// Returns the runs of a set. If they reach the limit, the last one includes all later blocks.
+    pub fn covering(blocks: &BlockSet) -> Self {
+        let run_from = |from| blocks.first_run(from, REGION_BLOCKS);
+        let runs = std::iter::successors(run_from(Lba(0)), |run| run_from(run.end()));
+        let runs = runs
+            .zip(1..=UNFLUSHED_RUNS_MAX)
+            .map(|(run, nth)| match nth {
+                UNFLUSHED_RUNS_MAX => run.start().0..u64::MAX,
+                _ => run.start().0..run.end().0,
+            });
+        Self(runs.collect())
+    }
+
+    pub fn contains(&self, block: Lba) -> bool {
+        let index = self.0.partition_point(|run| run.end <= block.0);
+        self.0.get(index).is_some_and(|run| run.contains(&block.0))
+    }
 }

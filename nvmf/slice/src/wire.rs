@@ -11,7 +11,7 @@ mod responses;
 mod test;
 
 use crate::Command;
-use crate::recovery::BLOCK_REPORT_BYTES;
+use crate::recovery::{BLOCK_REPORT_BYTES, UNFLUSHED_RUNS_MAX};
 pub(crate) use field::{Field, Reader, Writer, header, take_header};
 use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, OpenId, VolumeId};
 
@@ -178,6 +178,10 @@ commands! {
     0xea INSPECT words Inspect(range, generation) -> range.blocks().0.saturating_mul(BLOCK_REPORT_BYTES);
     /// Reads the recent or the changed blocks, starting at a region.
     0xee READ_WRITTEN words ReadWritten { from, set } -> DATA_BYTES_MAX;
+    /// Sets the blocks that the crash peers may have lost.
+    0xf5 SET_UNFLUSHED record SetUnflushed(blocks);
+    /// Reads the blocks that the crash peers may have lost.
+    0xf6 READ_UNFLUSHED words ReadUnflushed -> 4 + UNFLUSHED_RUNS_MAX * 16;
     others:
     /// Like [`READ_PRESENCE`], but includes the blocks that a clone inherits from its parents.
     0xd6 READ_SHOWN;

@@ -46,6 +46,13 @@ impl ReplicaFlushes {
         self.completed.insert_region(region, size_blocks);
     }
 
+    /// Returns the blocks that the store would lose in a crash.
+    pub(super) fn unflushed(&self) -> BlockSet {
+        let mut blocks = self.completed.clone();
+        blocks.merge(&self.covering);
+        blocks
+    }
+
     /// Returns whether a flush sent now would cover any write.
     pub(super) fn needs_flush(&self) -> bool {
         !self.completed.is_empty()

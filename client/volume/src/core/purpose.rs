@@ -47,6 +47,7 @@ pub(super) enum SessionStep {
     Open,
     Status,
     Generations,
+    Unflushed,
     Marks,
     Recent,
     /// Checks that the store is alive.

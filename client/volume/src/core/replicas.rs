@@ -8,6 +8,7 @@ mod read;
 mod s3_slices;
 mod sessions;
 mod slow_members;
+mod unflushed_at_crash;
 mod write_lag;
 
 use super::config::Config;
@@ -31,13 +32,14 @@ use shardmap::units::{
     ReplicaId,
 };
 use slice::id_map::IdMap;
+use slice::recovery::UnflushedBlocks;
 use std::ops::{Index, IndexMut};
 
 /// The state of a session.
 ///
 /// ```text
 /// Closed --OpenSlice sent--> Opening --SliceState sent--> Learning --[ReadGenerations]--
-///    ^                                                        --[ReadMarks]--> Open
+///    ^                             --[Set- or ReadUnflushed]----[ReadMarks]--> Open
 ///    |__________ path lost, session refused or closed, from anywhere ______________|
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,6 +49,7 @@ enum Session {
     Opening,
     Learning,
     Generations,
+    Unflushed,
     Marks,
     Open,
 }
@@ -117,6 +120,8 @@ pub(super) struct Replica {
     pub(super) missed: Missed,
     /// Set while the store is a crash peer because this client has removed it.
     pub(super) former_member: Option<FormerMember>,
+    /// The blocks that the crash peers in its status may have lost.
+    unflushed_on_peers: UnflushedBlocks,
     pub(super) unsettled: Unsettled,
     /// The moving average of the read latency. Zero before the first read.
     read_ns: u64,

@@ -250,6 +250,10 @@ impl Replicator {
             (SessionStep::Generations, Answer::Generations(all)) => {
                 self.on_slice_generations(at, all, step);
             }
+            (SessionStep::Unflushed, Answer::Done) => self.on_unflushed_exchanged(at, None, step),
+            (SessionStep::Unflushed, Answer::Unflushed(found)) => {
+                self.on_unflushed_exchanged(at, Some(found), step);
+            }
             (SessionStep::Marks, Answer::Marks(marks, more)) => {
                 self.on_attach_marks(at, &marks, more, step);
             }

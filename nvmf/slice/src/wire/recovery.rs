@@ -1,7 +1,10 @@
 //! Encodes and decodes the fields of the commands for crash recovery.
 
 use super::{Field, Malformed};
-use crate::recovery::{BlockReport, BlockState, Confirmation, INSPECT_BLOCKS_MAX, WrittenSet};
+use crate::recovery::{
+    BlockReport, BlockState, Confirmation, INSPECT_BLOCKS_MAX, UNFLUSHED_RUNS_MAX, UnflushedBlocks,
+    WrittenSet,
+};
 
 impl Field for BlockReport {
     fn put(&self, to: &mut Vec<u8>) {
@@ -61,5 +64,26 @@ impl Field for WrittenSet {
             1 => Ok(Self::Changed),
             _ => Err(Malformed::Field),
         }
+    }
+}
+
+impl Field for UnflushedBlocks {
+    fn put(&self, to: &mut Vec<u8>) {
+        u32::try_from(self.0.len()).expect("bounded").put(to);
+        for run in &self.0 {
+            run.start.put(to);
+            run.end.put(to);
+        }
+    }
+
+    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
+        let count = u32::take(from)?;
+        if count > UNFLUSHED_RUNS_MAX {
+            return Err(Malformed::Field);
+        }
+        let runs = (0..count).map(|_| Ok(u64::take(from)?..u64::take(from)?));
+        let runs = runs.collect::<Result<Vec<_>, Malformed>>()?;
+        let is_ascending = runs.iter().flat_map(|run| [run.start, run.end]).is_sorted();
+        is_ascending.then_some(Self(runs)).ok_or(Malformed::Field)
     }
 }

@@ -23,6 +23,7 @@ impl<L> Response<Presence, L> {
             Self::Presence(found) => (encode_next(found.next), bytes(&found.blocks)),
             Self::Hashes(hashes) => (0, hashes.iter().flat_map(|h| h.to_le_bytes()).collect()),
             Self::Inspected(blocks) => (0, blocks.iter().flat_map(bytes).collect()),
+            Self::Unflushed(blocks) => (0, bytes(blocks)),
             Self::Generations(generations) => (0, bytes(generations)),
             Self::Space(space) => (space.next.unwrap_or(0), bytes(space)),
             Self::Cost(cost) => (cost.next.unwrap_or(0), bytes(cost)),
@@ -62,6 +63,7 @@ impl<R, W, L> Command<R, W, L> {
                 let blocks = (0..range.blocks().0).map(|_| Field::take(data));
                 Response::Inspected(blocks.collect::<Result<_, _>>()?)
             }
+            Self::ReadUnflushed => Response::Unflushed(Field::take(data)?),
             Self::ReadGenerations => Response::Generations(Field::take(data)?),
             Self::ReadSpace { .. } => Response::Space(SliceSpace {
                 next: (result != 0).then_some(result),

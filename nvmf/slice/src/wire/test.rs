@@ -3,8 +3,12 @@
 
 use super::*;
 use crate::inspect_replica::{self, ReplicaBlock, ReplicaReport};
-use crate::recovery::{BlockReport, BlockState, Confirmation, INSPECT_BLOCKS_MAX, WrittenSet};
+use crate::recovery::{
+    BlockReport, BlockState, Confirmation, INSPECT_BLOCKS_MAX, UNFLUSHED_RUNS_MAX, UnflushedBlocks,
+    WrittenSet,
+};
 use crate::{Fault, Members, Presence, Response, RollbackCost, SliceSpace, SliceStatus, Stamp};
+use shardmap::dirty::BlockSet;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::unfinished::Unfinished;
 use shardmap::units::{
@@ -183,6 +187,14 @@ fn commands_encode_to_the_expected_bytes() {
             "",
             65536,
         ),
+        (
+            Command::SetUnflushed(UnflushedBlocks(vec![1..2, 4..7])),
+            0xf5,
+            [0; 4],
+            "0200000000000000020000000100000000000000020000000000000004000000000000000700000000000000",
+            0,
+        ),
+        (Command::ReadUnflushed, 0xf6, [0; 4], "", 32772),
     ];
     for (command, opcode, [a, b, c, d], data, reply_len_bytes) in all {
         let frame = command.frame().unwrap();
@@ -266,6 +278,38 @@ fn each_kind_of_malformed_command_has_its_own_error() {
     }
     let unknown_set = TestCommand::read(opcode::READ_WRITTEN, [2, 0, 2, 0, 0, 0], &[]);
     assert_eq!(unknown_set, Err(Malformed::Field));
+}
+
+#[test]
+fn unflushed_blocks_beyond_the_limit_are_covered_by_the_last_run() {
+    let last = 2 * u64::from(UNFLUSHED_RUNS_MAX - 1);
+    let mut set = BlockSet::new();
+    for lba in (0..2 * last).step_by(2) {
+        set.insert(BlockRange::new(Lba(lba), Blocks(1)).unwrap());
+    }
+    let blocks = UnflushedBlocks::covering(&set);
+    for lba in 0..2 * last {
+        assert_eq!(blocks.contains(Lba(lba)), lba % 2 == 0 || lba > last);
+    }
+    let (command, response) = (TestCommand::ReadUnflushed, TestResponse::Unflushed(blocks));
+    let (result, data) = response.encode();
+    assert_eq!(
+        data.len(),
+        command.frame().unwrap().reply_len_bytes as usize
+    );
+    assert_eq!(command.decode_response(result, &data), Ok(response));
+}
+
+#[test]
+fn unflushed_runs_must_be_ascending_and_within_the_limit() {
+    let too_many = (0..=u64::from(UNFLUSHED_RUNS_MAX)).map(|lba| lba..lba + 1);
+    for runs in [vec![4..7, 1..2], too_many.collect()] {
+        let frame = TestCommand::SetUnflushed(UnflushedBlocks(runs))
+            .frame()
+            .unwrap();
+        let read = TestCommand::read(frame.opcode, frame.cdw10_15, &frame.data.unwrap());
+        assert_eq!(read, Err(Malformed::Field));
+    }
 }
 
 #[test]

@@ -47,6 +47,8 @@ impl Operation {
             | Command::Confirm(..)
             | Command::ReadWritten { .. }
             | Command::Settle { .. }
+            | Command::SetUnflushed(_)
+            | Command::ReadUnflushed
             | Command::ClearMarks { .. }
             | Command::ReadMarks { .. }
             | Command::AddMarks(_)

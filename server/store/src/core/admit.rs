@@ -6,7 +6,7 @@ use super::confirm::Sender;
 use super::errors::StoreFault;
 use super::format::offload::Offload;
 use super::generations::Change;
-use super::io::{Command, CommandId, Effect, Local, Outbox};
+use super::io::{Command, CommandId, Effect, Local, Outbox, Response};
 use super::{Core, Kind, Phase};
 use crate::limits::{COMMANDS_MAX, IO_BLOCKS_MAX};
 use shardmap::units::{BlockRange, Generation, Nsid};
@@ -104,6 +104,16 @@ impl Core {
             Command::AddMarks(regions) => self.add_marks(id, nsid, &regions, out),
             Command::ReadWritten { from, set } => self.read_written(id, nsid, from, set, out),
             Command::Settle { all_in_sync } => self.settle(id, nsid, all_in_sync, out),
+            Command::SetUnflushed(blocks) => {
+                self.set_unflushed(nsid.0, blocks);
+                out.push(Effect::respond(id, Ok(Response::Done)));
+                Ok(())
+            }
+            Command::ReadUnflushed => {
+                let blocks = self.read_unflushed(nsid.0);
+                out.push(Effect::respond(id, Ok(Response::Unflushed(blocks))));
+                Ok(())
+            }
             Command::ReadMarks { from } => self.read_marks(id, nsid, from, out),
             Command::ReadPresence {
                 from,

@@ -649,7 +649,7 @@ impl Core {
             &self.sb,
             self.open_history.last(),
             self.was_clean,
-            unchecked.map(|it| it.crash_peers),
+            unchecked.map(|it| it.crash_peers(slice.epoch)),
         )
     }
 

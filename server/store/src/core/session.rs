@@ -59,7 +59,6 @@ impl Core {
             interval,
             ticket,
         });
-        self.forget_crash_peers(nsid.0, epoch);
         if let Some(ticket) = ticket {
             self.wait_for(ticket, Waiter::Open(nsid));
         }

@@ -15,6 +15,7 @@ use roaring::{RoaringBitmap, RoaringTreemap};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{Epoch, Generation, Lba, Nsid};
 use slice::Members;
+use slice::recovery::UnflushedBlocks;
 use std::collections::BTreeMap;
 
 /// Why an unchecked block needs the healer unless the client repairs it.
@@ -44,7 +45,9 @@ pub(super) struct Unchecked {
     suspects: BTreeMap<u64, (Lba, Suspicion)>,
     /// The slice's epoch at the crash.
     epoch: Epoch,
-    pub(super) crash_peers: Members,
+    crash_peers: Members,
+    /// The blocks that they may have lost, according to the client with that epoch.
+    unflushed: Option<UnflushedBlocks>,
 }
 
 impl Unchecked {
@@ -79,6 +82,14 @@ impl Unchecked {
             epoch: slice.epoch,
             crash_peers: slice.stamp.isr,
             ..Self::default()
+        }
+    }
+
+    /// Returns the crash peers for the client with this epoch. A client that survived the crash has its own.
+    pub(super) fn crash_peers(&self, epoch: Epoch) -> Members {
+        match epoch == self.epoch {
+            true => Members::EMPTY,
+            false => self.crash_peers,
         }
     }
 
@@ -196,11 +207,19 @@ impl Core {
         !blocks.is_empty()
     }
 
-    /// Forgets the crash peers if the client that has opened the slice was attached at the crash.
-    pub(super) fn forget_crash_peers(&mut self, nsid: u32, epoch: Epoch) {
+    /// Executes SetUnflushed. A second list could add only blocks that were written since the crash, which are checked.
+    pub(super) fn set_unflushed(&mut self, nsid: u32, blocks: UnflushedBlocks) {
+        let epoch = self.slices[&nsid].epoch;
         if let Some(unchecked) = self.unchecked.get_mut(&nsid).filter(|u| u.epoch == epoch) {
-            unchecked.crash_peers = Members::EMPTY;
+            unchecked.unflushed.get_or_insert(blocks);
         }
+    }
+
+    pub(super) fn read_unflushed(&self, nsid: u32) -> UnflushedBlocks {
+        let unchecked = self.unchecked.get(&nsid);
+        unchecked
+            .and_then(|u| u.unflushed.clone())
+            .unwrap_or_default()
     }
 
     /// Declares that every mismatch in the slice is corruption from now on.

@@ -36,6 +36,8 @@ pub(in crate::core) struct Reconcile {
     unreadable: BlockSet,
     deferred_since: Option<Moment>,
     retry_at: Option<Moment>,
+    /// The end of a resilver's own wait for the deferred blocks, which begins when its store returns.
+    resilver_deadline: Option<Moment>,
     /// The offline stores that the deferred blocks wait for, and those that have been reported.
     awaited: Members,
     reported: Members,
@@ -235,7 +237,8 @@ impl Replicator {
             }
             return;
         }
-        let is_overdue = !self.reconcile.may_wait(step.now) && self.is_reconcile_awaited();
+        let resilver_waits_until = self.time_resilver_wait();
+        let is_overdue = !self.reconcile.may_wait(step.now) && self.are_all_blocks_needed();
         if is_overdue || self.reconcile.retry_at.is_some_and(|at| at <= step.now) {
             self.reconcile.retry_deferred();
         }
@@ -253,6 +256,7 @@ impl Replicator {
         if let Some(at) = paused_until
             .into_iter()
             .chain(self.reconcile.retry_at)
+            .chain(resilver_waits_until)
             .min()
         {
             step.arm(Timer::Reconcile, at);
@@ -261,21 +265,51 @@ impl Replicator {
 
     /// Returns whether a snapshot or a resilver waits for the end of the reconciliation.
     fn is_reconcile_awaited(&self) -> bool {
-        self.snapshots.draining().is_some() || !self.replicas.open(self.out_of_sync()).is_empty()
+        self.snapshots.draining().is_some() || self.has_store_to_resilver()
+    }
+
+    fn has_store_to_resilver(&self) -> bool {
+        !self.replicas.open(self.out_of_sync()).is_empty()
+    }
+
+    /// Starts the wait of a resilver. Returns its end, if that is still to come and blocks are deferred.
+    fn time_resilver_wait(&mut self) -> Option<Moment> {
+        if !self.has_store_to_resilver() {
+            return None;
+        }
+        let deadline = &mut self.reconcile.resilver_deadline;
+        let deadline = *deadline.get_or_insert(self.now.plus_ms(GUESS_WAIT_MS));
+        (self.now < deadline && !self.reconcile.deferred.is_empty()).then_some(deadline)
+    }
+
+    /// Returns whether a snapshot waits, or a resilver has waited long enough to justify a guess (rule Q4).
+    fn are_all_blocks_needed(&self) -> bool {
+        let deadline = self.reconcile.resilver_deadline;
+        self.snapshots.draining().is_some()
+            || self.has_store_to_resilver() && deadline.is_some_and(|at| at <= self.now)
+    }
+
+    /// Returns when a deferred block will be guessed, if a request, a snapshot or a resilver waits for one.
+    fn guess_deadline(&self) -> Option<Moment> {
+        let reconcile = &self.reconcile;
+        let earliest = reconcile.deferred_since?.plus_ms(GUESS_WAIT_MS);
+        let mut parked = self.host.parked_ranges().into_iter();
+        if parked.any(|range| reconcile.deferred.intersects(range)) || self.are_all_blocks_needed()
+        {
+            return Some(earliest);
+        }
+        let deadline = reconcile.resilver_deadline?.max(earliest);
+        self.has_store_to_resilver().then_some(deadline)
     }
 
     /// Reports each offline store once, as soon as the wait for it delays a request, a snapshot or a resilver.
     fn report_awaited_stores(&mut self, step: &mut Step) {
-        let reconcile = &self.reconcile;
-        let stores = reconcile.awaited.minus(reconcile.reported);
-        let is_new = !stores.is_empty() && reconcile.may_wait(step.now);
-        let Some(since) = reconcile.deferred_since.filter(|_| is_new) else {
-            return;
-        };
-        let mut parked = self.host.parked_ranges().into_iter();
-        if parked.any(|range| reconcile.deferred.intersects(range)) || self.is_reconcile_awaited() {
-            self.reconcile.reported = reconcile.reported.or(stores);
-            let left_ms = since.plus_ms(GUESS_WAIT_MS).since_ns(step.now) / 1_000_000;
+        let stores = self.reconcile.awaited.minus(self.reconcile.reported);
+        if !stores.is_empty()
+            && let Some(deadline) = self.guess_deadline().filter(|at| step.now < *at)
+        {
+            self.reconcile.reported = self.reconcile.reported.or(stores);
+            let left_ms = deadline.since_ns(step.now) / 1_000_000;
             for at in stores.and(self.replica_slots()).iter() {
                 let store = self.replicas[at].store;
                 step.trace(TraceEvent::AwaitsStore { store, left_ms });

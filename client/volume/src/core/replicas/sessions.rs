@@ -85,7 +85,13 @@ impl Replicator {
         }
     }
 
-    fn ask_session(&mut self, at: Position, asked: SessionStep, what: Command, step: &mut Step) {
+    pub(super) fn ask_session(
+        &mut self,
+        at: Position,
+        asked: SessionStep,
+        what: Command,
+        step: &mut Step,
+    ) {
         self.replicas.send(at, Purpose::Session(asked), what, step);
     }
 
@@ -173,7 +179,7 @@ impl Replicator {
             let what = Command::ReadGenerations;
             return self.ask_session(at, SessionStep::Generations, what, step);
         }
-        self.learn_marks(at, step);
+        self.exchange_unflushed(at, step);
     }
 
     pub(in crate::core) fn on_slice_generations(
@@ -185,11 +191,11 @@ impl Replicator {
         let replica = &mut self.replicas[at];
         assert_eq!(replica.session, Session::Generations);
         replica.generations = all;
-        self.learn_marks(at, step);
+        self.exchange_unflushed(at, step);
     }
 
     /// Reads the write-intent bits of a possible member during the attach. Otherwise the session is ready.
-    fn learn_marks(&mut self, at: Position, step: &mut Step) {
+    pub(super) fn learn_marks(&mut self, at: Position, step: &mut Step) {
         let wanted = self.phase == Phase::Attaching && self.membership.may_be_member(at);
         let replica = &mut self.replicas[at];
         if !wanted || replica.status.mark_count == 0 {

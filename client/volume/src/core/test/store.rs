@@ -320,7 +320,6 @@ impl FakeStore {
         if epoch > self.epoch {
             self.journal_all();
         }
-        self.checksums.on_open(epoch);
         self.written.on_open();
         (self.epoch, self.session) = (epoch, Some(association));
         Ok(Answer::Opened(Incarnation(self.incarnation)))
@@ -442,7 +441,7 @@ impl FakeStore {
             offloaded: self.offloaded(),
             tracks_blocks: self.release != Release::Old,
             unchecked: self.is_unchecked(),
-            crash_peers: self.checksums.crash_peers,
+            crash_peers: self.checksums.crash_peers(self.epoch),
             ..SliceStatus::default()
         }
     }
@@ -509,6 +508,8 @@ impl FakeStore {
             Command::Inspect(range, generation) => self.inspect(*range, *generation)?,
             Command::Confirm(generation, blocks) => self.confirm(*generation, blocks)?,
             Command::ReadWritten { from, set } => self.written.read(*from, *set),
+            Command::SetUnflushed(blocks) => self.checksums.set_unflushed(self.epoch, blocks),
+            Command::ReadUnflushed => self.checksums.read_unflushed(),
             Command::Settle { all_in_sync } => self.settle(*all_in_sync),
             _ => unreachable!("the fake store does not implement {what:?}"),
         })

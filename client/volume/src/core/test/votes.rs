@@ -267,6 +267,9 @@ fn a_read_a_snapshot_or_a_resilver_forces_a_guess_after_the_wait() {
         |cluster| {
             cluster.stores[1].swap_disk();
             cluster.start(&[1]);
+            cluster.pass_ms(GUESS_WAIT_MS - 1);
+            assert_eq!(cluster.guessed(), [0; 0]);
+            cluster.pass_ms(1);
             assert_eq!(cluster.metad.isr, members(&[0, 1]));
         },
     ];

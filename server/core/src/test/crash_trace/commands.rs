@@ -78,6 +78,8 @@ fn for_store(command: Command) -> StoreCommand {
         Command::Confirm(generation, blocks) => StoreCommand::Confirm(generation, blocks),
         Command::ReadWritten { from, set } => StoreCommand::ReadWritten { from, set },
         Command::Settle { all_in_sync } => StoreCommand::Settle { all_in_sync },
+        Command::SetUnflushed(blocks) => StoreCommand::SetUnflushed(blocks),
+        Command::ReadUnflushed => StoreCommand::ReadUnflushed,
         other => panic!("unexpected {other:?}"),
     }
 }
@@ -87,6 +89,7 @@ fn for_client(result: Result<Response, StoreFault>) -> Result<Answer, Fault> {
         Ok(Response::Done) => Answer::Done,
         Ok(Response::Opened(incarnation)) => Answer::Opened(incarnation),
         Ok(Response::Status(status)) => Answer::Status(status),
+        Ok(Response::Unflushed(blocks)) => Answer::Unflushed(blocks),
         Ok(Response::Tick(tick)) => Answer::Tick(tick),
         Ok(Response::Marks(regions, next)) => Answer::Marks(regions, next),
         Ok(Response::MarksLeft(left)) => Answer::MarksLeft(left),

@@ -7,12 +7,13 @@ use crate::core::errors::StoreFault;
 use crate::core::io::{Command, Event, Local, LocalResponse, Response};
 use crate::core::status::{HealOutcome, HealSource, SliceSpec, Stamp};
 use crate::hash::block_checksum;
+use shardmap::dirty::BlockSet;
 use shardmap::units::{Generation, Lba, MembershipSeq, Nsid};
 use slice::Members;
 use slice::recovery::BlockState::{
     self, ChecksumLost, Corrupt, Doubtful, Proven, Unreadable, Unverified, Unwritten,
 };
-use slice::recovery::Confirmation;
+use slice::recovery::{Confirmation, UnflushedBlocks};
 
 const HEAD: Generation = Generation(0);
 const SETTLE: Command = Command::Settle { all_in_sync: true };
@@ -286,16 +287,29 @@ fn a_clean_stop_preserves_which_slices_are_unchecked() {
 }
 
 #[test]
-fn crash_peers_outlast_a_stamp_but_not_the_return_of_the_old_client() {
+fn crash_peers_outlast_a_stamp_and_the_return_of_the_old_client() {
     let (mut world, _) = crashed();
     let status = |world: &World| world.core.slice(Nsid(1)).unwrap().status();
     world.ok(1, stamp(0b011));
     assert_eq!(status(&world).crash_peers, Members(0b101));
     world.reopen();
-    assert_eq!(status(&world).crash_peers, Members(0b011));
     let epoch = status(&world).epoch;
     world.ok(1, Command::OpenSlice { epoch });
     assert_eq!(status(&world).crash_peers, Members::EMPTY);
+    let unflushed = |lba| {
+        let mut blocks = BlockSet::new();
+        blocks.insert(range(lba, 1));
+        UnflushedBlocks::covering(&blocks)
+    };
+    world.ok(1, Command::SetUnflushed(unflushed(1)));
+    world.ok(1, Command::SetUnflushed(unflushed(2)));
+    world.ok(1, stamp(0b001));
+    world.open_session(1);
+    assert_eq!(status(&world).crash_peers, Members(0b011));
+    assert_eq!(
+        world.ok(1, Command::ReadUnflushed),
+        Response::Unflushed(unflushed(1))
+    );
 }
 
 #[test]

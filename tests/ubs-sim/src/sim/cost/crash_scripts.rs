@@ -13,6 +13,15 @@ use crate::sim::task::Party;
 use crate::sim::workload::Kind;
 use crate::stamp::HEAD;
 
+/// What happens to the client when all servers lose power.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClientFate {
+    Crashes,
+    Survives,
+    /// It survives, and another client follows it while only one server is back.
+    IsReplaced,
+}
+
 impl Sim {
     pub(super) fn run_crash_script(&mut self, script: CrashScript) -> Option<()> {
         self.fill_working_set()?;
@@ -24,8 +33,12 @@ impl Sim {
             CrashScript::SecondCrash => self.crash_during_recovery(block),
             CrashScript::PendingSnapshot => self.crash_with_pending_snapshot(block),
             CrashScript::BootOneByOne => {
-                self.boot_one_by_one(bay, block, true)?;
-                self.boot_one_by_one(bay, block, false)
+                for fate in [ClientFate::IsReplaced, ClientFate::Crashes] {
+                    self.boot_one_by_one(bay, block, fate)?;
+                    self.require_recovery(0)?;
+                    self.run_for(SETTLED_S);
+                }
+                self.boot_beside_unproven_peers(bay, block)
             }
             CrashScript::StaleReplica => self.crash_beside_stale_replicas(bay, block),
             CrashScript::NewestRecord => self.corrupt_newest_records(),
@@ -81,25 +94,52 @@ impl Sim {
         Some(())
     }
 
-    /// Rule Q3: the first server to boot has a corrupt block, which the application reads.
-    fn boot_one_by_one(&mut self, first: Bay, block: u64, host_crashes: bool) -> Option<()> {
+    /// Rule Q4: the corrupt block is the last write, so no copy is proven. Two peers outvote it, but one cannot.
+    fn boot_beside_unproven_peers(&mut self, first: Bay, block: u64) -> Option<()> {
+        let has_one_peer = self.other_members(first).len() == 1;
+        self.boot_one_by_one(first, block, ClientFate::Survives)?;
+        self.wait_until_in_sync()?;
+        self.wait_until("the read ends", |sim| sim.hosts[0].ops.is_empty())?;
+        // The peer's checksum can ride with an unrelated record (rule J1), and then there is no guess.
+        if has_one_peer && self.guesses.count > 0 {
+            self.wait_until("metad lists exactly the guessed block", |sim| {
+                let ranges = sim.main_volume().guesses.ranges.iter();
+                ranges.map(|it| (it.start, it.blocks)).eq([(block, 1)])
+            })?;
+            self.fill(block..block + 1)?;
+        }
+        self.require_recovery(has_one_peer.into())
+    }
+
+    /// Rules I5 and Q3: the first server to boot has a corrupt block, which the application reads.
+    fn boot_one_by_one(&mut self, first: Bay, block: u64, fate: ClientFate) -> Option<()> {
         let copy = self.copy_on(first, block);
         let is_long_outage = self.fault_prng.chance(1, 3);
-        if host_crashes {
+        // A surviving client votes only on unsettled blocks. A new one votes on their whole regions.
+        let written = if fate == ClientFate::Survives {
+            block
+        } else {
+            block ^ 1
+        };
+        let unaffected = [(block + 2, block + 3)];
+        self.fill(written..written + 1)?;
+        if fate == ClientFate::Crashes {
             self.cut_all_power();
         } else {
-            self.fill(block..block + 1)?; // a surviving client votes only on unsettled blocks
-            if is_long_outage || self.other_members(first).len() == 1 {
-                // A single peer decides the vote, so it needs the checksum that it journals after 0.8 s (rule J1).
-                self.run_until_ns(self.world.now_ns() + 900 * MS, |_| false);
-            }
             self.log_fault(format_args!("all servers: power cut"));
             (0..self.servers.len()).for_each(|server| self.cut_server(server));
         }
         self.corrupt_page(first, Area::Data, copy.offset_bytes);
         self.boot_server(first.server);
+        if fate == ClientFate::IsReplaced {
+            self.wait_until("one member is left", |sim| sim.disks_in_sync() == [first])?;
+            self.run_requests(Kind::Read, &unaffected)?;
+            let loses_power = self.fault_prng.chance(1, 2);
+            self.log_fault(format_args!("host 0: crash, power cut {loses_power}"));
+            self.crash_host(0, loses_power);
+        }
         self.boot_host(0);
-        self.run_requests(Kind::Read, &[(block + 1, block + 2)])?;
+        self.run_requests(Kind::Read, &unaffected)?;
         // Unless a request needs the block, the client must wait for any length of time.
         if is_long_outage {
             self.run_for(200);
@@ -110,7 +150,7 @@ impl Sim {
             self.run_for_up_to(10_000 * MS);
             self.boot_server(server);
         }
-        self.require_recovery(0)
+        Some(())
     }
 
     /// Rule I2: a flushed write is doubtful, and the stale replicas match its old checksum.

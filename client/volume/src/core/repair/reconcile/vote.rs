@@ -477,7 +477,7 @@ impl Replicator {
                 .filter(|at| !self.membership.is_declared_lost(*at))
                 .collect(),
             may_wait: self.reconcile.may_wait(self.now),
-            is_needed: vote.is_wanted || self.is_reconcile_awaited(),
+            is_needed: vote.is_wanted || self.are_all_blocks_needed(),
             must_finish: self.is_reconcile_awaited(),
         }
     }
@@ -497,6 +497,8 @@ impl Replicator {
             let replica = &self.replicas[at];
             if doubters.has(at) {
                 peers.all = peers.all.or(replica.status().crash_peers);
+                let maybe_stale = replica.maybe_stale_peers(block.start());
+                peers.maybe_stale = peers.maybe_stale.or(maybe_stale);
             } else if let Some(former) = &replica.former_member
                 && former.has_received(block, generation)
             {

@@ -3,7 +3,7 @@
 use super::{Cell, FakeStore, Release, blocks, region_of};
 use crate::core::{Answer, Fault, Members};
 use shardmap::units::{BlockRange, Epoch, Generation};
-use slice::recovery::{BlockReport, BlockState, Confirmation};
+use slice::recovery::{BlockReport, BlockState, Confirmation, UnflushedBlocks};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the value that the host wrote. Corruption changes only the upper half of a value.
@@ -30,8 +30,9 @@ pub(super) struct Checksums {
     found: BTreeSet<Cell>,
     /// `Some` while the slice is unchecked.
     unchecked: Option<BTreeSet<Cell>>,
-    pub(super) crash_peers: Members,
+    crash_peers: Members,
     crash_epoch: Epoch,
+    unflushed: Option<UnflushedBlocks>,
 }
 
 impl Checksums {
@@ -57,12 +58,25 @@ impl Checksums {
 
     pub(super) fn end_unchecked(&mut self) {
         (self.unchecked, self.crash_peers) = (None, Members::EMPTY);
+        self.unflushed = None;
     }
 
-    pub(super) fn on_open(&mut self, epoch: Epoch) {
-        if epoch == self.crash_epoch {
-            self.crash_peers = Members::EMPTY;
+    pub(super) fn crash_peers(&self, epoch: Epoch) -> Members {
+        match epoch == self.crash_epoch {
+            true => Members::EMPTY,
+            false => self.crash_peers,
         }
+    }
+
+    pub(super) fn set_unflushed(&mut self, epoch: Epoch, blocks: &UnflushedBlocks) -> Answer {
+        if epoch == self.crash_epoch {
+            self.unflushed.get_or_insert_with(|| blocks.clone());
+        }
+        Answer::Done
+    }
+
+    pub(super) fn read_unflushed(&self) -> Answer {
+        Answer::Unflushed(self.unflushed.clone().unwrap_or_default())
     }
 
     /// Forgets the cells up to a generation, which a backup replaces.

@@ -3,7 +3,7 @@
 use super::overwritten;
 use crate::core::test::cluster::{Cluster, NEW, NEWER, OLD};
 use crate::core::test::script::{is_inspect, is_write, members, write};
-use crate::core::{Command, HostOpKind};
+use crate::core::{Command, HostOpKind, TraceEvent};
 use crate::limits::GUESS_WAIT_MS;
 
 /// Crashes all stores and starts store 0, which becomes the only member.
@@ -131,15 +131,63 @@ fn a_peer_that_returns_blank_has_no_vote() {
     assert_eq!(cluster.guessed(), [5]);
 }
 
-/// The next client cannot know which flushes its predecessor has completed without the peer.
 #[test]
-fn a_client_that_follows_during_the_wait_records_a_guess() {
-    let mut cluster = overwritten(2);
+fn a_resilver_after_a_long_outage_waits_for_the_last_peer() {
+    let mut cluster = overwritten(3);
+    cluster.corrupt(0, 5);
     restart_first(&mut cluster, 0);
-    assert_eq!(cluster.guessed(), [0; 0]);
-    cluster.crash_host();
+    cluster.pass_ms(3 * GUESS_WAIT_MS);
     cluster.start(&[1]);
-    cluster.attach();
+    let is_warning = |event: &TraceEvent| matches!(event, TraceEvent::AwaitsStore { store, left_ms: GUESS_WAIT_MS } if store.0 == 3);
+    assert!(cluster.client.traced.iter().any(is_warning));
+    cluster.pass_ms(GUESS_WAIT_MS - 1);
+    cluster.start(&[2]);
     cluster.assert_recovers(5, NEW);
-    assert_eq!(cluster.guessed(), [5]);
+    assert_eq!(cluster.guessed(), [0; 0]);
+}
+
+#[test]
+fn the_next_client_waits_for_the_crash_peers_too() {
+    for (block, value) in [(4, OLD), (5, NEW)] {
+        let mut cluster = overwritten(3);
+        cluster.corrupt(0, block);
+        restart_first(&mut cluster, 0);
+        for _ in 0..2 {
+            cluster.crash_host();
+            cluster.attach();
+        }
+        cluster.start(&[1, 2]);
+        cluster.assert_recovers(block, value);
+        assert_eq!(cluster.guessed(), [0; 0]);
+    }
+}
+
+#[test]
+fn the_next_client_distrusts_a_peer_only_for_its_unflushed_blocks() {
+    for returns_first in [false, true] {
+        let mut cluster = Cluster::filled(3);
+        (7..13).for_each(|block| _ = cluster.submit(write(block, false), NEW));
+        cluster.hold(|to, what| to == 1 && *what == Command::Flush);
+        let flush = cluster.submit(HostOpKind::Flush, 0);
+        cluster.corrupt(0, 4);
+        cluster.crash(&[0, 1, 2]);
+        if returns_first {
+            cluster.start(&[1]);
+            cluster.stop(1);
+        }
+        cluster.hold(|_, what| matches!(what, Command::SetUnflushed(_)));
+        cluster.start(&[0]);
+        cluster.pass_ms(2_000);
+        assert_eq!(cluster.result(flush), None);
+        cluster.release();
+        cluster.pass_ms(2_000);
+        assert!(matches!(cluster.result(flush), Some(Ok(_))));
+        assert!((7..13).any(|block| cluster.stores[1].value(block) == OLD));
+        cluster.crash_host();
+        cluster.attach();
+        cluster.start(&[1, 2]);
+        (7..13).for_each(|block| cluster.assert_recovers(block, NEW));
+        cluster.assert_recovers(4, OLD);
+        assert_eq!(cluster.guessed(), [0; 0]);
+    }
 }
