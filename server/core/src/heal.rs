@@ -28,6 +28,7 @@ use shardmap::units::{Blocks, Lba, Moment, VolumeId};
 use slice::recovery::{BlockState, INSPECT_BLOCKS_MAX};
 use std::collections::{BTreeMap, VecDeque};
 use store::{BadBlock, HealOutcome, HealSource};
+use volume::limits::UNREADABLE_WAIT_MS;
 
 /// The maximum number of bad blocks, and of windows, that are remembered per store. The next scrub finds the others.
 pub const FINDINGS_MAX: usize = 1024;
@@ -121,6 +122,8 @@ struct Finding {
     not_before: Moment,
     backoff_ms: u64,
     reason: &'static str,
+    /// The last attempt has shown that no replica can supply the block.
+    has_no_source: bool,
 }
 
 #[derive(Debug)]
@@ -213,6 +216,7 @@ impl Healing {
             not_before: now.plus_ms(wait_ms),
             backoff_ms: BACKOFF_MS.0,
             reason: "",
+            has_no_source: false,
         };
         self.findings.insert(key, finding);
         self.refresh();
@@ -225,6 +229,22 @@ impl Healing {
             .get(&(Scope::Block, store_index))
             .copied()
             .unwrap_or(0)
+    }
+
+    /// Returns the blocks of a store that no replica can supply, and that have outlasted a passing outage of a disk.
+    pub fn irreparable_blocks(&self, now: Moment, store_index: usize) -> Vec<BadBlock> {
+        let irreparable = self.findings.iter().filter(|((scope, at), finding)| {
+            (*scope, at.store_index) == (Scope::Block, store_index)
+                && finding.has_no_source
+                && now >= finding.found_at.plus_ms(UNREADABLE_WAIT_MS.1)
+        });
+        let blocks = irreparable.map(|((_, at), finding)| BadBlock {
+            nsid: at.nsid,
+            volume: finding.volume,
+            generation: at.generation,
+            lba: at.lba,
+        });
+        blocks.collect()
     }
 
     /// Returns the number of corrupt blocks of a store that only the comparison with other replicas has revealed.
@@ -259,10 +279,14 @@ impl Healing {
         if self.is_repairing() {
             return self.postpone(now, NO_LOOKUP);
         }
-        let ready = self.findings.iter().filter(|(_, f)| f.not_before <= now);
+        let ready = self
+            .findings
+            .iter_mut()
+            .filter(|(_, f)| f.not_before <= now);
         // Findings that have failed before come last, so that their timeouts do not delay new ones.
-        let (&key, _) =
+        let (&key, finding) =
             ready.min_by_key(|((scope, _), f)| (!f.reason.is_empty(), *scope, f.not_before))?;
+        finding.has_no_source = false;
         self.attempt = Some(Attempt {
             key,
             repair: None,
@@ -457,9 +481,9 @@ impl Healing {
                 false => self.remove_finding(now),
             };
         };
-        let Finding {
-            volume, backoff_ms, ..
-        } = self.findings[&key];
+        let finding = self.findings.get_mut(&key).expect("a repair has a finding");
+        finding.has_no_source = results.has_no_source;
+        let (volume, backoff_ms) = (finding.volume, finding.backoff_ms);
         for lba in results.adopted.iter().map(|block| block.lba) {
             self.add(
                 now,

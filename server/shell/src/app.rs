@@ -232,7 +232,10 @@ impl Storaged {
             } => self
                 .slices
                 .offload(io, store_index, nsid, offloaded, snapshots),
-            Request::Flatten { store_index, nsid } => self.slices.flatten(io, store_index, nsid),
+            Request::Flatten { store_index, nsid } => {
+                let healing = self.healer.as_ref().map(Healer::healing);
+                self.slices.flatten(io, store_index, nsid, healing);
+            }
             Request::ReadGuesses { store_index, nsid } => {
                 self.slices.read_guesses(store_index, nsid)
             }

@@ -88,7 +88,10 @@ pub enum LocalOp {
     /// Performs one bounded step of making a clone's slice independent of its parent. The response is
     /// `LocalResponse::Flattened`, and the caller repeats the request until that reports completion. A store accepts one
     /// such request at a time. It succeeds for a slice that has no parent.
-    Flatten,
+    Flatten {
+        /// The blocks that no replica can supply. If the copy of one fails again, the clone records it as lost.
+        irreparable: Vec<BadBlock>,
+    },
     /// Durably declares that the snapshots of an S3 slice up to `offloaded` are exactly `snapshots`, and that their
     /// content is in backups. The store frees their space in the background. Repeating the request succeeds, and the
     /// same snapshot with another job replaces the job.

@@ -64,6 +64,8 @@ pub const MERGE_BACKWARD_RUNS_MAX: u32 = 32;
 pub const FLATTEN_STEP_EXTENTS_MAX: u32 = 4096;
 /// The maximum number of batches that one step of a flatten copies (16 MiB). Merges get their turn between steps.
 pub const FLATTEN_STEP_BATCHES_MAX: u32 = 32;
+/// The maximum number of extents in which a store records blocks as lost. This is half of its failed-block list.
+pub const LOST_EXTENTS_MAX: usize = 179;
 /// The maximum number of cells that one space or rollback-cost query examines. This blocks the data path for well under
 /// a millisecond.
 pub const SPACE_CELLS_MAX: u64 = 4096;

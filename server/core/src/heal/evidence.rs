@@ -179,6 +179,12 @@ impl Evidence {
         self.source(peer, nth) == HealSource::Current
     }
 
+    /// Returns whether every other replica has reported the block, and none has content that it may still confirm.
+    pub(super) fn is_conclusive(&self, nth: usize) -> bool {
+        let mut contents = self.peers.iter().map(|peer| peer.content(nth));
+        contents.all(|content| content.is_some_and(|it| !it.state.needs_confirm()))
+    }
+
     fn ask_next(&self) -> Option<Verdict> {
         self.peers
             .iter()

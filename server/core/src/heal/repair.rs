@@ -1,7 +1,7 @@
 //! One attempt to repair a bad block, or the blocks of a window that have no checksum. It turns the verdicts on these
 //! blocks into steps.
 
-use super::evidence::{Evidence, PeerAnswer, UNSETTLED, Verdict};
+use super::evidence::{Evidence, NO_COPY, PeerAnswer, UNSETTLED, Verdict};
 use super::replicas::{BlockLocation, Replicas};
 use super::steps::{FetchResult, Step};
 use shardmap::units::{Blocks, Lba};
@@ -31,6 +31,8 @@ pub(super) struct Results {
     pub(super) adopted: Vec<Confirmation>,
     /// The first block that is not repaired, with its state and the reason.
     pub(super) postponed: Option<(Lba, BlockState, &'static str)>,
+    /// All replicas have answered, and none can supply a block.
+    pub(super) has_no_source: bool,
 }
 
 impl Results {
@@ -145,6 +147,8 @@ impl Repair {
     fn postpone(&mut self, reason: &'static str) {
         let lba = self.location().lba;
         let state = self.evidence.local.blocks[self.open[0]].content.state;
+        self.results.has_no_source |=
+            reason == NO_COPY && self.evidence.is_conclusive(self.open[0]);
         self.results.postponed.get_or_insert((lba, state, reason));
         self.open.pop_front();
     }

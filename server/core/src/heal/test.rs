@@ -540,3 +540,18 @@ fn findings_are_limited_per_store() {
     assert!(it.on_found(ms(0), 1, &rot(all), FoundBy::Scrub));
     assert_eq!((it.findings_of(0), it.findings_of(1)), (FINDINGS_MAX, 1));
 }
+
+#[test]
+fn a_block_is_irreparable_after_six_minutes_if_every_replica_has_answered() {
+    let mut rig = Rig::new([(Corrupt, 10); 3]).degraded(0b011);
+    assert_eq!(rig.run(0), Nothing);
+    assert_eq!(rig.healing.irreparable_blocks(ms(359_999), 0), []);
+    assert_eq!(rig.healing.irreparable_blocks(ms(360_000), 0), [rot(5)]);
+    assert_eq!(rig.healing.irreparable_blocks(ms(360_000), 1), []);
+    let unconfirmed = PeerAnswer::Report(report((ChecksumLost, 10)));
+    for (now_ms, answer) in [(400_000, PeerAnswer::Offline), (500_000, unconfirmed)] {
+        rig.answers.insert(2, answer);
+        assert_eq!(rig.run(now_ms), Nothing);
+        assert_eq!(rig.healing.irreparable_blocks(ms(now_ms), 0), []);
+    }
+}

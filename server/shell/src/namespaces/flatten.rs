@@ -1,20 +1,28 @@
 //! Submits the steps that flatten a clone's slice, at the request of the control thread.
 
-use super::heal::CorruptBlock;
 use super::{AppEvent, FLATTEN_BIT, Slices};
 use reactor::Driver;
-use shardmap::units::Nsid;
+use shardmap::units::{Moment, Nsid};
 use storaged_core::SliceUpdate;
-use storaged_core::heal::FoundBy;
+use storaged_core::heal::Healing;
 use store::{LocalOp, LocalResponse, Response, StoreFault, StoreReply};
 
 impl Slices {
-    pub(crate) fn flatten(&mut self, io: &mut dyn Driver, store_index: usize, nsid: Nsid) {
+    pub(crate) fn flatten(
+        &mut self,
+        io: &mut dyn Driver,
+        store_index: usize,
+        nsid: Nsid,
+        healing: Option<&Healing>,
+    ) {
         if let Some(parent) = self.slice(nsid.0).and_then(|slice| slice.spec.parent) {
             self.flatten_parents.insert(nsid, parent.nsid);
         }
         let id = FLATTEN_BIT | u64::from(nsid.0);
-        self.submit_local(io, store_index, id, nsid, LocalOp::Flatten);
+        let now = Moment(io.now_ns());
+        let irreparable =
+            healing.map_or_else(Vec::new, |it| it.irreparable_blocks(now, store_index));
+        self.submit_local(io, store_index, id, nsid, LocalOp::Flatten { irreparable });
     }
 
     pub(super) fn on_flatten_reply(
@@ -37,12 +45,12 @@ impl Slices {
             // The store may have refused to drop the parent's snapshot.
             self.gc.completed(parent);
         }
-        if let Err(StoreFault::ParentUnreadable { block, .. }) = result {
-            self.corrupt_blocks.push(CorruptBlock {
-                store_index,
-                rot: block,
-                by: FoundBy::Read,
-            });
+        if let (Ok(progress), Some(slice)) = (&result, self.slice(nsid.0))
+            && progress.is_complete
+            && progress.lost_bytes > 0
+        {
+            tracing::error!(volume = %slice.spec.volume, %nsid, bytes = progress.lost_bytes,
+                "the flatten recorded unreadable blocks as lost; their reads fail until they are overwritten");
         }
         self.publish(store_index);
         let result = result.map_err(|fault| fault.to_string());

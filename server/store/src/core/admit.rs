@@ -178,7 +178,7 @@ impl Core {
             }
             Local::RestoreBlocks(range) => self.restore_blocks(id, nsid, range, out),
             Local::FinishRestore => self.finish_restore(id, nsid, out),
-            Local::Flatten => self.admit_flatten(id, nsid),
+            Local::Flatten { irreparable } => self.admit_flatten(id, nsid, irreparable),
             Local::Offload {
                 offloaded,
                 snapshots,

@@ -12,7 +12,8 @@
 //! ```
 //!
 //! During a resilver, a store may be told that a block is lost, because its write failed on every possible source. The
-//! store writes zeroes as a filler and lists the block in the same way.
+//! store writes zeroes as a filler and lists the block in the same way. A flatten lists the inherited blocks that no
+//! replica can read.
 //!
 //! The list in the superblock also contains blocks whose repair, or whose earlier zeroing, may not be durable yet. So a
 //! power cut never exposes a failed block that is not listed, and a repair that a completed flush covers is never still
@@ -24,9 +25,12 @@ use super::errors::StoreFault;
 use super::format::superblock::FAILED_EXTENTS_MAX;
 use super::io::{CommandId, Outbox};
 use super::{Core, Kind, Phase};
+use crate::limits::LOST_EXTENTS_MAX;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{EXTENT_BLOCKS, Generation, Lba};
 use std::collections::{BTreeMap, BTreeSet};
+
+const _: () = assert!(LOST_EXTENTS_MAX == FAILED_EXTENTS_MAX / 2);
 
 /// A superblock write that is in flight to persist the list.
 #[derive(Debug)]
@@ -99,7 +103,7 @@ impl FailedBlocks {
         listed(&self.blocks) || listed(&self.repaired)
     }
 
-    fn fail(&mut self, block: u64) {
+    pub(super) fn fail(&mut self, block: u64) {
         self.clock += 1;
         self.repaired.remove(&block);
         self.blocks.insert(block, self.clock);
@@ -225,7 +229,7 @@ impl Core {
         if extent.is_some_and(|extent| self.failed.has(extent, u16::MAX)) {
             return Ok(());
         }
-        let max = FAILED_EXTENTS_MAX / 2;
+        let max = LOST_EXTENTS_MAX;
         let active = self.active.iter().flatten();
         let unlisted = active.filter(|it| {
             matches!(
@@ -353,6 +357,14 @@ impl Core {
             return;
         }
         for id in done.commands {
+            if self
+                .flatten_step
+                .as_ref()
+                .is_some_and(|step| step.command == id)
+            {
+                self.write_flatten_checksums(out);
+                continue;
+            }
             match self.active_mut(id).fault.take() {
                 Some(fault) => self.finish(id, Err(fault), out),
                 None => self.join_flush(id, out), // a lost block: its mapping must be durable, too

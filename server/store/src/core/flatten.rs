@@ -10,6 +10,9 @@
 //! ```
 //!
 //! The server drives the work with one command per *step*. `flatten_copy` copies the batches.
+//!
+//! The copy works in *passes*. A pass in which a copy has failed ends with an error, and the next one retries those
+//! extents block by block. Meanwhile the server heals the blocks, or finds that no replica can supply them.
 
 use super::cell::{known_lanes, present_lanes, present_mask, uniform};
 use super::clones::visible_states;
@@ -22,7 +25,8 @@ use super::slice::Slice;
 use super::status::{BadBlock, FlattenProgress};
 use super::{Core, Phase, Waiter};
 use crate::limits::{
-    FLATTEN_STEP_BATCHES_MAX, FLATTEN_STEP_EXTENTS_MAX, MERGE_COPIES_MAX, RESERVE_DIVISOR,
+    FLATTEN_STEP_BATCHES_MAX, FLATTEN_STEP_EXTENTS_MAX, LOST_EXTENTS_MAX, MERGE_COPIES_MAX,
+    RESERVE_DIVISOR,
 };
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, EXTENT_BYTES, Generation, Lba, Nsid};
@@ -36,7 +40,9 @@ pub(super) struct FlattenStep {
     /// How many more extents the step may examine, and how many more batches it may copy.
     extents_left: u32,
     batches_left: u32,
-    /// Why a copy of the last batch has failed.
+    /// The blocks that may be recorded as lost.
+    pub(super) irreparable: Vec<BadBlock>,
+    /// Why the last batch could not record one of them.
     pub(super) fault: Option<StoreFault>,
 }
 
@@ -102,6 +108,22 @@ fn next_extent(parent_chain: &[(&Slice, u32)], from: u64) -> Option<u64> {
     slice.locate_extent(next).map(|_| next)
 }
 
+/// Returns the first extent from `from` on that the current pass must visit.
+fn next_to_copy(parent_chain: &[(&Slice, u32)], from: u64) -> Option<u64> {
+    let cursor = &parent_chain[0].0.flatten;
+    match cursor.failed.range(from..).next() {
+        Some((extent, _)) => Some(*extent),
+        None if has_too_many_failures(cursor) => None,
+        None => next_extent(parent_chain, from.max(cursor.visited_end)),
+    }
+}
+
+/// Returns whether more copies have failed than a store can record as lost. The flatten then only retries them, and
+/// records none.
+fn has_too_many_failures(cursor: &FlattenCursor) -> bool {
+    cursor.failed.len() > LOST_EXTENTS_MAX
+}
+
 impl Slice {
     /// Returns the generation that receives the copies. Every other generation reads through it.
     pub(super) fn oldest_generation(&self) -> u32 {
@@ -127,6 +149,7 @@ impl Slice {
         Response::Local(LocalResponse::Flattened(FlattenProgress {
             copied_bytes: bytes(cursor.blocks_copied),
             total_bytes: bytes(cursor.blocks_total),
+            lost_bytes: bytes(cursor.blocks_lost),
             is_complete: self.spec.parent.is_none(),
         }))
     }
@@ -134,7 +157,12 @@ impl Slice {
 
 impl Core {
     /// Admits one step of a flatten. [`Self::continue_flatten`] executes it.
-    pub(super) fn admit_flatten(&mut self, id: CommandId, nsid: Nsid) -> Result<(), StoreFault> {
+    pub(super) fn admit_flatten(
+        &mut self,
+        id: CommandId,
+        nsid: Nsid,
+        irreparable: Vec<BadBlock>,
+    ) -> Result<(), StoreFault> {
         if self.flatten_step.is_some() || self.flatten_batch.is_some() {
             return Err(StoreFault::Busy { max: 1 });
         }
@@ -143,6 +171,7 @@ impl Core {
             nsid: nsid.0,
             extents_left: FLATTEN_STEP_EXTENTS_MAX,
             batches_left: FLATTEN_STEP_BATCHES_MAX,
+            irreparable,
             fault: None,
         });
         Ok(())
@@ -198,7 +227,7 @@ impl Core {
     /// Counts what must be copied, so that a flatten that cannot finish does not fill the store.
     fn count_inherited(&mut self, step: &mut FlattenStep) -> Result<Outcome, StoreFault> {
         let slice = &self.slices[&step.nsid];
-        let (generation, mut cursor) = (slice.oldest_generation(), slice.flatten);
+        let (generation, mut cursor) = (slice.oldest_generation(), slice.flatten.clone());
         let parent_chain = self.parent_chain(step.nsid, generation);
         while step.extents_left > 0 {
             let Some(extent) = next_extent(&parent_chain, cursor.next) else {
@@ -215,9 +244,10 @@ impl Core {
             step.extents_left -= 1;
         }
         drop(parent_chain);
+        let (stage, extents_needed) = (cursor.stage, cursor.extents_needed);
         *self.flatten_cursor(step.nsid) = cursor;
-        if cursor.stage == Stage::Copying {
-            self.check_flatten_space(step.nsid, cursor.extents_needed)?;
+        if stage == Stage::Copying {
+            self.check_flatten_space(step.nsid, extents_needed)?;
         }
         Ok(Outcome::Paused)
     }
@@ -237,8 +267,7 @@ impl Core {
         })
     }
 
-    /// Starts the next batch of copies. The cursor passes an extent only once it inherits nothing, so a failed copy is
-    /// found again.
+    /// Starts the next batch of copies, or ends the pass.
     fn copy_inherited(
         &mut self,
         step: &mut FlattenStep,
@@ -250,40 +279,61 @@ impl Core {
         let nsid = step.nsid;
         let slice = &self.slices[&nsid];
         let parent_chain = self.parent_chain(nsid, slice.oldest_generation());
-        let (mut passed, mut batch) = (slice.flatten.next, Vec::new());
-        let (mut next, mut is_blocked) = (next_extent(&parent_chain, passed), false);
-        while let Some(extent) = next
+        if has_too_many_failures(&slice.flatten) {
+            step.irreparable.clear();
+        }
+        let (mut passed, mut batch, mut is_blocked) = (slice.flatten.next, Vec::new(), false);
+        while let Some(extent) = next_to_copy(&parent_chain, passed)
             && step.extents_left > 0
             && step.batches_left > 0
             && batch.len() < MERGE_COPIES_MAX
         {
-            let sources = inherited(&parent_chain, extent);
+            let mut sources = inherited(&parent_chain, extent);
+            if slice.flatten.failed.contains_key(&extent) {
+                sources = sources
+                    .into_iter()
+                    .flat_map(Inherited::single_blocks)
+                    .collect();
+            }
             if !sources.is_empty() {
                 is_blocked = slice.is_being_written(extent);
                 if is_blocked {
                     break;
                 }
                 batch.push(sources);
-            } else if batch.is_empty() {
-                passed = extent + 1;
             }
             step.extents_left -= 1;
-            next = next_extent(&parent_chain, extent + 1);
+            passed = extent + 1;
         }
         drop(parent_chain);
-        self.flatten_cursor(nsid).next = passed;
-        if !batch.is_empty() {
-            self.check_batch_space(nsid, &batch)?;
-            step.batches_left -= 1;
-            self.start_flatten_batch(nsid, batch.into_iter().flatten(), out);
-            return Ok(Outcome::Waits);
-        }
-        if next.is_some() {
-            return Ok(if is_blocked {
-                Outcome::Waits
+        if batch.is_empty() {
+            self.flatten_cursor(nsid).advance_to(passed);
+            return if is_blocked {
+                Ok(Outcome::Waits)
             } else {
-                Outcome::Paused
-            });
+                self.end_pass_if_complete(nsid)
+            };
+        }
+        self.check_batch_space(nsid, &batch)?;
+        self.flatten_cursor(nsid).advance_to(passed);
+        step.batches_left -= 1;
+        self.start_flatten_batch(nsid, batch.into_iter().flatten(), out);
+        Ok(Outcome::Waits)
+    }
+
+    fn end_pass_if_complete(&mut self, nsid: u32) -> Result<Outcome, StoreFault> {
+        let slice = &self.slices[&nsid];
+        let next = next_to_copy(
+            &self.parent_chain(nsid, slice.oldest_generation()),
+            slice.flatten.next,
+        );
+        if next.is_some() {
+            return Ok(Outcome::Paused);
+        }
+        if let Some(&block) = slice.flatten.failed.values().next() {
+            self.flatten_cursor(nsid).next = 0;
+            let nsid = Nsid(nsid);
+            return Err(StoreFault::ParentUnreadable { nsid, block });
         }
         let run = self.flusher.next_run();
         self.flatten_cursor(nsid).stage = Stage::Flushing { run };

@@ -4,15 +4,18 @@
 //! block is verified against its source's checksum, and the new checksums are written before the map refers to the
 //! blocks. Writes and zeroes of the batch's extents wait. A store copies either for a merge or for a flatten, never
 //! both at once, so no merge moves a source block meanwhile.
+//!
+//! A block that no replica can supply is mapped too, but only after the failed-block list durably has it. Its reads
+//! therefore fail at every moment, and after any crash.
 
 use super::Core;
 use super::active::FirstWrite;
 use super::checksum_cache::{AfterWrite, Span};
-use super::errors::StoreFault;
 use super::flatten_cursor::Inherited;
-use super::io::Outbox;
+use super::format::checksums::UNKNOWN;
+use super::io::{CommandId, Effect, Outbox};
 use super::status::BadBlock;
-use shardmap::units::{EXTENT_BLOCKS, Lba, Nsid};
+use shardmap::units::{EXTENT_BLOCKS, Generation, Lba};
 
 #[derive(Debug)]
 struct Copy {
@@ -20,6 +23,15 @@ struct Copy {
     write: FirstWrite,
     /// The first block of the source that was not copied.
     failed: Option<BadBlock>,
+    /// That block is the only one, and the clone records it as lost.
+    is_lost: bool,
+}
+
+impl Copy {
+    /// Returns the failed block of a copy that has no other. A device error does not show which of several is bad.
+    fn bad_block(&self) -> Option<BadBlock> {
+        self.failed.filter(|_| self.source.blocks() == 1)
+    }
 }
 
 #[derive(Debug)]
@@ -35,16 +47,17 @@ impl FlattenBatch {
     /// Iterates over the extents of the slice that the batch writes.
     pub(super) fn extents(&self, nsid: u32) -> impl Iterator<Item = u64> + '_ {
         let copies = self.copies.iter().filter(move |_| self.nsid == nsid);
-        copies.map(|copy| copy.source.first.lba.0 / u64::from(EXTENT_BLOCKS))
+        copies.map(|copy| copy.source.extent())
     }
 
     /// Records that block `nth` of a span of a source could not be read, verified or written.
     pub(super) fn fail(&mut self, from: Span, nth: u32) {
-        let mut copies = self.copies.iter_mut();
-        let copy = copies.find(|copy| from.extents().contains(&copy.source.physical));
+        let within = (from.first + u64::from(nth)) % u64::from(EXTENT_BLOCKS);
+        let copy = self.copies.iter_mut().find(|copy| {
+            from.extents().contains(&copy.source.physical) && copy.source.mask >> within & 1 == 1
+        });
         let copy = copy.expect("one of them");
         let first = copy.source.first;
-        let within = (from.first + u64::from(nth)) % u64::from(EXTENT_BLOCKS);
         let lba = Lba(first.lba.0 + within);
         copy.failed.get_or_insert(BadBlock { lba, ..first });
     }
@@ -73,6 +86,7 @@ impl Core {
                 source,
                 write,
                 failed: None,
+                is_lost: false,
             });
         }
         self.flatten_batch = Some(FlattenBatch {
@@ -88,17 +102,60 @@ impl Core {
         cell.physical.expect("pinned")
     }
 
-    /// Handles a finished and verified part of a copy. After the last one, writes the batch's checksums.
+    /// Handles a finished and verified part of a copy. After the last one, writes the batch's lost blocks and checksums.
     pub(super) fn on_flatten_copied(&mut self, from: Span, good: bool, out: &mut Outbox) {
         let batch = self.flatten_batch.as_mut().expect("being copied");
         batch.ios -= 1;
         if !good {
             batch.fail(from, 0);
         }
-        let batch = self.flatten_batch.as_ref().expect("being copied");
         if batch.ios > 0 {
             return;
         }
+        match self.list_lost_copies() {
+            Some(step) => self.finish_when_listed(step),
+            None => self.write_flatten_checksums(out),
+        }
+    }
+
+    /// Adds the failed copies of irreparable blocks to the failed-block list. Returns the step's command if there are
+    /// any.
+    fn list_lost_copies(&mut self) -> Option<CommandId> {
+        let mut step = self.flatten_step.take()?;
+        let mut batch = self.flatten_batch.take().expect("being copied");
+        for copy in &mut batch.copies {
+            let Some(block) = copy
+                .bad_block()
+                .filter(|block| step.irreparable.contains(block))
+            else {
+                continue;
+            };
+            if let Err(fault) =
+                self.check_space_for_lost(batch.nsid, block.lba, Generation(copy.write.key.1))
+            {
+                step.fault = Some(fault);
+                continue;
+            }
+            let first =
+                u64::from(self.target_of(batch.nsid, copy.write)) * u64::from(EXTENT_BLOCKS);
+            let target = first + block.lba.0 % u64::from(EXTENT_BLOCKS);
+            if self.has_checksums() {
+                self.set_checksum(target, UNKNOWN); // the content must never pass verification
+            }
+            self.failed.fail(target);
+            copy.is_lost = true;
+        }
+        let command = batch
+            .copies
+            .iter()
+            .any(|copy| copy.is_lost)
+            .then_some(step.command);
+        (self.flatten_step, self.flatten_batch) = (Some(step), Some(batch));
+        command
+    }
+
+    pub(super) fn write_flatten_checksums(&mut self, out: &mut Outbox) {
+        let batch = self.flatten_batch.as_ref().expect("being copied");
         let good = batch.copies.iter().filter(|copy| copy.failed.is_none());
         let targets: Vec<u32> = good.map(|c| self.target_of(batch.nsid, c.write)).collect();
         match self
@@ -113,23 +170,42 @@ impl Core {
         }
     }
 
-    /// Records the successful copies in the map. The blocks of a failed copy stay absent, and the step fails.
+    /// Records the copied and the lost blocks in the map. The others stay absent until the next pass. The healer gets
+    /// each bad block: in the clone if it is lost, and otherwise in the parent.
     pub(super) fn finish_flatten_batch(&mut self, out: &mut Outbox) {
         let batch = self.flatten_batch.take().expect("being copied");
         if self.config.volatile_cache {
             self.flusher.note_write();
         }
+        let slice = &self.slices[&batch.nsid];
+        let (spec, generation) = (slice.spec, Generation(slice.oldest_generation()));
+        let mut to_heal = Vec::new();
         for copy in batch.copies {
-            self.finish_first_write(batch.nsid, copy.write, copy.failed.is_none());
-            let Some(block) = copy.failed else {
-                self.flatten_cursor(batch.nsid).blocks_copied += copy.source.blocks();
-                continue;
-            };
-            if let Some(step) = &mut self.flatten_step {
-                let nsid = Nsid(batch.nsid);
-                step.fault
-                    .get_or_insert(StoreFault::ParentUnreadable { nsid, block });
+            self.finish_first_write(
+                batch.nsid,
+                copy.write,
+                copy.failed.is_none() || copy.is_lost,
+            );
+            let cursor = self.flatten_cursor(batch.nsid);
+            match copy.failed {
+                None => cursor.blocks_copied += copy.source.blocks(),
+                Some(BadBlock { lba, .. }) if copy.is_lost => {
+                    cursor.blocks_lost += 1;
+                    to_heal.push(BadBlock {
+                        nsid: spec.nsid,
+                        volume: spec.volume,
+                        generation,
+                        lba,
+                    });
+                }
+                Some(block) => {
+                    cursor.failed.entry(copy.source.extent()).or_insert(block);
+                    to_heal.extend(copy.bad_block());
+                }
             }
+        }
+        if !to_heal.is_empty() {
+            out.push(Effect::Corrupt(to_heal));
         }
         self.end_copy_batch(batch.nsid, batch.interval, out);
     }

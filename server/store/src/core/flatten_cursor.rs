@@ -1,7 +1,8 @@
 //! Tracks how far the flatten of a slice has come (see `flatten.rs`). This state is in memory only.
 
 use super::status::BadBlock;
-use shardmap::units::{BlockRange, Blocks, Lba};
+use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Lba};
+use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Stage {
@@ -14,15 +15,29 @@ pub(super) enum Stage {
     },
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct FlattenCursor {
     pub(super) stage: Stage,
-    /// The first extent of the volume that this stage has not finished.
+    /// The first extent of the volume that the count, or the current pass of the copy, has not visited.
     pub(super) next: u64,
+    /// The first extent that no pass has visited.
+    pub(super) visited_end: u64,
+    /// The visited extents that still inherit blocks, each with the first block whose copy has failed.
+    pub(super) failed: BTreeMap<u64, BadBlock>,
     /// The physical extents that the remaining copies need, according to the count.
     pub(super) extents_needed: u64,
     pub(super) blocks_total: u64,
     pub(super) blocks_copied: u64,
+    pub(super) blocks_lost: u64,
+}
+
+impl FlattenCursor {
+    /// Passes the extents below `end`. Those whose copies fail must be added to `failed` again.
+    pub(super) fn advance_to(&mut self, end: u64) {
+        let passed = self.next..end;
+        self.failed.retain(|extent, _| !passed.contains(extent));
+        (self.next, self.visited_end) = (end, self.visited_end.max(end));
+    }
 }
 
 /// Blocks of one extent that a clone reads from one cell of a parent.
@@ -38,6 +53,18 @@ pub(super) struct Inherited {
 impl Inherited {
     pub(super) fn blocks(&self) -> u64 {
         self.mask.count_ones().into()
+    }
+
+    pub(super) fn extent(&self) -> u64 {
+        self.first.lba.0 / u64::from(EXTENT_BLOCKS)
+    }
+
+    /// Splits the blocks, so that each is copied or fails on its own.
+    pub(super) fn single_blocks(self) -> impl Iterator<Item = Self> {
+        let masks = (0..EXTENT_BLOCKS).map(move |nth| self.mask & 1 << nth);
+        masks
+            .filter(|mask| *mask != 0)
+            .map(move |mask| Self { mask, ..self })
     }
 
     /// Returns the first of the blocks, as a range of the volume.

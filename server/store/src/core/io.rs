@@ -61,7 +61,9 @@ pub enum Local {
     /// Writes blocks that were fetched from a backup. The shell holds the data, as for a write.
     RestoreBlocks(BlockRange),
     FinishRestore,
-    Flatten,
+    Flatten {
+        irreparable: Vec<BadBlock>,
+    },
     Offload {
         offloaded: Offloaded,
         snapshots: Vec<Generation>,

@@ -110,7 +110,7 @@ pub(super) fn split(
         LocalOp::SetChecksums { generation, blocks } => Local::SetChecksums { generation, blocks },
         LocalOp::ForgetGuesses(runs) => Local::ForgetGuesses(runs),
         LocalOp::FinishRestore => Local::FinishRestore,
-        LocalOp::Flatten => Local::Flatten,
+        LocalOp::Flatten { irreparable } => Local::Flatten { irreparable },
         LocalOp::Offload {
             offloaded,
             snapshots,

@@ -8,11 +8,14 @@ use super::world::{CommandResult, Pending, World, clone_of, create, read, spec, 
 use crate::core::errors::StoreFault;
 use crate::core::io::{Command, Local, LocalResponse, Response};
 use crate::core::status::FlattenProgress;
+use crate::limits::LOST_EXTENTS_MAX;
 use proptest::prelude::*;
 use shardmap::units::{Generation, Lba, Nsid};
 
 const CLONE: u32 = 3;
-const STEP: Command = Command::Local(Local::Flatten);
+const STEP: Command = Command::Local(Local::Flatten {
+    irreparable: Vec::new(),
+});
 
 pub(super) const fn is_complete(result: &CommandResult) -> bool {
     matches!(result, Ok(Response::Local(LocalResponse::Flattened(p))) if p.is_complete)
@@ -133,6 +136,98 @@ fn a_corrupt_block_of_the_parent_is_not_copied_and_stops_the_flatten() {
     world.ok(CLONE, write(21, 1, false));
     flatten(&mut world, CLONE).unwrap();
     world.ok(CLONE, read(4, 32));
+}
+
+/// Runs two passes, and returns a step that declares the blocks irreparable that they have reported.
+fn step_with_loss(world: &mut World) -> Command {
+    for _ in 0..2 {
+        flatten(world, CLONE).unwrap_err();
+    }
+    let irreparable = std::mem::take(&mut world.to_heal);
+    Command::Local(Local::Flatten { irreparable })
+}
+
+/// Unlike `World::cut`, this does not require every block to be readable afterwards.
+fn cut_power(world: &mut World, survives: bool) {
+    world.lose_power(|| survives);
+    world.outstanding.clear();
+    world.reopen();
+    world.open_session(CLONE);
+}
+
+#[test]
+fn an_irreparable_block_fails_reads_in_the_flattened_clone_until_it_is_written() {
+    let mut world = world();
+    let bad = [21, 23, 1050];
+    for lba in bad {
+        corrupt_block(&mut world, lba);
+    }
+    let step = step_with_loss(&mut world);
+    assert!(is_complete(&world.run(CLONE, step)));
+    assert_eq!(flatten(&mut world, CLONE).unwrap().lost_bytes, 3 * 4096);
+    let reported = world
+        .to_heal
+        .iter()
+        .map(|block| (block.nsid.0, block.lba.0));
+    assert_eq!(Vec::from_iter(reported), bad.map(|lba| (CLONE, lba)));
+    cut_power(&mut world, false);
+    world.ok(CLONE, read(22, 1));
+    for lba in bad {
+        let fault = world.run(CLONE, read(lba, 1));
+        assert!(matches!(fault, Err(StoreFault::Lost { .. })), "{fault:?}");
+        world.ok(CLONE, write(lba, 1, true));
+        world.ok(CLONE, read(lba, 1));
+    }
+    world.ok(CLONE, read(4, 32));
+}
+
+#[test]
+fn no_power_cut_makes_an_irreparable_block_readable() {
+    let mut was_complete = false;
+    for cut in 0..40u64 {
+        let mut world = world();
+        corrupt_block(&mut world, 21);
+        let step = step_with_loss(&mut world);
+        world.submit(CLONE, step);
+        for nth in 0..cut {
+            world.complete(usize::try_from(nth % 3).unwrap());
+        }
+        cut_power(&mut world, cut % 2 == 0);
+        was_complete = !has_parent(&world, CLONE);
+        let fault = world.run(CLONE, read(21, 1));
+        assert!(
+            matches!(
+                fault,
+                Err(StoreFault::Lost { .. } | StoreFault::Corrupt { .. })
+            ),
+            "{fault:?}"
+        );
+    }
+    assert!(was_complete, "the last cut is after the end");
+}
+
+#[test]
+fn a_flatten_with_too_many_bad_blocks_records_none_and_resumes_when_they_are_discarded() {
+    const EXTENTS: u64 = LOST_EXTENTS_MAX as u64 + 20;
+    let mut world = World::new(64 << 20, EXTENTS * 16);
+    for extent in 0..EXTENTS {
+        world.ok(1, write(extent * 16, 1, true));
+    }
+    let generation = snapshot(&mut world, 1);
+    let bad = (0..=LOST_EXTENTS_MAX as u64).map(|extent| extent * 16);
+    bad.clone().for_each(|lba| corrupt_block(&mut world, lba));
+    world.ok(
+        CLONE,
+        create(clone_of(CLONE, EXTENTS * 16, (1, generation))),
+    );
+    world.open_session(CLONE);
+    let step = step_with_loss(&mut world);
+    world.run(CLONE, step).unwrap_err();
+    for lba in bad {
+        world.ok(CLONE, zero(lba, 1, false));
+    }
+    let progress = flatten(&mut world, CLONE).unwrap();
+    assert_eq!((progress.copied_bytes, progress.lost_bytes), (19 * 4096, 0));
 }
 
 #[test]

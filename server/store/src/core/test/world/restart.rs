@@ -127,7 +127,7 @@ impl World {
                 }) if self.core.slice(Nsid(out.nsid)).unwrap().offloaded == Some(offloaded) => {
                     self.model.offload(out.nsid, &snapshots);
                 }
-                Command::Local(Local::Flatten)
+                Command::Local(Local::Flatten { .. })
                     if self.core.slices[&out.nsid].spec.parent.is_none() =>
                 {
                     self.model.flatten(out.nsid);
