@@ -332,6 +332,7 @@ impl Sim {
             }
         }
         self.neighbour(volume).ops.insert(id, op);
+        self.track_split_reads(volume, id, &op);
     }
 
     /// Handles the grant of a neighbour, just before its host attaches it.
@@ -431,9 +432,7 @@ impl Sim {
         let Some(op) = neighbour.ops.remove(&id) else {
             return;
         };
-        if self.neighbours.in_sectors {
-            neighbour.note_replaced(&op, SECTORS, self.world.now_ns());
-        }
+        let split = neighbour.split_reads.remove(&id);
         let blocks = neighbour.blocks_to_track(&op);
         let oracle = &mut neighbour.oracle;
         let now = oracle.tick();
@@ -455,7 +454,7 @@ impl Sim {
             self.fail(format!("neighbour: #{id} of {volume}: {reason}"));
         }
         if op.kind == Kind::Read && result == Err(HostFault::Medium) {
-            self.check_failed_neighbour_read(volume, &op);
+            self.check_failed_neighbour_read(volume, &op, split.as_ref());
         }
         if result.is_ok() && op.written_value(id).is_some() {
             if let Some(groups) = &mut self.neighbours.groups {

@@ -183,6 +183,25 @@ impl Sim {
         })
     }
 
+    /// Returns whether a member has had no reason to fail a read of a block of the head since `since_ns`.
+    pub(crate) fn can_serve(
+        &self,
+        volume: &Volume,
+        slice @ (store, nsid): (ReplicaId, Nsid),
+        block: u64,
+        since_ns: u64,
+    ) -> bool {
+        let is_hole = self.with_store(store.real_id(), |it| {
+            matches!(it.device_offset(nsid, Lba(block), HEAD), Ok(None))
+        });
+        if is_hole == Some(true) {
+            self.is_sound_member(volume, slice, since_ns)
+        } else {
+            self.good_copy(volume, slice, (block, HEAD), since_ns)
+                .is_some()
+        }
+    }
+
     /// Checks a read that has failed with a medium error. One of its blocks must lack a good copy on the members that
     /// the client, whose status is given, can reach.
     pub(crate) fn check_failed_read(
@@ -195,17 +214,8 @@ impl Sim {
         let Some((volume, status)) = self.metad.state.volumes.get(&id).zip(status) else {
             return;
         };
-        let has_block = |slice @ (store, nsid): (ReplicaId, Nsid), block| {
-            let is_hole = self.with_store(store.real_id(), |it| {
-                matches!(it.device_offset(nsid, Lba(block), HEAD), Ok(None))
-            });
-            let is_good = if is_hole == Some(true) {
-                self.is_sound_member(volume, slice, issued_ns)
-            } else {
-                self.good_copy(volume, slice, (block, HEAD), issued_ns)
-                    .is_some()
-            };
-            is_good
+        let has_block = |slice @ (store, _): (ReplicaId, Nsid), block| {
+            self.can_serve(volume, slice, block, issued_ns)
                 && status
                     .stores
                     .get(&store)
