@@ -22,6 +22,7 @@ use shardmap::units::{
     VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use store::limits::LOST_EXTENTS_MAX;
 use volume::VolumeStatus;
 use volume::limits::{
     COPY_BLOCKS_MAX, PRESENCE_REGIONS, UNREADABLE_BLOCKS_MAX, UNREADABLE_WAIT_MS, ZERO_BLOCKS_MAX,
@@ -35,9 +36,6 @@ pub const RETRY_PAUSE_MS: u64 = 10_000;
 /// The rounds outlast a passing outage of a disk, and the longest backoff of a server that heals the block.
 pub const RETRY_PERIOD_MS: u64 = UNREADABLE_WAIT_MS.1;
 const ROUNDS: u64 = RETRY_PERIOD_MS / RETRY_PAUSE_MS;
-/// The maximum number of extents in which a rollback records lost blocks. Each takes an entry of a store's failed-block
-/// list, which all volumes share.
-pub const LOST_EXTENTS_MAX: usize = 32;
 /// The first level at which metad can report lost blocks. Below it, the rollback would appear to have succeeded.
 const LOSS_REPORTS_SINCE: Level = Level(14);
 
@@ -321,8 +319,8 @@ impl RollbackPlan {
         Ok(())
     }
 
-    /// Checks that all unreadable blocks may be recorded as lost. Retries only shrink that set, so the check fails
-    /// before the first block is recorded, or never.
+    /// Checks that all unreadable blocks may be recorded as lost, so that a rollback that no store could complete does
+    /// not fill the failed-block lists. Retries only shrink the set, so the check fails before the first block, or never.
     fn check_may_record_loss(&self) -> Result<(), StopReason> {
         let first_from = |lba| self.unreadable.first_run(Lba(lba), 1);
         let extents = std::iter::successors(first_from(0), |block| {

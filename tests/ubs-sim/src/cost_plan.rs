@@ -46,6 +46,8 @@ pub(crate) enum Scenario {
     RequestsDuringRecovery,
     SteadyOverwrites,
     Crash(CrashScript),
+    RollbackWithLoss,
+    FlattenWithLoss,
 }
 
 /// A sequence of faults that leads to a hazard of crash recovery.
@@ -60,8 +62,8 @@ pub(crate) enum CrashScript {
     StrayWrite { store_crashes: bool },
 }
 
-/// The scenarios, by the seed modulo their number.
-const SCENARIOS: [Scenario; 25] = [
+/// The scenarios, by the distance from the first cost seed modulo their number.
+const SCENARIOS: [Scenario; 27] = [
     Scenario::UniformOverload,
     Scenario::CopiedBytes(Attachment::Continues),
     Scenario::CopiedBytes(Attachment::Crashes),
@@ -95,12 +97,15 @@ const SCENARIOS: [Scenario; 25] = [
     Scenario::Crash(CrashScript::StrayWrite {
         store_crashes: true,
     }),
+    Scenario::RollbackWithLoss,
+    Scenario::FlattenWithLoss,
 ];
 
 impl Scenario {
     /// Returns the scenario of a cost seed, and `None` for any other seed.
     pub(crate) fn of(seed: u64) -> Option<Self> {
-        let nth = usize::try_from(seed % SCENARIOS.len() as u64).expect("small");
+        let nth = usize::try_from(seed.checked_sub(FIRST_COST_SEED)? % SCENARIOS.len() as u64)
+            .expect("small");
         is_cost_seed(seed).then_some(SCENARIOS[nth])
     }
 

@@ -260,7 +260,7 @@ rare! {
     /// A rollback completed.
     RolledBack = "rolled back to a snapshot", true;
     RollbackLostBlocks = "rollback recorded unreadable blocks as lost", false;
-    RollbackUndone = "rollback with too many unreadable blocks undone", false;
+    BackupObstacleDeleted = "snapshot or clone deleted because a backup could not read it", false;
     /// A rollback that had begun to write was replaced by another.
     RollbackReplaced = "rollback replaced by another", false;
     /// metad was restored during a rollback.

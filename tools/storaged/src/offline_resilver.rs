@@ -10,7 +10,9 @@ use control_state::{AttachGrant, Command, DesiredOfflineResilver};
 use shardmap::dirty::BlockSet;
 use shardmap::generations::{SnapshotReport, SnapshotStep};
 use shardmap::level::Level;
-use shardmap::units::{BLOCK_BYTES, Epoch, Generation, Lba, Moment, ServerId, VolumeId};
+use shardmap::units::{
+    BlockRange, Blocks, Epoch, Generation, Lba, Moment, REGION_BLOCKS, ServerId, VolumeId,
+};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use storaged_core::offline_resilver::{AttachmentEnd, ResilverScheduler, Step};
@@ -342,10 +344,12 @@ impl ResilverControl {
 }
 
 fn log_lost(volume: VolumeId, lost: &BlockSet) {
-    let mut from = Lba(0);
-    while let Some(run) = lost.first_run(from, u32::MAX) {
-        let (offset, bytes) = (run.start().0 * u64::from(BLOCK_BYTES), run.len_bytes());
+    let regions = lost.regions().filter_map(|region| {
+        let start = Lba(u64::from(region.0) * u64::from(REGION_BLOCKS));
+        BlockRange::new(start, Blocks(REGION_BLOCKS))
+    });
+    for run in regions.flat_map(|region| lost.runs_in(region)) {
+        let (offset, bytes) = (run.offset_bytes(), run.len_bytes());
         tracing::error!(%volume, offset, bytes, "the rollback recorded unreadable blocks as lost");
-        from = run.end();
     }
 }

@@ -256,11 +256,12 @@ fn run_unreadable(blocks: &BlockSet, level: Level) -> Result<BlockSet, StopReaso
 }
 
 #[test]
-fn blocks_are_recorded_as_lost_in_at_most_32_extents() {
-    // Each run has two blocks in each of two extents.
-    let mut blocks = set(&Vec::from_iter((0..16).map(|nth| (nth * 32 + 14, 4))));
+fn blocks_are_recorded_as_lost_in_as_many_extents_as_a_store_accepts() {
+    let extents = LOST_EXTENTS_MAX as u64;
+    let mut blocks = set(&Vec::from_iter((0..extents).map(|nth| (nth * 16, 1))));
+    blocks.merge(&set(&[(14, 4)])); // more blocks in the first two extents
     assert_eq!(run_unreadable(&blocks, Level::NEWEST), Ok(blocks.clone()));
-    blocks.merge(&set(&[(512, 1)]));
+    blocks.merge(&set(&[(extents * 16, 1)]));
     assert_eq!(
         run_unreadable(&blocks, Level::NEWEST),
         Err(StopReason::TooManyUnreadable)

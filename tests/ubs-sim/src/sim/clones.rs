@@ -4,9 +4,11 @@
 //! crash, are lost, return and merge neighbouring generations, and after the snapshot itself is deleted. A store that
 //! was offline gets the clone's slice from its storaged, and an offline resilver fills it.
 
+mod abandon;
 mod chains;
 mod flatten;
 
+use crate::cost_plan::Scenario;
 use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
@@ -48,6 +50,8 @@ pub(crate) struct Clones {
     user: Prng,
     created: u32,
     all: BTreeMap<VolumeId, Clone>,
+    /// The clones that the operator has decided to delete.
+    abandoned: BTreeSet<VolumeId>,
     /// The host that attaches clones, in runs that create them.
     pub(crate) visits: Option<Visits>,
     /// Present in runs with clones of clones.
@@ -58,11 +62,13 @@ pub(crate) struct Clones {
 
 impl Clones {
     pub(crate) fn draw(seed: u64, world: &mut SimWorld) -> Self {
-        let are_made = CLONE_SEEDS.contains(&(seed % 16));
+        let are_made = CLONE_SEEDS.contains(&(seed % 16))
+            || Scenario::of(seed) == Some(Scenario::FlattenWithLoss);
         Self {
             user: Prng::new(seed ^ CLONE_SALT),
             created: 0,
             all: BTreeMap::new(),
+            abandoned: BTreeSet::new(),
             visits: are_made.then(|| Visits::new(seed, world)),
             chains: Chains::draw(seed),
             flattens: Flattens::draw(seed),
@@ -168,7 +174,7 @@ impl Sim {
         is_readable.then_some(image)
     }
 
-    fn create_clone(&mut self, origin: Origin) {
+    pub(crate) fn create_clone(&mut self, origin: Origin) {
         let Some(image) = self.image_to_clone(origin) else {
             return; // a later step tries again
         };

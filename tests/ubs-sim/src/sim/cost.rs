@@ -7,6 +7,7 @@ mod copied_bytes;
 mod copy_log;
 mod crash_scripts;
 mod load;
+mod lost_blocks;
 mod pauses;
 mod recovery;
 mod resilver_time;
@@ -46,6 +47,8 @@ impl Sim {
             Scenario::RequestsDuringRecovery => self.check_requests_during_recovery(),
             Scenario::SteadyOverwrites => self.check_steady_overwrites(),
             Scenario::Crash(script) => self.run_crash_script(script),
+            Scenario::RollbackWithLoss => self.check_rollback_with_loss(),
+            Scenario::FlattenWithLoss => self.check_flatten_with_loss(),
         }
     }
 

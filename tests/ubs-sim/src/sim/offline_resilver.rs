@@ -433,10 +433,7 @@ impl Sim {
                 }
             }
             AttachmentEnd::Fenced => self.on_resilver_fenced(index, volume),
-            AttachmentEnd::Failed(reason) => {
-                self.rare.note(Rare::OfflineFailed);
-                self.note_stopped_rollback(reason);
-            }
+            AttachmentEnd::Failed(_) => self.rare.note(Rare::OfflineFailed),
         }
         let now = self.moment();
         let state = &mut self.servers[index].offline_resilver;

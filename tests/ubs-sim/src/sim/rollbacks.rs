@@ -6,6 +6,7 @@
 //! and durable when metad records it. Every in-sync store must then have the snapshot's contents, except
 //! that a block without a good copy in the snapshot may be lost.
 
+use crate::cost_plan::Scenario;
 use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
@@ -15,9 +16,9 @@ use crate::sim::task::{CriticalMoment, Party, Task};
 use control_state::{Command, Phase, Reply, Rollback, RollbackEvent, VolumeChange};
 use reactor::sim::Prng;
 use shardmap::dirty::BlockSet;
-use shardmap::units::{EXTENT_BLOCKS, Epoch, Generation};
+use shardmap::units::{Epoch, Generation};
 use std::collections::{BTreeMap, BTreeSet};
-use storaged_core::rollback::{LOST_EXTENTS_MAX, RETRY_PERIOD_MS, StopReason, completion_command};
+use storaged_core::rollback::{RETRY_PERIOD_MS, completion_command};
 
 /// A salt that gives rollbacks a random stream of their own.
 const ROLLBACK_SALT: u64 = 0x726f_6c6c_6261_636b;
@@ -27,16 +28,12 @@ const PAUSE_NS: (u64, u64) = (5_000_000_000, 90_000_000_000);
 /// How long the volume stays detached for a rollback.
 const IDLE_NS: (u64, u64) = (1_000_000_000, 40_000_000_000);
 const SOON_NS: u64 = 2_000_000_000;
-/// How often the operator undoes a rollback at the end. The saved snapshot may have too many unreadable blocks as well.
-const UNDOS_MAX: usize = 2;
 
 #[derive(Debug)]
 struct Current {
     rollback: Rollback,
     /// The values that each block of the target snapshot may have. All other blocks are zero.
     image: BTreeMap<u64, BTreeSet<u64>>,
-    /// A storaged has stopped the rollback, because too many blocks are unreadable.
-    is_stopped: bool,
     /// When the rollback's writes began on the oracle's clock, and the blocks that they cover.
     issued: Option<(u64, Vec<u64>)>,
 }
@@ -60,7 +57,8 @@ impl Rollbacks {
     /// Enables rollbacks in some seeds.
     pub(crate) fn draw(seed: u64) -> Option<Self> {
         let mut prng = Prng::new(seed ^ ROLLBACK_SALT);
-        prng.chance(1, ONE_IN).then_some(Self {
+        let is_scripted = Scenario::of(seed) == Some(Scenario::RollbackWithLoss);
+        (prng.chance(1, ONE_IN) || is_scripted).then_some(Self {
             prng,
             current: None,
             forgotten: None,
@@ -144,7 +142,7 @@ impl Sim {
         Some(image)
     }
 
-    fn roll_back(&mut self, to: Generation) {
+    pub(crate) fn roll_back(&mut self, to: Generation) {
         let Some(image) = self.image_to_roll_back_to(to) else {
             return; // a later step tries again
         };
@@ -173,7 +171,6 @@ impl Sim {
         rollbacks.current = Some(Current {
             rollback: Rollback { to, before },
             image,
-            is_stopped: false,
             issued: None,
         });
     }
@@ -314,45 +311,20 @@ impl Sim {
         }
     }
 
-    /// Notes whether a storaged has released the volume because its rollback would lose too many blocks.
-    pub(crate) fn note_stopped_rollback(&mut self, reason: &str) {
-        if let Some(current) = self.rollbacks.as_mut().and_then(|r| r.current.as_mut()) {
-            current.is_stopped |= reason.ends_with(&StopReason::TooManyUnreadable.to_string());
-        }
-    }
-
-    /// Returns the rollback if a storaged has stopped it, and the disks confirm that it exceeds the limit of rule U11.
-    fn rollback_to_undo(&self) -> Option<Rollback> {
-        let current = self.rollbacks.as_ref()?.current.as_ref();
-        let rollback = current.filter(|it| it.is_stopped)?.rollback;
-        let is_lost = |block: &u64| self.has_no_good_copy(self.main_volume(), *block, rollback.to);
-        let lost = self.write_log.touched().filter(is_lost);
-        let extents = BTreeSet::from_iter(lost.map(|block| block / u64::from(EXTENT_BLOCKS)));
-        (extents.len() > LOST_EXTENTS_MAX).then_some(rollback)
-    }
-
     /// Checks that a running rollback finishes within `seconds` plus its retries, after deleting the other snapshots to
-    /// free space. The operator undoes a rollback that would lose too many blocks.
+    /// free space.
     pub(crate) fn check_rollback_ends(&mut self, seconds: u64) {
         // An attempt that began before the upgrade stops after its retries, and the next attempt repeats them.
         let attempts = 1 + u64::from(self.plan.damage.upgrade_at_s.is_some());
         let seconds = seconds + attempts * RETRY_PERIOD_MS / 1000;
-        for undos in 0..=UNDOS_MAX {
-            if self.main_volume().rollback.is_some() {
-                for generation in self.deletable_snapshots() {
-                    self.delete_clones_of(generation);
-                    self.delete_snapshot(generation);
-                }
+        if self.main_volume().rollback.is_some() {
+            for generation in self.deletable_snapshots() {
+                self.delete_clones_of(generation);
+                self.delete_snapshot(generation);
             }
-            self.wait_for(seconds, "the rollback ends", |s| {
-                let may_undo = undos < UNDOS_MAX && s.rollback_to_undo().is_some();
-                s.main_volume().rollback.is_none() || may_undo
-            });
-            let Some(rollback) = self.rollback_to_undo().filter(|_| self.finding.is_none()) else {
-                return;
-            };
-            self.rare.note(Rare::RollbackUndone);
-            self.roll_back(rollback.before);
         }
+        self.wait_for(seconds, "the rollback ends", |s| {
+            s.main_volume().rollback.is_none()
+        });
     }
 }

@@ -5,6 +5,7 @@
 //! simulated network (`snapshot_views.rs`). Every storage server can be a gateway (`gateways.rs`).
 
 mod backup_cluster;
+mod backup_remedies;
 mod backup_runner;
 mod bucket_client;
 mod executor;

@@ -56,6 +56,8 @@ struct Visit {
     /// The era of the clone's oracle, once the clone is served.
     era: Option<u32>,
     to_read: Vec<(u64, u64)>,
+    /// The blocks that a script writes after those reads.
+    to_write: Vec<u64>,
     changes_left: u64,
     ops: BTreeMap<u64, InFlight>,
     /// The commands to send to metad, once the visitor's process has ended.
@@ -77,6 +79,14 @@ impl Visits {
     /// Returns the clone that is attached, if any.
     pub(crate) fn attached(&self) -> Option<VolumeId> {
         self.visit.as_ref().map(|visit| visit.clone)
+    }
+
+    /// Makes the visit that has just begun write these blocks.
+    pub(crate) fn write_blocks(&mut self, blocks: &[u64]) {
+        self.visit
+            .as_mut()
+            .expect("a visit is in progress")
+            .to_write = blocks.to_vec();
     }
 
     fn current(&mut self, number: u32) -> Option<&mut Visit> {
@@ -214,6 +224,7 @@ impl Sim {
             app,
             era: None,
             to_read: Vec::new(),
+            to_write: Vec::new(),
             changes_left,
             ops: BTreeMap::new(),
             final_commands: None,
@@ -394,6 +405,8 @@ impl Sim {
             }
             if let Some(range) = visit.to_read.pop() {
                 self.start_visitor_io(Kind::Read, range);
+            } else if let Some(block) = visit.to_write.pop() {
+                self.start_visitor_io(Kind::Write { fua: true }, (block, block + 1));
             } else if visit.changes_left > 0 {
                 visit.changes_left -= 1;
                 let (kind, range) = self.draw_change();

@@ -1,5 +1,5 @@
 //! Answers the healers' lookups of replicas, and checks at the end that every block with a good copy is healed. A
-//! rollback must not record such a block as lost either.
+//! rollback must not record such a block as lost either, and a backup must not report it as unreadable.
 
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
@@ -8,7 +8,7 @@ use crate::sim::task::{Party, Task};
 use crate::sim::workload::Kind;
 use crate::stamp::HEAD;
 use shardmap::dirty::BlockSet;
-use shardmap::units::{Generation, Lba, Nsid, ReplicaId, VolumeId};
+use shardmap::units::{BlockRange, Blocks, Generation, Lba, Nsid, ReplicaId, VolumeId};
 use storaged_core::heal::{Replica, Replicas};
 use storaged_shell::ReactorRequest;
 use store::Store;
@@ -142,13 +142,11 @@ impl Sim {
     /// Checks that no member has a good copy of a block that a rollback has recorded as lost (rule U11).
     pub(crate) fn check_lost_blocks(&mut self, to: Generation, lost: &BlockSet) {
         let since_ns = self.world.now_ns().saturating_sub(LAST_RETRY_NS);
-        let mut from = Lba(0);
-        while let Some(run) = lost.first_run(from, 1) {
-            self.log(format_args!(
-                "the rollback has lost block {}",
-                run.start().0
-            ));
-            let (volume, block) = (self.main_volume(), run.start().0);
+        let size_blocks = u32::try_from(self.main_volume().map.size_blocks).expect("below 16 TiB");
+        let all = BlockRange::new(Lba(0), Blocks(size_blocks)).expect("not empty");
+        for block in lost.runs_in(all).flat_map(|run| run.start().0..run.end().0) {
+            self.log(format_args!("the rollback has lost block {block}"));
+            let volume = self.main_volume();
             let good = replicas_of(volume, block)
                 .find_map(|slice| self.good_copy(volume, slice, (block, to), since_ns));
             if let Some(copy) = good {
@@ -156,7 +154,34 @@ impl Sim {
                     "a rollback lost block {block}, although {to} has a good copy: {copy:?}"
                 ));
             }
-            from = run.end();
+        }
+    }
+
+    /// Checks a read of a snapshot that has failed on every replica, because the operator deletes such a snapshot.
+    /// While faults continue, the reader's list of replicas may be outdated.
+    pub(crate) fn check_unreadable_snapshot(
+        &mut self,
+        id: VolumeId,
+        generation: Generation,
+        range: BlockRange,
+        issued_ns: u64,
+    ) {
+        let Some(volume) = self
+            .metad
+            .state
+            .volumes
+            .get(&id)
+            .filter(|_| self.faults_ended)
+        else {
+            return;
+        };
+        let was_readable = |block| {
+            replicas_of(volume, block)
+                .filter_map(|slice| self.good_copy(volume, slice, (block, generation), issued_ns))
+                .any(|copy| self.history_of(copy).written_ns < issued_ns)
+        };
+        if (range.start().0..range.end().0).all(was_readable) {
+            self.fail(format!("{range:?} of {generation} of {id} is reported as unreadable, although it has a good copy"));
         }
     }
 

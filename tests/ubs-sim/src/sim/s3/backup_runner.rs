@@ -242,6 +242,7 @@ impl Sim {
         if self.s3().runner.is_paused || !self.metad.up {
             return None;
         }
+        self.delete_abandoned_clones();
         let job = self.s3_mut().runner.requested.pop_front();
         let job = job.or_else(|| self.scheduled_backup())?;
         self.log(format_args!("backup machine: starts {job:?}"));
@@ -309,7 +310,7 @@ impl Sim {
             Err(reason) => {
                 self.log(format_args!("backup machine: {job:?} fails: {reason}"));
                 self.rare.note(Rare::BackupFailed);
-                self.delete_unreadable_snapshots();
+                self.apply_backup_remedy(job, &reason.to_string());
             }
         }
         self.check_needed_backups_exist();

@@ -224,27 +224,4 @@ impl Sim {
         let is_dropped = !self.main_volume().retained.contains_key(&generation);
         self.rare.add(Rare::DroppedBeforeOffload, is_dropped.into());
     }
-
-    /// Returns whether a block of a snapshot is unreadable on every in-sync store.
-    pub(super) fn is_unreadable(&self, generation: Generation) -> bool {
-        let volume = self.main_volume();
-        self.failed_blocks(generation)
-            .into_iter()
-            .any(|block| self.has_no_good_copy(volume, block, generation))
-    }
-
-    /// Has the operator delete the snapshots that cannot be read, because they make every backup fail.
-    pub(super) fn delete_unreadable_snapshots(&mut self) {
-        if !self.metad.up || !self.main_volume().verified {
-            return;
-        }
-        for generation in self.deletable_snapshots() {
-            if self.is_unreadable(generation) {
-                self.log(format_args!(
-                    "the operator deletes the unreadable {generation}"
-                ));
-                self.delete_snapshot(generation);
-            }
-        }
-    }
 }

@@ -42,23 +42,11 @@ impl Sim {
         stores.any(|store| state.admin_state_of(store) != control_state::AdminState::Active)
     }
 
-    /// Has the operator remove what makes backups fail: blocks whose writes have failed, and snapshots and clones
-    /// that have such blocks.
+    /// Rewrites the unreadable blocks of the head, because they make backups fail.
     pub(crate) fn clear_unreadable_blocks(&mut self) {
-        if self.s3.is_none() || self.finding.is_some() {
-            return;
+        if self.s3.is_some() {
+            self.rewrite_failed_blocks();
         }
-        self.rewrite_failed_blocks();
-        let retained = self.main_volume().retained.keys().copied();
-        for generation in retained
-            .chain(self.deletable_snapshots())
-            .collect::<Vec<_>>()
-        {
-            if self.is_unreadable(generation) && self.all_are_verified() {
-                self.delete_clones_of(generation);
-            }
-        }
-        self.delete_unreadable_snapshots();
     }
 
     /// Runs the final scenarios, each on a healthy volume.

@@ -15,7 +15,7 @@ use crate::sim::task::{S3Task, Task};
 use crate::sim::workload::runs_of;
 use backup::format::BackupSource;
 use backup::jobs::JobError;
-use backup::snapshot_reader::list_changed_blocks;
+use backup::snapshot_reader::{Fault, list_changed_blocks};
 use control_leader::Page;
 use control_state::{Role, reader_host_nqn};
 use futures::channel::oneshot;
@@ -31,7 +31,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use uuid::Uuid;
 use volume::{
-    HostBuffer, HostOp, HostRequest, PresentBlocks, SlicePath, ViewGrant, VolumeEvent, Volumes,
+    HostBuffer, HostFault, HostOp, HostRequest, PresentBlocks, SlicePath, ViewGrant, VolumeEvent,
+    Volumes,
 };
 
 const BACKUP_MACHINE: Uuid = Uuid::from_u128(0xc1_fffe);
@@ -78,6 +79,8 @@ enum Response {
     Opened,
     Changes(PresentBlocks),
     Read(Vec<u8>),
+    /// Every replica has answered a read with a medium error.
+    Unreadable,
 }
 
 type Responder = oneshot::Sender<Result<Response, String>>;
@@ -167,17 +170,27 @@ impl BackupSource for OpenSnapshot {
         let window = move |region| async move {
             match self.request(Request::Changes(region, after)).await? {
                 Response::Changes(found) => Ok(found),
-                other @ (Response::Opened | Response::Read(_)) => unreachable!("{other:?}"),
+                other @ (Response::Opened | Response::Read(_) | Response::Unreadable) => {
+                    unreachable!("{other:?}")
+                }
             }
         };
         list_changed_blocks(from, Lba(self.size_blocks), window).map_ok(|item| item.blocks)
     }
 
     async fn read(&self, range: BlockRange) -> Result<Vec<u8>, JobError> {
-        let Response::Read(bytes) = self.request(Request::Read(range)).await? else {
-            unreachable!("a read returns data")
+        let (volume, generation, issued_ns) =
+            (self.volume, self.generation, self.sim.clock.now_ns());
+        let bytes = match self.request(Request::Read(range)).await? {
+            Response::Read(bytes) => bytes,
+            Response::Unreadable => {
+                self.sim.send(move |sim| {
+                    sim.check_unreadable_snapshot(volume, generation, range, issued_ns)
+                });
+                return Err(Fault::Unreadable(range).into());
+            }
+            other @ (Response::Opened | Response::Changes(_)) => unreachable!("{other:?}"),
         };
-        let (volume, generation) = (self.volume, self.generation);
         let checked = self.sim.call(move |sim| {
             sim.check_snapshot_read(volume, generation, range.start(), &bytes);
             bytes
@@ -314,6 +327,12 @@ impl Sim {
                 views.opening.remove(&volume),
                 Err("the view is closed".into()),
             ),
+            VolumeEvent::HostDone {
+                id,
+                result: Err(HostFault::Medium),
+                buffer: HostBuffer::Read(_),
+                ..
+            } => (views.requests.remove(&id), Ok(Response::Unreadable)),
             VolumeEvent::HostDone {
                 id, result, buffer, ..
             } => {

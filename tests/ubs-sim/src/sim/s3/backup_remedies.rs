@@ -1,0 +1,47 @@
+//! Simulates an operator who reads the error of a failed backup, and deletes the data that it reports as unreadable.
+//! The operator knows only that text and what metad lists.
+
+use super::backup_runner::BackupJob;
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::metad::VOLUME;
+use shardmap::units::Generation;
+
+impl Sim {
+    pub(super) fn apply_backup_remedy(&mut self, job: BackupJob, error: &str) {
+        let BackupJob::Create(volume, ..) = job else {
+            return;
+        };
+        if !error.contains("no replica can read the block")
+            || !self.metad.up
+            || !self.main_volume().verified
+        {
+            return;
+        }
+        if volume != VOLUME {
+            return self.abandon_clone(volume);
+        }
+        for generation in self.snapshots_named_in(error) {
+            if error.contains("its clones") {
+                self.abandon_clones_of(VOLUME, Some(generation));
+            }
+            if error.contains("delete that snapshot")
+                && self.deletable_snapshots().contains(&generation)
+            {
+                self.log(format_args!(
+                    "the operator deletes the unreadable {generation}"
+                ));
+                self.rare.note(Rare::BackupObstacleDeleted);
+                self.delete_snapshot(generation);
+                self.s3_mut().runner.request(job);
+            }
+        }
+    }
+
+    fn snapshots_named_in(&self, error: &str) -> Vec<Generation> {
+        let volume = self.main_volume();
+        let all = volume.snapshots.iter().chain(&volume.retained);
+        let named = all.filter(|(_, it)| error.contains(&format!("{}@{},", volume.name, it.name)));
+        named.map(|(generation, _)| *generation).collect()
+    }
+}
