@@ -9,13 +9,17 @@ use crate::core::{Command, CopyFor, CopyId, Fault, Members, Position, Purpose, R
 use shardmap::units::{BlockRange, Blocks, Generation};
 use slice::recovery::{BlockReport, BlockState};
 
-/// Returns whether the target's block is certainly not the one that a member cannot read. If either of them inherits
-/// the block from an older generation, recording it as lost in this one takes nothing away from the healer.
-fn is_other_version(target: BlockReport, member: BlockReport) -> bool {
+/// Returns whether the target's block is of no use to a member that cannot read its own. If either of them inherits
+/// the block from an older generation, recording it as lost in this one takes nothing away from the healer. A member
+/// that has lost the checksum accepts no copy that may be outdated, and its guess may be waiting for this resilver to
+/// replace an offline store.
+fn cannot_heal(target: BlockReport, member: BlockReport) -> bool {
     let expects_other = member.state == BlockState::Corrupt
         && target.state.has_digest()
         && member.checksum != target.checksum;
-    expects_other || [target.state, member.state].contains(&BlockState::Unwritten)
+    expects_other
+        || member.state == BlockState::ChecksumLost
+        || [target.state, member.state].contains(&BlockState::Unwritten)
 }
 
 impl Replicator {
@@ -133,7 +137,7 @@ impl Replicator {
         let report_of = |at| copy.reports.get(&at).copied().flatten();
         let target = copy.targets.iter().next().and_then(report_of);
         let mut pairs = copy.unreadable.iter().map(|at| target.zip(report_of(at)));
-        if pairs.all(|pair| pair.is_some_and(|(target, member)| is_other_version(target, member))) {
+        if pairs.all(|pair| pair.is_some_and(|(target, member)| cannot_heal(target, member))) {
             self.retry_or_record(id, false, step);
         } else {
             self.abort_transfer(step);

@@ -183,6 +183,15 @@ fn an_outdated_copy_of_a_corrupt_block_does_not_keep_the_target_out_of_sync() {
 }
 
 #[test]
+fn a_lost_checksum_delays_the_resilver_of_a_complete_target_but_does_not_stop_it() {
+    let mut script = super::repair_cost::attached_without_store_1(&[range(0, 40)]);
+    script.stores[0].bad_state = BlockState::ChecksumLost;
+    let on_source = |at, block, _| (at == 0 && block == 5).then_some(Fault::Medium);
+    assert_eq!(resilver_with(&mut script, on_source), Some(371));
+    assert_eq!(recorded_lost(&script), [5]);
+}
+
+#[test]
 fn reconciliation_keeps_members_that_have_one_block_corrupt_and_lost() {
     let mut script = Script::new(2);
     script.stores[0].marks = vec![0];
