@@ -6,6 +6,7 @@ use super::store::{Backups, FakeStore, Release};
 use crate::core::{Command, Event, Fault, HostOpKind, TraceEvent};
 use crate::limits::{GUESS_WAIT_MS, RESTORE_TIMEOUT_MS};
 use shardmap::units::Generation;
+use slice::recovery::BlockState;
 
 /// Each makes the next snapshot stop in one of its stages.
 const STAGES: [fn(&mut Cluster); 6] = [
@@ -120,6 +121,22 @@ fn unwritten_blocks_may_differ_while_a_store_still_has_a_deleted_snapshot() {
         cluster.assert_recovers(500, NEW);
         assert_eq!(cluster.metad.seq, seq);
     }
+}
+
+#[test]
+fn a_doubtful_block_is_confirmed_in_a_deleted_snapshot_that_the_stores_still_have() {
+    let mut cluster = Cluster::filled(2);
+    cluster.write(5, NEW);
+    cluster.hold(|_, what| matches!(what, Command::CompleteGeneration(_)));
+    let deleted = cluster.snapshot();
+    cluster.cut_power(&[0, 1]);
+    for store in &cluster.stores {
+        assert_eq!(store.state_in(5, deleted), BlockState::Doubtful);
+    }
+    cluster.metad.generations.snapshots.clear();
+    cluster.attach();
+    cluster.assert_recovers(5, NEW);
+    assert_eq!(cluster.guessed(), [0; 0]);
 }
 
 /// Returns a volume whose last store is an S3 slice. Blocks 4 and 5 are in the bucket, which is offline.

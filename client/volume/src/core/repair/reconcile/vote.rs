@@ -370,7 +370,8 @@ impl Replicator {
     }
 
     /// Handles a store's reports. A deleted snapshot that the store has not dropped yet counts as part of the next
-    /// generation, because a member that was resilvered since the deletion never received it.
+    /// generation, because a member that was resilvered since the deletion never received it. A Confirm reaches its
+    /// blocks too, because it applies to the copy that the generation shows.
     pub(in crate::core) fn on_inspected(
         &mut self,
         round: u64,
@@ -390,8 +391,6 @@ impl Replicator {
         for (report, newer) in reports.iter_mut().zip(newer) {
             if newer.state != BlockState::Unwritten {
                 *report = newer;
-            } else if report.state.needs_confirm() {
-                report.state = BlockState::Corrupt; // the vote confirms only in its own generation
             }
         }
         let replica = &self.replicas[at];

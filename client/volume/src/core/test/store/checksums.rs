@@ -217,10 +217,11 @@ impl FakeStore {
     ) -> Result<Answer, Fault> {
         let generation = self.readable(generation)?;
         for block in blocks {
-            let cell = self.own_cell(block.lba.0, generation);
-            if self.state_of(cell) != BlockState::Doubtful {
+            let cell = self.visible(block.lba.0, generation);
+            let Some(cell) = cell.filter(|cell| self.state_of(*cell) == BlockState::Doubtful)
+            else {
                 continue;
-            }
+            };
             self.checksums.journaled.insert(cell, block.checksum);
             self.checksums.end_doubt(|other| other == cell);
             if self.state_of(cell) == BlockState::Proven {
