@@ -12,7 +12,8 @@ mod vote;
 use super::throttle::{Activity, Throttle};
 use crate::core::{FlushFor, Members, Position, Replicator, Step, Timer, TraceEvent};
 use crate::limits::{
-    GUESS_WAIT_MS, IO_BLOCKS_MAX, VOTE_WINDOW_BLOCKS, VOTES_MAX, VOTES_QUEUED_MAX,
+    GUESS_WAIT_MS, IO_BLOCKS_MAX, UNREADABLE_WAIT_MS, VOTE_WINDOW_BLOCKS, VOTES_MAX,
+    VOTES_QUEUED_MAX,
 };
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Lba, Moment, RegionIndex};
@@ -22,6 +23,8 @@ use vote::{Stage, Vote};
 
 /// The first interval at which deferred blocks are retried. It doubles with each retry.
 const RETRY_MS: u64 = 500;
+/// The interval at which they are retried after the wait of rule Q4, while devices may still recover (rule C2).
+const DEVICE_RETRY_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
 pub(in crate::core) struct Reconcile {
@@ -34,10 +37,14 @@ pub(in crate::core) struct Reconcile {
     deferred: BlockSet,
     /// The blocks that have restarted the wait, because several devices fail to read them (rule C2).
     unreadable: BlockSet,
+    /// When the last of them was added.
+    unreadable_since: Moment,
     deferred_since: Option<Moment>,
     retry_at: Option<Moment>,
     /// The end of a resilver's own wait for the deferred blocks, which begins when its store returns.
     resilver_deadline: Option<Moment>,
+    /// When that deadline is discarded. It is set while no store to resilver is open.
+    resilver_deadline_expiry: Option<Moment>,
     /// The offline stores that the deferred blocks wait for, and those that have been reported.
     awaited: Members,
     reported: Members,
@@ -133,6 +140,7 @@ impl Reconcile {
             self.todo.remove(range);
             self.postponed.remove(range);
             self.deferred.remove(range);
+            self.unreadable.remove(range);
             step.wake_waiting |= was_deferred || self.todo.is_empty();
         }
     }
@@ -154,7 +162,16 @@ impl Reconcile {
             let retry_at = now.plus_ms(RETRY_MS + now.since_ns(since) / 1_000_000);
             self.retry_at
                 .get_or_insert(retry_at.min(since.plus_ms(GUESS_WAIT_MS)));
+        } else if let Some(end) = self.device_wait_end(began) {
+            self.retry_at
+                .get_or_insert(now.plus_ms(DEVICE_RETRY_MS).min(end));
         }
+    }
+
+    /// Returns when a copy that a device fails to read may be overwritten, if that time is still to come (rule C2).
+    fn device_wait_end(&self, now: Moment) -> Option<Moment> {
+        let end = self.unreadable_since.plus_ms(UNREADABLE_WAIT_MS.1);
+        (now < end && !self.unreadable.is_empty()).then_some(end)
     }
 
     /// Returns whether even a block that is needed may still wait for a store.
@@ -238,7 +255,9 @@ impl Replicator {
             return;
         }
         let resilver_waits_until = self.time_resilver_wait();
-        let is_overdue = !self.reconcile.may_wait(step.now) && self.are_all_blocks_needed();
+        let is_overdue = !self.reconcile.may_wait(step.now)
+            && self.reconcile.device_wait_end(step.now).is_none()
+            && self.are_all_blocks_needed();
         if is_overdue || self.reconcile.retry_at.is_some_and(|at| at <= step.now) {
             self.reconcile.retry_deferred();
         }
@@ -272,8 +291,25 @@ impl Replicator {
         !self.replicas.open(self.out_of_sync()).is_empty()
     }
 
+    /// Discards the wait of a resilver whose store has been offline for a full wait. The next store starts a new one.
+    fn expire_resilver_wait(&mut self) {
+        if self.reconcile.resilver_deadline.is_none() {
+            return;
+        }
+        let has_store = self.has_store_to_resilver();
+        let reconcile = &mut self.reconcile;
+        let expiry = reconcile.resilver_deadline_expiry.take();
+        let expiry = expiry.unwrap_or_else(|| self.now.plus_ms(GUESS_WAIT_MS));
+        if expiry <= self.now {
+            (reconcile.resilver_deadline, reconcile.reported) = (None, Members::EMPTY);
+        } else if !has_store {
+            reconcile.resilver_deadline_expiry = Some(expiry);
+        }
+    }
+
     /// Starts the wait of a resilver. Returns its end, if that is still to come and blocks are deferred.
     fn time_resilver_wait(&mut self) -> Option<Moment> {
+        self.expire_resilver_wait();
         if !self.has_store_to_resilver() {
             return None;
         }
@@ -350,7 +386,7 @@ impl Replicator {
         None
     }
 
-    /// Tells the throttle what is in flight until the next event.
+    /// Tells the throttle what is in flight until the next event, and notices the loss of a store to resilver.
     pub(in crate::core) fn observe_votes(&mut self) {
         if self.reconcile.is_running {
             let activity = Activity {
@@ -358,6 +394,7 @@ impl Replicator {
                 resilver: self.reconcile.running(false).next().is_some(),
             };
             self.reconcile.throttle.observe(self.now, activity);
+            self.expire_resilver_wait();
         }
     }
 

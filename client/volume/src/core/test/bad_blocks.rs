@@ -6,7 +6,7 @@ use super::script::{MS, Script, at, discard, done, failed, is_write, range, writ
 use crate::core::{
     Answer, Command, Effect, Event, Fault, HostFault, HostOpKind, Members, Timer, TraceEvent,
 };
-use crate::limits::GUESS_WAIT_MS;
+use crate::limits::UNREADABLE_WAIT_MS;
 use shardmap::units::{Lba, ReplicaId};
 use slice::recovery::BlockState;
 
@@ -277,7 +277,7 @@ fn a_vote_by_digests_tells_a_lost_block_from_its_corrupt_neighbour() {
             medium.or((block == lost).then_some(Fault::Lost))
         };
         assert_eq!(serve_with(&mut script, opened, fault), []);
-        script.now += GUESS_WAIT_MS * MS;
+        script.now += UNREADABLE_WAIT_MS.1 * MS;
         let retried = script.timer(Timer::Reconcile);
         assert_eq!(serve_with(&mut script, retried, fault), []);
         assert!(script.traced.contains(&TraceEvent::Reconciled));

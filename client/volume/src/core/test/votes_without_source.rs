@@ -4,7 +4,7 @@ use super::cluster::{Cluster, NEW, NEWER, OLD};
 use super::script::{at, is_inspect, is_write, members, write};
 use super::store::Release;
 use crate::core::{Answer, Command, Event, Fault, HostFault, TraceEvent};
-use crate::limits::GUESS_WAIT_MS;
+use crate::limits::{GUESS_WAIT_MS, UNREADABLE_WAIT_MS};
 use shardmap::units::Lba;
 use slice::recovery::BlockState::{Corrupt, Lost, Proven, Unreadable};
 use slice::recovery::{BlockReport, BlockState};
@@ -201,7 +201,7 @@ fn corrupt_with_release_0_3(cluster: &mut Cluster, store: usize) {
 fn only_one_copy_of_unknown_version_is_kept_after_the_wait() {
     for damage in [make_unreadable, corrupt_with_release_0_3] {
         let mut cluster = damaged(damage);
-        cluster.pass_ms(GUESS_WAIT_MS - 1);
+        cluster.pass_ms(UNREADABLE_WAIT_MS.1 - 1);
         assert!(cluster.held.is_empty());
         assert_eq!(cluster.read(4), Ok(OLD));
         cluster.write(6, NEWER);
@@ -221,9 +221,50 @@ fn unreadable_copies_get_a_full_wait_even_if_an_earlier_wait_has_expired() {
 }
 
 #[test]
+fn the_only_good_copy_survives_an_outage_of_its_disk() {
+    for takes_snapshot in [false, true] {
+        let mut cluster = damaged(make_unreadable);
+        cluster.pass_ms(2 * GUESS_WAIT_MS);
+        assert_eq!(cluster.read(5), Err(HostFault::Medium));
+        if takes_snapshot {
+            cluster.snapshot();
+        }
+        cluster.pass_ms(GUESS_WAIT_MS);
+        assert!(cluster.held.is_empty());
+        cluster.stores[1].unreadable.clear();
+        cluster.pass_ms(10_000);
+        assert!(cluster.client.traced.contains(&TraceEvent::Reconciled));
+        assert_eq!(cluster.read(5), Ok(OLD));
+    }
+}
+
+/// Answers that a store has no space to record the block as lost.
+#[track_caller]
+fn refuse(cluster: &mut Cluster, store: usize) {
+    let (command, to, what) = cluster.held.remove(0);
+    assert!(to == store && is_mark_lost(&what), "{to}: {what:?}");
+    let result = Err(Fault::NoSpace);
+    cluster.step(Event::Done { command, result });
+}
+
+#[track_caller]
+fn refuse_on_both(cluster: &mut Cluster) {
+    refuse(cluster, 1);
+    refuse(cluster, 0);
+}
+
+#[test]
+fn the_version_of_a_member_with_a_full_list_is_kept() {
+    let mut cluster = damaged(make_unreadable);
+    cluster.pass_ms(UNREADABLE_WAIT_MS.1);
+    refuse(&mut cluster, 1);
+    assert_eq!(finish(cluster), [0]);
+}
+
+#[test]
 fn a_member_with_a_full_list_keeps_a_corrupt_copy_that_no_store_can_heal() {
     let mut cluster = damaged(|cluster, store| cluster.corrupt(store, 5));
-    cluster.fail_held(Fault::NoSpace);
+    refuse_on_both(&mut cluster);
     assert_eq!(cluster.read(5), Err(HostFault::Medium));
     assert_eq!(finish(cluster), [0; 0]);
 }
@@ -231,8 +272,8 @@ fn a_member_with_a_full_list_keeps_a_corrupt_copy_that_no_store_can_heal() {
 /// Returns a volume whose members cannot read their versions of block 5, and have no space to record it as lost.
 fn undecidable() -> Cluster {
     let mut cluster = damaged(make_unreadable);
-    cluster.pass_ms(GUESS_WAIT_MS);
-    cluster.fail_held(Fault::NoSpace);
+    cluster.pass_ms(UNREADABLE_WAIT_MS.1);
+    refuse_on_both(&mut cluster);
     cluster.hold(|_, what| is_mark_lost(what));
     cluster.pass_ms(GUESS_WAIT_MS);
     assert!(cluster.held.is_empty() && cluster.client.armed.is_empty());
@@ -243,7 +284,7 @@ fn undecidable() -> Cluster {
 fn an_undecidable_block_fails_only_its_own_reads_until_it_is_written() {
     let mut cluster = undecidable();
     let read = cluster.begin_read(5);
-    cluster.fail_held(Fault::NoSpace);
+    refuse_on_both(&mut cluster);
     assert_eq!(cluster.result(read), Some(Err(HostFault::Medium)));
     assert_eq!(cluster.read(4), Ok(OLD));
     cluster.write(5, NEWER);
@@ -263,7 +304,25 @@ fn an_undecidable_block_gets_one_version_when_the_devices_recover() {
 fn an_undecidable_block_does_not_stop_a_snapshot() {
     let mut cluster = undecidable();
     cluster.snapshot();
-    cluster.fail_held(Fault::NoSpace);
+    refuse_on_both(&mut cluster);
     assert_eq!(cluster.metad.generations.pending(), None);
     assert_eq!(finish(cluster), [0; 0]);
+}
+
+#[test]
+fn a_store_that_returns_ends_an_undecidable_vote_only_after_the_wait() {
+    let mut cluster = voting(3);
+    cluster.stop(2);
+    (0..2).for_each(|store| make_unreadable(&mut cluster, store));
+    cluster.hold(|_, what| is_mark_lost(what));
+    cluster.pass_ms(UNREADABLE_WAIT_MS.1);
+    refuse_on_both(&mut cluster);
+    cluster.pass_ms(GUESS_WAIT_MS);
+    assert!(cluster.held.is_empty());
+    cluster.start(&[2]);
+    refuse_on_both(&mut cluster);
+    assert!(!cluster.client.traced.contains(&TraceEvent::Reconciled));
+    cluster.pass_ms(GUESS_WAIT_MS);
+    refuse_on_both(&mut cluster);
+    assert!(cluster.client.traced.contains(&TraceEvent::Reconciled));
 }

@@ -4,6 +4,7 @@
 
 use crate::core::{Members, Position};
 use shardmap::canary::{Mechanism, enabled};
+use shardmap::units::Moment;
 use slice::recovery::{BlockReport, BlockState};
 use smallvec::SmallVec;
 use std::cmp::Reverse;
@@ -23,9 +24,11 @@ pub(super) struct Voters {
     pub(super) missing: Members,
     /// The wait for other stores has not expired.
     pub(super) may_wait: bool,
+    /// The end of the longer wait for devices that fail reads, unless it has expired.
+    pub(super) device_wait_end: Option<Moment>,
     /// A request, a snapshot or a resilver waits for the result.
     pub(super) is_needed: bool,
-    /// A snapshot or a resilver waits. Unlike a request, it must not fail because of one block.
+    /// A snapshot waits, or a resilver has waited long enough. Unlike a request, it must not fail because of one block.
     pub(super) must_finish: bool,
 }
 
@@ -62,7 +65,7 @@ pub(super) enum Fallback {
     Defer(Members),
     /// These copies could return with another version than the one that is kept.
     MarkLost(Members),
-    /// Such a copy cannot be recorded as lost. The block stays undecided, and its reads fail.
+    /// Such a copy cannot be recorded as lost, or not yet. The block stays undecided, and its reads fail.
     FailReads,
 }
 
@@ -211,6 +214,7 @@ impl Ballot {
             (
                 !unreadable.has(*at),
                 !can_be_healed(*at),
+                !voters.full.has(*at),
                 unreadable.and(voters.unchecked).has(*at), // it would lose its checksum (rule I3)
             )
         }) else {
@@ -225,6 +229,8 @@ impl Ballot {
             Fallback::RestartWait
         } else if !unreadable.is_empty() && voters.may_wait {
             Fallback::Defer(Members::EMPTY)
+        } else if may_recover && voters.device_wait_end.is_some() {
+            Fallback::FailReads
         } else if unreadable.is_empty() && !unasked.is_empty() {
             Fallback::Ask(unasked)
         } else if !can_be_healed(kept) && !voters.missing.is_empty() && voters.may_wait {

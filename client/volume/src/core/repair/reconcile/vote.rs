@@ -476,8 +476,9 @@ impl Replicator {
                 .filter(|at| !self.membership.is_declared_lost(*at))
                 .collect(),
             may_wait: self.reconcile.may_wait(self.now),
+            device_wait_end: self.reconcile.device_wait_end(self.now),
             is_needed: vote.is_wanted || self.are_all_blocks_needed(),
-            must_finish: self.is_reconcile_awaited(),
+            must_finish: self.are_all_blocks_needed(),
         }
     }
 
@@ -616,6 +617,7 @@ impl Replicator {
         if !plan.unreadable.is_empty() {
             self.reconcile.unreadable.merge(&plan.unreadable);
             self.reconcile.deferred_since = Some(step.now);
+            self.reconcile.unreadable_since = step.now;
         }
         self.fail_parked_on(&plan.conflicts, step);
         self.reconcile.awaited = self.reconcile.awaited.or(plan.awaited);

@@ -147,6 +147,25 @@ fn a_resilver_after_a_long_outage_waits_for_the_last_peer() {
 }
 
 #[test]
+fn a_store_that_returned_briefly_long_ago_does_not_shorten_the_wait() {
+    let mut cluster = overwritten(3);
+    cluster.corrupt(0, 5);
+    restart_first(&mut cluster, 0);
+    cluster.start(&[1]);
+    cluster.pass_ms(10_000);
+    cluster.crash(&[1]);
+    cluster.pass_ms(3 * GUESS_WAIT_MS);
+    cluster.client.traced.clear();
+    cluster.start(&[1]);
+    cluster.pass_ms(GUESS_WAIT_MS - 1);
+    let mut traced = cluster.client.traced.iter();
+    assert!(traced.any(|it| matches!(it, TraceEvent::AwaitsStore { store, .. } if store.0 == 3)));
+    cluster.start(&[2]);
+    cluster.assert_recovers(5, NEW);
+    assert_eq!(cluster.guessed(), [0; 0]);
+}
+
+#[test]
 fn the_next_client_waits_for_the_crash_peers_too() {
     for (block, value) in [(4, OLD), (5, NEW)] {
         let mut cluster = overwritten(3);
