@@ -137,7 +137,6 @@ mod test {
     const COMPLETE: FlattenProgress = FlattenProgress {
         copied_bytes: 1,
         total_bytes: 1,
-        lost_bytes: 0,
         is_complete: true,
     };
 

@@ -720,6 +720,11 @@ impl Store {
             }
             Effect::Respond { command, result } => self.respond(io, command, result, out),
             Effect::Corrupt(blocks) => out.push(StoreEvent::Corrupt { blocks }),
+            Effect::LostInFlatten(block) => {
+                let offset = block.lba.0 * u64::from(BLOCK_BYTES);
+                tracing::error!(volume = %block.volume, nsid = %block.nsid, offset,
+                    "the flatten recorded an unreadable block as lost; its reads fail until it is overwritten");
+            }
             Effect::Opened(status) => self.on_opened(io, status, out),
             Effect::OpenFailed(fault) => self.close(io, Ending::Failed(fault)),
             Effect::Poisoned(fault) => {

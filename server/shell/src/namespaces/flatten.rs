@@ -45,13 +45,6 @@ impl Slices {
             // The store may have refused to drop the parent's snapshot.
             self.gc.completed(parent);
         }
-        if let (Ok(progress), Some(slice)) = (&result, self.slice(nsid.0))
-            && progress.is_complete
-            && progress.lost_bytes > 0
-        {
-            tracing::error!(volume = %slice.spec.volume, %nsid, bytes = progress.lost_bytes,
-                "the flatten recorded unreadable blocks as lost; their reads fail until they are overwritten");
-        }
         self.publish(store_index);
         let result = result.map_err(|fault| fault.to_string());
         AppEvent::Slice(nsid, SliceUpdate::Flattened(result))

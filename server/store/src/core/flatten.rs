@@ -149,7 +149,6 @@ impl Slice {
         Response::Local(LocalResponse::Flattened(FlattenProgress {
             copied_bytes: bytes(cursor.blocks_copied),
             total_bytes: bytes(cursor.blocks_total),
-            lost_bytes: bytes(cursor.blocks_lost),
             is_complete: self.spec.parent.is_none(),
         }))
     }

@@ -190,13 +190,14 @@ impl Core {
             match copy.failed {
                 None => cursor.blocks_copied += copy.source.blocks(),
                 Some(BadBlock { lba, .. }) if copy.is_lost => {
-                    cursor.blocks_lost += 1;
-                    to_heal.push(BadBlock {
+                    let block = BadBlock {
                         nsid: spec.nsid,
                         volume: spec.volume,
                         generation,
                         lba,
-                    });
+                    };
+                    out.push(Effect::LostInFlatten(block));
+                    to_heal.push(block);
                 }
                 Some(block) => {
                     cursor.failed.entry(copy.source.extent()).or_insert(block);

@@ -28,7 +28,6 @@ pub(super) struct FlattenCursor {
     pub(super) extents_needed: u64,
     pub(super) blocks_total: u64,
     pub(super) blocks_copied: u64,
-    pub(super) blocks_lost: u64,
 }
 
 impl FlattenCursor {

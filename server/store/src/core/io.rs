@@ -193,6 +193,8 @@ pub enum Effect {
     },
     /// These bad blocks are no longer unchecked, and should be healed.
     Corrupt(Vec<BadBlock>),
+    /// A flatten has recorded this block of a clone as lost.
+    LostInFlatten(BadBlock),
     Opened(Box<OpenStatus>),
     /// The store cannot be opened. No further effects follow.
     OpenFailed(StoreFault),

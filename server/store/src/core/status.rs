@@ -117,8 +117,6 @@ pub struct FlattenProgress {
     pub copied_bytes: u64,
     /// The data that the slice read from its parents when it was counted. Host writes can make a part of it obsolete.
     pub total_bytes: u64,
-    /// The inherited data that no replica could read, and that the slice has recorded as lost.
-    pub lost_bytes: u64,
     /// The slice durably has no parent.
     pub is_complete: bool,
 }

@@ -164,7 +164,7 @@ fn an_irreparable_block_fails_reads_in_the_flattened_clone_until_it_is_written()
     }
     let step = step_with_loss(&mut world);
     assert!(is_complete(&world.run(CLONE, step)));
-    assert_eq!(flatten(&mut world, CLONE).unwrap().lost_bytes, 3 * 4096);
+    assert_eq!(world.lost_in_flatten, bad);
     let reported = world
         .to_heal
         .iter()
@@ -179,6 +179,19 @@ fn an_irreparable_block_fails_reads_in_the_flattened_clone_until_it_is_written()
         world.ok(CLONE, read(lba, 1));
     }
     world.ok(CLONE, read(4, 32));
+}
+
+#[test]
+fn a_lost_block_is_reported_even_if_the_flatten_cannot_complete() {
+    let mut world = world();
+    corrupt_block(&mut world, 21);
+    corrupt_block(&mut world, 1050);
+    let mut step = step_with_loss(&mut world);
+    if let Command::Local(Local::Flatten { irreparable }) = &mut step {
+        irreparable.retain(|block| block.lba.0 == 21);
+    }
+    world.run(CLONE, step).unwrap_err();
+    assert_eq!(world.lost_in_flatten, [21]);
 }
 
 #[test]
@@ -227,7 +240,10 @@ fn a_flatten_with_too_many_bad_blocks_records_none_and_resumes_when_they_are_dis
         world.ok(CLONE, zero(lba, 1, false));
     }
     let progress = flatten(&mut world, CLONE).unwrap();
-    assert_eq!((progress.copied_bytes, progress.lost_bytes), (19 * 4096, 0));
+    assert_eq!(
+        (progress.copied_bytes, world.lost_in_flatten.len()),
+        (19 * 4096, 0)
+    );
 }
 
 #[test]

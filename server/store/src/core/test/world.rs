@@ -123,6 +123,7 @@ pub(super) struct World {
     pub(super) offered: Option<Content>,
     /// The blocks that the core has reported for healing.
     pub(super) to_heal: Vec<BadBlock>,
+    pub(super) lost_in_flatten: Vec<u64>,
     pub(super) promises: checksum_promises::Promises,
     next_id: u32,
     next_nsid: u32,
@@ -229,6 +230,7 @@ impl World {
             torn: BTreeMap::new(),
             offered: None,
             to_heal: Vec::new(),
+            lost_in_flatten: Vec::new(),
             promises: checksum_promises::Promises::default(),
             next_id: 0,
             next_nsid: 3,

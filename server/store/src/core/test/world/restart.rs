@@ -35,6 +35,7 @@ impl World {
             torn: self.torn.clone(),
             offered: None,
             to_heal: Vec::new(),
+            lost_in_flatten: Vec::new(),
             promises: self.promises.clone(),
             ..*self
         }
