@@ -250,11 +250,13 @@ Attach ==
   /\ rep' = [s \in Stores |-> [rep[s] EXCEPT !.known = s \in isr]]
   /\ UNCHANGED <<st, isr, op, host, used>>
 
-\* The client's reaction to the end of its sessions with the stores S.
+\* The client's reaction to the end of its sessions with the stores S. A vote reads its source only in the session
+\* that inspected it.
 Disconnect(S, crashed, reopened) ==
   LET dropped == cl.target \cap S # {}
       Without(o) == CASE o.kind = "resilver" /\ dropped -> Idle
-                      [] o.kind = "plan" -> [o EXCEPT !.outdated = @ \/ o.done \cap S # {}, !.confirm = @ \ S]
+                      [] o.kind = "plan" -> [o EXCEPT !.outdated = @ \/ o.done \cap S # {}, !.confirm = @ \ S,
+                                                      !.source = @ \ S]
                       [] o.kind = "repair" -> [o EXCEPT !.to = @ \ S]
                       [] OTHER -> [o EXCEPT !.done = @ \ S, !.reports = {r \in @ : r.store \notin S}]
   IN /\ rep' = [s \in Stores |-> IF s \notin S THEN rep[s] ELSE
