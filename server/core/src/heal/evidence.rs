@@ -136,6 +136,27 @@ impl Evidence {
             && peer.report().is_none_or(|report| !report.incomplete)
     }
 
+    fn is_local_in_sync(&self) -> bool {
+        let isr = self.in_sync_set();
+        self.position.is_some_and(|at| names(isr, at)) && !self.local.incomplete
+    }
+
+    /// Returns whether a peer has completed the generation without the local slice, which may therefore have an older
+    /// version of the block until its catch-up (rule N7).
+    fn awaits_catch_up(&self, nth: usize) -> bool {
+        let local = &self.local;
+        let is_ahead = |theirs: &ReplicaReport| {
+            let is_untracked =
+                local.incomplete || theirs.stamp_seq.lineage() != local.stamp_seq.lineage();
+            theirs.is_snapshot
+                && theirs.generation == local.generation
+                && (is_untracked || theirs.blocks[nth].is_changed || local.blocks[nth].is_changed)
+        };
+        !local.is_snapshot
+            && !self.is_local_in_sync()
+            && self.peers.iter().filter_map(Peer::report).any(is_ahead)
+    }
+
     /// Returns how far a peer's copy can be trusted to be the version that the local slice should have.
     pub(super) fn source(&self, peer: &Peer, nth: usize) -> HealSource {
         let (local, is_in_sync) = (&self.local, self.is_in_sync(peer));
@@ -154,10 +175,7 @@ impl Evidence {
         // A slice that has missed a restore of metad has other bits and snapshots (rule T11).
         let shares_history = report.stamp_seq.lineage() == local.stamp_seq.lineage();
         let is_snapshot = report.is_snapshot && report.generation == local.generation;
-        let are_members = is_in_sync
-            && self
-                .position
-                .is_some_and(|at| names(self.in_sync_set(), at));
+        let are_members = is_in_sync && self.is_local_in_sync();
         let may_differ = match are_members {
             true => ours.is_recent || theirs.is_recent,
             false => ours.is_changed || theirs.is_changed,
@@ -247,6 +265,9 @@ impl Evidence {
         let current = || self.peers.iter().filter(|peer| self.is_current(peer, nth));
         if current().any(agrees) {
             return Verdict::Keep { is_guess: false };
+        }
+        if self.awaits_catch_up(nth) {
+            return self.ask_next().unwrap_or(Verdict::Wait(UNSETTLED));
         }
         let is_verified = |peer: &Peer| {
             let is_shared =

@@ -391,6 +391,22 @@ fn replicas_that_decide_at_the_same_moment_choose_the_same_copy() {
 }
 
 #[test]
+fn a_slice_that_has_missed_a_snapshot_does_not_take_its_old_blocks_for_corrupt() {
+    for (theirs, is_changed, done) in [
+        ((Unverified, 20), true, Nothing),
+        ((Proven, 20), true, Nothing),
+        ((Corrupt, 20), true, Nothing),
+        ((Corrupt, 10), true, Confirmed),
+        ((Proven, 20), false, Copied(1, Current)),
+    ] {
+        let mut it = Rig::new([(Unverified, 10), theirs, (Lost, 0)]).degraded(0b010);
+        it.slices[1].is_snapshot = true;
+        it.slices[1].blocks[0].is_changed = is_changed;
+        assert_eq!(it.run(0), done, "{theirs:?}");
+    }
+}
+
+#[test]
 fn a_window_is_confirmed_with_one_request_to_a_replica() {
     let mut it = Rig::new([(Unverified, 10); 3]);
     (0..256).for_each(|lba| it.healing.on_no_checksum(ms(0), 0, &rot(lba)));
