@@ -473,6 +473,7 @@ impl Sim {
         for block in blocks {
             let slices = replicas_of(volume, block);
             let values: Vec<_> = slices
+                .filter(|slice| !self.inherits_lost_block(volume, *slice, block, Generation(0)))
                 .map(|(store, nsid)| {
                     (
                         self.bay_of(store),

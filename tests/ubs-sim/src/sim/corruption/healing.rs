@@ -7,6 +7,7 @@ use crate::sim::metad::{VOLUME, replicas_of};
 use crate::sim::task::{Party, Task};
 use crate::sim::workload::Kind;
 use crate::stamp::HEAD;
+use control_state::Volume;
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Blocks, Generation, Lba, Nsid, ReplicaId, VolumeId};
 use storaged_core::heal::{Replica, Replicas};
@@ -115,28 +116,81 @@ impl Sim {
 
     fn needs_healing(&self, id: VolumeId, block: u64, generation: Generation) -> bool {
         let volume = &self.metad.state.volumes[&id];
-        let is_bad = |slice @ (store, nsid): (ReplicaId, Nsid)| {
-            let Some(copy) = self.copy_of(slice, block, generation) else {
-                return false;
-            };
-            // A block that a clone inherits is checked in its parent.
-            let lacks_checksum = |it: &Store| {
-                it.all_checksummed()
-                    && it
-                        .generation_that_wrote(nsid, Lba(block), generation)
-                        .is_some()
-                    && it.known_checksum(nsid, Lba(block), generation).is_none()
-            };
-            self.is_damaged(copy)
-                || self.with_store(store.real_id(), lacks_checksum) == Some(true)
-                    && (self.may_lack_checksum(copy)
-                        || self.has_failed(store, nsid, block, generation))
+        replicas_of(volume, block).any(|slice| {
+            self.has_bad_copy(slice, block, generation)
+                && !self.inherits_lost_block(volume, slice, block, generation)
+        }) && self.has_heal_source(volume, block, generation)
+    }
+
+    fn has_bad_copy(
+        &self,
+        slice @ (store, nsid): (ReplicaId, Nsid),
+        block: u64,
+        generation: Generation,
+    ) -> bool {
+        let Some(copy) = self.copy_of(slice, block, generation) else {
+            return false;
         };
-        // The result of a wrong guess cannot heal a copy that still has the right checksum.
-        let is_right = |slice| matches!(self.peek_bytes(slice, block, generation), Ok(Some(bytes)) if !self.guesses.has_block(block, &bytes));
-        replicas_of(volume, block).any(is_bad)
-            && replicas_of(volume, block).any(is_right)
+        // A block that a clone inherits is checked in its parent.
+        let lacks_checksum = |it: &Store| {
+            it.all_checksummed()
+                && it
+                    .generation_that_wrote(nsid, Lba(block), generation)
+                    .is_some()
+                && it.known_checksum(nsid, Lba(block), generation).is_none()
+        };
+        self.is_damaged(copy)
+            || self.with_store(store.real_id(), lacks_checksum) == Some(true)
+                && (self.may_lack_checksum(copy) || self.has_failed(store, nsid, block, generation))
+    }
+
+    /// Returns whether a replica has the right content, and not a wrong guess or the filler of a lost block.
+    fn has_heal_source(&self, volume: &Volume, block: u64, generation: Generation) -> bool {
+        let is_right = |slice| {
+            let bytes = self.peek_bytes(slice, block, generation);
+            matches!(bytes, Ok(Some(bytes)) if !self.guesses.has_block(block, &bytes))
+                && self.has_failed_in_chain(volume, slice, block, generation) != Ok(true)
+        };
+        replicas_of(volume, block).any(is_right)
             && !self.has_no_good_copy(volume, block, generation)
+    }
+
+    /// Returns whether a slice shows a bad block of an older snapshot or of a parent, which has no good copy. A repair
+    /// may have given another replica a copy of its own before, but a snapshot is healed only from itself (ADR 0011).
+    pub(crate) fn inherits_lost_block(
+        &self,
+        volume: &Volume,
+        slice: (ReplicaId, Nsid),
+        block: u64,
+        generation: Generation,
+    ) -> bool {
+        let owner = self.owner_of(volume, slice, block, generation);
+        owner.is_some_and(|(volume, owner, snapshot)| {
+            (owner, snapshot) != (slice, generation)
+                && self.has_bad_copy(owner, block, snapshot)
+                && !self.has_heal_source(volume, block, snapshot)
+        })
+    }
+
+    /// Returns the volume, the slice and the generation from which a slice reads a block.
+    fn owner_of<'a>(
+        &'a self,
+        volume: &'a Volume,
+        slice @ (store, nsid): (ReplicaId, Nsid),
+        block: u64,
+        generation: Generation,
+    ) -> Option<(&'a Volume, (ReplicaId, Nsid), Generation)> {
+        let wrote = |it: &Store| it.generation_that_wrote(nsid, Lba(block), generation);
+        if let Some(written_in) = self.with_store(store.real_id(), wrote)? {
+            let mut snapshots = volume.generations().snapshots.into_keys();
+            let snapshot = snapshots.find(|snapshot| *snapshot >= written_in);
+            return Some((volume, slice, snapshot.unwrap_or(HEAD)));
+        }
+        let origin = volume.clone_of.filter(|_| !volume.map.is_s3_store(store))?;
+        let parent = self.metad.state.volumes.get(&origin.volume)?;
+        let alias = volume.alias_in(store, parent)?;
+        let slice = replicas_of(parent, block).find(|(store, _)| *store == alias)?;
+        self.owner_of(parent, slice, block, origin.generation)
     }
 
     /// Checks that no member has a good copy of a block that a rollback has recorded as lost (rule U11).

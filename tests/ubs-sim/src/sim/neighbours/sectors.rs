@@ -169,6 +169,7 @@ impl Sim {
         for &block in blocks {
             let peek = |slice| self.peek_bytes(slice, block, Generation(0));
             match replicas_of(volume, block)
+                .filter(|slice| !self.inherits_lost_block(volume, *slice, block, Generation(0)))
                 .map(peek)
                 .collect::<Result<Vec<_>, _>>()
             {
