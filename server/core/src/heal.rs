@@ -22,6 +22,7 @@ pub use self::evidence::PeerAnswer;
 pub use self::replicas::{BlockLocation, Replica, Replicas};
 pub use self::steps::{FetchResult, Inspection, Step};
 
+use self::evidence::OTHER_GUESSES;
 use self::repair::{Repair, Results};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{Blocks, Lba, Moment, VolumeId};
@@ -36,6 +37,8 @@ pub const FINDINGS_MAX: usize = 1024;
 pub const LEFT_TO_HOST_MS: u64 = 10_000;
 /// The first and the longest delay before a failed repair is retried.
 const BACKOFF_MS: (u64, u64) = (5_000, 300_000);
+/// The longest delay of a block that waits for the healer of another replica, which has its own backoff.
+const OTHER_HEALER_WAIT_MS: u64 = 60_000;
 /// The pause between two repairs, which limits healing to 200 blocks or windows per second.
 const PACE_MS: u64 = 5;
 /// The timeout for the control thread's lookup of a volume's replicas.
@@ -528,7 +531,11 @@ impl Healing {
     fn postpone(&mut self, now: Moment, reason: &'static str) -> Option<Step> {
         let key @ (scope, location) = self.key();
         let finding = self.findings.get_mut(&key).expect("a repair has a finding");
-        finding.not_before = now.plus_ms(finding.backoff_ms);
+        finding.not_before = now.plus_ms(if reason == OTHER_GUESSES {
+            finding.backoff_ms.min(OTHER_HEALER_WAIT_MS)
+        } else {
+            finding.backoff_ms
+        });
         finding.backoff_ms = (finding.backoff_ms * 2).min(BACKOFF_MS.1);
         self.counters.failed += u64::from(scope == Scope::Block);
         if std::mem::replace(&mut finding.reason, reason) != reason && scope == Scope::Block {

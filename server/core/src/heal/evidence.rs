@@ -83,7 +83,7 @@ pub(super) enum Verdict {
 pub(super) const OFFLINE: &str = "a replica that may have the block is offline";
 pub(super) const UNSETTLED: &str = "the replicas may still differ in the block";
 pub(super) const NO_COPY: &str = "no other replica can supply the block";
-const OTHER_GUESSES: &str = "another replica must guess the block first";
+pub(super) const OTHER_GUESSES: &str = "another replica must guess the block first";
 
 /// What is known about a range of blocks. Blocks are numbered from its start.
 #[derive(Debug)]
@@ -241,6 +241,12 @@ impl Evidence {
         }
         let mut in_sync = self.peers.iter().filter(|peer| self.is_in_sync(peer));
         let is_offline = |peer: &Peer| peer.answer == Some(PeerAnswer::Offline);
+        let will_guess = |peer: &Peer| peer.has(nth, BlockState::ChecksumLost);
+        let reason = if in_sync.clone().any(will_guess) {
+            OTHER_GUESSES
+        } else {
+            NO_COPY
+        };
         match in_sync.find(|peer| is_offline(peer) || peer.may_supply(nth)) {
             Some(peer) if !has_waited => {
                 Verdict::Wait(if is_offline(peer) { OFFLINE } else { UNSETTLED })
@@ -248,7 +254,7 @@ impl Evidence {
             Some(_) | None => self
                 .copy_from(nth, |peer| self.is_in_sync(peer))
                 .or_else(|| self.copy_from(nth, |_| true))
-                .unwrap_or(Verdict::Wait(NO_COPY)),
+                .unwrap_or(Verdict::Wait(reason)),
         }
     }
 

@@ -467,6 +467,14 @@ fn a_lost_block_is_restored_once_an_in_sync_replica_has_it() {
 }
 
 #[test]
+fn a_lost_block_is_restored_within_a_minute_of_the_guess_of_another_replica() {
+    let mut it = Rig::new([(Lost, 0), (ChecksumLost, 10), (Lost, 0)]);
+    (0..10).for_each(|minute| assert_eq!(it.run(minute * 60_000), Nothing));
+    it.slices[1] = report((Proven, 10));
+    assert_eq!(it.run(600_000), Copied(1, Current));
+}
+
+#[test]
 fn a_finding_is_dropped_if_the_block_is_intact_freed_or_doubtful() {
     for (state, outcome) in [
         (Proven, Outcome::Intact),
