@@ -33,6 +33,8 @@ use volume::limits::UNREADABLE_WAIT_MS;
 
 /// The maximum number of bad blocks, and of windows, that are remembered per store. The next scrub finds the others.
 pub const FINDINGS_MAX: usize = 1024;
+/// The age at which an irreparable block may be evicted from a full list. A flatten has had time to record it as lost.
+const EVICTION_AGE_MS: u64 = 2 * UNREADABLE_WAIT_MS.1;
 /// How long healing waits after a host's read has found a corrupt block, because the host rewrites the block if it can.
 pub const LEFT_TO_HOST_MS: u64 = 10_000;
 /// The first and the longest delay before a failed repair is retried.
@@ -203,6 +205,9 @@ impl Healing {
             return false;
         }
         let (scope, location) = key;
+        if scope == Scope::Block && self.findings_of(location.store_index) >= FINDINGS_MAX {
+            self.evict_irreparable(now, location.store_index);
+        }
         let count = self
             .counts
             .entry((scope, location.store_index))
@@ -224,6 +229,29 @@ impl Healing {
         self.findings.insert(key, finding);
         self.refresh();
         true
+    }
+
+    /// Forgets the oldest block of a store that has long been irreparable, if there is one.
+    fn evict_irreparable(&mut self, now: Moment, store_index: usize) {
+        let in_repair = self.attempt.as_ref().map(|attempt| attempt.key);
+        let candidates = self.findings.iter().filter(|((scope, at), finding)| {
+            (*scope, at.store_index) == (Scope::Block, store_index)
+                && finding.has_no_source
+                && now >= finding.found_at.plus_ms(EVICTION_AGE_MS)
+                && in_repair != Some((*scope, *at))
+        });
+        let oldest = candidates.min_by_key(|(_, finding)| finding.found_at);
+        if let Some((&key, _)) = oldest {
+            self.forget(key);
+            self.counters.not_remembered += 1;
+        }
+    }
+
+    fn forget(&mut self, key: Key) {
+        let (scope, location) = key;
+        self.findings.remove(&key);
+        let count = self.counts.get_mut(&(scope, location.store_index));
+        *count.expect("it was counted") -= 1;
     }
 
     /// Returns the number of blocks of a store that are known to be corrupt.
@@ -520,10 +548,7 @@ impl Healing {
     }
 
     fn remove_finding(&mut self, now: Moment) -> Option<Step> {
-        let key @ (scope, location) = self.key();
-        self.findings.remove(&key);
-        let count = self.counts.get_mut(&(scope, location.store_index));
-        *count.expect("it was counted") -= 1;
+        self.forget(self.key());
         self.end_attempt(now)
     }
 

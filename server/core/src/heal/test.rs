@@ -579,3 +579,18 @@ fn a_block_is_irreparable_after_six_minutes_if_every_replica_has_answered() {
         assert_eq!(rig.healing.irreparable_blocks(ms(now_ms), 0), []);
     }
 }
+
+#[test]
+fn a_full_list_evicts_only_a_block_that_has_long_been_irreparable() {
+    let mut rig = Rig::new([(Corrupt, 10); 3]).degraded(0b011);
+    assert_eq!(rig.run(0), Nothing);
+    let it = &mut rig.healing;
+    let mut others = 1..FINDINGS_MAX as u64;
+    assert!(others.all(|nth| it.on_found(ms(0), 0, &rot(5 + nth), FoundBy::Scrub)));
+    let now = ms(EVICTION_AGE_MS);
+    assert!(!it.on_found(ms(EVICTION_AGE_MS - 1), 0, &rot(0), FoundBy::Scrub));
+    assert!(it.on_found(now, 0, &rot(0), FoundBy::Scrub));
+    assert!(!it.on_found(now, 0, &rot(1), FoundBy::Scrub));
+    assert_eq!(it.irreparable_blocks(now, 0), []);
+    assert_eq!(it.findings_of(0), FINDINGS_MAX);
+}
