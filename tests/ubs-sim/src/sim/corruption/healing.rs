@@ -13,6 +13,7 @@ use shardmap::units::{BlockRange, Blocks, Generation, Lba, Nsid, ReplicaId, Volu
 use storaged_core::heal::{Replica, Replicas};
 use storaged_shell::ReactorRequest;
 use store::Store;
+use store::hash::block_checksum;
 
 /// The virtual seconds within which all corruption must be healed: storaged's longest backoff after a failed repair,
 /// plus a scrub pass and the time left to hosts.
@@ -95,10 +96,16 @@ impl Sim {
             .flat_map(|generation| blocks.iter().map(move |block| (*block, generation)))
             .collect();
         for _ in 0..HEALED_S {
-            left.retain(|(block, generation)| self.needs_healing(id, *block, *generation));
-            if left.is_empty() {
-                return;
-            }
+            // A bad block without a source stays in the list, because a store may still guess it.
+            let volume = &self.metad.state.volumes[&id];
+            left.retain(|&(block, generation)| {
+                replicas_of(volume, block).any(|slice| self.has_bad_copy(slice, block, generation))
+            });
+            let first = left
+                .iter()
+                .position(|&(block, generation)| self.needs_healing(volume, block, generation));
+            let Some(first) = first else { return };
+            left.swap(0, first);
             self.run_for(1);
         }
         let (block, generation) = left[0];
@@ -114,12 +121,38 @@ impl Sim {
         self.fail(format!("block {block} of {generation} of {id} is not healed, although it has a good copy: {copies:?}"));
     }
 
-    fn needs_healing(&self, id: VolumeId, block: u64, generation: Generation) -> bool {
-        let volume = &self.metad.state.volumes[&id];
+    fn needs_healing(&self, volume: &Volume, block: u64, generation: Generation) -> bool {
         replicas_of(volume, block).any(|slice| {
             self.has_bad_copy(slice, block, generation)
                 && !self.inherits_lost_block(volume, slice, block, generation)
-        }) && self.has_heal_source(volume, block, generation)
+                && (self.has_heal_source(volume, block, generation)
+                    || self.can_take_guess(volume, slice, block, generation))
+        })
+    }
+
+    /// Returns whether a member serves a wrong guess that the checksum of a bad copy does not contradict.
+    fn can_take_guess(
+        &self,
+        volume: &Volume,
+        bad: (ReplicaId, Nsid),
+        block: u64,
+        generation: Generation,
+    ) -> bool {
+        let checksum_of = |(store, nsid): (ReplicaId, Nsid)| {
+            let known = |it: &Store| it.known_checksum(nsid, Lba(block), generation);
+            self.with_store(store.real_id(), known).flatten()
+        };
+        let mut members =
+            replicas_of(volume, block).filter(|(store, _)| volume.isr.contains(store));
+        members.any(|member| {
+            let Ok(Some(bytes)) = self.peek_bytes(member, block, generation) else {
+                return false;
+            };
+            let checksum = block_checksum(&bytes);
+            self.guesses.has_block(block, &bytes)
+                && checksum_of(member) == Some(checksum)
+                && checksum_of(bad).is_none_or(|expected| expected == checksum)
+        })
     }
 
     fn has_bad_copy(
