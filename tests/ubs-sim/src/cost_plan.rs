@@ -148,6 +148,16 @@ impl Scenario {
         (0..extents).map(|nth| nth * blocks / extents).collect()
     }
 
+    /// Returns whether the scenario needs the write log, against which snapshots are checked.
+    pub(crate) const fn takes_snapshots(self) -> bool {
+        matches!(
+            self,
+            Self::Crash(CrashScript::PendingSnapshot)
+                | Self::RollbackWithLoss
+                | Self::FlattenWithLoss
+        )
+    }
+
     /// Returns whether the stores scrub. The simulator's scrub is so frequent that it would distort measurements.
     pub(crate) const fn scrubs(self) -> bool {
         matches!(

@@ -341,7 +341,8 @@ impl Sim {
         for block in self.blocks_to_track(start..end) {
             self.oracle.write_issued(block, value, issued);
         }
-        if !self.faults_ended || self.backups_are_running() {
+        let is_scripted = self.plan.cost.is_some_and(|it| it.takes_snapshots());
+        if !self.faults_ended || self.backups_are_running() || is_scripted {
             let data = (value != 0).then_some(value);
             self.write_log.issued(id, data, (start, end), issued);
         }
