@@ -94,8 +94,9 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
                 ", so delete that snapshot and its clones if it stays unreadable"
             }
             Ok(_) => {
-                ", which is deleted but is retained while a clone or a resilver needs it; if it stays unreadable, \
-                 delete its clones and wait until the full replicas are in sync"
+                ", which is deleted but is retained while a clone, a resilver or the gateway needs it; if it stays \
+                 unreadable, delete its clones and wait until the full replicas are in sync, and if that does not \
+                 help, remove the S3 replica and add it again"
             }
             Err(_) => "", // the error of the upload is the one to report
         };

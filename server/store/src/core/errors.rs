@@ -31,7 +31,8 @@ pub enum StoreFault {
     /// A flatten could not copy a block of a parent: it is corrupt or lost, or the device failed to read or write it.
     #[error(
         "{nsid} cannot be flattened, because {block} is corrupt or could not be copied; the flatten continues when \
-         the block is repaired from another replica"
+         the block is repaired, or after 6 minutes if all replicas are online and none can read it; it records such \
+         blocks as lost, unless they are too many for the store"
     )]
     ParentUnreadable { nsid: Nsid, block: BadBlock },
     #[error("{nsid}: invalid slice description: {reason}")]
