@@ -137,6 +137,19 @@ impl Core {
             })
     }
 
+    /// Returns whether a block belongs to a pending snapshot, and the head no longer shows it. metad may have deleted
+    /// that snapshot, and no client then repairs the block after a crash. A mismatch is therefore reported only once the
+    /// snapshot is complete (rule I3).
+    pub(super) fn may_be_abandoned(&self, nsid: u32, lba: Lba, block: u64) -> bool {
+        self.location_of_block(nsid, lba, block).is_some_and(|at| {
+            let slice = &self.slices[&at.nsid.0];
+            let is_pending = slice.generations.snapshots().get(&at.generation.0) == Some(&true);
+            is_pending
+                && slice.check_writable(at.generation).is_ok()
+                && self.own_block(at.nsid, lba, Generation(0)) != Some(block)
+        })
+    }
+
     /// Returns whether the store accepts a block's content by itself, because no other replica can decide (rule I6).
     /// A replica that is out of sync counts too: it may have the good copy, and no resilver would compare that block.
     fn decides_alone(&self, id: CommandId, block: &VerifiedBlock) -> bool {
@@ -203,7 +216,9 @@ impl Core {
         for (block, lba) in blocks.iter().zip((lba.0..).map(Lba)) {
             if block.state == BlockState::Corrupt {
                 // The block may have been doubtful until a discard or an offload replaced it during this read.
-                if self.location_of_block(nsid, lba, block.number).is_some() {
+                if self.location_of_block(nsid, lba, block.number).is_some()
+                    && !self.may_be_abandoned(nsid, lba, block.number)
+                {
                     self.note_corrupt(nsid, block.number, block.read);
                 }
             } else if block.state == BlockState::Doubtful {

@@ -107,6 +107,11 @@ impl Core {
     ) {
         let nsid = self.active_mut(id).nsid;
         for (block, lba) in blocks.iter().zip(lba.0..) {
+            if block.state == BlockState::Corrupt
+                && self.may_be_abandoned(nsid, Lba(lba), block.number)
+            {
+                continue;
+            }
             if block.state == BlockState::Unreadable && self.slices[&nsid].spec.open_access {
                 self.suspect(nsid, Lba(lba), block.number, Suspicion::Unreadable, out);
             }

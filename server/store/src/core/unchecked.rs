@@ -291,6 +291,7 @@ impl Core {
                 continue;
             };
             match why {
+                Suspicion::Mismatch(_) if self.may_be_abandoned(nsid, lba, block) => continue,
                 Suspicion::Mismatch(checksum) => self.note_corrupt(nsid, block, checksum),
                 // With the old checksum, the healer could undo a flushed write.
                 Suspicion::Unreadable => self.set_checksum(block, UNKNOWN),

@@ -607,6 +607,27 @@ fn a_doubtful_block_that_newer_data_hides_does_not_become_corrupt() {
 }
 
 #[test]
+fn a_mismatch_that_only_a_pending_snapshot_shows_is_reported_when_that_is_complete() {
+    let mut world = world();
+    world.ok(1, write(0, 1, true));
+    world.ok(1, write(0, 1, true));
+    world.lose_power(|| false);
+    world.reopen();
+    world.open_session(1);
+    world.inspect(1, 0, 0, 1);
+    world.ok(1, Command::BeginGeneration(Generation(2)));
+    world.ok(1, write(0, 1, true));
+    world.ok(1, Command::Settle { all_in_sync: true });
+    assert!(scrub_pass(&mut world).iter().all(|cell| cell.bad == 0));
+    let counts = world.core.counts();
+    assert_eq!((counts.blocks_doubtful, counts.blocks_corrupt), (1, 0));
+    assert_eq!(world.to_heal, []);
+    world.ok(1, Command::CompleteGeneration(Generation(1)));
+    assert!(scrub_pass(&mut world).iter().any(|cell| cell.bad == 1));
+    assert_eq!(world.core.counts().blocks_corrupt, 1);
+}
+
+#[test]
 fn a_scrub_reads_every_cell_once_and_locates_corrupt_blocks() {
     let mut world = world();
     world.ok(1, write(0, 20, true));
