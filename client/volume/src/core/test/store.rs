@@ -312,7 +312,7 @@ impl FakeStore {
 
     fn open(&mut self, association: u64, epoch: Epoch) -> Result<Answer, Fault> {
         if self.awaits_first_offload() {
-            return Err(Fault::Transient);
+            return Err(Fault::NotRestoredYet);
         }
         if epoch < self.epoch {
             return Err(Fault::Fenced);
