@@ -405,6 +405,8 @@ pub struct StoreStatus {
     /// The store has delayed writes, and has not been fast for long enough since. It may be in any state, because the
     /// volume keeps a slow store that it needs.
     pub slow: bool,
+    /// The client has asked metad to remove this member, and no longer reads from it.
+    pub removal_requested: bool,
 }
 
 /// How the associations of one reactor are protected.

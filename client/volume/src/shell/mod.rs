@@ -536,6 +536,7 @@ impl Volumes {
                 dirty_blocks,
                 outstanding,
                 slow: core.is_slow(at),
+                removal_requested: core.is_removal_requested(at),
             };
             (entry.store(at), status)
         });

@@ -39,6 +39,7 @@ impl Volumes {
                 dirty_blocks: 0,
                 outstanding,
                 slow: false,
+                removal_requested: false,
             };
             (entry.store(at), status)
         });

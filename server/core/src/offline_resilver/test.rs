@@ -36,6 +36,7 @@ fn status(state: StoreState, moves: u64) -> VolumeStatus {
         dirty_blocks: 0,
         outstanding: 0,
         slow: false,
+        removal_requested: false,
     };
     let first = (ReplicaId(1), store(StoreState::InSync));
     let second = (ReplicaId(2), store(state));

@@ -24,6 +24,11 @@ impl super::Membership {
 }
 
 impl Replicator {
+    /// Returns whether metad may have removed a member, in a request that it has not answered yet (rule D3).
+    pub fn is_removal_requested(&self, at: Position) -> bool {
+        self.membership.isr.has(at) && !self.membership.read_set().has(at)
+    }
+
     /// Asks metad to remove the evicted members, as long as every shard keeps a connected member that has lost nothing
     /// and has answered since the failure. Model: `Propose`.
     pub(in crate::core) fn propose(&mut self, step: &mut Step) {

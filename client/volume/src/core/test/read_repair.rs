@@ -86,7 +86,10 @@ fn a_member_that_fails_the_repair_write_is_removed() {
     let (mut script, bad, good, after) = half_readable();
     let sent = script.answer(command_to(&after, good, is_read), copied());
     let ping = script.fault(command_to(&sent, bad, is_write), Fault::Medium);
+    assert!(!script.machine.is_removal_requested(at(bad)));
     let asked = script.answer_pings(ping);
+    assert!(script.machine.is_removal_requested(at(bad)));
+    assert!(!script.machine.is_removal_requested(at(good)));
     let (request, seq, isr) = (RequestId(0), MembershipSeq(0), members(&[good]));
     let drop = Effect::DropCopy(CopyId(0));
     assert_eq!(asked, [drop, Effect::AskMetad { request, seq, isr }]);
