@@ -219,7 +219,7 @@ impl Sim {
                 && status
                     .stores
                     .get(&store)
-                    .is_some_and(|it| it.state == StoreState::InSync)
+                    .is_some_and(|it| it.state == StoreState::InSync && !it.removal_requested)
         };
         if blocks
             .clone()
