@@ -459,8 +459,7 @@ impl Replicator {
             let has_enough = membership.has_enough(piece.replicas, &self.layout);
             if let HostOpKind::Read(_) | HostOpKind::Changes { .. } = what {
                 if has_enough {
-                    let fault = piece.advance_read(what, membership, s3_reads_max, replicas, step);
-                    request.fault = request.fault.or(fault);
+                    piece.advance_read(what, membership, s3_reads_max, replicas, step);
                 }
                 continue;
             }
@@ -470,6 +469,9 @@ impl Replicator {
             if has_enough {
                 piece.evaluate_write(what, &self.layout, membership, target, replicas, step);
             }
+        }
+        if request.is_read() {
+            request.fail_if_unreadable(membership, &self.layout);
         }
         if request.pieces.iter().all(|p| p.finished) {
             request.stage = Stage::Finished;

@@ -6,6 +6,7 @@
 
 use super::{HostIo, Piece, Request, Stage};
 use crate::core::event::presence_of;
+use crate::core::layout::Layout;
 use crate::core::membership::Membership;
 use crate::core::replicas::{Eviction, Replicas};
 use crate::core::{
@@ -44,19 +45,17 @@ impl Piece {
         s3_reads_max: u32,
         replicas: &mut Replicas,
         step: &mut Step,
-    ) -> Option<HostFault> {
+    ) {
         if self.finished || !self.sent.is_empty() {
-            return None;
+            return;
         }
         let readable = self.replicas.and(membership.read_set());
-        if !readable.is_empty() && self.failed.covers(readable) {
-            self.finished = true;
-            return Some(HostFault::Medium);
-        }
         let rotation = self.id.op.0;
         let at = replicas.choose_reader(readable, self.failed.or(self.restoring), rotation);
         let at = at.or_else(|| replicas.choose_reader(readable, self.failed, rotation));
-        let at = at.filter(|at| replicas[*at].accepts_read(s3_reads_max))?;
+        let Some(at) = at.filter(|at| replicas[*at].accepts_read(s3_reads_max)) else {
+            return;
+        };
         if self.restoring.has(at) {
             self.restoring = Members::EMPTY;
         }
@@ -72,11 +71,32 @@ impl Piece {
             }
         };
         replicas.send(at, Purpose::HostRead(self.id), what, step);
-        None
     }
 }
 
 impl Request {
+    /// Fails the read if every member has failed all its remaining pieces. No piece fails earlier, because a store that
+    /// joins meanwhile may have its blocks.
+    pub(super) fn fail_if_unreadable(&mut self, membership: &Membership, layout: &Layout) {
+        let is_unreadable = |it: &Piece| {
+            let readable = it.replicas.and(membership.read_set());
+            it.sent.is_empty()
+                && !readable.is_empty()
+                && it.failed.covers(readable)
+                && membership.has_enough(it.replicas, layout)
+        };
+        if self
+            .pieces
+            .iter()
+            .all(|it| it.finished || is_unreadable(it))
+        {
+            for piece in self.pieces.iter_mut().filter(|it| !it.finished) {
+                piece.finished = true;
+                self.fault = self.fault.or(Some(HostFault::Medium));
+            }
+        }
+    }
+
     /// Replaces each piece that no member can read by one piece for each block, because the members may have different
     /// bad blocks. The last member that had not failed may also have been removed.
     pub(super) fn split_unreadable(&mut self, membership: &Membership) {

@@ -1,7 +1,8 @@
 //! Tests of read repair.
 
 use super::script::{
-    Script, any, at, command_to, done, is_read, is_write, members, range, sends, write,
+    MS, Script, any, ask, at, command_to, config, done, grant, is_read, is_write, members, range,
+    sends, write,
 };
 use crate::core::{
     Answer, Command, CopyId, Effect, Event, Fault, HostOpKind, Members, Payload, RequestId,
@@ -64,6 +65,23 @@ fn blocks_that_one_member_cannot_read_are_rewritten_from_the_other() {
     };
     assert!(script.traced.contains(&repaired));
     assert_eq!(script.run(2, write_at(40)), [done(2)], "the lock is free");
+}
+
+#[test]
+fn a_store_that_joins_during_a_read_serves_the_part_that_has_failed() {
+    let mut script = Script::with(config(1), grant(2, 2)).attach();
+    script.lose(1, (0, 1), &[0]);
+    script.now += 60_000 * MS;
+    let opened = script.open(1);
+    assert_eq!(script.serve(opened), [ask(1, 1, &[0, 1])]);
+    let sent = script.host(1, HostOpKind::Read(range(1023, 2)));
+    let [(first, 0, _), (second, 0, _)] = sends(&sent)[..] else {
+        panic!("{sent:?}")
+    };
+    assert_eq!(script.fault(first, Fault::Medium), []);
+    let joined = script.committed(1, 2, &[0, 1]);
+    script.answer(command_to(&joined, 1, is_read), Answer::Done);
+    assert!(script.answer(second, Answer::Done).contains(&done(1)));
 }
 
 fn write_at(block: u64) -> HostOpKind {
