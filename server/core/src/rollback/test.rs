@@ -313,6 +313,7 @@ fn status(isr: &[u32]) -> VolumeStatus {
             dirty_blocks: 0,
             outstanding: 0,
             slow: false,
+            removal_requested: false,
         };
         (ReplicaId(id), status)
     };
