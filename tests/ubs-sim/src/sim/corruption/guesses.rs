@@ -57,7 +57,12 @@ impl Sim {
         if block_checksum(&content) != checksum {
             return; // the block was damaged after its inspection, or a newer cell of the generation hides it
         }
-        let is_wrong = self.is_damaged(copy);
+        let is_damaged = self.history_of(copy).is_damaged;
+        if is_damaged {
+            let accepted = &mut self.disk_mut(copy.bay).ledger.accepted;
+            accepted.insert((copy.offset_bytes, checksum));
+        }
+        let is_wrong = is_damaged && !self.guesses.has_block(lba.0, &content);
         let what = format!(
             "block {} of {generation} of {nsid} on server {}",
             lba.0, copy.bay

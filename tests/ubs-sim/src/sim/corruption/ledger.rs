@@ -8,9 +8,10 @@ use crate::stamp::HEAD;
 use control_state::Volume;
 use reactor::sim::PageHistory;
 use shardmap::units::{Generation, Lba, Nsid, ReplicaId, VolumeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use store::core::format::geometry::Geometry;
+use store::hash::block_checksum;
 use volume::{StoreState, VolumeStatus};
 
 /// The number of data blocks that one checksum block covers.
@@ -55,6 +56,8 @@ pub(crate) struct DiskLedger {
     pub(super) is_protected: bool,
     pub(super) settles: BTreeMap<Nsid, Settles>,
     pub(super) was_corrupted: bool,
+    /// The offsets and checksums of the damaged pages that the store has accepted.
+    pub(super) accepted: BTreeSet<(u64, u32)>,
 }
 
 impl DiskLedger {
@@ -105,12 +108,11 @@ impl Sim {
         self.disk(bay).ledger.was_corrupted || self.medium(bay).counters().torn_writes > 0
     }
 
-    /// Returns whether a copy is corrupt or torn, and no guess has accepted it.
+    /// Returns whether a copy is corrupt or torn, and its store has not accepted it.
     pub(crate) fn is_damaged(&self, copy: BlockCopy) -> bool {
-        self.history_of(copy).is_damaged
-            && !self
-                .guesses
-                .has_block(copy.block, &self.content(copy.bay, copy.offset_bytes))
+        let accepted = &self.disk(copy.bay).ledger.accepted;
+        let checksum = || block_checksum(&self.content(copy.bay, copy.offset_bytes));
+        self.history_of(copy).is_damaged && !accepted.contains(&(copy.offset_bytes, checksum()))
     }
 
     pub(super) fn is_settled(&self, copy: BlockCopy) -> bool {
