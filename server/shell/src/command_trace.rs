@@ -1,8 +1,8 @@
 //! Records the commands that stores execute, for the simulator and its checks against the TLA+ models.
 
-use shardmap::units::{BlockRange, Epoch, Nsid};
+use shardmap::units::{BlockRange, Epoch, Lba, Nsid};
 use std::collections::BTreeMap;
-use store::{AcceptedBlock, StoreOp, StoreRequest};
+use store::{AcceptedBlock, StoreFault, StoreOp, StoreRequest};
 
 /// A command that a store has executed, and whose reply is about to be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +27,10 @@ pub enum StoreAction {
     Settled,
     /// A block got a checksum without a write. The client, the healer or the store itself has decided that.
     Accepted(AcceptedBlock),
+    /// A command has failed, because this block is bad.
+    FailedRead(Lba),
+    /// A command has failed, because an instant restore has not fetched its blocks in time.
+    NotRestored,
 }
 
 impl StoreAction {
@@ -68,8 +72,27 @@ impl CommandTrace {
         }
     }
 
-    /// Ends a request, and returns its record if it succeeded.
-    pub(crate) fn end(&mut self, id: u64, succeeded: bool) -> Option<ExecutedCommand> {
-        self.0.remove(&id).filter(|_| succeeded)
+    /// Ends a request. Returns its record if it succeeded, or if it failed because a block cannot be served.
+    pub(crate) fn end(&mut self, id: u64, fault: Option<&StoreFault>) -> Option<ExecutedCommand> {
+        let executed = self.0.remove(&id);
+        let Some(fault) = fault else {
+            return executed;
+        };
+        let (nsid, action) = if let StoreFault::Corrupt { nsid, lba, .. }
+        | StoreFault::Doubtful { nsid, lba }
+        | StoreFault::Lost { nsid, lba }
+        | StoreFault::ChecksumLost { nsid, lba } = *fault
+        {
+            (nsid, StoreAction::FailedRead(lba))
+        } else if let StoreFault::NotRestoredYet { nsid, .. } = *fault {
+            (nsid, StoreAction::NotRestored)
+        } else {
+            return None;
+        };
+        Some(ExecutedCommand {
+            nsid,
+            association: 0,
+            action,
+        })
     }
 }

@@ -115,7 +115,7 @@ impl Slices {
         let pending = pending.expect("a store answers each request once");
         let growth = growth_of(&result);
         let trace = self.trace.as_mut();
-        let executed = trace.and_then(|trace| trace.end(id, result.is_ok()));
+        let executed = trace.and_then(|trace| trace.end(id, result.as_ref().err()));
         self.answer_or_read_through(io, index, id, pending, result);
         let grown = growth.map(|growth| self.on_grown(index, growth));
         grown.or(executed.map(AppEvent::Executed))

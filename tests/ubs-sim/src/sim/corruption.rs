@@ -8,12 +8,14 @@ mod guesses;
 mod healing;
 mod ledger;
 mod metadata;
+mod store_answers;
 mod upgrade;
 
 pub(crate) use self::accepted_damage::Guesses;
 pub(crate) use self::ledger::{BlockCopy, DiskLedger};
 pub(crate) use self::metadata::Area;
 
+use self::store_answers::StoreAnswers;
 use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
@@ -38,6 +40,7 @@ pub(crate) struct Corruption {
     newest: BTreeMap<usize, u64>,
     /// Every store has gained the protection of an upgrade during the run.
     is_upgrade_complete: bool,
+    pub(crate) answers: StoreAnswers,
 }
 
 impl Corruption {
@@ -46,6 +49,7 @@ impl Corruption {
             prng: Prng::new(seed ^ CORRUPTION_SALT),
             newest: BTreeMap::new(),
             is_upgrade_complete: false,
+            answers: StoreAnswers::default(),
         }
     }
 

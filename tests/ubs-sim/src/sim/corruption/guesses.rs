@@ -15,7 +15,7 @@ use store::{AcceptedBlock, BadBlock};
 const VOTE_NS: u64 = 30 * SECOND_NS;
 
 impl Sim {
-    /// Follows the commands that settle and accept blocks.
+    /// Follows the commands that settle and accept blocks, and the reads that fail.
     pub(crate) fn check_command(&mut self, command: &ExecutedCommand) {
         let (nsid, now_ns) = (command.nsid, self.world.now_ns());
         let store = self.metad.state.slices.get(&nsid).map(|it| it.store);
@@ -24,7 +24,12 @@ impl Sim {
         };
         let settles = self.disk_mut(bay).ledger.settles.entry(nsid).or_default();
         match command.action {
-            StoreAction::Opened(_) => settles.on_opened(now_ns),
+            StoreAction::Opened(_) => {
+                settles.on_opened(now_ns);
+                self.corruption.answers.on_opened(nsid, now_ns);
+            }
+            StoreAction::FailedRead(lba) => self.on_failed_read(nsid, lba.0),
+            StoreAction::NotRestored => self.corruption.answers.on_not_restored(nsid, now_ns),
             StoreAction::Settled => settles.on_settled(now_ns),
             StoreAction::Accepted(block) => self.check_accepted(block),
             StoreAction::Wrote(_)

@@ -186,7 +186,7 @@ impl Sim {
     }
 
     /// Returns whether a member has had no reason to fail a read of a block of the head since `since_ns`.
-    pub(crate) fn can_serve(
+    fn can_serve(
         &self,
         volume: &Volume,
         slice @ (store, nsid): (ReplicaId, Nsid),
@@ -196,11 +196,32 @@ impl Sim {
         let is_hole = self.with_store(store.real_id(), |it| {
             matches!(it.device_offset(nsid, Lba(block), HEAD), Ok(None))
         });
-        if is_hole == Some(true) {
+        if self.corruption.answers.was_bad_since(nsid, block, since_ns) {
+            false
+        } else if is_hole == Some(true) {
             self.is_sound_member(volume, slice, since_ns)
         } else {
             self.good_copy(volume, slice, (block, HEAD), since_ns)
                 .is_some()
+        }
+    }
+
+    /// Records a block that a store has refused to serve, if its copy in the head is really bad.
+    pub(super) fn on_failed_read(&mut self, nsid: Nsid, block: u64) {
+        let record = &self.metad.state.slices[&nsid];
+        let (slice, volume) = (
+            (record.store, nsid),
+            self.metad.state.volumes.get(&record.volume),
+        );
+        let Some((volume, copy)) = volume.zip(self.copy_of(slice, block, HEAD)) else {
+            return;
+        };
+        if self.is_damaged(copy)
+            || self.may_lack_checksum(copy)
+            || self.has_failed_in_chain(volume, slice, block, HEAD) == Ok(true)
+        {
+            let now_ns = self.world.now_ns();
+            self.corruption.answers.on_bad_block(nsid, block, now_ns);
         }
     }
 

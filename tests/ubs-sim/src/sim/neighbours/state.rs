@@ -2,8 +2,8 @@
 //! its blocks, its size, the host that serves it, and its requests in flight.
 
 use crate::sim::workload::InFlight;
-use shardmap::units::VolumeId;
-use std::collections::BTreeMap;
+use shardmap::units::{MembershipSeq, ReplicaId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
 use ubs_verify::Oracle;
 
 /// The number of blocks in use at the start and at the end of a neighbour.
@@ -37,15 +37,11 @@ pub(super) struct Neighbour {
     pub(super) split_reads: BTreeMap<u64, SplitRead>,
 }
 
-/// A read whose parts lock their blocks separately, so that a write can replace a bad block before the last part ends.
+/// The client's membership at the start of a read whose parts are separate requests.
 #[derive(Debug)]
 pub(super) struct SplitRead {
-    /// The blocks of which some copy was bad when the read was issued.
-    pub(super) bad_blocks: Vec<u64>,
-    /// The number of injected faults and torn writes at that time.
-    pub(super) faults: u64,
-    /// The writes, zeroes and discards that have been in flight since.
-    pub(super) writes: Vec<InFlight>,
+    pub(super) seq: MembershipSeq,
+    pub(super) isr: BTreeSet<ReplicaId>,
 }
 
 impl Neighbour {

@@ -379,7 +379,11 @@ impl Sim {
             StoreAction::Wrote(range) if shard.trace.covers_block(Some(range)) => {
                 self.shard_wrote(to)
             }
-            StoreAction::Wrote(_) | StoreAction::Settled | StoreAction::Accepted(_) => {}
+            StoreAction::Wrote(_)
+            | StoreAction::Settled
+            | StoreAction::Accepted(_)
+            | StoreAction::FailedRead(_)
+            | StoreAction::NotRestored => {}
             StoreAction::Flushed => shard.flushed(to),
             StoreAction::Stamped => shard.log_store("stamp", epoch, store),
             StoreAction::Completed => shard.log_store("complete", epoch, store),
