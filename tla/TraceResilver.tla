@@ -100,6 +100,15 @@ ReopenOfOthers(s) ==
   /\ cl' = [cl EXCEPT !.inc[s] = d[s].inc, !.sus = @ \cup {s}]
   /\ UNCHANGED <<d, w, cp, rs, g>>
 
+\* The block was unflushed but settled, so the store has kept it and the client does not copy it (rule P3).
+ReopenSettled(s) ==
+  /\ cl.up /\ s \in Seated \ se /\ cl.inc[s] \notin {0, d[s].inc} /\ cl.unf[s] # {}
+  /\ d[s].blank \/ Reads(Cont(d[s].v[B])) = Reads(Cont(cl.cur[B]))
+  /\ se' = se \cup {s}
+  /\ cl' = [cl EXCEPT !.inc[s] = d[s].inc, !.unf[s] = {}, !.wit = IF s \in cl.bits THEN @ \ {s} ELSE @,
+                      !.sus = IF s \in Counts THEN @ \cup {s} ELSE @]
+  /\ UNCHANGED <<d, w, cp, rs, g>>
+
 Nothing == UNCHANGED vars
 
 \* A member has restarted without the client's knowledge. When the client learns of it, it aborts
@@ -135,7 +144,8 @@ Step ==
                             /\ \/ (~cl.up /\ Nothing) \/ AckFlush \/ AckFlushDuringCopy
                                \/ (g.leg[B] = {n \in g.leg[B] : n >= cl.cur[B]} /\ Nothing)
     [] Ev.a = "read"     -> cl.up /\ Reads(Cont(cl.cur[B])) = Ev.v /\ Nothing /\ Told(owed)
-    [] Ev.a = "open"     -> /\ (Reopen(Ev.s) /\ (Ev.s \in cl'.sus) = Ev.sus) \/ (Ev.sus /\ ReopenOfOthers(Ev.s))
+    [] Ev.a = "open"     -> /\ \/ (Reopen(Ev.s) \/ ReopenSettled(Ev.s)) /\ (Ev.s \in cl'.sus) = Ev.sus
+                               \/ Ev.sus /\ ReopenOfOthers(Ev.s)
                             /\ Told(owed)
     [] Ev.a = "break"    -> (IF Ev.s \in se THEN ConnBreak(Ev.s) ELSE Nothing) /\ Told(owed)
     [] Ev.a = "propose"  -> (Propose(cl.isr \ Ev.m) \/ ProposeConnected(cl.isr \ Ev.m)) /\ Told(owed)

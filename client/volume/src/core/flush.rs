@@ -21,6 +21,8 @@ pub(super) struct ReplicaFlushes {
     completed: BlockSet,
     /// Blocks of completed writes that the running flush covers.
     covering: BlockSet,
+    /// The blocks include those of the previous client. They are not among this client's unsettled blocks.
+    has_inherited: bool,
     running: bool,
     /// The requests that the running flush serves.
     waiters: Vec<FlushId>,
@@ -44,6 +46,11 @@ impl ReplicaFlushes {
     /// Records a marked region as unflushed, because the previous client may have written to it.
     pub(super) fn inherit(&mut self, region: RegionIndex, size_blocks: u64) {
         self.completed.insert_region(region, size_blocks);
+        self.has_inherited = true;
+    }
+
+    pub(super) fn has_inherited(&self) -> bool {
+        self.has_inherited
     }
 
     /// Returns the blocks that the store would lose in a crash.
@@ -88,7 +95,7 @@ impl ReplicaFlushes {
     /// unflushed.
     fn end(&mut self) -> Vec<FlushId> {
         assert!(self.running, "no flush was running");
-        self.running = false;
+        (self.running, self.has_inherited) = (false, false);
         self.covering.clear();
         if !enabled(Mechanism::FlushCredit) {
             self.completed.clear();

@@ -122,7 +122,7 @@ impl Replicator {
         let was = replica.incarnation.replace(incarnation);
         if was != Some(incarnation) {
             replica.unsettled.on_restart();
-            let lost = replica.flushes.take_lost();
+            let mut lost = replica.flushes.take_lost();
             let lost_some = replica.inherited || !lost.is_empty();
             let suspected = in_sync && enabled(Mechanism::Incarnation);
             if suspected && lost_some {
@@ -132,6 +132,9 @@ impl Replicator {
                     was: was.unwrap_or_default(),
                     now: incarnation,
                 });
+            }
+            if replica.status.tracks_blocks && !replica.flushes.has_inherited() {
+                lost.intersect(&replica.unsettled.at_restart); // settled writes are durable (rule P2)
             }
             if suspected || !in_sync && enabled(Mechanism::RecopyLostWrites) {
                 replica.missed.on_cache_lost(&lost);

@@ -172,6 +172,18 @@ fn a_server_that_lost_its_cache_also_receives_its_flushed_but_unsettled_blocks()
 }
 
 #[test]
+fn a_server_that_lost_its_cache_does_not_receive_its_settled_but_unflushed_blocks() {
+    let mut cluster = Cluster::filled(2);
+    cluster.submit(write(5, false), NEW);
+    cluster.pass_ms(1_000);
+    cluster.submit(write(9, false), NEW);
+    cluster.pass_ms(1_000);
+    cluster.crash_and_start(&[1]);
+    cluster.assert_recovers(5, NEW);
+    assert_eq!(cluster.copied(1), [9]);
+}
+
+#[test]
 fn a_reboot_while_the_volume_moves_copies_only_the_missed_blocks() {
     let mut cluster = Cluster::filled(3);
     for missed in [[5, 1030], [7, 2050]] {

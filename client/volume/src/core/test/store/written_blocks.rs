@@ -61,6 +61,7 @@ impl FakeStore {
         if all_in_sync {
             sets.settled.clear();
         }
+        self.flush_cells(|cell| settled.intersects(one_block(cell.0)));
         self.journal(|cell| settled.intersects(one_block(cell.0)));
         self.checksums.end_unchecked();
         Answer::Done
