@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::ops::Range;
 use store::Store;
 use store::core::format::geometry::{ALL_SUPERBLOCK_OFFSETS, Geometry, JOURNAL_OFFSET, Segment};
+use store::core::format::journal::{RecordCopy, claimed_bytes, decode};
 use store::core::format::open_history::OPEN_HISTORY_OFFSETS;
 use store::core::format::page::PAGE_BYTES;
 use store::core::format::parity::{PARITY_BYTES, PARITY_OFFSETS};
@@ -154,6 +155,24 @@ impl Sim {
         pages.chain(parity_blocks()).collect()
     }
 
+    /// Locates the other copy of a journal record, if a page belongs to a valid copy. It ignores the end of the ring.
+    fn other_record_copy(&self, bay: Bay, offset_bytes: u64) -> Option<Range<u64>> {
+        let store = self.disk(bay).uuid.into_bytes();
+        (0..u64::from(RECORD_BYTES_MAX) / BLOCK).find_map(|blocks_back| {
+            let start = offset_bytes - blocks_back * BLOCK;
+            let len_bytes = claimed_bytes(&self.content(bay, start), store)?;
+            let mut bytes = vec![0; len_bytes as usize];
+            self.medium(bay).peek(start, &mut bytes);
+            let len_bytes = u64::from(len_bytes);
+            let other = match decode(&bytes, store).ok()?.0.copy {
+                RecordCopy::Only => return None,
+                RecordCopy::First => start + len_bytes,
+                RecordCopy::Second => start - len_bytes,
+            };
+            (offset_bytes < start + len_bytes).then_some(other..other + len_bytes)
+        })
+    }
+
     /// Returns whether a page holds metadata whose redundancy an earlier corruption has used up.
     pub(super) fn is_last_copy(&self, bay: Bay, area: Area, offset_bytes: u64) -> bool {
         let medium = self.medium(bay);
@@ -167,7 +186,7 @@ impl Sim {
                 let copies = all.find(|copies| copies.contains(&offset_bytes));
                 copies.map_or_else(|| vec![offset_bytes ^ TABLE_MIRROR_BYTES], Vec::from)
             }
-            // Both copies of a record are in one write, unless they wrap around the ring.
+            // Both copies of a record are in one write, unless they wrap around the ring or an open has repaired one.
             Area::Journal => {
                 let written_ns = medium.history(offset_bytes).written_ns;
                 let wrap = |at: u64| (at - range.start).min(range.end - at);
@@ -176,7 +195,13 @@ impl Sim {
                 let pages = medium
                     .histories(range.clone())
                     .filter(|(at, it)| it.written_ns == written_ns || may_wrap(*at));
-                pages.map(|(at, _)| at).collect()
+                let other = self
+                    .other_record_copy(bay, offset_bytes)
+                    .unwrap_or_default();
+                pages
+                    .map(|(at, _)| at)
+                    .chain(other.step_by(BLOCK_BYTES as usize))
+                    .collect()
             }
             Area::Directory => in_other_half(&range, offset_bytes, BLOCK),
             Area::Pages => in_other_half(&range, offset_bytes, PAGE_BYTES.into()),
