@@ -239,8 +239,8 @@ Open(s) ==
      /\ rep' = [rep EXCEPT ![s] = [r EXCEPT !.open = TRUE, !.opened = TRUE, !.crashed = FALSE, !.reopened = FALSE,
                                             !.unflushed = @ \ lost, !.current = IF r.crashed THEN {} ELSE @,
                                             !.suspect = suspect, !.barrier = Writing,
-                                            !.maybeLost = @ \cup (lost \cap r.peerFor),
-                                            !.missed = IF trusted THEN @ ELSE @ \cup lost \cup doubtful]]
+                                            !.maybeLost = @ \cup (lost \cap r.current \cap r.peerFor),
+                                            !.missed = IF trusted THEN @ ELSE @ \cup (lost \cap r.current) \cup doubtful]]
      /\ cl' = IF trusted THEN [cl EXCEPT !.todo = @ \cup doubtful] ELSE cl
      /\ UNCHANGED <<isr, op, host, used>>
 
