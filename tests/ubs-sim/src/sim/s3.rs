@@ -32,7 +32,7 @@ use crate::sim::security::FIRST_SECURE_SEED;
 use crate::sim::task::{S3Task, Task};
 use control_state::{AdminState, Command, Domain, NewVolume, Reply, Volume};
 use reactor::sim::{Prng, SimWorld};
-use shardmap::map::Layout;
+use shardmap::map::{Layout, SLOTS_MAX};
 use shardmap::units::{Nsid, ReplicaId, VolumeId};
 use store::{PrepareOptions, Store};
 use uuid::Uuid;
@@ -47,6 +47,8 @@ const SMALL_GATEWAY_ONE_IN: u64 = 5;
 /// The smallest device that a store accepts. A large journal leaves only `SMALL_DATA_MIB` of it for data.
 const SMALL_DEVICE_BYTES: u64 = 32 << 20;
 const SMALL_DATA_MIB: (u64, u64) = (3, 6);
+/// metad refuses an S3 replica unless each position has slots for a full slice, an S3 slice and a replacement.
+const STRIDE_MAX: u16 = SLOTS_MAX / 3;
 
 /// Lists the seeds with S3 replicas, from `FIRST_S3_SEED + first` on.
 pub(crate) fn s3_seeds(first: u64) -> impl Iterator<Item = u64> {
@@ -80,7 +82,7 @@ impl S3Plan {
         let small_gateway_mib = is_small.then(|| prng.within(SMALL_DATA_MIB.0, SMALL_DATA_MIB.1));
         plan.replicas = if !is_small && prng.chance(1, 4) { 2 } else { 1 };
         plan.options.min_in_sync = plan.options.min_in_sync.min(plan.replicas);
-        plan.stride = plan.stride.max(plan.replicas.into());
+        plan.stride = plan.stride.clamp(plan.replicas.into(), STRIDE_MAX);
         if !plan.stride.is_multiple_of(plan.replicas.into()) {
             plan.layout = Layout::Ring;
         }
