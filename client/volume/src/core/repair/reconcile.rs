@@ -356,7 +356,9 @@ impl Replicator {
     fn start_wanted_votes(&mut self, range: BlockRange, step: &mut Step) {
         let reconcile = &mut self.reconcile;
         reconcile.todo.merge(&reconcile.postponed.take(range));
-        if !reconcile.may_wait(step.now) {
+        let awaits_device =
+            self.snapshots.draining().is_some() && reconcile.device_wait_end(step.now).is_some();
+        if !reconcile.may_wait(step.now) && !awaits_device {
             reconcile.todo.merge(&reconcile.deferred.take(range));
         }
         while self.reconcile.running(true).count() < VOTES_MAX {

@@ -238,6 +238,21 @@ fn the_only_good_copy_survives_an_outage_of_its_disk() {
     }
 }
 
+#[test]
+fn an_unreadable_block_of_a_pending_snapshot_does_not_fail_reads_of_newer_data() {
+    let mut cluster = damaged(make_unreadable);
+    cluster.pass_ms(2 * GUESS_WAIT_MS);
+    cluster.snapshot();
+    cluster.write(5, NEWER);
+    (0..2).for_each(|store| make_unreadable(&mut cluster, store));
+    let read = cluster.begin_read(5);
+    cluster.pass_ms(GUESS_WAIT_MS);
+    assert_eq!(cluster.result(read), None);
+    (0..2).for_each(|store| cluster.stores[store].unreadable.clear());
+    cluster.pass_ms(10_000);
+    assert_eq!(cluster.result(read), Some(Ok(NEWER)));
+}
+
 /// Answers that a store has no space to record the block as lost.
 #[track_caller]
 fn refuse(cluster: &mut Cluster, store: usize) {

@@ -30,6 +30,8 @@ pub(super) struct Voters {
     pub(super) is_needed: bool,
     /// A snapshot waits, or a resilver has waited long enough. Unlike a request, it must not fail because of one block.
     pub(super) must_finish: bool,
+    /// A snapshot is pending, so discards and reads of newer data wait for the vote too. They must not fail.
+    pub(super) is_draining: bool,
 }
 
 /// The crash peers for one doubtful block (rule I5).
@@ -230,7 +232,10 @@ impl Ballot {
         } else if !unreadable.is_empty() && voters.may_wait {
             Fallback::Defer(Members::EMPTY)
         } else if may_recover && voters.device_wait_end.is_some() {
-            Fallback::FailReads
+            match voters.is_draining {
+                true => Fallback::Defer(Members::EMPTY),
+                false => Fallback::FailReads,
+            }
         } else if unreadable.is_empty() && !unasked.is_empty() {
             Fallback::Ask(unasked)
         } else if !can_be_healed(kept) && !voters.missing.is_empty() && voters.may_wait {

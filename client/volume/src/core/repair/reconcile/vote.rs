@@ -479,6 +479,7 @@ impl Replicator {
             device_wait_end: self.reconcile.device_wait_end(self.now),
             is_needed: vote.is_wanted || self.are_all_blocks_needed(),
             must_finish: self.are_all_blocks_needed(),
+            is_draining: self.snapshots.draining().is_some(),
         }
     }
 
