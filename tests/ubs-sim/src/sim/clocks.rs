@@ -61,7 +61,23 @@ impl Sim {
             for node in nodes {
                 self.world.jump_clock(node, by_ns);
             }
+            if let Party::Host(host) = party {
+                let now_ns = self.world.now_ns();
+                self.hosts[host].clock_jumps_ns.push((now_ns, by_ns));
+            }
         }
         self.schedule_clock_jump();
+    }
+
+    /// Returns how far a host's clock has advanced since a moment of the world's time.
+    pub(crate) fn elapsed_on_host_ns(&self, host: usize, since_ns: u64) -> u64 {
+        let host = &self.hosts[host];
+        let jumps = host
+            .clock_jumps_ns
+            .iter()
+            .filter(|(at_ns, _)| *at_ns >= since_ns);
+        let elapsed_ns =
+            self.world.now_ns() - since_ns + jumps.map(|(_, by_ns)| by_ns).sum::<u64>();
+        elapsed_ns + elapsed_ns.div_ceil(1_000_000) * u64::from(host.fast_ppm)
     }
 }

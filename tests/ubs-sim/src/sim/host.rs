@@ -110,6 +110,10 @@ pub(crate) struct Host {
     pub(crate) reactor_seed: u64,
     pub(crate) uuid: Uuid,
     pub(crate) boot_id: u32,
+    /// How much faster than the world's clock the running process's clock is.
+    pub(crate) fast_ppm: u32,
+    /// The time and the length of each jump of that clock.
+    pub(crate) clock_jumps_ns: Vec<(u64, u64)>,
     /// The reactors of the running clientd. There are none while it is down.
     pub(crate) reactors: Vec<Rc<RefCell<Client>>>,
     pub(crate) id: Option<HostId>,
@@ -274,6 +278,7 @@ impl Sim {
         self.reset_credentials(Party::Host(index), &nodes);
         let host = &mut self.hosts[index];
         host.boot_id += 1;
+        (host.fast_ppm, host.clock_jumps_ns) = (fast_ppm, Vec::new());
         let reactors = host.draw_reactor_count();
         (host.update_due, host.seen_index, host.id) = (false, 0, None);
         let left_behind = host.device.iter().map(|_| VOLUME);

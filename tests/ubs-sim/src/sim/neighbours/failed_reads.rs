@@ -53,9 +53,10 @@ impl Sim {
         let is_voting = status
             .as_ref()
             .is_some_and(|it| it.regions_to_reconcile > 0);
+        let waited_ns = self.elapsed_on_host_ns(served.host, read.issued_ns);
         let explains_error =
-            |block| self.has_restore_timed_out(id, block, read.issued_ns, is_voting);
-        if !blocks.clone().any(explains_error) {
+            |block| self.has_waited_for_restore(id, block, read.issued_ns, is_voting);
+        if waited_ns < RESTORE_TIMEOUT_MS * 1_000_000 || !blocks.clone().any(explains_error) {
             self.check_failed_read(id, status, blocks, read.issued_ns);
         }
     }
@@ -82,8 +83,8 @@ impl Sim {
         }
     }
 
-    /// Returns whether a read has waited as long as it may for a restore: of this block, or of those that a vote needs.
-    fn has_restore_timed_out(
+    /// Returns whether a read has waited for a restore: of this block, or of those that a vote needs.
+    fn has_waited_for_restore(
         &self,
         id: VolumeId,
         block: u64,
@@ -104,9 +105,8 @@ impl Sim {
                 self.medium(it.bay).history(it.offset_bytes).written_ns >= issued_ns
             })
         };
-        self.world.now_ns() - issued_ns >= RESTORE_TIMEOUT_MS * 1_000_000
-            && replicas_of(volume, block)
-                .filter(was_restoring)
-                .any(|slice| is_voting || lacked_block(slice))
+        replicas_of(volume, block)
+            .filter(was_restoring)
+            .any(|slice| is_voting || lacked_block(slice))
     }
 }
