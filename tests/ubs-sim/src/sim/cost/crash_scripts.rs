@@ -15,7 +15,7 @@ use crate::stamp::HEAD;
 
 /// What happens to the client when all servers lose power.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ClientFate {
+enum ClientOutcome {
     Crashes,
     Survives,
     /// It survives, and another client follows it while only one server is back.
@@ -33,8 +33,8 @@ impl Sim {
             CrashScript::SecondCrash => self.crash_during_recovery(block),
             CrashScript::PendingSnapshot => self.crash_with_pending_snapshot(block),
             CrashScript::BootOneByOne => {
-                for fate in [ClientFate::IsReplaced, ClientFate::Crashes] {
-                    self.boot_one_by_one(bay, block, fate)?;
+                for outcome in [ClientOutcome::IsReplaced, ClientOutcome::Crashes] {
+                    self.boot_one_by_one(bay, block, outcome)?;
                     self.require_recovery(0)?;
                     self.run_for(SETTLED_S);
                 }
@@ -97,7 +97,7 @@ impl Sim {
     /// Rule Q4: the corrupt block is the last write, so no copy is proven. Two peers outvote it, but one cannot.
     fn boot_beside_unproven_peers(&mut self, first: Bay, block: u64) -> Option<()> {
         let has_one_peer = self.other_members(first).len() == 1;
-        self.boot_one_by_one(first, block, ClientFate::Survives)?;
+        self.boot_one_by_one(first, block, ClientOutcome::Survives)?;
         self.wait_until_in_sync()?;
         self.wait_until("the read ends", |sim| sim.hosts[0].ops.is_empty())?;
         // The peer's checksum can ride with an unrelated record (rule J1), and then there is no guess.
@@ -112,18 +112,18 @@ impl Sim {
     }
 
     /// Rules I5 and Q3: the first server to boot has a corrupt block, which the application reads.
-    fn boot_one_by_one(&mut self, first: Bay, block: u64, fate: ClientFate) -> Option<()> {
+    fn boot_one_by_one(&mut self, first: Bay, block: u64, outcome: ClientOutcome) -> Option<()> {
         let copy = self.copy_on(first, block);
         let is_long_outage = self.fault_prng.chance(1, 3);
         // A surviving client votes only on unsettled blocks. A new one votes on their whole regions.
-        let written = if fate == ClientFate::Survives {
+        let written = if outcome == ClientOutcome::Survives {
             block
         } else {
             block ^ 1
         };
         let unaffected = [(block + 2, block + 3)];
         self.fill(written..written + 1)?;
-        if fate == ClientFate::Crashes {
+        if outcome == ClientOutcome::Crashes {
             self.cut_all_power();
         } else {
             self.log_fault(format_args!("all servers: power cut"));
@@ -131,7 +131,7 @@ impl Sim {
         }
         self.corrupt_page(first, Area::Data, copy.offset_bytes);
         self.boot_server(first.server);
-        if fate == ClientFate::IsReplaced {
+        if outcome == ClientOutcome::IsReplaced {
             self.wait_until("one member is left", |sim| sim.disks_in_sync() == [first])?;
             self.run_requests(Kind::Read, &unaffected)?;
             let loses_power = self.fault_prng.chance(1, 2);
