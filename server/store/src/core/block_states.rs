@@ -152,15 +152,19 @@ impl Core {
 
     /// Returns whether the store accepts a block's content by itself, because no other replica can decide (rule I6).
     /// A replica that is out of sync counts too: it may have the good copy, and no resilver would compare that block.
-    fn decides_alone(&self, id: CommandId, block: &VerifiedBlock) -> bool {
+    /// So do the replicas of a parent from which the block is inherited, because it may have more than its clone.
+    fn decides_alone(&self, id: CommandId, lba: Lba, block: &VerifiedBlock) -> bool {
         let active = self.active[id.0 as usize].as_ref().expect("admitted");
-        let slice = &self.slices[&active.nsid];
+        let owner = self.location_of_block(active.nsid, lba, block.number);
         let may_accept = !matches!(&active.kind, Kind::Read { purpose, .. } if !matches!(purpose, Purpose::Host | Purpose::Compare));
         let awaits_client = self.is_block_unchecked(active.nsid, block.number);
-        may_accept
-            && !slice.incomplete
-            && (slice.spec.open_access
-                || !awaits_client && is_unreplicated(slice.spec.shape, &slice.stamp))
+        let is_alone = |nsid: u32| {
+            let slice = &self.slices[&nsid];
+            !slice.incomplete
+                && (slice.spec.open_access
+                    || !awaits_client && is_unreplicated(slice.spec.shape, &slice.stamp))
+        };
+        may_accept && is_alone(active.nsid) && owner.is_none_or(|it| is_alone(it.nsid.0))
     }
 
     /// Accepts the blocks of a read on which the store decides alone. Returns false if the read must first wait for its
@@ -175,7 +179,7 @@ impl Core {
         let (nsid, durable) = (self.active_mut(id).nsid, check.guessed);
         for (block, nth) in blocks.iter_mut().zip(0..) {
             let lba = Lba(lba.0 + nth);
-            if !block.state.needs_confirm() || !self.decides_alone(id, block) {
+            if !block.state.needs_confirm() || !self.decides_alone(id, lba, block) {
                 continue;
             }
             if durable >> nth & 1 == 1 {

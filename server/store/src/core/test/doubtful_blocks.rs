@@ -2,7 +2,9 @@
 
 use super::checksums::{corrupt_block, scrub_pass, snapshot, unmark, until_copying, world};
 use super::device::BLOCK;
-use super::world::{Pending, World, create, range, read, read_of, spec, write, write_to, zero};
+use super::world::{
+    Pending, World, clone_of, create, range, read, read_of, spec, write, write_to, zero,
+};
 use crate::core::errors::StoreFault;
 use crate::core::io::{Command, Event, Local, LocalResponse, Response};
 use crate::core::status::{HealOutcome, HealSource, SliceSpec, Stamp};
@@ -500,6 +502,18 @@ fn the_only_replica_guesses_a_lost_checksum_for_a_read() {
     world.ok(1, read(1, 2));
     power_cycle(&mut world);
     assert_eq!(world.guessed_blocks(1), [1, 2]);
+}
+
+#[test]
+fn the_only_replica_of_a_clone_does_not_guess_for_a_replicated_parent() {
+    for (members, guesses) in [(0b1, true), (0b11, false)] {
+        let mut world = with_lost_checksums(members);
+        let size_blocks = world.core.slice(Nsid(1)).unwrap().spec.size_blocks;
+        world.ok(3, create(clone_of(3, size_blocks, (1, 1))));
+        world.open_session(3);
+        assert_eq!(world.run(3, read(0, 1)).is_ok(), guesses);
+        assert_eq!(world.core.counts().blocks_guessed, u64::from(guesses));
+    }
 }
 
 #[test]
