@@ -172,7 +172,8 @@ impl Evidence {
             return HealSource::MaybeStale;
         }
         let (ours, theirs) = (local.blocks[nth], report.blocks[nth]);
-        // A slice that has missed a restore of metad has other bits and snapshots (rule T11).
+        // A slice that has missed a restore of metad has no valid bits (rule T11). A snapshot that both slices have
+        // completed is the same nevertheless, and no catch-up copies it again.
         let shares_history = report.stamp_seq.lineage() == local.stamp_seq.lineage();
         let is_snapshot = report.is_snapshot && report.generation == local.generation;
         let are_members = is_in_sync && self.is_local_in_sync();
@@ -182,7 +183,7 @@ impl Evidence {
         };
         let are_complete = !local.incomplete && !report.incomplete;
         let may_have_lost_a_write = report.unchecked && theirs.is_recent;
-        if (is_in_sync || shares_history) && is_snapshot
+        if (is_in_sync || shares_history || local.is_snapshot) && is_snapshot
             || (are_members || shares_history) && are_complete && !may_differ
         {
             HealSource::Current

@@ -295,6 +295,14 @@ fn a_stale_copy_is_a_guess_unless_the_block_cannot_have_changed() {
 }
 
 #[test]
+fn a_complete_snapshot_is_current_on_a_slice_that_has_missed_a_restore_of_metad() {
+    let mut it = Rig::new([(ChecksumLost, 10), (Proven, 20), (Lost, 0)]).degraded(0b001);
+    it.slices[0].stamp_seq = MembershipSeq(1 << 48);
+    (it.slices[0].is_snapshot, it.slices[1].is_snapshot) = (true, true);
+    assert_eq!(it.run(0), Copied(1, Current));
+}
+
+#[test]
 fn a_stale_copy_waits_for_an_in_sync_replica_that_is_offline() {
     let mut it = Rig::new(ONE_CORRUPT).degraded(0b101);
     it.answers.insert(2, PeerAnswer::Offline);
