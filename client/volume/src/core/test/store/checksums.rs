@@ -199,6 +199,7 @@ impl FakeStore {
             let state = self.verify(cell);
             let (checksum, digest) = match self.content(cell).filter(|_| state.has_digest()) {
                 Some(value) => (checksum(block, value), !value),
+                None if state == BlockState::Unreadable => (0, 0),
                 None => (self.checksums.stored(cell).unwrap_or(0), 0),
             };
             BlockReport {
