@@ -5,7 +5,7 @@ use super::backup_runner::BackupJob;
 use super::s3_slices_of;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
-use crate::sim::metad::VOLUME;
+use crate::sim::metad::{VOLUME, replicas_of};
 use crate::sim::task::{BucketUser, Party, S3Task, Task};
 use crate::sim::workload::{Kind, runs_of};
 use control_api::S3ReplicaState;
@@ -42,11 +42,27 @@ impl Sim {
         stores.any(|store| state.admin_state_of(store) != control_state::AdminState::Active)
     }
 
-    /// Rewrites the unreadable blocks of the head, because they make backups fail.
+    /// Rewrites the unreadable blocks of the head, because they make backups fail. A gateway without space refuses
+    /// these writes while it is the only member, so the operator repeats them when a full replica is in sync.
     pub(crate) fn clear_unreadable_blocks(&mut self) {
-        if self.s3.is_some() {
-            self.rewrite_failed_blocks();
+        if self.s3.is_none() {
+            return;
         }
+        let errors = self.failed_requests;
+        self.rewrite_failed_blocks();
+        if self.failed_requests == errors {
+            return;
+        }
+        let blocks = self.failed_blocks(Generation(0));
+        let seconds = STEP_S + self.plan.resilver_s() * (1 + self.snapshot_count());
+        self.wait_for(seconds, "a full replica is in sync", |sim| {
+            let volume = sim.main_volume();
+            blocks.iter().all(|block| {
+                replicas_of(volume, *block)
+                    .any(|(store, _)| volume.isr.contains(&store) && !volume.map.is_s3_store(store))
+            })
+        });
+        self.rewrite_failed_blocks();
     }
 
     /// Runs the final scenarios, each on a healthy volume.
