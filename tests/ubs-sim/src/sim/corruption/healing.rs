@@ -126,8 +126,23 @@ impl Sim {
             self.has_bad_copy(slice, block, generation)
                 && !self.inherits_lost_block(volume, slice, block, generation)
                 && (self.has_heal_source(volume, block, generation)
-                    || self.can_take_guess(volume, slice, block, generation))
+                    || self.can_take_guess(volume, slice, block, generation)
+                    || self.lacks_only_checksum(slice, block, generation))
         })
+    }
+
+    /// Returns whether a bad copy needs only a checksum. It must get one even if its content is an earlier, wrong guess.
+    fn lacks_only_checksum(
+        &self,
+        slice @ (store, nsid): (ReplicaId, Nsid),
+        block: u64,
+        generation: Generation,
+    ) -> bool {
+        let is_corrupt = |it: &Store| it.is_known_corrupt(nsid, Lba(block), generation);
+        self.copy_of(slice, block, generation)
+            .is_some_and(|copy| !self.is_damaged(copy))
+            && !self.has_failed(store, nsid, block, generation)
+            && self.with_store(store.real_id(), is_corrupt) == Some(false)
     }
 
     /// Returns whether a member serves a wrong guess that the checksum of a bad copy does not contradict.

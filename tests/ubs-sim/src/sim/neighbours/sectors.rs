@@ -164,6 +164,16 @@ impl Sim {
         taken.is_some()
     }
 
+    /// Compares the copies of a block. A damaged copy, given as `None`, may remain only beside a wrong guess, which
+    /// cannot heal it if it still has the right checksum.
+    fn are_copies_equal(&self, block: u64, copies: &[Option<[u8; 4096]>]) -> bool {
+        let mut readable = copies.iter().flatten();
+        readable.next().is_none_or(|first| {
+            readable.all(|copy| copy == first)
+                && (!copies.contains(&None) || self.guesses.has_block(block, first))
+        })
+    }
+
     /// Checks that every replica holds the same bytes in these blocks.
     pub(super) fn check_equal_bytes(&mut self, volume: &Volume, blocks: &[u64]) {
         for &block in blocks {
@@ -173,7 +183,7 @@ impl Sim {
                 .map(peek)
                 .collect::<Result<Vec<_>, _>>()
             {
-                Ok(copies) if copies.iter().all(|copy| *copy == copies[0]) => {}
+                Ok(copies) if self.are_copies_equal(block, &copies) => {}
                 Ok(_) => {
                     return self.fail(format!(
                         "block {block} of {} differs between replicas",
