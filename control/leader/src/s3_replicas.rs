@@ -211,7 +211,14 @@ impl LeaderView<'_> {
 
     /// Returns whether a new S3 slice would start from this snapshot, or an existing one that answers still does. The
     /// full replicas need the snapshot to find out what has changed since.
+    ///
+    /// After a restore of metad, a gateway can be ahead of the newest recorded backup. Its snapshot then needs another
+    /// backup, so retaining it would stop all backups if it is unreadable.
     pub(crate) fn is_used_by_s3_replica(&self, volume: &Volume, snapshot: Generation) -> bool {
+        let newest = volume.s3_replica.as_ref().and_then(|s3| s3.newest.as_ref());
+        if newest.is_some_and(|backup| backup.generation < snapshot) {
+            return false;
+        }
         let starts_there =
             |g: &Gateway<'_>| g.liveness < Liveness::Suspect && g.offloaded() == snapshot;
         volume.s3_base() == Some(snapshot) || self.gateways(volume).iter().any(starts_there)

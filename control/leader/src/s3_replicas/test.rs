@@ -266,6 +266,19 @@ fn a_deleted_snapshot_is_retained_until_the_gateway_has_offloaded_to_a_newer_one
 }
 
 #[test]
+fn a_snapshot_whose_backup_a_restore_has_forgotten_is_not_retained() {
+    let mut it = TestCluster::with_s3_replica(2);
+    let restored = it.state.volumes[&VOL].s3_replica.clone();
+    let second = it.back_up(VOL);
+    it.state.volumes.get_mut(&VOL).unwrap().s3_replica = restored;
+    let ahead = reports(&it, |_, slice| slice.offloaded = second);
+    assert_eq!(
+        view(&it.state, &ahead, 0).instead_of_deletion(VOL, second),
+        None
+    );
+}
+
+#[test]
 fn the_full_replica_survives_whichever_reverted_store_reports_first() {
     for order in [[1, 2, 1], [2, 1, 2]] {
         let mut it = TestCluster::with_s3_replica(2);
