@@ -54,8 +54,7 @@ impl Sim {
             lba,
             ..
         } = location;
-        let store = self.metad.state.slices[&nsid].store;
-        let Some(copy) = self.copy_of((store, nsid), lba.0, generation) else {
+        let Some(copy) = self.accepted_copy(location) else {
             return;
         };
         let content = self.content(copy.bay, copy.offset_bytes);
@@ -98,6 +97,17 @@ impl Sim {
         if is_wrong {
             self.guesses.wrong.entry(lba.0).or_default().push(content);
         }
+    }
+
+    /// Locates an accepted block. If the store has dropped its snapshot in the same step, the next generation has it.
+    fn accepted_copy(&self, at: BadBlock) -> Option<BlockCopy> {
+        let store = self.metad.state.slices[&at.nsid].store;
+        let owner = self.with_store(store.real_id(), |it| {
+            (at.generation.0..=it.slice(at.nsid)?.head.0)
+                .map(Generation)
+                .find(|generation| it.device_offset(at.nsid, at.lba, *generation).is_ok())
+        })??;
+        self.copy_of((store, at.nsid), at.lba.0, owner)
     }
 
     fn settled_good_copy(&self, of: BlockCopy, generation: Generation) -> Option<BlockCopy> {
