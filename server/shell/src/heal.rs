@@ -307,6 +307,7 @@ impl Healer {
             Ok(reply) => ReplicaReport::decode(range, &reply.data)
                 .map_or(PeerAnswer::Unsupported, PeerAnswer::Report),
             Err(Failure::Status(Status::INVALID_OPCODE)) => PeerAnswer::Unsupported,
+            Err(Failure::Status(Status::BLOCK_NOT_RESTORED)) => PeerAnswer::NotRestored,
             Err(Failure::Status(_) | Failure::ConnectionLost) => PeerAnswer::Offline,
         };
         self.healing.on_peer_inspected(now(io), answer)

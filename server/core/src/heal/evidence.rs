@@ -14,6 +14,8 @@ pub enum PeerAnswer {
     Report(ReplicaReport),
     /// Its server runs release 0.3 or earlier.
     Unsupported,
+    /// The slice still awaits its data from a backup.
+    NotRestored,
     /// Its server or its store is out of service.
     Offline,
 }
@@ -31,8 +33,15 @@ impl Peer {
     const fn report(&self) -> Option<&ReplicaReport> {
         match &self.answer {
             Some(PeerAnswer::Report(report)) => Some(report),
-            Some(PeerAnswer::Unsupported | PeerAnswer::Offline) | None => None,
+            Some(PeerAnswer::Unsupported | PeerAnswer::NotRestored | PeerAnswer::Offline)
+            | None => None,
         }
+    }
+
+    /// Returns whether this is an S3 slice before its first offload. It has no copy, and the backup that it needs may
+    /// be waiting for this repair.
+    fn is_blank(&self) -> bool {
+        self.replica.s3 && self.answer == Some(PeerAnswer::NotRestored)
     }
 
     pub(super) fn content(&self, nth: usize) -> Option<BlockReport> {
@@ -133,6 +142,7 @@ impl Evidence {
 
     fn is_in_sync(&self, peer: &Peer) -> bool {
         names(self.in_sync_set(), peer.replica.position)
+            && !peer.is_blank()
             && peer.report().is_none_or(|report| !report.incomplete)
     }
 
@@ -200,7 +210,8 @@ impl Evidence {
 
     /// Returns whether every other replica has reported the block, and none has content that it may still confirm.
     pub(super) fn is_conclusive(&self, nth: usize) -> bool {
-        let mut contents = self.peers.iter().map(|peer| peer.content(nth));
+        let others = self.peers.iter().filter(|peer| !peer.is_blank());
+        let mut contents = others.map(|peer| peer.content(nth));
         contents.all(|content| content.is_some_and(|it| !it.state.needs_confirm()))
     }
 
@@ -241,7 +252,12 @@ impl Evidence {
             return verdict;
         }
         let mut in_sync = self.peers.iter().filter(|peer| self.is_in_sync(peer));
-        let is_offline = |peer: &Peer| peer.answer == Some(PeerAnswer::Offline);
+        let is_offline = |peer: &Peer| {
+            matches!(
+                peer.answer,
+                Some(PeerAnswer::Offline | PeerAnswer::NotRestored)
+            )
+        };
         let will_guess = |peer: &Peer| peer.has(nth, BlockState::ChecksumLost);
         let reason = if in_sync.clone().any(will_guess) {
             OTHER_GUESSES
@@ -303,7 +319,11 @@ impl Evidence {
             }
         } else if in_sync().any(agrees) {
             Verdict::Keep { is_guess: false }
-        } else if self.peers.iter().any(|peer| peer.report().is_none()) {
+        } else if self
+            .peers
+            .iter()
+            .any(|peer| peer.report().is_none() && !peer.is_blank())
+        {
             Verdict::Wait(OFFLINE)
         } else if in_sync().any(|peer| !self.is_current(peer, nth)) {
             Verdict::Wait(UNSETTLED)

@@ -415,6 +415,20 @@ fn a_slice_that_has_missed_a_snapshot_does_not_take_its_old_blocks_for_corrupt()
 }
 
 #[test]
+fn a_guess_does_not_wait_for_a_blank_s3_slice() {
+    for (is_s3, answer, done) in [
+        (true, PeerAnswer::NotRestored, Guessed),
+        (true, PeerAnswer::Offline, Nothing),
+        (false, PeerAnswer::NotRestored, Nothing),
+    ] {
+        let mut it = Rig::new([(ChecksumLost, 10), (Lost, 0), (Lost, 0)]);
+        it.replicas.slices[2].s3 = is_s3;
+        it.answers.insert(2, answer);
+        assert_eq!(it.run(0), done);
+    }
+}
+
+#[test]
 fn a_window_is_confirmed_with_one_request_to_a_replica() {
     let mut it = Rig::new([(Unverified, 10); 3]);
     (0..256).for_each(|lba| it.healing.on_no_checksum(ms(0), 0, &rot(lba)));
