@@ -187,7 +187,7 @@ impl Step<'_> {
         volume.isr.clone_from(&isr);
         volume.verified = true;
         volume.reverted_stores.clear();
-        volume.declared_lost.clear();
+        let declared_lost = std::mem::take(&mut volume.declared_lost);
         volume.joining = &volume.joining - &volume.isr;
         self.adopt_generations(id, &generations);
         self.confirm_in_sync_slices(id);
@@ -202,6 +202,9 @@ impl Step<'_> {
             seq,
             isr,
         });
+        if !declared_lost.is_empty() && self.state.level() >= Level(14) {
+            self.recreate_out_of_sync_replicas(id);
+        }
         Ok(Reply::IsrSet(seq))
     }
 }

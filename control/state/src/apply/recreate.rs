@@ -1,7 +1,8 @@
-//! Recreates an out-of-sync replica that has dropped a snapshot which is still in use (rule T16).
+//! Recreates an out-of-sync replica that has dropped a snapshot which is still in use (rule T16), or that may have
+//! snapshots of a lost history (rule T17).
 //!
-//! A store cannot receive a snapshot again after dropping it. It gets an empty slice in a new replica slot instead, and
-//! is resilvered like the target of a move.
+//! A store cannot receive a snapshot again after completing or dropping it. It gets an empty slice in a new replica
+//! slot instead, and is resilvered like the target of a move.
 //!
 //! The numbered rules are in `docs/internals/replication-moves.md`.
 
@@ -16,8 +17,7 @@ use shardmap::map::ShardGroup;
 use shardmap::units::{Epoch, Generation, ReplicaId, VolumeId};
 
 impl Step<'_> {
-    /// Handles the holder's report that `store` lacks a snapshot. The clones' replicas on that store are recreated too,
-    /// because they read from the volume's slice.
+    /// Handles the holder's report that `store` lacks a snapshot.
     pub(super) fn recreate_replica(
         &mut self,
         id: VolumeId,
@@ -31,13 +31,51 @@ impl Step<'_> {
             return Ok(Reply::Fenced { epoch });
         }
         let (state, volume) = (&*self.state, &self.state.volumes[&id]);
-        let Some(shard_group) = volume.map.group_of_store(store) else {
+        if volume.map.group_of_store(store).is_none() {
             return Ok(Reply::Done); // a repeated report
-        };
+        }
         let has_clones = state.clones_of(id, Some(generation)).next().is_some();
         if !has_clones && check_no_views(state, id, Some(generation)).is_ok() {
             return Ok(Reply::Done); // deleting the snapshot is enough (rule T8)
         }
+        self.recreate_with_clones(id, store, "it lacks a snapshot that has clones or views")?;
+        Ok(Reply::Done)
+    }
+
+    /// Recreates the out-of-sync replicas of a volume that was verified although stores were declared lost.
+    pub(super) fn recreate_out_of_sync_replicas(&mut self, id: VolumeId) {
+        let reason = "it may have snapshots that the restored metadata does not know";
+        let stores: Vec<_> = self.state.volumes[&id].out_of_sync().collect();
+        for store in stores {
+            // The replica of an ancestor could not be recreated while this clone was unverified.
+            let volumes = &self.state.volumes;
+            let chain = std::iter::successors(Some((id, store)), |(clone, alias)| {
+                let parent = volumes[clone].clone_of?.volume;
+                Some((
+                    parent,
+                    volumes[clone].alias_in(*alias, volumes.get(&parent)?)?,
+                ))
+            });
+            let mut chain: Vec<_> = chain.collect();
+            while let Some((volume, alias)) = chain.pop() {
+                // A refusal means that the replica may be needed, which must not prevent the verification.
+                if self.recreate_with_clones(volume, alias, reason).is_ok() {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Recreates a replica, and the clones' replicas that read from its slice. A refusal changes nothing.
+    fn recreate_with_clones(
+        &mut self,
+        id: VolumeId,
+        store: ReplicaId,
+        reason: &str,
+    ) -> Result<(), Refusal> {
+        let (state, volume) = (&*self.state, &self.state.volumes[&id]);
+        let shard_group = volume.map.group_of_store(store);
+        let shard_group = shard_group.ok_or_else(|| Refusal::not_found("replica", store))?;
         let mut replicas = Vec::new();
         let members = match shard_group.replica_set.is_s3() {
             true => may_add_s3_slice(volume).map(|()| vec![id])?, // no clone reads from an S3 slice
@@ -57,7 +95,7 @@ impl Step<'_> {
             }
         }
         let text = format!(
-            "the replica of volume {} on {} is recreated, because it lacks a snapshot that has clones or views",
+            "the replica of volume {} on {} is recreated, because {reason}",
             volume.name,
             state.store_name(store.real_id())
         );
@@ -72,7 +110,7 @@ impl Step<'_> {
             self.wake_holders(member);
             self.retry_offline_resilver(member);
         }
-        Ok(Reply::Done)
+        Ok(())
     }
 }
 
@@ -116,6 +154,7 @@ mod test {
     use crate::apply::clone::test::create;
     use crate::test::{TestCluster, VOL, replicas, requests};
     use crate::{Command, RefusalCode, Reply, VolumeChange};
+    use shardmap::grant::StoreFindings;
     use shardmap::level::Level;
     use shardmap::units::{Epoch, Generation, Nsid, ReplicaId, StoreId, VolumeId};
 
@@ -175,6 +214,56 @@ mod test {
         assert_eq!(it.state.volumes[&VOL].isr, replicas(&[1, 2]));
         assert_eq!(it.run(report(epoch, 3)), Reply::Done);
         assert_eq!(slices(&it), new);
+    }
+
+    /// Verifies a volume with stores 1 and 2 in sync.
+    fn verify(it: &mut TestCluster, volume: VolumeId) {
+        let epoch = it.attach_volume(volume, 1).epoch;
+        let record = &it.state.volumes[&volume];
+        let (seq, isr) = (record.seq, replicas(&[1, 2]));
+        let found = StoreFindings {
+            seq,
+            generations: record.generations(),
+            size_blocks: 0,
+            unfinished: record.unfinished,
+        };
+        let reply = it.run(Command::VerifyMembership {
+            volume,
+            epoch,
+            seq,
+            found,
+            isr,
+        });
+        assert!(matches!(reply, Reply::IsrSet(_)), "{reply:?}");
+    }
+
+    #[test]
+    fn a_verification_recreates_a_replica_only_if_a_store_was_declared_lost() {
+        for is_lost in [false, true] {
+            let (mut it, _) = with_snapshot();
+            let old = slice_on_store_3(&it, VOL);
+            it.run(Command::BeginLineage { lineage: 2 });
+            if is_lost {
+                it.run(Command::DeclareStoreLost { store: StoreId(3) });
+            }
+            verify(&mut it, VOL);
+            assert_eq!(it.state.slices[&old].dropped, is_lost);
+        }
+    }
+
+    #[test]
+    fn a_lost_replica_is_recreated_once_its_clones_are_verified() {
+        for order in [[VOL, CLONE], [CLONE, VOL]] {
+            let (mut it, _) = with_snapshot();
+            add_clone(&mut it);
+            let old = [VOL, CLONE].map(|volume| slice_on_store_3(&it, volume));
+            it.run(Command::BeginLineage { lineage: 2 });
+            it.run(Command::DeclareStoreLost { store: StoreId(3) });
+            verify(&mut it, order[0]);
+            assert!(!it.state.slices[&old[0]].dropped);
+            verify(&mut it, order[1]);
+            assert!(old.iter().all(|nsid| it.state.slices[nsid].dropped));
+        }
     }
 
     #[test]
