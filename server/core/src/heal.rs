@@ -338,6 +338,10 @@ impl Healing {
 
     pub fn on_inspected(&mut self, now: Moment, inspection: Inspection) -> Option<Step> {
         let attempt = self.attempt.as_mut()?;
+        if let Some(repair) = &mut attempt.repair {
+            repair.on_inherited_inspected(inspection);
+            return self.advance(now);
+        }
         let local = match inspection {
             Inspection::Report(report) => report,
             Inspection::Freed => return self.dismiss(now, Outcome::Freed),

@@ -15,7 +15,8 @@ use slice::inspect_replica::{self, ReplicaReport};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use storaged_core::heal::{
-    BlockLocation, FetchResult, FoundBy, Healing, Outcome, PeerAnswer, Replica, Replicas, Step,
+    BlockLocation, FetchResult, FoundBy, Healing, Inspection, Outcome, PeerAnswer, Replica,
+    Replicas, Step,
 };
 use store::hash::content_hash;
 use uuid::Uuid;
@@ -199,6 +200,10 @@ impl Healer {
                     slices.inspect(io, start, blocks);
                     None
                 }
+                Step::InspectInherited(location) => match slices.inspect_inherited(io, location) {
+                    true => None,
+                    false => self.healing.on_inspected(now(io), Inspection::Freed),
+                },
                 Step::SetChecksums(start, blocks) => {
                     slices.set_checksums(io, start, blocks);
                     None

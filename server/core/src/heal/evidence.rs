@@ -81,6 +81,8 @@ pub(super) enum Verdict {
     Ask(usize),
     /// Overwrite the block with the copy of this peer.
     Copy(usize, HealSource),
+    /// Look for a copy in a later generation, where a read repair may have put one.
+    TryInherited,
     /// Give the block the checksum of its content.
     Keep { is_guess: bool },
     /// Give the block the checksum of other content. It is then corrupt, and is healed like any corrupt block.
@@ -102,6 +104,8 @@ pub(super) struct Evidence {
     position: Option<u16>,
     /// The other replicas of the shard, in the order in which they are asked.
     pub(super) peers: Vec<Peer>,
+    /// The reports describe a later generation, in which the local slice inherits the bad block.
+    is_inherited: bool,
 }
 
 /// Returns whether a stamp lists a slot as in sync. Without a stamp, no client has written to the volume.
@@ -115,6 +119,7 @@ impl Evidence {
             local,
             position: None,
             peers: Vec::new(),
+            is_inherited: false,
         }
     }
 
@@ -127,6 +132,16 @@ impl Evidence {
         };
         self.peers = others.into_iter().map(peer).collect();
         self.position = position;
+    }
+
+    /// Starts again with the local report of a generation that inherits the bad block.
+    pub(super) fn move_to_inherited(&mut self, mut later: ReplicaReport) {
+        later.blocks[0].content = self.local.blocks[0].content;
+        (self.local, self.is_inherited) = (later, true);
+        for peer in &mut self.peers {
+            peer.answer = None;
+            peer.failed.clear();
+        }
     }
 
     /// Returns the in-sync set of the newest stamp. A list from metad could be outdated, whereas no write is
@@ -186,6 +201,8 @@ impl Evidence {
         // completed is the same nevertheless, and no catch-up copies it again.
         let shares_history = report.stamp_seq.lineage() == local.stamp_seq.lineage();
         let is_snapshot = report.is_snapshot && report.generation == local.generation;
+        // Until it completes the snapshot, the local slice may inherit a block only because it has missed a write.
+        let is_snapshot = is_snapshot && (local.is_snapshot || !self.is_inherited);
         let are_members = is_in_sync && self.is_local_in_sync();
         let may_differ = match are_members {
             true => ours.is_recent || theirs.is_recent,
@@ -235,10 +252,27 @@ impl Evidence {
         if let BlockState::Unverified | BlockState::ChecksumLost =
             self.local.blocks[nth].content.state
         {
-            self.verdict_without_checksum(nth)
-        } else {
-            self.verdict_without_content(nth, has_waited)
+            return self.verdict_without_checksum(nth);
         }
+        if self.is_inherited {
+            // Any other copy may be a newer version with the same checksum.
+            return self
+                .copy_from(nth, |peer| self.is_current(peer, nth))
+                .or_else(|| self.ask_next())
+                .unwrap_or(Verdict::Wait(NO_COPY));
+        }
+        match self.verdict_without_content(nth, has_waited) {
+            Verdict::Wait(NO_COPY) if self.may_try_inherited(nth) => Verdict::TryInherited,
+            verdict => verdict,
+        }
+    }
+
+    /// Returns whether a snapshot has no copy of a block left, but a checksum that can verify one from elsewhere.
+    fn may_try_inherited(&self, nth: usize) -> bool {
+        self.local.is_snapshot
+            && self.local.blocks[nth].content.checksum != UNKNOWN
+            && !self.peers.is_empty()
+            && self.is_conclusive(nth)
     }
 
     /// Chooses the next copy for a corrupt, unreadable or lost block. The store compares it with the checksum.

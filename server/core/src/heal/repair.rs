@@ -3,7 +3,7 @@
 
 use super::evidence::{Evidence, NO_COPY, PeerAnswer, UNSETTLED, Verdict};
 use super::replicas::{BlockLocation, Replicas};
-use super::steps::{FetchResult, Step};
+use super::steps::{FetchResult, Inspection, Step};
 use shardmap::units::{Blocks, Lba};
 use slice::inspect_replica::ReplicaReport;
 use slice::recovery::{BlockState, Confirmation};
@@ -15,6 +15,7 @@ use store::{HealOutcome, HealSource};
 enum Stage {
     Deciding,
     Asking(usize),
+    InspectingInherited,
     Fetching(usize, HealSource),
     /// A copy without a digest was fetched, and the peer is asked whether it was written in the meantime.
     Rechecking(usize),
@@ -100,12 +101,21 @@ impl Repair {
         BlockLocation { lba, ..self.start }
     }
 
+    /// Returns the same blocks in the generation about which the peers are asked.
+    const fn on_peers(&self, location: BlockLocation) -> BlockLocation {
+        BlockLocation {
+            generation: self.evidence.local.generation,
+            ..location
+        }
+    }
+
     /// Returns the next step, or `None` if every block is decided.
     pub(super) fn next_step(&mut self) -> Option<Step> {
         while let (Stage::Deciding, Some(&nth)) = (self.stage, self.open.front()) {
             match self.evidence.verdict(nth, self.has_waited) {
                 Verdict::Ask(peer) => self.stage = Stage::Asking(peer),
                 Verdict::Copy(peer, source) => self.stage = Stage::Fetching(peer, source),
+                Verdict::TryInherited => self.stage = Stage::InspectingInherited,
                 Verdict::Keep { is_guess } => self.keep(is_guess),
                 Verdict::Adopt { checksum, is_guess } => self.adopt(checksum, is_guess),
                 Verdict::Wait(reason) => self.postpone(reason),
@@ -115,10 +125,15 @@ impl Repair {
         let blocks = u32::try_from(self.evidence.local.blocks.len()).expect("at most a window");
         match self.stage {
             Stage::Deciding => None,
-            Stage::Asking(peer) | Stage::Rechecking(peer) => {
-                Some(Step::InspectPeer(self.start, Blocks(blocks), replica(peer)))
+            Stage::Asking(peer) | Stage::Rechecking(peer) => Some(Step::InspectPeer(
+                self.on_peers(self.start),
+                Blocks(blocks),
+                replica(peer),
+            )),
+            Stage::InspectingInherited => Some(Step::InspectInherited(self.start)),
+            Stage::Fetching(peer, _) => {
+                Some(Step::Fetch(self.on_peers(self.location()), replica(peer)))
             }
-            Stage::Fetching(peer, _) => Some(Step::Fetch(self.location(), replica(peer))),
             Stage::Rewriting(_, source) => Some(Step::Rewrite(self.location(), source)),
         }
     }
@@ -159,6 +174,18 @@ impl Repair {
 
     const fn end_stage(&mut self) -> Stage {
         std::mem::replace(&mut self.stage, Stage::Deciding)
+    }
+
+    pub(super) fn on_inherited_inspected(&mut self, inspection: Inspection) {
+        let Stage::InspectingInherited = self.end_stage() else {
+            unreachable!("no later generation was inspected")
+        };
+        match inspection {
+            Inspection::Report(later) if later.blocks[0].content.state == BlockState::Unwritten => {
+                self.evidence.move_to_inherited(later);
+            }
+            Inspection::Report(_) | Inspection::Freed | Inspection::Busy => self.postpone(NO_COPY),
+        }
     }
 
     pub(super) fn on_peer_inspected(&mut self, answer: PeerAnswer) {

@@ -11,6 +11,8 @@ pub enum Step {
     /// Inspect local blocks, up to the end of the slice, then call `on_inspected`. The steps that follow must not
     /// change a block that a client writes from now on.
     Inspect(BlockLocation, Blocks),
+    /// Do the same for one block in the newest generation that inherits it. If there is none, report it as freed.
+    InspectInherited(BlockLocation),
     /// Ask metad for the volume's slices, then call `on_replicas`.
     FindReplicas(VolumeId),
     /// Inspect the same blocks on this replica, then call `on_peer_inspected`.

@@ -94,6 +94,8 @@ use Done::{Adopted, Confirmed, Copied, Guessed, Nothing};
 struct Rig {
     healing: Healing,
     slices: [ReplicaReport; 3],
+    /// The same slices in a later generation that inherits the local block.
+    later: Option<[ReplicaReport; 3]>,
     replicas: Replicas,
     /// The answers that replace the reports of some slices.
     answers: BTreeMap<usize, PeerAnswer>,
@@ -113,6 +115,7 @@ impl Rig {
         Self {
             healing,
             slices: blocks.map(report),
+            later: None,
             replicas: replicas(),
             answers: BTreeMap::new(),
             before_fetch: |_| {},
@@ -134,11 +137,20 @@ impl Rig {
         self
     }
 
-    fn report(&self, at: usize, blocks: Blocks) -> ReplicaReport {
-        let blocks = self.slices[at].blocks.repeat(blocks.0 as usize);
+    fn slice(&self, at: usize, generation: Generation) -> &ReplicaReport {
+        let later = self
+            .later
+            .as_ref()
+            .filter(|it| it[0].generation == generation);
+        &later.unwrap_or(&self.slices)[at]
+    }
+
+    fn report(&self, at: usize, start: BlockLocation, blocks: Blocks) -> ReplicaReport {
+        let slice = self.slice(at, start.generation);
+        let blocks = slice.blocks.repeat(blocks.0 as usize);
         ReplicaReport {
             blocks,
-            ..self.slices[at].clone()
+            ..slice.clone()
         }
     }
 
@@ -146,33 +158,40 @@ impl Rig {
     fn run(&mut self, now_ms: u64) -> Done {
         let now = ms(now_ms);
         let (mut next, mut done, mut from) = (self.healing.on_time(now), Nothing, 0);
+        let mut theirs = self.slices[0].blocks[0].content;
         assert!(next.is_some(), "nothing is due");
         while let Some(step) = next {
             self.steps += 1;
             assert!(self.steps < 10_000);
             next = match step {
-                Step::Inspect(_, blocks) => self
+                Step::Inspect(start, blocks) => self
                     .healing
-                    .on_inspected(now, Inspection::Report(self.report(0, blocks))),
+                    .on_inspected(now, Inspection::Report(self.report(0, start, blocks))),
+                Step::InspectInherited(_) => {
+                    let later = self.later.clone();
+                    let local = later.map_or(Inspection::Freed, |[it, ..]| Inspection::Report(it));
+                    self.healing.on_inspected(now, local)
+                }
                 Step::FindReplicas(volume) => {
                     self.healing
                         .on_replicas(now, volume, Some(self.replicas.clone()))
                 }
-                Step::InspectPeer(_, blocks, replica) => {
+                Step::InspectPeer(start, blocks, replica) => {
                     let at = index_of(&replica);
-                    let report = PeerAnswer::Report(self.report(at, blocks));
+                    let report = PeerAnswer::Report(self.report(at, start, blocks));
                     let answer = self.answers.get(&at).cloned().unwrap_or(report);
                     self.healing.on_peer_inspected(now, answer)
                 }
-                Step::Fetch(_, replica) => {
+                Step::Fetch(location, replica) => {
                     from = index_of(&replica);
                     (self.before_fetch)(&mut self.slices[from]);
-                    let digest = self.slices[from].blocks[0].content.digest;
+                    theirs = self.slice(from, location.generation).blocks[0].content;
+                    let digest = theirs.digest;
                     self.healing
                         .on_fetched(now, FetchResult::Received { digest })
                 }
                 Step::Rewrite(_, source) => {
-                    let [ours, theirs] = [0, from].map(|at| self.slices[at].blocks[0].content);
+                    let ours = self.slices[0].blocks[0].content;
                     let has_checksum = matches!(ours.state, Corrupt | Unreadable);
                     let outcome = if has_checksum && ours.checksum != theirs.checksum {
                         HealOutcome::Mismatch
@@ -300,6 +319,28 @@ fn a_complete_snapshot_is_current_on_a_slice_that_has_missed_a_restore_of_metad(
     it.slices[0].stamp_seq = MembershipSeq(1 << 48);
     (it.slices[0].is_snapshot, it.slices[1].is_snapshot) = (true, true);
     assert_eq!(it.run(0), Copied(1, Current));
+}
+
+#[test]
+fn a_snapshot_without_a_copy_is_healed_from_a_later_generation_that_cannot_differ() {
+    let source = |change: fn(&mut [ReplicaReport; 3])| {
+        let mut it = Rig::new([(Corrupt, 10); 3]);
+        let mut later = [(Unwritten, 0), (Proven, 10), (Corrupt, 10)].map(report);
+        for (snapshot, head) in it.slices.iter_mut().zip(&mut later) {
+            (snapshot.is_snapshot, head.generation) = (true, Generation(4));
+        }
+        change(&mut later);
+        it.later = Some(later);
+        it.run(IN_SYNC_WAIT_MS)
+    };
+    assert_eq!(source(|_| {}), Copied(1, Current));
+    assert_eq!(source(|s| s[0].blocks[0].content.state = Proven), Nothing);
+    assert_eq!(source(|s| s[1].blocks[0].is_recent = true), Nothing);
+    let after_missed_write = source(|s| {
+        (s[1].stamp_seq, s[1].stamp_isr) = (MembershipSeq(2), Members(0b110));
+        (s[1].is_snapshot, s[1].blocks[0].is_changed) = (true, true);
+    });
+    assert_eq!(after_missed_write, Nothing);
 }
 
 #[test]

@@ -139,6 +139,16 @@ impl Slices {
         self.submit_heal(io, start, request, LocalOp::Inspect(range, generation));
     }
 
+    /// Inspects a block in the newest generation that inherits it. Returns false if there is none.
+    pub(crate) fn inspect_inherited(&mut self, io: &mut dyn Driver, at: BlockLocation) -> bool {
+        let store = self.stores[at.store_index].as_ref();
+        let newest = store.and_then(|it| it.newest_to_inherit(at.nsid, at.lba, at.generation));
+        if let Some(generation) = newest {
+            self.inspect(io, BlockLocation { generation, ..at }, Blocks(1));
+        }
+        newest.is_some()
+    }
+
     fn untouched_blocks(&self, store_index: usize) -> Vec<Lba> {
         self.stores[store_index]
             .as_ref()

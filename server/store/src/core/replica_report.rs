@@ -47,6 +47,29 @@ impl Core {
         Some(Generation(written_in))
     }
 
+    /// Returns the newest later generation that still shows a snapshot's version of a block.
+    pub(crate) fn newest_to_inherit(
+        &self,
+        nsid: Nsid,
+        lba: Lba,
+        snapshot: Generation,
+    ) -> Option<Generation> {
+        let generations = &self.slices.get(&nsid.0)?.generations;
+        if !generations.has(snapshot.0) {
+            return None;
+        }
+        let written_in = self.generation_that_wrote(nsid, lba, snapshot)?;
+        let all = generations
+            .snapshots()
+            .keys()
+            .copied()
+            .chain([generations.head()]);
+        all.rev()
+            .map(Generation)
+            .take_while(|later| *later > snapshot)
+            .find(|later| self.generation_that_wrote(nsid, lba, *later) == Some(written_in))
+    }
+
     /// Returns the blocks of a range that commands in flight may change in a generation, relative to the range.
     fn being_written(&self, nsid: u32, range: BlockRange, generation: u32) -> RoaringBitmap {
         let active = self

@@ -16,6 +16,16 @@ impl Store {
         self.core.generation_that_wrote(nsid, lba, generation)
     }
 
+    /// Returns the newest later generation that still shows a snapshot's version of a block.
+    pub fn newest_to_inherit(
+        &self,
+        nsid: Nsid,
+        lba: Lba,
+        snapshot: Generation,
+    ) -> Option<Generation> {
+        self.core.newest_to_inherit(nsid, lba, snapshot)
+    }
+
     /// Completes the result of an inspection that has just ended. Returns `None` if the slice has been deleted.
     pub fn replica_report(
         &self,

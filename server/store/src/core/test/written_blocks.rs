@@ -310,6 +310,8 @@ fn a_healer_learns_of_unsettled_and_concurrent_writes() {
         [Lba(0), Lba(3)],
         "the snapshot is unchanged"
     );
+    let newest = [0, 1, 3].map(|lba| world.core.newest_to_inherit(Nsid(1), Lba(lba), first));
+    assert_eq!(newest, [None, Some(Generation(2)), None]);
     let writers = [0, 1, 3].map(|lba| {
         world
             .core

@@ -204,7 +204,8 @@ impl Sim {
     }
 
     /// Returns whether a slice shows a bad block of an older snapshot or of a parent, which has no good copy. A repair
-    /// may have given another replica a copy of its own before, but a snapshot is healed only from itself (ADR 0011).
+    /// may have given another replica a copy of its own before, but that heals neither a parent nor a block without a
+    /// checksum (ADR 0011).
     pub(crate) fn inherits_lost_block(
         &self,
         volume: &Volume,
@@ -214,7 +215,9 @@ impl Sim {
     ) -> bool {
         let owner = self.owner_of(volume, slice, block, generation);
         owner.is_some_and(|(volume, owner, snapshot)| {
+            let known = |it: &Store| it.known_checksum(owner.1, Lba(block), snapshot);
             (owner, snapshot) != (slice, generation)
+                && (owner != slice || self.with_store(owner.0.real_id(), known) == Some(None))
                 && self.has_bad_copy(owner, block, snapshot)
                 && !self.has_heal_source(volume, block, snapshot)
         })
