@@ -133,7 +133,19 @@ impl Sim {
         self.s3_mut().runner.is_paused = false;
     }
 
+    /// Returns whether every S3 slice has offloaded to the newest backup, if its snapshot still exists.
+    fn gateways_use_newest_backup(&self) -> bool {
+        let volume = self.main_volume();
+        s3_slices_of(volume).all(|(store, nsid)| {
+            self.offloaded_of(store, nsid).map(|it| it.generation) >= volume.s3_base()
+        })
+    }
+
     fn check_reads_cause_no_get(&mut self) {
+        // An offload reads the record of its backup, even for a slice that has no local data.
+        self.pause_backups();
+        let what = "the gateways have offloaded to the newest backup";
+        self.wait_for(STEP_S, what, Self::gateways_use_newest_backup);
         let counts = |sim: &Self| {
             (
                 sim.s3().gateways.main_volume_reads,
