@@ -337,6 +337,7 @@ impl Healer {
                 }
             }
             Ok(_) => FetchResult::Refused,
+            Err(Failure::Status(Status::BLOCK_LOST)) => FetchResult::Lost,
             Err(Failure::Status(status)) if status.dnr => FetchResult::Refused,
             Err(Failure::Status(_) | Failure::ConnectionLost) => FetchResult::Unreachable,
         };

@@ -27,6 +27,8 @@ pub(super) struct Peer {
     pub(super) answer: Option<PeerAnswer>,
     /// The blocks that it has failed to supply.
     pub(super) failed: BTreeSet<usize>,
+    /// Those of them that it has recorded as lost.
+    lost: BTreeSet<usize>,
 }
 
 impl Peer {
@@ -48,7 +50,7 @@ impl Peer {
         self.report().map(|report| report.blocks[nth].content)
     }
 
-    fn has(&self, nth: usize, state: BlockState) -> bool {
+    pub(super) fn has(&self, nth: usize, state: BlockState) -> bool {
         self.content(nth)
             .is_some_and(|content| content.state == state)
     }
@@ -58,12 +60,26 @@ impl Peer {
         content.state.has_digest().then_some(content.digest)
     }
 
-    /// Returns the checksum that a corrupt block should have.
+    /// Returns the checksum that a corrupt block should have. Only a failed fetch shows that an inherited one is bad.
     fn expected_checksum(&self, nth: usize) -> Option<u32> {
         let BlockReport {
             state, checksum, ..
         } = self.content(nth)?;
-        (state == BlockState::Corrupt && checksum != UNKNOWN).then_some(checksum)
+        let is_bad = state == BlockState::Corrupt
+            || state == BlockState::Unwritten && self.failed.contains(&nth);
+        (is_bad && !self.lost.contains(&nth) && checksum != UNKNOWN).then_some(checksum)
+    }
+
+    pub(super) fn on_lost(&mut self, nth: usize) {
+        self.failed.insert(nth);
+        self.lost.insert(nth);
+    }
+
+    /// Returns whether the peer reads the block from an older generation, a parent or a backup, and may yet supply it.
+    fn has_elsewhere(&self, nth: usize) -> bool {
+        self.has(nth, BlockState::Unwritten)
+            && !self.lost.contains(&nth)
+            && self.expected_checksum(nth).is_none()
     }
 
     /// Returns whether a ReadReplica of the block may succeed.
@@ -129,6 +145,7 @@ impl Evidence {
             replica,
             answer: None,
             failed: BTreeSet::new(),
+            lost: BTreeSet::new(),
         };
         self.peers = others.into_iter().map(peer).collect();
         self.position = position;
@@ -141,6 +158,18 @@ impl Evidence {
         for peer in &mut self.peers {
             peer.answer = None;
             peer.failed.clear();
+            peer.lost.clear();
+        }
+    }
+
+    /// Records a failed fetch. A peer reports the checksum of an inherited block only from its cache, which the fetch
+    /// has just filled, so it is asked again if that checksum is needed.
+    pub(super) fn on_refused(&mut self, peer: usize, nth: usize) {
+        let peer = &mut self.peers[peer];
+        peer.failed.insert(nth);
+        let is_needed = self.local.blocks[nth].content.state == BlockState::ChecksumLost;
+        if is_needed && peer.has_elsewhere(nth) {
+            peer.answer = None;
         }
     }
 
@@ -333,7 +362,7 @@ impl Evidence {
         };
         // A copy in a backup or a parent has no digest. It is fetched block by block, so only for a lost checksum.
         let is_lost = ours.state == BlockState::ChecksumLost;
-        let is_elsewhere = |peer: &Peer| is_lost && peer.has(nth, BlockState::Unwritten);
+        let is_elsewhere = |peer: &Peer| is_lost && peer.has_elsewhere(nth);
         let verdict = self
             .copy_from(nth, |peer| self.is_current(peer, nth) && is_verified(peer))
             .or_else(|| self.ask_next())

@@ -193,11 +193,12 @@ impl Repair {
             unreachable!("no replica was asked")
         };
         let (evidence, nth) = (&mut self.evidence, self.open[0]);
-        let before = evidence.peers[index].content(nth);
         evidence.peers[index].answer = Some(answer);
         if let Stage::Rechecking(_) = stage {
             let peer = &evidence.peers[index];
-            if peer.content(nth) == before && evidence.source(peer, nth) == HealSource::Current {
+            if peer.has(nth, BlockState::Unwritten)
+                && evidence.source(peer, nth) == HealSource::Current
+            {
                 self.stage = Stage::Rewriting(index, HealSource::Current);
             } else {
                 self.postpone(UNSETTLED);
@@ -211,7 +212,8 @@ impl Repair {
         };
         let digest = match fetched {
             FetchResult::Received { digest } => digest,
-            FetchResult::Refused => return self.reject(peer),
+            FetchResult::Refused => return self.evidence.on_refused(peer, self.open[0]),
+            FetchResult::Lost => return self.evidence.peers[peer].on_lost(self.open[0]),
             FetchResult::Unreachable => {
                 self.evidence.peers[peer].answer = Some(PeerAnswer::Offline);
                 return;

@@ -43,6 +43,8 @@ pub enum FetchResult {
     },
     /// The replica cannot read the block.
     Refused,
+    /// The replica has recorded the block as lost.
+    Lost,
     /// The replica is out of service.
     Unreachable,
 }

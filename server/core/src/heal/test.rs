@@ -101,6 +101,8 @@ struct Rig {
     answers: BTreeMap<usize, PeerAnswer>,
     /// Changes a slice just before a block is fetched from it.
     before_fetch: fn(&mut ReplicaReport),
+    /// The result of every fetch, if they fail.
+    fetch_error: Option<FetchResult>,
     steps: usize,
 }
 
@@ -119,6 +121,7 @@ impl Rig {
             replicas: replicas(),
             answers: BTreeMap::new(),
             before_fetch: |_| {},
+            fetch_error: None,
             steps: 0,
         }
     }
@@ -187,8 +190,8 @@ impl Rig {
                     (self.before_fetch)(&mut self.slices[from]);
                     theirs = self.slice(from, location.generation).blocks[0].content;
                     let digest = theirs.digest;
-                    self.healing
-                        .on_fetched(now, FetchResult::Received { digest })
+                    let result = self.fetch_error.unwrap_or(FetchResult::Received { digest });
+                    self.healing.on_fetched(now, result)
                 }
                 Step::Rewrite(_, source) => {
                     let ours = self.slices[0].blocks[0].content;
@@ -341,6 +344,25 @@ fn a_snapshot_without_a_copy_is_healed_from_a_later_generation_that_cannot_diffe
         (s[1].is_snapshot, s[1].blocks[0].is_changed) = (true, true);
     });
     assert_eq!(after_missed_write, Nothing);
+}
+
+#[test]
+fn a_lost_checksum_is_replaced_although_the_other_replica_inherits_a_bad_block() {
+    let run = |content, error, load_checksum: fn(&mut ReplicaReport)| {
+        let mut it = Rig::new([(ChecksumLost, content), (Unwritten, 0), (Lost, 0)]);
+        (it.fetch_error, it.before_fetch) = (Some(error), load_checksum);
+        it.run(0)
+    };
+    let known: fn(&mut ReplicaReport) = |it| it.blocks[0].content.checksum = 1;
+    let adopted = Adopted {
+        checksum: 1,
+        is_guess: false,
+    };
+    assert_eq!(run(10, FetchResult::Refused, known), Confirmed);
+    assert_eq!(run(20, FetchResult::Refused, known), adopted);
+    assert_eq!(run(20, FetchResult::Lost, known), Guessed);
+    // The other replica has lost its checksum too, and decides first.
+    assert_eq!(run(10, FetchResult::Refused, |_| {}), Nothing);
 }
 
 #[test]

@@ -50,9 +50,14 @@ impl Core {
             } else {
                 BlockState::Proven
             };
+            let inherited = if mapped == ABSENT && sender == Sender::Healer {
+                self.cached_checksum(nsid.0, Lba(lba), generation)
+            } else {
+                None
+            };
             reports.push(BlockReport {
                 state,
-                checksum: UNKNOWN,
+                checksum: inherited.unwrap_or(UNKNOWN),
                 digest: 0,
             });
         }

@@ -9,7 +9,7 @@ use super::slice::Slice;
 use super::write::mask_of;
 use super::{Core, Kind};
 use crate::limits::IO_BLOCKS_MAX;
-use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Generation, Lba, Nsid};
+use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Nsid};
 use smallvec::SmallVec;
 
 /// A part of a read: either zeroes or a contiguous range of the device.
@@ -179,6 +179,13 @@ impl Core {
             blocks,
             offset_bytes,
         });
+    }
+
+    /// Returns the checksum with which a read would verify a block, even in a parent, if it is known and cached.
+    pub(super) fn cached_checksum(&self, nsid: u32, lba: Lba, generation: u32) -> Option<u32> {
+        let block = BlockRange::new(lba, Blocks(1))?;
+        let offset_bytes = self.plan_read(nsid, block, generation, 1).first()?.source?;
+        self.checksums.as_ref()?.known(self.span(offset_bytes, 1))
     }
 
     fn plan_read(

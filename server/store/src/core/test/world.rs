@@ -329,7 +329,10 @@ impl World {
         let (mut buffer, mut wanted) = (Vec::new(), Vec::new());
         let mut covers = BTreeMap::new();
         match &command {
-            Command::Read { range, .. } | Command::Hash(range, _) | Command::Inspect(range, _) => {
+            Command::Read { range, .. }
+            | Command::Hash(range, _)
+            | Command::Inspect(range, _)
+            | Command::Local(Local::Inspect(range, _)) => {
                 buffer = vec![b"untouched".to_vec(); range.blocks().0 as usize];
                 if let Command::Read { generation, .. } = command {
                     let generation = self.model.resolve(nsid, generation);

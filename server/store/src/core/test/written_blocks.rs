@@ -322,6 +322,20 @@ fn a_healer_learns_of_unsettled_and_concurrent_writes() {
     assert_eq!(world.core.untouched_blocks(), []);
 }
 
+#[test]
+fn a_healer_learns_the_checksum_of_an_inherited_block() {
+    let mut world = with_three_sets(world());
+    world.ok(1, write(1, 1, false));
+    let inherited = BlockReport {
+        state: BlockState::Unwritten,
+        checksum: block_checksum(&world.model.content(1, 1, 1)),
+        digest: 0,
+    };
+    snapshot(&mut world, 2);
+    let inspect = Command::Local(Local::Inspect(range(1, 1), Generation(2)));
+    assert_eq!(world.ok(1, inspect), Response::Inspected(vec![inherited]));
+}
+
 /// Offers the content of block `from` for block 0.
 fn offer(world: &mut World, from: u64, source: HealSource) -> u32 {
     let content = world.model.content(1, 1, from);
