@@ -78,6 +78,8 @@ impl Sim {
         }
         self.check_becomes_healthy("the S3 replica has offloaded all its data");
         if !self.gateway_bays().is_empty() {
+            // The older backups of a new S3 replica may have the only good copy of a block.
+            self.check_corruption_is_healed(VOLUME);
             self.check_reads_cause_no_get();
             self.check_bucket_may_be_lost();
             self.check_disk_may_be_lost(true);
