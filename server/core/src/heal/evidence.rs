@@ -70,6 +70,10 @@ impl Peer {
         (is_bad && !self.lost.contains(&nth) && checksum != UNKNOWN).then_some(checksum)
     }
 
+    fn has_checksum(&self, nth: usize) -> bool {
+        self.has(nth, BlockState::Proven) || self.expected_checksum(nth).is_some()
+    }
+
     pub(super) fn on_lost(&mut self, nth: usize) {
         self.failed.insert(nth);
         self.lost.insert(nth);
@@ -350,7 +354,13 @@ impl Evidence {
         };
         let current = || self.peers.iter().filter(|peer| self.is_current(peer, nth));
         if current().any(agrees) {
-            return Verdict::Keep { is_guess: false };
+            let is_proven = current().any(|peer| agrees(peer) && peer.has_checksum(nth));
+            let better = if is_proven {
+                None
+            } else {
+                self.find_proven_copy(nth)
+            };
+            return better.unwrap_or(Verdict::Keep { is_guess: false });
         }
         if self.awaits_catch_up(nth) {
             return self.ask_next().unwrap_or(Verdict::Wait(UNSETTLED));
@@ -396,6 +406,24 @@ impl Evidence {
                 is_guess: is_lost && !self.peers.iter().any(agrees),
             })
         }
+    }
+
+    /// Looks for a proven copy of a block whose checksum is lost. As in a vote, it outranks two equal copies, because
+    /// they can have the same damage, such as a zeroed sector.
+    fn find_proven_copy(&self, nth: usize) -> Option<Verdict> {
+        if self.local.blocks[nth].content.state != BlockState::ChecksumLost
+            || self.awaits_catch_up(nth)
+        {
+            return None;
+        }
+        let copy_in = |state: BlockState| {
+            self.copy_from(nth, |peer| {
+                self.is_current(peer, nth) && peer.has(nth, state)
+            })
+        };
+        copy_in(BlockState::Proven)
+            .or_else(|| self.ask_next())
+            .or_else(|| copy_in(BlockState::Unwritten))
     }
 
     /// Guesses among current copies that all differ, in an order that is the same on every replica (rule I7). Returns

@@ -366,6 +366,15 @@ fn a_lost_checksum_is_replaced_although_the_other_replica_inherits_a_bad_block()
 }
 
 #[test]
+fn a_proven_copy_outranks_two_equal_ones_whose_checksums_are_lost() {
+    let run = |third| Rig::new([(ChecksumLost, 10), (ChecksumLost, 10), third]).run(0);
+    assert_eq!(run((Proven, 20)), Copied(2, Current));
+    assert_eq!(run((Unwritten, 20)), Copied(2, Current));
+    assert_eq!(run((Proven, 10)), Confirmed);
+    assert_eq!(run((ChecksumLost, 20)), Confirmed);
+}
+
+#[test]
 fn a_stale_copy_waits_for_an_in_sync_replica_that_is_offline() {
     let mut it = Rig::new(ONE_CORRUPT).degraded(0b101);
     it.answers.insert(2, PeerAnswer::Offline);
