@@ -152,6 +152,7 @@ fn run_and_check(sim: &mut Sim) {
     sim.check_corruption_is_healed(VOLUME);
     sim.check_s3_guarantees();
     sim.check_replicas_equal();
+    sim.check_late_flattens_end();
     sim.check_generations_equal();
     sim.check_reported_capacities();
     sim.check_clean_detach();

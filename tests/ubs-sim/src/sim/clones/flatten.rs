@@ -10,11 +10,14 @@ use control_state::{Command, RefusalCode, Reply, Volume, VolumeChange};
 use reactor::sim::Prng;
 use shardmap::units::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
+use store::Store;
 
 /// A salt that gives flattens a random stream of their own.
 const FLATTEN_SALT: u64 = 0x666c_6174_7465_6e00;
 /// A flatten is requested in one of this many steps of the user.
 const FLATTEN_ONE_IN: u64 = 3;
+/// The time limit of a flatten, which waits 6 minutes for a block that no replica can read (rule O4).
+const FLATTEN_S: u64 = 420;
 
 pub(super) struct Flattens {
     prng: Prng,
@@ -45,6 +48,31 @@ impl Clones {
 }
 
 impl Sim {
+    /// Checks that the stores finish the flattens that metad has ended while they were out of sync. Until then they
+    /// must keep the parent's snapshot, even if metad has deleted it (rule O1).
+    pub(crate) fn check_late_flattens_end(&mut self) {
+        if self.has_late_flatten() {
+            let what = "the stores finish the flattens that metad has ended";
+            self.wait_for(FLATTEN_S, what, |sim| !sim.has_late_flatten());
+        }
+    }
+
+    /// Returns whether a slice still has a parent although its volume is no longer a clone.
+    fn has_late_flatten(&self) -> bool {
+        let volumes = &self.metad.state.volumes;
+        let clones = self.clones.all.keys().filter_map(|id| volumes.get(id));
+        let flattened = clones.filter(|volume| volume.clone_of.is_none());
+        flattened
+            .flat_map(Volume::slices_by_slot)
+            .any(|(_, store, nsid)| {
+                let has_parent = |it: &Store| {
+                    it.slices()
+                        .any(|slice| slice.spec.nsid == nsid && slice.spec.parent.is_some())
+                };
+                self.with_store(store.real_id(), has_parent) == Some(true)
+            })
+    }
+
     /// Counts the flattens that have ended, and may request another.
     pub(super) fn use_flattens(&mut self) {
         let Some(flattens) = &mut self.clones.flattens else {

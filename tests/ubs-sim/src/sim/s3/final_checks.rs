@@ -267,6 +267,7 @@ impl Sim {
     /// Checks that the gateways keep the writes that follow a backup whose snapshot was dropped before they could
     /// offload to it. No other backup runs meanwhile, because its offload would repair the loss.
     fn check_dropped_snapshot_is_not_offloaded(&mut self) {
+        self.check_late_flattens_end();
         self.log_fault(format_args!("the bucket is offline for the gateways"));
         for bay in self.gateway_bays() {
             let user = BucketUser::Server(bay.server);
