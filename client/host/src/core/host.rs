@@ -253,7 +253,7 @@ impl Host {
         if std::mem::replace(&mut attachment.keep_slow_replicas, keep) != keep {
             out.push(Effect::Request(volume, Request::KeepSlowReplicas(keep)));
         }
-        if attachment.size_blocks < desired.size_blocks {
+        if attachment.size_blocks < desired.size_blocks && !predates_restore(desired, attachment) {
             attachment.size_blocks = desired.size_blocks;
             attachment.not_grown = None;
             out.push(Effect::Request(
@@ -269,8 +269,8 @@ impl Host {
         let Some((desired, attachment)) = self.attachment(volume) else {
             return;
         };
-        if desired.newest.lineage() < attachment.epoch.lineage() {
-            return; // metad was restored since; these snapshots may not exist
+        if predates_restore(desired, attachment) {
+            return;
         }
         if desired.unverified {
             return; // the stores may have newer ones, which the volume may know already
@@ -597,4 +597,10 @@ fn health_of(serving: bool, out_of_sync: &[OutOfSync]) -> (VolumeHealth, String)
         connection_errors::append(&mut note, *server, error);
     }
     (VolumeHealth::Degraded, note)
+}
+
+/// Returns whether metad was restored between this desired state and the grant. The restored metad may know neither its
+/// snapshots nor its size, and the attach must find both on the stores.
+const fn predates_restore(desired: &DesiredAttachment, attachment: &Attachment) -> bool {
+    desired.newest.lineage() < attachment.epoch.lineage()
 }

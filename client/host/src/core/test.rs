@@ -471,6 +471,21 @@ fn a_new_size_is_passed_to_the_volume_once() {
 }
 
 #[test]
+fn a_size_from_before_a_restore_of_metad_is_not_passed_to_the_volume() {
+    let mut fixture = Fixture::new(true);
+    fixture.desired.size_blocks = 2048;
+    fixture.send_desired();
+    let epoch = Epoch(EPOCH.0 + (1 << 48));
+    let grant = Box::new(AttachGrant { epoch, ..granted() });
+    assert_eq!(
+        fixture.requests(VolumeEvent::Granted(grant.clone())),
+        [Request::Attach(grant)]
+    );
+    (fixture.desired.epoch, fixture.desired.newest) = (Some(epoch), epoch);
+    assert!(requests(fixture.send_desired()).contains(&Request::Grow(2048)));
+}
+
+#[test]
 fn a_failed_resize_is_reported_whenever_there_is_no_other_note() {
     let mut fixture = Fixture::serving();
     fixture.on(VolumeEvent::NotGrown("the kernel is too old".into()));
