@@ -85,6 +85,8 @@ pub struct Disk {
     counters: DiskCounters,
     /// When a read last failed, by its offset.
     failed_reads: BTreeMap<u64, u64>,
+    /// For each page that has lost writes in a power cut, the time of the first that it lost in the last such cut.
+    undone_writes: BTreeMap<u64, u64>,
     /// When an op was last submitted or completed.
     pub(super) now_ns: u64,
     now: Pages,
@@ -133,6 +135,7 @@ impl Disk {
             tears_failed_writes: false,
             counters: DiskCounters::default(),
             failed_reads: BTreeMap::new(),
+            undone_writes: BTreeMap::new(),
             now_ns: 0,
             now: Pages::default(),
             durable: Pages::default(),
@@ -242,6 +245,12 @@ impl Disk {
             .range(range_bytes)
             .map(|(_, at_ns)| *at_ns)
             .max()
+    }
+
+    /// Returns the time of a write to a page that a power cut has undone, unless the page was written since.
+    pub fn undone_write_ns(&self, offset_bytes: u64) -> Option<u64> {
+        let undone_ns = *self.undone_writes.get(&offset_bytes)?;
+        (undone_ns > self.history(offset_bytes).written_ns).then_some(undone_ns)
     }
 
     pub const fn counters(&self) -> DiskCounters {
@@ -422,7 +431,11 @@ impl Disk {
 
     /// Simulates a power cut: each change that is not yet durable is kept, lost or torn at sector boundaries.
     pub(super) fn power_cut(&mut self, prng: &mut Prng) {
+        let mut writes = Vec::new();
         for entry in std::mem::take(&mut self.log) {
+            if let Change::Write { pages, .. } = &entry.change {
+                writes.extend(pages.iter().map(PageWrite::offset_and_time));
+            }
             let outcome = prng.below(4);
             match entry.change {
                 Change::Write { pages, durable } if durable || outcome == 0 => {
@@ -441,6 +454,8 @@ impl Disk {
             }
         }
         self.now = self.durable.clone();
+        writes.retain(|&(at, written_ns)| written_ns > self.history(at).written_ns);
+        self.undone_writes.extend(writes.into_iter().rev());
         self.locked = false;
     }
 }

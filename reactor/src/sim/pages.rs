@@ -49,6 +49,14 @@ pub(super) struct PageWrite {
 }
 
 impl PageWrite {
+    /// Returns the offset of the page and the time of the write.
+    pub(super) const fn offset_and_time(&self) -> (u64, u64) {
+        (
+            self.number * PAGE_BYTES as u64,
+            self.page.history.written_ns,
+        )
+    }
+
     pub(super) const fn set_damaged(&mut self) {
         self.page.history.is_damaged = true;
     }

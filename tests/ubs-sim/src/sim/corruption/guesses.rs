@@ -116,7 +116,7 @@ impl Sim {
         let since_ns = self.world.now_ns().saturating_sub(VOTE_NS);
         let mut copies = replicas_of(volume, of.block)
             .filter_map(|slice| self.good_copy(volume, slice, (of.block, generation), since_ns));
-        copies.find(|copy| self.is_settled(*copy))
+        copies.find(|copy| self.is_settled(*copy) && !self.may_have_newer_checksum(*copy))
     }
 
     fn is_on_another_disk(&self, bay: Bay, content: &Block) -> bool {

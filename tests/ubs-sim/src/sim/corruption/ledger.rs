@@ -26,6 +26,13 @@ pub(crate) struct BlockCopy {
     pub(super) block: u64,
 }
 
+impl BlockCopy {
+    fn checksum_offset(self, geometry: &Geometry) -> u64 {
+        let index = geometry.data_block(self.offset_bytes) / BLOCKS_PER_CHECKSUM_BLOCK;
+        geometry.checksums_block_offset(u32::try_from(index).expect("small"))
+    }
+}
+
 /// Derives from a store's answers which writes to a slice are settled (rule P2).
 #[derive(Debug, Default)]
 pub(super) struct Settles {
@@ -120,13 +127,26 @@ impl Sim {
         settles.is_some_and(|it| self.history_of(copy).written_ns < it.settled_before_ns)
     }
 
+    /// Returns whether a power cut has undone an unsettled overwrite of a copy, but may have kept its checksum (rule J3).
+    pub(super) fn may_have_newer_checksum(&self, copy: BlockCopy) -> bool {
+        let (medium, ledger) = (self.medium(copy.bay), &self.disk(copy.bay).ledger);
+        let (Some(undone_ns), Some(geometry), Some(settles)) = (
+            medium.undone_write_ns(copy.offset_bytes),
+            &ledger.geometry,
+            ledger.settles.get(&copy.nsid),
+        ) else {
+            return false;
+        };
+        undone_ns >= settles.settled_before_ns
+            && geometry.has_checksums()
+            && medium.history(copy.checksum_offset(geometry)).written_ns >= undone_ns
+    }
+
     /// Returns whether a copy's checksum has been damaged or unreadable since the copy was written. A store also drops
     /// the checksum of an unchecked block that it cannot read.
     pub(super) fn may_lack_checksum(&self, copy: BlockCopy) -> bool {
         let has_lost = |geometry: &Geometry| {
-            let index = geometry.data_block(copy.offset_bytes) / BLOCKS_PER_CHECKSUM_BLOCK;
-            let offset_bytes =
-                geometry.checksums_block_offset(u32::try_from(index).expect("small"));
+            let offset_bytes = copy.checksum_offset(geometry);
             let (medium, written_ns) = (self.medium(copy.bay), self.history_of(copy).written_ns);
             medium.history(offset_bytes).was_damaged_since(written_ns)
                 || [offset_bytes, copy.offset_bytes]
