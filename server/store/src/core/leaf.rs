@@ -612,9 +612,10 @@ impl Leaf {
     ///
     /// A cell's physical extent changes only when no block is present. By then the record names every block that was
     /// present, as zeroed or as rewritten. So if the extent differs and a block is present that the record does not
-    /// name, the page was written after the record and already includes its effect. The cell must then stay unchanged:
+    /// name, the page was written after the record and already includes its effect. The cell must then keep its extent:
     /// its present blocks need not appear in any later record, and the write that otherwise hides them may belong to
-    /// another generation.
+    /// another generation. The zeroes still apply, because a record from an earlier use of the same extent may have
+    /// made their blocks present again.
     pub(super) fn replay(&mut self, key: CellKey, change: &ExtentChange) {
         let Cell {
             physical: before,
@@ -624,7 +625,8 @@ impl Leaf {
         if before != physical {
             let present = present_lanes(states);
             if present & !lanes(change.present | change.zero) != 0 {
-                return;
+                let (physical, states) = (before, with_state(states, change.zero, ZERO));
+                return self.set(key, Cell { physical, states });
             }
             states = (states & !(present * 3)) | (present * ZERO);
         }
@@ -941,5 +943,10 @@ mod test {
         leaf.replay((3, 5), &change(NO_EXTENT, 0, 0b0001));
         let gone = cell(None, with_state(ZERO, 0b1000, ZERO));
         assert_eq!(leaf.get((3, 5)), gone);
+        // The page has a second use of extent 9. The records of the first use and of its discard are replayed on it.
+        leaf.set((3, 5), moved);
+        leaf.replay((3, 5), &change(9, 0b1000, 0));
+        leaf.replay((3, 5), &change(NO_EXTENT, 0, 0b1000));
+        assert_eq!(leaf.get((3, 5)), moved);
     }
 }
