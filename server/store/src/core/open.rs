@@ -518,13 +518,13 @@ impl Core {
         empty.iter().for_each(|(page, _)| self.pages.release(*page));
         pages = full;
         pages.sort_by_key(|(_, cells)| (cells[0].index, cells[0].generation));
-        let Some(slice) = self.slices.get_mut(&nsid) else {
+        // If a slice is removed during a checkpoint, any of its pages may be missing.
+        let slice = self.slices.get_mut(&nsid);
+        let Some(leaf) = slice.and_then(|slice| slice.leaves.get_mut(&number)) else {
             pages.iter().for_each(|(page, _)| self.orphan(nsid, *page));
             return Ok(());
         };
-        let first = pages.first().map_or(Ok(()), |(page, _)| Err(*page));
-        let leaf = slice.leaves.get_mut(&number);
-        let loaded = leaf.map_or(first, |leaf| leaf.load_cells(pages));
+        let loaded = leaf.load_cells(pages);
         loaded.map_err(|page| self.corruption_fault("metadata page", page.into(), Corrupt::Value))
     }
 

@@ -3,7 +3,8 @@
 use super::checksums::{snapshot, world};
 use super::world::{World, create, spec, write, zero};
 use crate::core::cell::Cell;
-use crate::core::io::Command;
+use crate::core::checkpoint::Repair;
+use crate::core::io::{Command, Event, Local};
 use crate::core::leaf::Leaf;
 
 /// The number of extents in a leaf of the test volumes.
@@ -71,6 +72,24 @@ fn a_store_without_free_pages_opens_although_replay_splits_pages_differently() {
     }
     assert!(world.core.counts().checkpoints > 0);
     world.crash(false, 2);
+}
+
+/// The checkpoint frees only the dirty page of the leaf, and keeps the slice's page and the cells page.
+#[test]
+fn a_store_opens_after_a_slice_with_snapshots_was_removed_during_a_checkpoint() {
+    let mut world = with_full_leaf();
+    add_generations(&mut world, 1);
+    world.core.repairs.insert(Repair::Plain);
+    world.step(Event::Timer);
+    world.settle();
+    let page = world.core.slices[&1].leaves[&0].page;
+    world.core.pages.touch(page);
+    world.core.repairs.insert(Repair::Plain);
+    world.step(Event::Timer);
+    assert!(world.core.in_checkpoint());
+    world.ok(1, Command::Local(Local::Remove));
+    world.crash(false, 1);
+    assert_eq!(world.core.usage().pages_used, 1);
 }
 
 #[test]
