@@ -520,6 +520,13 @@ impl Core {
         }
     }
 
+    /// Returns whether a checkpoint has yet to capture some of its pages. No slice may be removed meanwhile, because the
+    /// checkpoint would free only some of its pages, and could commit before the removal is in the journal.
+    pub(super) fn is_capturing_pages(&self) -> bool {
+        let checkpoint = self.checkpoint.as_ref();
+        checkpoint.is_some_and(|c| c.stage == Stage::OldVersions || !c.pages.is_empty())
+    }
+
     pub(super) fn is_clearing_journal(&self) -> bool {
         let checkpoint = self.checkpoint.as_ref();
         checkpoint.is_some_and(|c| c.stage == Stage::ClearJournal)
@@ -554,6 +561,7 @@ impl Core {
         self.counts.checkpoints += 1;
         self.merge.ready = true;
         self.finish_s3_feature_update(out);
+        self.resume_removals(out);
         self.retry_parked(out);
     }
 

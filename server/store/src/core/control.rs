@@ -120,6 +120,15 @@ impl Core {
         Ok(())
     }
 
+    /// Continues the removals that have waited for a checkpoint.
+    pub(super) fn resume_removals(&mut self, out: &mut Outbox) {
+        let waiting = self.slices.iter().filter(|(_, it)| it.removing.is_some());
+        let waiting: Vec<u32> = waiting.map(|(nsid, _)| *nsid).collect();
+        for nsid in waiting {
+            self.on_drained(nsid, out);
+        }
+    }
+
     /// Deletes a slice once none of its commands is in flight.
     pub(super) fn finish_removal(&mut self, nsid: Nsid, command: CommandId, out: &mut Outbox) {
         let slice = self.slices.get_mut(&nsid.0).expect("being removed");

@@ -518,7 +518,7 @@ impl Core {
         empty.iter().for_each(|(page, _)| self.pages.release(*page));
         pages = full;
         pages.sort_by_key(|(_, cells)| (cells[0].index, cells[0].generation));
-        // If a slice is removed during a checkpoint, any of its pages may be missing.
+        // Releases before 0.4 removed slices during a checkpoint, so any page of such a slice may be missing.
         let slice = self.slices.get_mut(&nsid);
         let Some(leaf) = slice.and_then(|slice| slice.leaves.get_mut(&number)) else {
             pages.iter().for_each(|(page, _)| self.orphan(nsid, *page));

@@ -165,6 +165,7 @@ impl Core {
         let slice = self.slices.get(&nsid).expect("still here");
         if let Some((command, interval)) = slice.removing
             && slice.drain.is_drained(interval)
+            && !self.is_capturing_pages()
         {
             self.finish_removal(Nsid(nsid), command, out);
         }

@@ -1,11 +1,13 @@
 //! Tests of the metadata pages that journal replay needs. A store must open even if no page was free before the crash.
 
 use super::checksums::{snapshot, world};
-use super::world::{World, create, spec, write, zero};
+use super::world::{Pending, World, create, spec, write, zero};
 use crate::core::cell::Cell;
 use crate::core::checkpoint::Repair;
+use crate::core::format::geometry::JOURNAL_OFFSET;
 use crate::core::io::{Command, Event, Local};
 use crate::core::leaf::Leaf;
+use shardmap::units::{BLOCK_BYTES, Nsid};
 
 /// The number of extents in a leaf of the test volumes.
 const LEAF_EXTENTS: u64 = 64;
@@ -74,9 +76,8 @@ fn a_store_without_free_pages_opens_although_replay_splits_pages_differently() {
     world.crash(false, 2);
 }
 
-/// The checkpoint frees only the dirty page of the leaf, and keeps the slice's page and the cells page.
-#[test]
-fn a_store_opens_after_a_slice_with_snapshots_was_removed_during_a_checkpoint() {
+/// Requests the removal of a slice with snapshots during a checkpoint of only its leaf.
+fn with_removal_during_checkpoint() -> World {
     let mut world = with_full_leaf();
     add_generations(&mut world, 1);
     world.core.repairs.insert(Repair::Plain);
@@ -86,8 +87,35 @@ fn a_store_opens_after_a_slice_with_snapshots_was_removed_during_a_checkpoint() 
     world.core.pages.touch(page);
     world.core.repairs.insert(Repair::Plain);
     world.step(Event::Timer);
-    assert!(world.core.in_checkpoint());
-    world.ok(1, Command::Local(Local::Remove));
+    assert!(world.core.is_capturing_pages());
+    world.submit(1, Command::Local(Local::Remove));
+    world
+}
+
+#[test]
+fn a_store_opens_if_a_checkpoint_overtakes_the_record_of_a_removal() {
+    let mut world = with_removal_during_checkpoint();
+    let journal = JOURNAL_OFFSET..world.core.sb.geometry.first().directory_offset;
+    let is_record = |pending: &Pending| match pending {
+        Pending::Write { blocks, .. } => journal.contains(&(blocks[0].0 * u64::from(BLOCK_BYTES))),
+        _ => false,
+    };
+    while world.core.in_checkpoint() {
+        let mut pending = world.order.iter().map(|io| &world.pending[io]);
+        let other = pending.position(|it| !is_record(it)).unwrap();
+        world.complete(other);
+    }
+    assert!(!world.core.slices.contains_key(&1), "the removal continues");
+    world.cut(|| false);
+    assert_eq!(world.core.slices[&1].leaves.len(), 1);
+}
+
+#[test]
+fn a_store_opens_after_an_older_release_has_removed_a_slice_during_a_checkpoint() {
+    let mut world = with_removal_during_checkpoint();
+    let (command, _) = world.core.slices[&1].removing.unwrap();
+    world.core.finish_removal(Nsid(1), command, &mut Vec::new());
+    world.settle();
     world.crash(false, 1);
     assert_eq!(world.core.usage().pages_used, 1);
 }
