@@ -294,10 +294,11 @@ impl Evidence {
                 .or_else(|| self.ask_next())
                 .unwrap_or(Verdict::Wait(NO_COPY));
         }
-        match self.verdict_without_content(nth, has_waited) {
-            Verdict::Wait(NO_COPY) if self.may_try_inherited(nth) => Verdict::TryInherited,
-            verdict => verdict,
+        let verdict = self.verdict_without_content(nth, has_waited);
+        if matches!(verdict, Verdict::Wait(NO_COPY)) && self.may_try_inherited(nth) {
+            return Verdict::TryInherited;
         }
+        verdict
     }
 
     /// Returns whether a snapshot has no copy of a block left, but a checksum that can verify one from elsewhere.
