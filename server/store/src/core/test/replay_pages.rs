@@ -96,9 +96,11 @@ fn with_removal_during_checkpoint() -> World {
 fn a_store_opens_if_a_checkpoint_overtakes_the_record_of_a_removal() {
     let mut world = with_removal_during_checkpoint();
     let journal = JOURNAL_OFFSET..world.core.sb.geometry.first().directory_offset;
-    let is_record = |pending: &Pending| match pending {
-        Pending::Write { blocks, .. } => journal.contains(&(blocks[0].0 * u64::from(BLOCK_BYTES))),
-        _ => false,
+    let is_record = |pending: &Pending| {
+        let Pending::Write { blocks, .. } = pending else {
+            return false;
+        };
+        journal.contains(&(blocks[0].0 * u64::from(BLOCK_BYTES)))
     };
     while world.core.in_checkpoint() {
         let mut pending = world.order.iter().map(|io| &world.pending[io]);
