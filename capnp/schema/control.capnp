@@ -208,6 +208,7 @@ struct VolumeChange {
     clearGuesses @68 :UInt64;          # level 14; the revision of the record
     checkAfterCrash @69 :Void;         # level 14; sent by the leader
     rolledBackWithLoss :group { epoch @70 :UInt64; to @71 :UInt32; before @72 :UInt32; lostBytes @73 :UInt64; }  # level 14
+    sliceFlattenedWithLoss :group { nsid @74 :UInt32; lostBytes @75 :UInt64; }  # level 14
   }
 }
 

@@ -321,9 +321,9 @@ impl<'a> Rules<'a> {
             | VolumeChange::RolledBackWithLoss { epoch, .. } => {
                 return self.under_epoch(volume, *epoch);
             }
-            VolumeChange::SliceFlattened(nsid) | VolumeChange::ReportGuesses { nsid, .. } => {
-                self.serves_slice(*nsid)
-            }
+            VolumeChange::SliceFlattened(nsid)
+            | VolumeChange::SliceFlattenedWithLoss { nsid, .. }
+            | VolumeChange::ReportGuesses { nsid, .. } => self.serves_slice(*nsid),
             VolumeChange::Label(_)
             | VolumeChange::Retire
             | VolumeChange::MinInSync(_)

@@ -642,6 +642,8 @@ pub enum VolumeChange {
         rollback: Rollback,
         lost_bytes: u64,
     },
+    /// Like [`Self::SliceFlattened`], for a slice that has recorded unreadable blocks as lost.
+    SliceFlattenedWithLoss { nsid: Nsid, lost_bytes: u64 },
 }
 
 /// The requested replication of a volume: the number of replicas, their failure domain and the stride.
@@ -848,6 +850,8 @@ pub enum VolumeEvent {
     Flattening,
     /// The volume is no longer a clone of the snapshot with this name.
     Flattened(String),
+    /// No replica can read at least this many bytes of the clone. [`Self::Flattened`] follows.
+    LostInFlatten(u64),
     /// A restored metad has found that the stores no longer have the snapshot of which the volume was a clone.
     ParentMissing(String),
     /// The volume now keeps its slow replicas, or no longer does.

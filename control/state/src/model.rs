@@ -369,6 +369,16 @@ pub struct EventRecord {
     pub text: String,
 }
 
+impl EventRecord {
+    /// The words that distinguish the event `BlocksLost` of a flatten from that of a rollback. No name contains a space.
+    pub const IN_FLATTEN: &str = "bytes in its flatten";
+
+    /// Returns whether the event reports the blocks that a flatten could not copy.
+    pub fn is_flatten_loss(&self) -> bool {
+        self.kind == "BlocksLost" && self.text.contains(Self::IN_FLATTEN)
+    }
+}
+
 impl State {
     /// Returns the cluster's level, or the first level if the cluster is not initialised yet.
     pub fn level(&self) -> Level {

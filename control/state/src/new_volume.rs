@@ -58,6 +58,7 @@ impl Volume {
             keep_slow_replicas: false,
             unfinished: Unfinished::Nothing,
             guesses: Guesses::default(),
+            flatten_losses: BTreeMap::new(),
         }
     }
 }

@@ -403,13 +403,17 @@ impl DesiredSlices {
     pub(crate) fn done(&mut self, nsid: Nsid, outcome: &SliceOutcome) -> Vec<Command> {
         if let Some((store_index, slice)) = self.in_flight.get(&nsid) {
             match outcome {
-                SliceOutcome::Created { has_parent, .. } => {
+                SliceOutcome::Created {
+                    has_parent,
+                    lost_bytes,
+                    ..
+                } => {
                     self.inventory.insert(*store_index, nsid, slice.volume);
-                    self.flattens.observe(nsid, *has_parent);
+                    self.flattens.observe(nsid, *has_parent, *lost_bytes);
                 }
                 SliceOutcome::Removed => {
                     self.inventory.remove(*store_index, nsid);
-                    self.flattens.observe(nsid, false);
+                    self.flattens.observe(nsid, false, 0);
                 }
                 SliceOutcome::Refused(_) => {}
             }

@@ -115,6 +115,8 @@ pub enum SliceOutcome {
         restoring: bool,
         /// The slice reads from a parent. A flatten may have changed that since metad's list was made.
         has_parent: bool,
+        /// The bytes that the slice has recorded as lost, for example in a flatten before a restart.
+        lost_bytes: u64,
         /// Its size in blocks. It exceeds the requested size if metad was restored from before a growth.
         size_blocks: u64,
     },

@@ -5,10 +5,15 @@
 //! count of the needed space holds. A slice whose step fails pauses until the next retry, and lets the others proceed.
 
 use crate::event::Request;
+use crate::rollback::LOSS_REPORTS_SINCE;
 use control_state::{Command, DesiredSlice, VolumeChange};
+use shardmap::level::Level;
 use shardmap::units::Nsid;
 use std::collections::{BTreeMap, BTreeSet};
 use store::FlattenProgress;
+
+const LOSS_NEEDS_UPGRADE: &str = "some blocks are unreadable, and metad cannot report their loss before the upgrade is \
+                                  finished; run `ubsctl upgrade finish`";
 
 /// The state of a slice that is being flattened, or whose volume still waits for other slices.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,11 +36,16 @@ pub(crate) struct Flattens {
     reported: BTreeSet<Nsid>,
     /// Those of them whose report metad has refused.
     refused: BTreeSet<Nsid>,
+    /// The lost bytes of each independent slice that has any.
+    losses: BTreeMap<Nsid, u64>,
+    /// Whether the cluster's level lets metad report a loss.
+    can_report_losses: bool,
 }
 
 impl Flattens {
     /// Records whether a slice has a parent, after its store has created, found or removed it.
-    pub(crate) fn observe(&mut self, nsid: Nsid, has_parent: bool) {
+    pub(crate) fn observe(&mut self, nsid: Nsid, has_parent: bool, lost_bytes: u64) {
+        self.set_loss(nsid, if has_parent { 0 } else { lost_bytes });
         if has_parent {
             self.linked.insert(nsid);
             self.reported.remove(&nsid);
@@ -43,6 +53,18 @@ impl Flattens {
         } else {
             self.linked.remove(&nsid);
         }
+    }
+
+    fn set_loss(&mut self, nsid: Nsid, lost_bytes: u64) {
+        if lost_bytes > 0 {
+            self.losses.insert(nsid, lost_bytes);
+        } else {
+            self.losses.remove(&nsid);
+        }
+    }
+
+    pub(crate) fn set_level(&mut self, level: Level) {
+        self.can_report_losses = level >= LOSS_REPORTS_SINCE;
     }
 
     /// Compares an existing slice with its desired state, and returns the report that metad needs, if any.
@@ -53,16 +75,30 @@ impl Flattens {
             self.statuses.remove(&nsid);
             self.reported.remove(&nsid);
         } else if !is_linked {
-            return self.reported.insert(nsid).then_some(Command::ChangeVolume {
-                volume: slice.volume,
-                change: VolumeChange::SliceFlattened(nsid),
-            });
+            let (volume, change) = (slice.volume, self.report(nsid, store_index)?);
+            return Some(Command::ChangeVolume { volume, change });
         } else if slice.independent {
             self.statuses.entry(nsid).or_default().store_index = store_index;
         } else {
             self.statuses.remove(&nsid);
         }
         None
+    }
+
+    /// Returns the report of an independent slice, unless it was sent or has a loss that metad cannot report yet.
+    fn report(&mut self, nsid: Nsid, store_index: usize) -> Option<VolumeChange> {
+        let change = match self.losses.get(&nsid).copied() {
+            None => VolumeChange::SliceFlattened(nsid),
+            Some(lost_bytes) if self.can_report_losses => {
+                VolumeChange::SliceFlattenedWithLoss { nsid, lost_bytes }
+            }
+            Some(_) => {
+                let status = self.statuses.entry(nsid).or_default();
+                (status.store_index, status.problem) = (store_index, LOSS_NEEDS_UPGRADE.into());
+                return None;
+            }
+        };
+        self.reported.insert(nsid).then_some(change)
     }
 
     /// Stops flattening the slices that metad no longer lists.
@@ -106,6 +142,9 @@ impl Flattens {
     pub(crate) fn on_step(&mut self, nsid: Nsid, result: Result<FlattenProgress, String>) -> bool {
         self.running.retain(|_, running| *running != nsid);
         let is_complete = result.as_ref().is_ok_and(|progress| progress.is_complete);
+        if let Ok(progress) = &result {
+            self.set_loss(nsid, progress.lost_bytes);
+        }
         match (self.statuses.get_mut(&nsid), result) {
             (None, _) => {}
             (Some(status), Err(problem)) => (status.problem, status.is_paused) = (problem, true),
@@ -138,6 +177,7 @@ mod test {
         copied_bytes: 1,
         total_bytes: 1,
         is_complete: true,
+        lost_bytes: 0,
     };
 
     fn clone(nsid: u32, independent: bool) -> DesiredSlice {
@@ -159,7 +199,9 @@ mod test {
 
     fn linked(nsids: &[u32]) -> Flattens {
         let mut it = Flattens::default();
-        nsids.iter().for_each(|nsid| it.observe(Nsid(*nsid), true));
+        nsids
+            .iter()
+            .for_each(|nsid| it.observe(Nsid(*nsid), true, 0));
         it
     }
 
@@ -182,6 +224,31 @@ mod test {
         it.forget_reports();
         let before_the_flatten = clone(5, false);
         assert!(it.review(&before_the_flatten, 0).is_some());
+    }
+
+    #[test]
+    fn a_loss_is_reported_from_level_14_and_also_after_a_restart() {
+        let (nsid, lost_bytes) = (Nsid(5), 8192);
+        let mut running = linked(&[5]);
+        let progress = FlattenProgress {
+            lost_bytes,
+            ..COMPLETE
+        };
+        assert!(running.on_step(nsid, Ok(progress)));
+        let mut restarted = Flattens::default();
+        restarted.observe(nsid, false, lost_bytes);
+        for mut it in [running, restarted] {
+            let slice = clone(5, true);
+            it.set_level(Level(13));
+            assert_eq!(it.review(&slice, 0), None);
+            assert_eq!(it.statuses(0).next().unwrap().1.problem, LOSS_NEEDS_UPGRADE);
+            assert_eq!(it.next_request(), None);
+            it.set_level(Level(14));
+            let volume = slice.volume;
+            let change = VolumeChange::SliceFlattenedWithLoss { nsid, lost_bytes };
+            let report = Command::ChangeVolume { volume, change };
+            assert_eq!(it.review(&slice, 0), Some(report));
+        }
     }
 
     #[test]

@@ -36,8 +36,9 @@ pub const RETRY_PAUSE_MS: u64 = 10_000;
 /// The rounds outlast a passing outage of a disk, and the longest backoff of a server that heals the block.
 pub const RETRY_PERIOD_MS: u64 = UNREADABLE_WAIT_MS.1;
 const ROUNDS: u64 = RETRY_PERIOD_MS / RETRY_PAUSE_MS;
-/// The first level at which metad can report lost blocks. Below it, the rollback would appear to have succeeded.
-const LOSS_REPORTS_SINCE: Level = Level(14);
+/// The first level at which metad can report lost blocks. Below it, a rollback or a flatten would appear to have
+/// succeeded.
+pub(crate) const LOSS_REPORTS_SINCE: Level = Level(14);
 
 /// An operation that the caller must perform and answer exactly once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -346,6 +346,7 @@ impl Server {
 
     fn on_level(&mut self, level: Level, out: &mut Vec<Effect>) {
         let before = std::mem::replace(&mut self.level, level);
+        self.slices.flattens.set_level(level);
         if before < CHECKSUM_JOURNAL_SINCE && level >= CHECKSUM_JOURNAL_SINCE {
             out.push(Effect::Request(Request::EnableChecksumJournal));
         }
@@ -451,7 +452,9 @@ impl Server {
             }
             (
                 Command::ChangeVolume {
-                    change: VolumeChange::SliceFlattened(nsid),
+                    change:
+                        VolumeChange::SliceFlattened(nsid)
+                        | VolumeChange::SliceFlattenedWithLoss { nsid, .. },
                     ..
                 },
                 Answer::Refused(_),

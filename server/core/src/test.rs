@@ -574,6 +574,7 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
         incomplete: false,
         restoring: false,
         has_parent: false,
+        lost_bytes: 0,
         size_blocks: 4096,
     };
     let done = fixture.step(Event::Slice(Nsid(4), SliceUpdate::Done(end)));

@@ -232,6 +232,11 @@ impl Store {
         self.core.slice(nsid)
     }
 
+    /// Returns the bytes of a slice that are recorded as lost. This may scan the slice's extent map.
+    pub fn lost_bytes(&self, nsid: Nsid) -> u64 {
+        self.core.lost_bytes(nsid)
+    }
+
     /// Returns the device offset from which a generation (zero means the head) would read a block, or `None` if the
     /// block reads as zeroes. Fails if the block is offloaded. For test checkers that compare replicas by reading the
     /// devices directly.

@@ -115,7 +115,10 @@ impl Step<'_> {
             }
             V::S3Status { problem, idle } => self.set_s3_status(id, problem, idle),
             V::Flatten => self.flatten(id),
-            V::SliceFlattened(nsid) => self.slice_flattened(id, nsid),
+            V::SliceFlattened(nsid) => self.slice_flattened(id, nsid, 0),
+            V::SliceFlattenedWithLoss { nsid, lost_bytes } => {
+                self.slice_flattened(id, nsid, lost_bytes)
+            }
             V::KeepSlowReplicas(keep) => self.keep_slow_replicas(id, keep),
             V::AcceptUnfinished => self.accept_unfinished(id),
             V::ReportGuesses { nsid, ranges } => self.record_guesses(id, nsid, ranges),

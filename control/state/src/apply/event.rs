@@ -328,10 +328,8 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
         VolumeEvent::S3ReplicaRemoved(bucket) => s3_replica(bucket, false),
         VolumeEvent::S3Problem(problem) => s3_problem(problem),
         VolumeEvent::Flattening => ("VolumeFlattening", "is being flattened".into()),
-        VolumeEvent::Flattened(snapshot) => (
-            "VolumeFlattened",
-            format!("no longer depends on {snapshot}"),
-        ),
+        VolumeEvent::Flattened(snapshot) => flattened(snapshot),
+        VolumeEvent::LostInFlatten(bytes) => lost_in_flatten(*bytes),
         VolumeEvent::ParentMissing(snapshot) => parent_missing(snapshot),
         VolumeEvent::KeepSlowReplicas(keep) => keep_slow_replicas(*keep),
         VolumeEvent::Unfinished(operation) => unfinished(operation),
@@ -340,6 +338,20 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
         VolumeEvent::GuessesCleared => ("GuessesCleared", "had its list of guesses cleared".into()),
     };
     volume(state, id, kind, &what)
+}
+
+fn flattened(snapshot: &str) -> (&'static str, String) {
+    let what = format!("no longer depends on {snapshot}");
+    ("VolumeFlattened", what)
+}
+
+fn lost_in_flatten(bytes: u64) -> (&'static str, String) {
+    let what = format!(
+        "has lost at least {bytes} {}, because no replica could read them; reads of these blocks fail until you \
+         overwrite them, and the log of storaged has their offsets",
+        EventRecord::IN_FLATTEN
+    );
+    ("BlocksLost", what)
 }
 
 fn blocks_guessed(name: &str) -> (&'static str, String) {

@@ -60,7 +60,12 @@ impl Step<'_> {
 
     /// Records that a slice has no parent. If no flatten is in progress, metad was restored from before one, which is
     /// then resumed.
-    pub(super) fn slice_flattened(&mut self, id: VolumeId, nsid: Nsid) -> Result<Reply, Refusal> {
+    pub(super) fn slice_flattened(
+        &mut self,
+        id: VolumeId,
+        nsid: Nsid,
+        lost_bytes: u64,
+    ) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
         let is_clone = volume.clone_of.is_some() && volume.phase != Phase::Deleting;
         if !is_clone || !volume.slices.contains(&nsid) {
@@ -73,6 +78,9 @@ impl Step<'_> {
         let done = volume.flatten.as_mut().expect("it has begun");
         done.retain(|nsid| volume.slices.contains(nsid));
         done.insert(nsid);
+        let losses = &mut volume.flatten_losses;
+        losses.insert(nsid, lost_bytes);
+        losses.retain(|nsid, bytes| *bytes > 0 && done.contains(nsid));
         self.touch(id);
         Ok(Reply::Done)
     }
@@ -87,9 +95,15 @@ impl Step<'_> {
         let is_complete = volume.flatten.as_ref().is_some_and(|done| {
             !done.is_empty() && volume.slices_to_flatten().all(|nsid| done.contains(&nsid))
         });
-        if is_complete {
-            self.remove_parent(id, VolumeEvent::Flattened);
+        if !is_complete {
+            return;
         }
+        let lost_bytes = volume.bytes_lost_in_flatten();
+        if lost_bytes > 0 {
+            let event = VolumeEvent::LostInFlatten(lost_bytes);
+            self.emit(Change::VolumeChanged(id, event));
+        }
+        self.remove_parent(id, VolumeEvent::Flattened);
     }
 
     /// Turns a clone into an ordinary volume, and releases its parent's snapshot. `event` gets the snapshot's name.
@@ -97,6 +111,7 @@ impl Step<'_> {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         let origin = volume.clone_of.take().expect("it is a clone");
         volume.flatten = None;
+        volume.flatten_losses.clear();
         let snapshot = self.state.snapshot_name(origin);
         self.emit(Change::VolumeChanged(id, event(snapshot)));
         self.wake_stores(id);

@@ -251,6 +251,9 @@ pub struct Volume {
     pub unfinished: Unfinished,
     #[serde(with = "Since::<14>")]
     pub guesses: Guesses,
+    /// The lost bytes of each slice in [`Self::flatten`] that has any.
+    #[serde(with = "Since::<14>")]
+    pub flatten_losses: BTreeMap<Nsid, u64>,
 }
 
 /// The schedule and the latest backup of a volume in one bucket.

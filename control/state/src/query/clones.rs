@@ -1,7 +1,7 @@
 //! Finds the clones that share a store with their parent. They must leave the store before the parent does.
 //! Also measures chains of clones, and lists the slices that a flatten waits for.
 
-use super::successor;
+use super::{shard_without, successor};
 use crate::indexes::VolumeKey;
 use crate::model::{Phase, State, Volume};
 use crate::refusal::{Refusal, RefusalCode};
@@ -23,6 +23,19 @@ impl Volume {
         let awaited = slices
             .filter(|(slot, store, _)| self.isr.contains(store) && !self.map.is_s3_slot(*slot));
         awaited.map(|(.., nsid)| nsid)
+    }
+
+    /// Returns the largest loss of a slice in a complete flatten. Returns 0 if every shard has an in-sync replica without
+    /// a loss, because the others are healed from it.
+    pub(crate) fn bytes_lost_in_flatten(&self) -> u64 {
+        let loss = |nsid| self.flatten_losses.get(&nsid).copied();
+        let is_intact = |nsid| loss(nsid).is_none() && self.slices_to_flatten().any(|n| n == nsid);
+        let intact = self.slices_by_slot().filter(|(.., nsid)| is_intact(*nsid));
+        let intact = intact.map(|(_, store, _)| store).collect();
+        if shard_without(&self.map, &intact).is_none() {
+            return 0;
+        }
+        self.slices_to_flatten().filter_map(loss).max().unwrap_or(0)
     }
 }
 

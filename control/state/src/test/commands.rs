@@ -414,6 +414,10 @@ fn any_flatten() -> impl Strategy<Value = Command> {
     let change = prop_oneof![
         1 => Just(VolumeChange::Flatten),
         3 => (1u32..30).prop_map(|nsid| VolumeChange::SliceFlattened(Nsid(nsid))),
+        1 => (1u32..30).prop_map(|nsid| VolumeChange::SliceFlattenedWithLoss {
+            nsid: Nsid(nsid),
+            lost_bytes: 4096,
+        }),
     ];
     (0u8..4, change).prop_map(|(id, change)| Command::ChangeVolume {
         volume: VolumeId([id; 16]),

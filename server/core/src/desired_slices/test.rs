@@ -15,6 +15,7 @@ const fn created(incomplete: bool) -> SliceOutcome {
         incomplete,
         restoring,
         has_parent: false,
+        lost_bytes: 0,
         size_blocks: 4096,
     }
 }
@@ -187,6 +188,7 @@ fn a_slice_that_is_larger_than_its_volume_makes_metad_grow_the_volume() {
         incomplete: false,
         restoring: false,
         has_parent: false,
+        lost_bytes: 0,
         size_blocks: 8192,
     };
     let slice = desired(5, true);
@@ -310,6 +312,7 @@ fn an_instant_restore_is_started_and_its_end_is_reported_to_metad() {
         incomplete: false,
         restoring: true,
         has_parent: false,
+        lost_bytes: 0,
         size_blocks: 4096,
     };
     assert_eq!(desired_slices.done(Nsid(5), &restoring).len(), 1);

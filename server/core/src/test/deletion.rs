@@ -79,6 +79,7 @@ impl Deletion {
                         incomplete,
                         restoring,
                         has_parent: false,
+                        lost_bytes: 0,
                         size_blocks: spec.size_blocks,
                     },
                 )

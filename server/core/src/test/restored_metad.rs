@@ -21,6 +21,7 @@ fn created(size_blocks: u64) -> Event {
         incomplete: false,
         restoring: false,
         has_parent: false,
+        lost_bytes: 0,
         size_blocks,
     };
     Event::Slice(Nsid(5), SliceUpdate::Done(end))

@@ -148,6 +148,7 @@ const COMPLETE: SliceOutcome = SliceOutcome::Created {
     incomplete: false,
     restoring: false,
     has_parent: false,
+    lost_bytes: 0,
     size_blocks: 1024,
 };
 

@@ -75,6 +75,7 @@ impl Slices {
             self.store_of_slice.insert(nsid, index);
             let store = self.stores[index].as_ref();
             let slice = store.and_then(|store| store.slice(Nsid(nsid)));
+            let lost_bytes = store.map_or(0, |store| store.lost_bytes(Nsid(nsid)));
             if slice.is_some_and(|s| s.spec.open_access) {
                 self.standard.insert(nsid);
             }
@@ -89,6 +90,7 @@ impl Slices {
                 restoring: slice.is_some_and(|s| s.spec.restoring),
                 // If the store has closed meanwhile, the slice must not be reported as flattened.
                 has_parent: slice.is_none_or(|s| s.spec.parent.is_some()),
+                lost_bytes,
                 size_blocks: slice.map_or(0, |s| s.spec.size_blocks),
             }
         };

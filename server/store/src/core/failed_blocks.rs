@@ -86,6 +86,10 @@ impl FailedBlocks {
         self.clock
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.blocks.is_empty()
+    }
+
     /// Returns a bit mask of the failed blocks in a span.
     pub(super) fn mask(&self, span: Span) -> u32 {
         let end = span.first + u64::from(span.blocks);

@@ -15,6 +15,7 @@
 //! extents block by block. Meanwhile the server heals the blocks, or finds that no replica can supply them.
 
 use super::cell::{known_lanes, present_lanes, present_mask, uniform};
+use super::checksum_cache::Span;
 use super::clones::visible_states;
 use super::errors::StoreFault;
 use super::flatten_cursor::{FlattenCursor, Inherited, Stage};
@@ -143,13 +144,14 @@ impl Slice {
         })
     }
 
-    fn flatten_progress(&self) -> Response {
+    fn flatten_progress(&self, lost_bytes: u64) -> Response {
         let bytes = |blocks: u64| blocks * u64::from(BLOCK_BYTES);
         let cursor = &self.flatten;
         Response::Local(LocalResponse::Flattened(FlattenProgress {
             copied_bytes: bytes(cursor.blocks_copied),
             total_bytes: bytes(cursor.blocks_total),
             is_complete: self.spec.parent.is_none(),
+            lost_bytes,
         }))
     }
 }
@@ -186,7 +188,7 @@ impl Core {
                 return;
             }
             Ok(Outcome::Complete) => return self.remove_parent_link(&step, out),
-            Ok(Outcome::Paused) => Ok(self.slices[&step.nsid].flatten_progress()),
+            Ok(Outcome::Paused) => Ok(self.slices[&step.nsid].flatten_progress(0)),
             Err(fault) => Err(fault),
         };
         out.push(Effect::respond(step.command, result));
@@ -372,6 +374,30 @@ impl Core {
         Outcome::Waits
     }
 
+    /// Returns the bytes of a slice, in all generations, that are in the failed-block list. That list is durable, so a
+    /// restart does not hide what a flatten has lost. The slice's map is scanned only if the list is not empty.
+    pub fn lost_bytes(&self, nsid: Nsid) -> u64 {
+        let slice = self.slices.get(&nsid.0);
+        let Some(slice) = slice.filter(|_| !self.failed.is_empty()) else {
+            return 0;
+        };
+        let mut lost_blocks = 0;
+        for leaf in slice.leaves.values() {
+            for (_, cell) in (0..leaf.extents()).flat_map(|index| leaf.cells(index, u32::MAX)) {
+                let Some(extent) = cell.physical else {
+                    continue;
+                };
+                let failed = self.failed.mask(Span {
+                    first: u64::from(extent) * u64::from(EXTENT_BLOCKS),
+                    blocks: EXTENT_BLOCKS,
+                });
+                let present = u32::from(present_mask(present_lanes(cell.states)));
+                lost_blocks += u64::from((failed & present).count_ones());
+            }
+        }
+        lost_blocks * u64::from(BLOCK_BYTES)
+    }
+
     /// Removes the link, and responds when that is durable. The journal orders it before any removal of the parent.
     fn remove_parent_link(&mut self, step: &FlattenStep, out: &mut Outbox) {
         let slice = self.slices.get_mut(&step.nsid).expect("being flattened");
@@ -380,7 +406,8 @@ impl Core {
             let (spec, incomplete) = (slice.spec, false);
             self.journal.append(&Entry::Slice { spec, incomplete });
         }
-        let response = slice.flatten_progress();
+        let lost_bytes = self.lost_bytes(Nsid(step.nsid));
+        let response = self.slices[&step.nsid].flatten_progress(lost_bytes);
         match self.journal.newest_pending() {
             Some(ticket) => self.wait_for(ticket, Waiter::Respond(step.command, response)),
             None => out.push(Effect::respond(step.command, Ok(response))),

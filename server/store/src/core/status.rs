@@ -119,6 +119,8 @@ pub struct FlattenProgress {
     pub total_bytes: u64,
     /// The slice durably has no parent.
     pub is_complete: bool,
+    /// The bytes that the slice has recorded as lost. They are counted only when the flatten is complete.
+    pub lost_bytes: u64,
 }
 
 /// The location of a corrupt or unreadable block.

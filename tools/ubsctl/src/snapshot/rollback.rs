@@ -174,6 +174,7 @@ fn outcome(to: &SnapshotView, events: &[EventRecord]) -> Outcome {
         .iter()
         .filter(of_volume)
         .filter(|e| e.kind.starts_with("Rollback") || e.kind == "BlocksLost")
+        .filter(|e| !e.is_flatten_loss())
         .skip_while(|e| e.kind != "RollbackBegun")
         .nth(1);
     match end.map(|e| (e.kind.as_str(), &e.text)) {
@@ -252,6 +253,10 @@ mod test {
             event(other, "RollbackCompleted"),
             event(ours, "RollbackBegun"),
             event(ours, "Granted"),
+            EventRecord {
+                text: EventRecord::IN_FLATTEN.into(),
+                ..event(ours, "BlocksLost")
+            },
             event(other, "RollbackBegun"),
         ];
         for (then, expected) in [

@@ -7,7 +7,9 @@ use crate::lookup::not_deleted;
 use crate::output::{eprint_line, print_success, size};
 use crate::problem::Problem;
 use control_api::{FlattenView, VolumeView};
+use control_state::{EventRecord, Subject};
 use indicatif::ProgressBar;
+use shardmap::units::VolumeId;
 
 pub(super) async fn run(context: &Context, volume: &str, wait: bool) -> Result<(), Failure> {
     let volume = context.volume(volume).await?;
@@ -27,8 +29,21 @@ pub(super) async fn run(context: &Context, volume: &str, wait: bool) -> Result<(
             "volume {name} is being flattened; `ubsctl volume explain {name}` shows the progress"
         )
     };
+    if wait {
+        check_no_loss(volume.id, &context.client.events(0, false).await?)?;
+    }
     print_success(context.format, &sentence);
     Ok(())
+}
+
+/// Fails if the volume's flatten has lost blocks. A volume is flattened only once, so the event may precede this command,
+/// for example if an earlier wait has timed out.
+fn check_no_loss(volume: VolumeId, events: &[EventRecord]) -> Result<(), Failure> {
+    let is_loss = |e: &&EventRecord| e.subject == Subject::Volume(volume) && e.is_flatten_loss();
+    events.iter().find(is_loss).map_or(Ok(()), |event| {
+        let text = format!("the flatten has ended, but {}", event.text);
+        Err(Failure::error(text))
+    })
 }
 
 async fn until_independent(context: &Context, volume: &VolumeView) -> Result<(), Failure> {
@@ -78,6 +93,23 @@ pub(crate) fn problem(v: &VolumeView) -> Option<Problem> {
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn only_a_loss_in_the_flatten_of_this_volume_is_a_failure() {
+        let (ours, other) = (VolumeId([1; 16]), VolumeId([2; 16]));
+        let loss = |volume, operation: &str| EventRecord {
+            index: 1,
+            at_unix_ms: 0,
+            subject: Subject::Volume(volume),
+            kind: "BlocksLost".into(),
+            text: format!("volume c has lost 4096 bytes in its {operation}"),
+        };
+        let unrelated = [loss(other, "flatten"), loss(ours, "rollback")];
+        assert_eq!(check_no_loss(ours, &unrelated), Ok(()));
+        let text = "the flatten has ended, but volume c has lost 4096 bytes in its flatten";
+        let failure = Failure::error(text.to_owned());
+        assert_eq!(check_no_loss(ours, &[loss(ours, "flatten")]), Err(failure));
+    }
 
     #[test]
     fn a_stalled_flatten_is_a_problem_with_a_remedy() {

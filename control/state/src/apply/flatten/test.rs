@@ -64,6 +64,41 @@ fn the_snapshot_is_released_when_every_in_sync_slice_is_independent() {
     assert_eq!(it.run(requests::delete(VOL, false)), Reply::Done);
 }
 
+/// Flattens a clone whose slices report these losses, and returns the texts of the events about lost blocks.
+fn flatten_with_losses(losses: [u64; 3]) -> Vec<String> {
+    let mut it = with_clone();
+    it.run(flatten(CLONE));
+    let slices = it.state.volumes[&CLONE].slices.clone();
+    for (slot, lost_bytes) in losses.into_iter().enumerate() {
+        if lost_bytes == 0 {
+            report(&mut it, slot);
+            continue;
+        }
+        let nsid = slices[slot];
+        let loss = VolumeChange::SliceFlattenedWithLoss { nsid, lost_bytes };
+        let loss = change(CLONE, loss);
+        assert_eq!(loss.required_level(), Level(14));
+        for _ in 0..2 {
+            assert_eq!(it.run(loss.clone()), Reply::Done);
+        }
+    }
+    assert!(!is_clone(&it) && it.state.volumes[&CLONE].flatten_losses.is_empty());
+    let events = it.state.events.iter().filter(|e| e.is_flatten_loss());
+    events.map(|e| e.text.clone()).collect()
+}
+
+#[test]
+fn a_flatten_with_lost_blocks_completes_and_reports_them_once() {
+    let texts = flatten_with_losses([8192; 3]);
+    let is_reported = texts.len() == 1 && texts[0].contains("c has lost at least 8192 bytes");
+    assert!(is_reported, "{texts:?}");
+}
+
+#[test]
+fn a_flatten_reports_no_loss_if_one_replica_has_all_blocks() {
+    assert!(flatten_with_losses([8192, 0, 8192]).is_empty());
+}
+
 #[test]
 fn a_store_that_leaves_the_in_sync_set_is_not_awaited() {
     let mut it = with_clone();

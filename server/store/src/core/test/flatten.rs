@@ -170,7 +170,10 @@ fn an_irreparable_block_fails_reads_in_the_flattened_clone_until_it_is_written()
         .iter()
         .map(|block| (block.nsid.0, block.lba.0));
     assert_eq!(Vec::from_iter(reported), bad.map(|lba| (CLONE, lba)));
+    assert_eq!(flatten(&mut world, CLONE).unwrap().lost_bytes, 3 * 4096);
     cut_power(&mut world, false);
+    let lost_bytes = [1, CLONE].map(|nsid| world.core.lost_bytes(Nsid(nsid)));
+    assert_eq!(lost_bytes, [0, 3 * 4096]);
     world.ok(CLONE, read(22, 1));
     for lba in bad {
         let fault = world.run(CLONE, read(lba, 1));
