@@ -722,6 +722,7 @@ struct SliceView {
   layer @12 :UInt8;
   full @13 :Bool;            # its store cannot take writes that need space
   restoreBlocked @14 :Bool;  # it lacks data of an instant restore, and cannot fetch it
+  recreationObstacle @15 :Text;  # why a divergent replica is not recreated yet; empty for any other
 }
 
 struct VolumeView {

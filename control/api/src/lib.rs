@@ -510,6 +510,9 @@ pub struct SliceView {
     pub full: bool,
     /// It still lacks data of an instant restore, and its storaged cannot fetch that from the bucket.
     pub restore_blocked: bool,
+    /// For a [divergent](control_state::Volume::divergent) replica, why it is not recreated yet, and the remedy. Its
+    /// address is then unreachable. Empty for any other replica.
+    pub recreation_obstacle: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]

@@ -8,7 +8,7 @@ use control_api::{
     ResilverView, ServerView, SliceView, SnapshotView, StoreReport, StoreView, VolumeView,
 };
 use control_state::apply::{place_volume, plan_volume};
-use control_state::desired_state::slices_read;
+use control_state::desired_state::{UNREACHABLE_ADDRESS, slices_read};
 use control_state::limits;
 use control_state::query::joining_replicas;
 use control_state::{
@@ -333,12 +333,18 @@ impl LeaderView<'_> {
             let slice = self.state.slices.get(nsid)?;
             let store = self.state.store(slice.store.real_id())?;
             let server = self.state.servers.get(&store.server)?;
+            let is_divergent = self.state.is_divergent(slice);
+            let obstacle =
+                || control_state::recreation_obstacle(self.state, slice.volume, slice.store);
             Some(SliceView {
                 nsid: *nsid,
                 store: slice.store,
                 server: store.server,
                 server_name: server.name.clone(),
-                address: self.state.address_of(store)?,
+                address: match is_divergent {
+                    true => UNREACHABLE_ADDRESS,
+                    false => self.state.address_of(store)?,
+                },
                 position: slice.position,
                 confirmed: slice.confirmed,
                 size_blocks: slice.size_blocks,
@@ -355,6 +361,7 @@ impl LeaderView<'_> {
                     .reported_store(store.server, slice.store.real_id())
                     .is_some_and(StoreReport::is_full),
                 restore_blocked: self.is_restore_blocked(slice, store.server),
+                recreation_obstacle: is_divergent.then(obstacle).flatten().unwrap_or_default(),
             })
         });
         slices.collect()

@@ -28,8 +28,8 @@ use uuid::Uuid;
 
 pub use crate::query::{policy_of_host, policy_of_server};
 
-/// The address that clients get for a server that they must not use. No server can listen on it.
-const UNREACHABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+/// The address that clients get for a server or a replica that they must not use. No server can listen on it.
+pub const UNREACHABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// The number of bits of a `desired_index` that hold the log index. The bits above them hold the lineage.
 pub(super) const LOG_INDEX_BITS: u32 = 48;
@@ -357,12 +357,14 @@ pub fn slice_addresses(state: &State, volume: &Volume) -> Vec<SliceAddress> {
             let slice = state.slices.get(nsid)?;
             let store = state.store(slice.store.real_id())?;
             let server = state.servers.get(&store.server)?;
+            // The holder of an unverified volume needs the stamps of all stores.
+            let is_divergent = volume.verified && state.is_divergent(slice);
             Some(SliceAddress {
                 store: slice.store,
                 position: slice.position,
                 nsid: *nsid,
                 server: store.server,
-                address: if server.left_out {
+                address: if server.left_out || is_divergent {
                     UNREACHABLE_ADDRESS
                 } else {
                     state.address_of(store)?

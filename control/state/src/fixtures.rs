@@ -6,8 +6,9 @@ pub mod requests;
 pub mod s3_replica;
 
 use crate::*;
+use shardmap::grant::StoreFindings;
 use shardmap::level::Level;
-use shardmap::units::{Nsid, ReplicaId, ServerId, StoreId, VolumeId};
+use shardmap::units::{MembershipSeq, Nsid, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
@@ -219,6 +220,27 @@ impl TestCluster {
     pub fn attach_volume(&mut self, volume: VolumeId, host: u32) -> AttachGrant {
         self.run(requests::request_attach(volume, host));
         self.granted(requests::attach(volume, host))
+    }
+
+    /// Verifies a restored volume, with stores that report this in-sync set.
+    pub fn verify(&mut self, volume: VolumeId, isr: &[u32]) {
+        let epoch = self.attach_volume(volume, 1).epoch;
+        let record = &self.state.volumes[&volume];
+        let (seq, isr) = (record.seq, replicas(isr));
+        let found = StoreFindings {
+            seq: MembershipSeq(seq.0 + 1),
+            generations: record.generations(),
+            size_blocks: 0,
+            unfinished: record.unfinished,
+        };
+        let reply = self.run(Command::VerifyMembership {
+            volume,
+            epoch,
+            seq,
+            found,
+            isr,
+        });
+        assert!(matches!(reply, Reply::IsrSet(_)), "{reply:?}");
     }
 
     pub fn granted(&mut self, command: Command) -> AttachGrant {

@@ -33,7 +33,7 @@ mod wording;
 
 pub use apply::{
     Woken, apply, apply_and_wake, apply_restore, check_labels_of, check_name, list_names,
-    unfinished_remedy,
+    recreation_obstacle, unfinished_remedy,
 };
 pub use command::{
     AttachGrant, Change, ClientId, Command, Envelope, EventRecord, NewHost, NewServer,

@@ -59,6 +59,7 @@ impl Volume {
             unfinished: Unfinished::Nothing,
             guesses: Guesses::default(),
             flatten_losses: BTreeMap::new(),
+            divergent: BTreeSet::new(),
         }
     }
 }

@@ -440,7 +440,12 @@ async fn replicas(client: &MetadClient, volume: VolumeId) -> Result<Option<Repli
         return Ok(None);
     };
     let servers = client.servers(named(String::new())).await?.list;
-    let slices = view.slices.iter().filter_map(|slice| {
+    // A divergent replica may have other contents in a snapshot (rule T17).
+    let sources = view
+        .slices
+        .iter()
+        .filter(|s| s.recreation_obstacle.is_empty());
+    let slices = sources.filter_map(|slice| {
         let server = servers.iter().find(|s| s.id == slice.server)?;
         Some(Replica {
             nsid: slice.nsid,

@@ -596,7 +596,8 @@ fn how_to_serve(s: &SliceView, cluster: ClusterContext<'_>) -> String {
 }
 
 fn all_out_of_sync(v: &VolumeView, cluster: ClusterContext<'_>) -> impl Iterator<Item = Problem> {
-    let out = v.slices.iter().filter(|s| !s.in_sync && !s.joining);
+    let out = v.slices.iter().filter(|s| !s.in_sync);
+    let out = out.filter(|s| !s.joining || !s.recreation_obstacle.is_empty());
     out.map(move |s| out_of_sync(v, s, cluster))
 }
 
@@ -639,6 +640,11 @@ pub(crate) fn resilver_waits_for(v: &VolumeView, stores: &[StoreView]) -> Option
 
 pub(crate) fn out_of_sync(v: &VolumeView, s: &SliceView, cluster: ClusterContext<'_>) -> Problem {
     let who = format!("{} on {} is out of sync", s.store.real_id(), s.server_name);
+    if let Some((obstacle, remedy)) = s.recreation_obstacle.split_once("; ") {
+        let what =
+            format!("{who} and must be recreated after the restore of metad, but {obstacle}");
+        return Problem::new(what, remedy);
+    }
     let mut running = cluster.resilvers.running.iter();
     let running = running.find(|r| r.report.volume == v.id && r.report.store == s.store);
     if let Some(room) = lacks_space(v, s, cluster) {

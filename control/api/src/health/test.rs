@@ -26,6 +26,7 @@ fn volume(stores: &[Liveness]) -> VolumeView {
         liveness: *liveness,
         full: false,
         restore_blocked: false,
+        recreation_obstacle: String::new(),
     };
     let slices: Vec<SliceView> = (0..).zip(stores).map(slice).collect();
     let shape = Shape {

@@ -269,7 +269,7 @@ impl Step<'_> {
         if new_isr == volume.isr {
             return Ok(Reply::IsrSet(volume.seq));
         }
-        if let Some(stale) = self.reject_small_slices(id, &new_isr) {
+        if let Some(stale) = self.reject_unfit_slices(id, &new_isr) {
             return Ok(stale);
         }
         let volume = self.volume(id)?;

@@ -178,16 +178,19 @@ impl Step<'_> {
     /// Rejects a new in-sync set that adds a slice which has missed a growth (rule V19). The holder would repeat a
     /// refused request forever. The unchanged set gets a new version instead, which proves to the holder that no copy
     /// of its request can still be granted.
-    pub(super) fn reject_small_slices(
+    ///
+    /// A divergent replica is rejected in the same way (rule T17).
+    pub(super) fn reject_unfit_slices(
         &mut self,
         id: VolumeId,
         new_isr: &BTreeSet<ReplicaId>,
     ) -> Option<Reply> {
         let volume = &self.state.volumes[&id];
         let joining = new_isr - &volume.isr;
-        volume
-            .slices_by_slot()
-            .find(|(_, store, nsid)| joining.contains(store) && self.has_missed_growth(*nsid))?;
+        volume.slices_by_slot().find(|(_, store, nsid)| {
+            joining.contains(store)
+                && (self.has_missed_growth(*nsid) || volume.divergent.contains(store))
+        })?;
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         volume.seq.0 += 1;
         Some(Reply::Stale {

@@ -189,6 +189,8 @@ impl Step<'_> {
         volume.reverted_stores.clear();
         let declared_lost = std::mem::take(&mut volume.declared_lost);
         volume.joining = &volume.joining - &volume.isr;
+        // A replica that was divergent in the backup can be in this set only if it was recreated afterwards.
+        volume.divergent = &volume.divergent - &volume.isr;
         self.adopt_generations(id, &generations);
         self.confirm_in_sync_slices(id);
         self.adopt_size(id, found.size_blocks);
@@ -202,9 +204,7 @@ impl Step<'_> {
             seq,
             isr,
         });
-        if !declared_lost.is_empty() && self.state.level() >= Level(14) {
-            self.recreate_out_of_sync_replicas(id);
-        }
+        self.find_divergent_replicas(id, !declared_lost.is_empty());
         Ok(Reply::IsrSet(seq))
     }
 }

@@ -12,6 +12,7 @@ mod cluster;
 mod creation;
 mod data_path;
 mod device;
+mod divergent;
 mod event;
 mod flatten;
 mod group_snapshot;
@@ -42,6 +43,7 @@ mod view;
 mod volume;
 
 pub use cluster::check_labels_of;
+pub use divergent::recreation_obstacle;
 pub use metad_restore::apply_restore;
 pub use security::list_names;
 pub use unfinished::unfinished_remedy;

@@ -359,6 +359,7 @@ impl Step<'_> {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         volume.leaving.remove(&store);
         volume.joining.remove(&store);
+        volume.divergent.remove(&store);
         volume.last_alias.entry(store.real_id()).or_insert(store);
         let part = volume
             .slices_by_slot()
@@ -413,7 +414,7 @@ impl Step<'_> {
     }
 
     /// Copies a volume's placement to its views.
-    fn update_views(&mut self, id: VolumeId) {
+    pub(super) fn update_views(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
         let (map, set) = (volume.map.clone(), volume.set);
         let views = self.state.volumes.by_key(VolumeKey::Origin(id));

@@ -40,10 +40,12 @@ impl Step<'_> {
     pub(super) fn review_touched(&mut self) {
         while let Some(id) = self.touched.pop_first() {
             self.reset_via(id);
+            self.inherit_divergence(id);
             self.finish_flatten(id);
             self.end_retired(id);
             self.end_moves(id);
             self.end_s3_removal(id);
+            self.recreate_divergent_replicas(id);
             if self.can_grow_degraded(id) {
                 self.finish_growth(id);
             }

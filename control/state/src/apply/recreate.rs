@@ -42,58 +42,15 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Recreates the out-of-sync replicas of a volume that was verified although stores were declared lost.
-    pub(super) fn recreate_out_of_sync_replicas(&mut self, id: VolumeId) {
-        let reason = "it may have snapshots that the restored metadata does not know";
-        let stores: Vec<_> = self.state.volumes[&id].out_of_sync().collect();
-        for store in stores {
-            // The replica of an ancestor could not be recreated while this clone was unverified.
-            let volumes = &self.state.volumes;
-            let chain = std::iter::successors(Some((id, store)), |(clone, alias)| {
-                let parent = volumes[clone].clone_of?.volume;
-                Some((
-                    parent,
-                    volumes[clone].alias_in(*alias, volumes.get(&parent)?)?,
-                ))
-            });
-            let mut chain: Vec<_> = chain.collect();
-            while let Some((volume, alias)) = chain.pop() {
-                // A refusal means that the replica may be needed, which must not prevent the verification.
-                if self.recreate_with_clones(volume, alias, reason).is_ok() {
-                    break;
-                }
-            }
-        }
-    }
-
     /// Recreates a replica, and the clones' replicas that read from its slice. A refusal changes nothing.
-    fn recreate_with_clones(
+    pub(super) fn recreate_with_clones(
         &mut self,
         id: VolumeId,
         store: ReplicaId,
         reason: &str,
     ) -> Result<(), Refusal> {
         let (state, volume) = (&*self.state, &self.state.volumes[&id]);
-        let shard_group = volume.map.group_of_store(store);
-        let shard_group = shard_group.ok_or_else(|| Refusal::not_found("replica", store))?;
-        let mut replicas = Vec::new();
-        let members = match shard_group.replica_set.is_s3() {
-            true => may_add_s3_slice(volume).map(|()| vec![id])?, // no clone reads from an S3 slice
-            false => family(state, id),
-        };
-        for member in members {
-            let relative = &state.volumes[&member];
-            let here = relative
-                .map
-                .stores_of_group(shard_group)
-                .filter(|s| s.real_id() == store.real_id());
-            for old in here {
-                check_may_discard(state, member, shard_group, old)?;
-                let slot = next_free_slot(state, member, shard_group)
-                    .ok_or_else(|| no_free_slot(relative))?;
-                replicas.push((member, old, slot));
-            }
-        }
+        let (shard_group, replicas) = plan_recreation(state, id, store)?;
         let text = format!(
             "the replica of volume {} on {} is recreated, because {reason}",
             volume.name,
@@ -112,6 +69,39 @@ impl Step<'_> {
         }
         Ok(())
     }
+}
+
+/// A replica to recreate: its volume, its alias and its new replica slot.
+type Recreation = (VolumeId, ReplicaId, u16);
+
+/// Returns the shard group of a replica and all replicas that must be recreated with it, if that is allowed.
+pub(super) fn plan_recreation(
+    state: &State,
+    id: VolumeId,
+    store: ReplicaId,
+) -> Result<(ShardGroup, Vec<Recreation>), Refusal> {
+    let volume = &state.volumes[&id];
+    let shard_group = volume.map.group_of_store(store);
+    let shard_group = shard_group.ok_or_else(|| Refusal::not_found("replica", store))?;
+    let mut replicas = Vec::new();
+    let members = match shard_group.replica_set.is_s3() {
+        true => may_add_s3_slice(volume).map(|()| vec![id])?, // no clone reads from an S3 slice
+        false => family(state, id),
+    };
+    for member in members {
+        let relative = &state.volumes[&member];
+        let here = relative
+            .map
+            .stores_of_group(shard_group)
+            .filter(|s| s.real_id() == store.real_id());
+        for old in here {
+            check_may_discard(state, member, shard_group, old)?;
+            let slot =
+                next_free_slot(state, member, shard_group).ok_or_else(|| no_free_slot(relative))?;
+            replicas.push((member, old, slot));
+        }
+    }
+    Ok((shard_group, replicas))
 }
 
 /// Checks that a replica is out of sync, that other stores have all data of its volume, and that no move replaces it.
@@ -152,9 +142,9 @@ fn check_may_discard(
 #[cfg(test)]
 mod test {
     use crate::apply::clone::test::create;
+    use crate::desired_state::{UNREACHABLE_ADDRESS, slice_addresses};
     use crate::test::{TestCluster, VOL, replicas, requests};
     use crate::{Command, RefusalCode, Reply, VolumeChange};
-    use shardmap::grant::StoreFindings;
     use shardmap::level::Level;
     use shardmap::units::{Epoch, Generation, Nsid, ReplicaId, StoreId, VolumeId};
 
@@ -216,27 +206,6 @@ mod test {
         assert_eq!(slices(&it), new);
     }
 
-    /// Verifies a volume with stores 1 and 2 in sync.
-    fn verify(it: &mut TestCluster, volume: VolumeId) {
-        let epoch = it.attach_volume(volume, 1).epoch;
-        let record = &it.state.volumes[&volume];
-        let (seq, isr) = (record.seq, replicas(&[1, 2]));
-        let found = StoreFindings {
-            seq,
-            generations: record.generations(),
-            size_blocks: 0,
-            unfinished: record.unfinished,
-        };
-        let reply = it.run(Command::VerifyMembership {
-            volume,
-            epoch,
-            seq,
-            found,
-            isr,
-        });
-        assert!(matches!(reply, Reply::IsrSet(_)), "{reply:?}");
-    }
-
     #[test]
     fn a_verification_recreates_a_replica_only_if_a_store_was_declared_lost() {
         for is_lost in [false, true] {
@@ -246,7 +215,7 @@ mod test {
             if is_lost {
                 it.run(Command::DeclareStoreLost { store: StoreId(3) });
             }
-            verify(&mut it, VOL);
+            it.verify(VOL, &[1, 2]);
             assert_eq!(it.state.slices[&old].dropped, is_lost);
         }
     }
@@ -259,11 +228,111 @@ mod test {
             let old = [VOL, CLONE].map(|volume| slice_on_store_3(&it, volume));
             it.run(Command::BeginLineage { lineage: 2 });
             it.run(Command::DeclareStoreLost { store: StoreId(3) });
-            verify(&mut it, order[0]);
+            it.verify(order[0], &[1, 2]);
             assert!(!it.state.slices[&old[0]].dropped);
-            verify(&mut it, order[1]);
+            it.verify(order[1], &[1, 2]);
             assert!(old.iter().all(|nsid| it.state.slices[nsid].dropped));
         }
+    }
+
+    /// Restores metad, and declares store 3 lost.
+    fn restore_without_store_3(it: &mut TestCluster) {
+        it.run(Command::BeginLineage { lineage: 2 });
+        it.run(Command::DeclareStoreLost { store: StoreId(3) });
+    }
+
+    fn set_isr(it: &mut TestCluster, volume: VolumeId, isr: &[u32]) -> Reply {
+        let record = &it.state.volumes[&volume];
+        it.run(requests::set_isr(
+            volume,
+            record.epoch,
+            record.seq.0,
+            replicas(isr),
+        ))
+    }
+
+    /// Checks that holders get no address for the replica on store 3, that it cannot join, and that an event says why.
+    fn check_waits(it: &mut TestCluster, volume: VolumeId, reason: &str) {
+        let isr = it.state.volumes[&volume].isr.clone();
+        let with_store_3: Vec<u32> = isr.iter().map(|store| store.0).chain([3]).collect();
+        let reply = set_isr(it, volume, &with_store_3);
+        assert!(matches!(reply, Reply::Stale { .. }), "{reply:?}");
+        assert_eq!(it.state.volumes[&volume].isr, isr);
+        for slice in slice_addresses(&it.state, &it.state.volumes[&volume]) {
+            assert_eq!(slice.address == UNREACHABLE_ADDRESS, slice.store.0 == 3);
+        }
+        let events = it.state.events.iter();
+        let mut events = events.filter(|e| e.subject == crate::Subject::Volume(volume));
+        assert!(
+            events.any(|e| e.text.contains(reason)),
+            "{:?}",
+            it.state.events
+        );
+    }
+
+    #[test]
+    fn a_divergent_replica_cannot_rejoin_while_a_clone_is_in_sync_on_its_store() {
+        let (mut it, _) = with_snapshot();
+        add_clone(&mut it);
+        let old = [VOL, CLONE].map(|volume| slice_on_store_3(&it, volume));
+        restore_without_store_3(&mut it);
+        it.verify(CLONE, &[1, 2, 3]);
+        it.verify(VOL, &[1, 2]);
+        check_waits(&mut it, VOL, "volume c on");
+        set_isr(&mut it, CLONE, &[1, 2]);
+        assert!(old.iter().all(|nsid| it.state.slices[nsid].dropped));
+        assert!(it.state.volumes.values().all(|v| v.divergent.is_empty()));
+    }
+
+    #[test]
+    fn a_new_clone_of_a_divergent_replica_is_divergent_too() {
+        let (mut it, _) = with_snapshot();
+        add_clone(&mut it);
+        restore_without_store_3(&mut it);
+        it.verify(VOL, &[1, 2]);
+        check_waits(&mut it, VOL, "is not verified");
+        let new = VolumeId([8; 16]);
+        it.run(create(new, "new", VOL, 1));
+        it.confirm_all();
+        it.attach_volume(new, 1);
+        check_waits(&mut it, new, "its parent v");
+        let old = slice_on_store_3(&it, new);
+        it.verify(CLONE, &[1, 2]);
+        assert!(it.state.slices[&old].dropped);
+    }
+
+    #[test]
+    fn a_divergent_replica_that_is_being_moved_waits_for_the_end_of_the_move() {
+        let (mut it, _) = with_snapshot();
+        it.run(crate::test::server(4));
+        it.run(crate::test::store(4, 4));
+        let (volume, from, to) = (VOL, ReplicaId(3), ReplicaId(4));
+        let change = VolumeChange::Move { from, to };
+        it.run(Command::ChangeVolume { volume, change });
+        let old = slice_on_store_3(&it, VOL);
+        restore_without_store_3(&mut it);
+        it.verify(VOL, &[1, 2]);
+        check_waits(&mut it, VOL, "is being moved");
+        // The target was out of sync too, and has been recreated under a new alias.
+        let target = it.state.volumes[&VOL].last_alias[&StoreId(4)];
+        it.confirm_all();
+        let reply = set_isr(&mut it, VOL, &[1, 2, target.0]);
+        assert!(matches!(reply, Reply::IsrSet(_)), "{reply:?}");
+        assert!(it.state.slices[&old].dropped);
+    }
+
+    #[test]
+    fn a_divergent_s3_slice_is_recreated_after_the_next_backup() {
+        let mut it = TestCluster::with_s3_replica(3);
+        let old = slice_on_store_3(&it, VOL);
+        restore_without_store_3(&mut it);
+        // The stores have dropped the snapshot of the last backup that metad knows.
+        let volume = it.state.volumes.get_mut(&VOL).unwrap();
+        volume.snapshots.clear();
+        it.verify(VOL, &[1]);
+        check_waits(&mut it, VOL, "has no backup");
+        it.back_up(VOL);
+        assert!(it.state.slices[&old].dropped);
     }
 
     #[test]

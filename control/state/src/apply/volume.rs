@@ -514,6 +514,7 @@ impl Step<'_> {
         }
         self.drop_slice(nsid);
         self.wake_store(store);
+        self.recreate_divergent_replicas(id); // one may have waited for this replica slot
         Ok(Reply::Done)
     }
 

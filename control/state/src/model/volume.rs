@@ -254,6 +254,10 @@ pub struct Volume {
     /// The lost bytes of each slice in [`Self::flatten`] that has any.
     #[serde(with = "Since::<14>")]
     pub flatten_losses: BTreeMap<Nsid, u64>,
+    /// Out-of-sync replicas that may have snapshots from before a restore of metad, and wait to be recreated. They are
+    /// not read and never join the in-sync set (rule T17).
+    #[serde(with = "Since::<14>")]
+    pub divergent: BTreeSet<ReplicaId>,
 }
 
 /// The schedule and the latest backup of a volume in one bucket.

@@ -3,13 +3,21 @@
 
 use crate::indexes::SliceKey;
 use crate::limits::S3_RESERVATION_DIVISOR;
-use crate::model::{State, Volume};
+use crate::model::{Slice, State, Volume};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::level::Level;
 use shardmap::map::{SLOTS_MAX, ShardGroup, VolumeMap};
 use shardmap::placement::{LastShard, slice_bytes};
 use shardmap::units::{Nsid, ReplicaId, ShardIndex, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
+
+impl State {
+    /// Returns whether a slice of a volume is one of its [divergent](Volume::divergent) replicas.
+    pub fn is_divergent(&self, slice: &Slice) -> bool {
+        let volume = self.volumes.get(&slice.volume);
+        volume.is_some_and(|volume| volume.divergent.contains(&slice.store))
+    }
+}
 
 /// Returns how the last shard of a volume counts towards the provisioned size at this level.
 pub(crate) fn last_shard_at(level: Level) -> LastShard {

@@ -237,6 +237,7 @@ impl World {
                 leaving: false,
                 joining: false,
                 layer: ReplicaSet::FIRST,
+                recreation_obstacle: String::new(),
                 full: false,
                 restore_blocked: false,
             }

@@ -37,6 +37,7 @@ pub(crate) fn volume(in_sync: [bool; 3]) -> VolumeView {
         layer: ReplicaSet::FIRST,
         full: false,
         restore_blocked: false,
+        recreation_obstacle: String::new(),
         liveness: if in_sync {
             Liveness::Online
         } else {
@@ -552,4 +553,16 @@ fn an_online_store_that_the_host_cannot_use_points_at_the_network() {
         "{text}"
     );
     assert!(text.contains("MTU") && !text.contains("soon"), "{text}");
+}
+
+#[test]
+fn a_divergent_replica_is_explained_with_its_obstacle() {
+    let mut v = volume([true, true, false]);
+    v.slices[2].recreation_obstacle = "it waits for its parent p; see p".into();
+    for joining in [false, true] {
+        v.slices[2].joining = joining;
+        let text = lines(&v, EMPTY_CLUSTER).join("\n");
+        assert!(text.contains("must be recreated"), "{text}");
+        assert!(text.contains("it waits for its parent p"), "{text}");
+    }
 }

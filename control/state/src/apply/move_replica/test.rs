@@ -8,9 +8,7 @@ use crate::desired_state::{slice_addresses, slices_of_server};
 use crate::placement::moves::{Move, MoveStatus, PlanInput, moves};
 use crate::test::{TestCluster, VOL, replicas, server, store, stores};
 use crate::*;
-use shardmap::grant::StoreFindings;
 use shardmap::map::FREE_SLOT;
-use shardmap::unfinished::Unfinished;
 use shardmap::units::{
     Epoch, Generation, MembershipSeq, Nsid, ReplicaId, ServerId, StoreId, VolumeId,
 };
@@ -702,30 +700,6 @@ fn a_volume_without_a_free_slot_reports_the_limit() {
     );
 }
 
-/// Verifies a restored volume, with stores that report this in-sync set.
-fn verify(it: &mut TestCluster, isr: &[u32]) {
-    let epoch = it.attach(1).epoch;
-    let (seq, head) = (
-        it.state.volumes[&VOL].seq,
-        it.state.volumes[&VOL].generations(),
-    );
-    let found = StoreFindings {
-        size_blocks: 0,
-        seq: MembershipSeq(seq.0 + 1),
-        generations: head,
-        unfinished: Unfinished::Nothing,
-    };
-    let (volume, isr) = (VOL, replicas(isr));
-    let reply = it.run(Command::VerifyMembership {
-        volume,
-        epoch,
-        seq,
-        found,
-        isr,
-    });
-    assert!(matches!(reply, Reply::IsrSet(_)), "{reply:?}");
-}
-
 /// In the metadata backup, the store has been replaced and only a clone keeps it. Since then it may have rejoined, and
 /// its replacement may have been lost.
 #[test]
@@ -743,7 +717,7 @@ fn no_replica_of_a_restored_volume_is_removed_before_it_is_verified() {
         it.run(crate::test::requests::delete(clone, true));
         it.delete(clone);
         assert_eq!(slots(&it), [1, 2, 3, 0, 4]);
-        verify(&mut it, &isr);
+        it.verify(VOL, &isr);
         assert_eq!(slots(&it), after);
     }
 }
@@ -763,7 +737,7 @@ fn no_replica_of_an_unverified_clone_is_removed_with_that_of_its_parent() {
     let volume = clone;
     it.run(Command::ChangeVolume { volume, change });
     it.run(Command::BeginLineage { lineage: 2 });
-    verify(&mut it, &[1, 3]);
+    it.verify(VOL, &[1, 3]);
     assert_eq!(it.run(move_to(2, 5)), Reply::Done);
     let stays = it.state.volumes[&clone].map.slot_of(ReplicaId(4));
     assert!(stays.is_some());

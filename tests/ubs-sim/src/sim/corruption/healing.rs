@@ -60,7 +60,9 @@ impl Sim {
 
     fn replicas_to_heal_from(&self, id: VolumeId) -> Option<Replicas> {
         let volume = self.metad.state.volumes.get(&id)?;
-        let slices = volume.slices_by_slot().map(|(position, store, nsid)| {
+        let sources = volume.slices_by_slot();
+        let sources = sources.filter(|(_, store, _)| !volume.divergent.contains(store));
+        let slices = sources.map(|(position, store, nsid)| {
             let state = &self.metad.state;
             let store = state
                 .store(store.real_id())
