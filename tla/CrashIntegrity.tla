@@ -46,6 +46,8 @@ CONSTANTS
   FOrder,        \* I4: a finding is not journaled before the block's checksum
   FKeepPeers,    \* I5: a store keeps its crash peers for the client after one that survived the crash
   FUnflushed,    \* I5: it also passes on which blocks they may have lost
+  FEarlier,      \* I5: the removed crash peers of a slice that opens again still vote
+  FOnlyConfirm,  \* I5: they can only confirm a member's content
   FMissedWrite,  \* I5: a removed member is no crash peer for a block that was written without it
   FStamped,      \* I5: a vote waits for the stamps of a removal
   FDigest,       \* Q: copies are compared by digest, not by checksum
@@ -126,6 +128,8 @@ Init ==
                              unchecked |-> FALSE,
                              atCrash   |-> {},     \* the crash peers
                              peers     |-> {},     \* those that it names to its client
+                             removed   |-> {},     \* those that a stamp has removed, which it keeps durably
+                             earlier   |-> {},     \* the same, when the slice opened
                              survivor  |-> FALSE,  \* that client was attached at the crash
                              unflushed |-> {}]]    \* the blocks that the peers may have lost
   /\ isr = Stores
@@ -166,11 +170,12 @@ Written(x, v, fua) ==
   [Coarse(Checked(x)) EXCEPT !.data = v, !.older = IF fua THEN {} ELSE (@ \cup {x.data}) \ {v},
                              !.sum = Entry(v), !.settled = FALSE]
 
-WithDoubt(z, unchecked, peers) ==
+WithDoubt(z, unchecked, peers, earlier) ==
   [Each(z, LAMBDA x : [x EXCEPT !.unchecked = unchecked])
-     EXCEPT !.unchecked = unchecked, !.atCrash = peers, !.peers = peers, !.survivor = FALSE, !.unflushed = {}]
-AllChecked(z) == WithDoubt(z, FALSE, {})
-Unchecked(z)  == IF z.marked THEN WithDoubt(z, TRUE, z.stamp) ELSE z
+     EXCEPT !.unchecked = unchecked, !.atCrash = peers, !.peers = peers, !.survivor = FALSE, !.unflushed = {},
+            !.removed = earlier, !.earlier = earlier]
+AllChecked(z) == WithDoubt(z, FALSE, {}, {})
+Unchecked(z)  == IF z.marked THEN WithDoubt(z, TRUE, z.stamp, z.removed) ELSE z
 
 \* The slice after a crash that left the contents `left` on its disk.
 Replayed(z, left) ==
@@ -280,7 +285,7 @@ Remove(S) ==
 
 Stamp(s) ==
   /\ s \in isr /\ rep[s].open
-  /\ st' = [st EXCEPT ![s].stamp = isr]
+  /\ st' = [st EXCEPT ![s].stamp = isr, ![s].removed = @ \cup (st[s].atCrash \ isr)]
   /\ UNCHANGED <<isr, cl, rep, op, host, used>>
 
 -----------------------------------------------------------------------------
@@ -372,13 +377,16 @@ Supported(R) == IF ~FProven /\ In(R, "doubtful") # {} THEN In(R, "doubtful")
 
 Guessable(b)  == In(From(b, isr), "doubtful")
 CrashPeers(b) == UNION {st[s].peers \cup {t \in Stores : b \in rep[t].peerFor} : s \in Of(Guessable(b))} \ isr
+EarlierPeers(b) == UNION {st[s].earlier : s \in Of(Guessable(b))} \ (isr \cup CrashPeers(b))
 \* The members that doubt the block, and crashed under an earlier client.
 Inherited(b)  == {s \in Of(Guessable(b)) : ~st[s].survivor}
 MaybeStale(b) == {s \in Stores : FMaybeLost /\ b \in rep[s].maybeLost}
                    \cup UNION {st[s].atCrash : s \in {t \in Inherited(b) : b \in st[t].unflushed}}
+                   \cup (IF FOnlyConfirm THEN EarlierPeers(b) ELSE {})
 \* The out-of-sync stores that Q3 consults.
-Consulted(b) == IF ~FPeers \/ Supported(From(b, isr)) # {} THEN {}
-                ELSE IF FOnlyPeers THEN CrashPeers(b) ELSE Stores \ isr
+Consulted(b) == IF ~FPeers \/ In(From(b, isr), "proven") # {} THEN {}
+                ELSE IF FOnlyPeers THEN CrashPeers(b) \cup (IF FEarlier THEN EarlierPeers(b) ELSE {})
+                ELSE Stores \ isr
 Sources(b)   == LET current == Supported(From(b, isr \cup (Consulted(b) \ MaybeStale(b))))
                 IN IF current # {} THEN current ELSE {r \in Guessable(b) : Equal(From(b, Consulted(b)), r) # {}}
 
@@ -598,6 +606,11 @@ NoNeedlessGuess ==
     IN \A s \in voters : \A t \in voters \ {s} :
          /\ ~(Copy(s, b).settled /\ Copy(t, b).settled)
          /\ used.corrupt = 0 => Copy(s, b).data # Copy(t, b).data
+
+\* Nor does it guess content that a crash peer of an earlier crash confirms.
+EarlierConfirms ==
+  \A b \in Blocks : MayDecide(b) /\ MustGuess(b) /\ used.corrupt = 0 /\ Consulted(b) \subseteq Usable =>
+    \A s \in Of(Guessable(b)), t \in EarlierPeers(b) : Copy(s, b).data # Copy(t, b).data
 
 \* I4.
 FoundIsCorrupt == \A s \in Stores, b \in Blocks : Durable(Copy(s, b)).found = Copy(s, b).data => State(Copy(s, b)) # "doubtful"

@@ -197,6 +197,8 @@ pub struct SliceStatus {
     pub unchecked: bool,
     /// The stores that hold a legal value of each doubtful block, except those of [`Command::ReadUnflushed`].
     pub crash_peers: Members,
+    /// The crash peers of earlier crashes that have left the in-sync set. They can only confirm a member's content.
+    pub earlier_peers: Members,
     /// See [`Stamp::unfinished`].
     pub unfinished: Unfinished,
 }

@@ -18,11 +18,9 @@ use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
 use shardmap::level::Level;
 use shardmap::units::{
-    BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Epoch, Lba, REGION_BLOCKS, RegionIndex, ReplicaId,
-    VolumeId,
+    BLOCK_BYTES, BlockRange, Epoch, Lba, REGION_BLOCKS, RegionIndex, ReplicaId, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
-use store::limits::LOST_EXTENTS_MAX;
 use volume::VolumeStatus;
 use volume::limits::{
     COPY_BLOCKS_MAX, PRESENCE_REGIONS, UNREADABLE_BLOCKS_MAX, UNREADABLE_WAIT_MS, ZERO_BLOCKS_MAX,
@@ -124,7 +122,8 @@ impl std::fmt::Display for RollbackProgress {
 /// Why a rollback stops instead of recording its unreadable blocks as lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    TooManyUnreadable,
+    /// Many reads have failed and none has succeeded, so the disks have probably failed as a whole.
+    NothingReadable,
     /// The cluster is at a level at which metad cannot report the loss.
     UpgradeUnfinished,
 }
@@ -132,10 +131,10 @@ pub enum StopReason {
 impl std::fmt::Display for StopReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::TooManyUnreadable => write!(
+            Self::NothingReadable => write!(
                 f,
-                "the snapshot has unreadable blocks in more than {LOST_EXTENTS_MAX} extents; repair the disks or roll \
-                 back to the saved snapshot"
+                "more than {UNREADABLE_BLOCKS_MAX} reads of the snapshot have failed and none has succeeded; repair \
+                 the disks or roll back to the saved snapshot"
             ),
             Self::UpgradeUnfinished => f.write_str(
                 "the snapshot has unreadable blocks; repair the disks, roll back to the saved snapshot, or finish \
@@ -159,6 +158,8 @@ pub struct RollbackPlan {
     round: u64,
     /// The number of failed reads in that round.
     failed_reads: usize,
+    /// Some read has succeeded.
+    has_read: bool,
     /// The blocks whose last read has failed.
     unreadable: BlockSet,
 }
@@ -175,6 +176,7 @@ impl RollbackPlan {
             next_piece: 0,
             round: 0,
             failed_reads: 0,
+            has_read: false,
             unreadable: BlockSet::new(),
         }
     }
@@ -301,39 +303,27 @@ impl RollbackPlan {
         let next = if is_zero { Step::ToZero } else { Step::ToWrite };
         self.set_piece_step(id, Step::Reading, next);
         self.unreadable.remove(self.pieces[&id].range);
+        self.has_read = true;
     }
 
     /// Handles a read that every replica of the snapshot has answered with a medium error. After an error the plan
     /// cannot continue.
     pub fn on_unreadable(&mut self, id: u64) -> Result<(), StopReason> {
         self.failed_reads += 1;
-        if self.failed_reads > UNREADABLE_BLOCKS_MAX {
-            return Err(StopReason::TooManyUnreadable);
+        // Before the first round, a read of many blocks may fail because of one.
+        if self.round > 0 && self.failed_reads > UNREADABLE_BLOCKS_MAX && !self.has_read {
+            return Err(StopReason::NothingReadable);
         }
         self.unreadable.insert(self.pieces[&id].range);
         if self.round == ROUNDS {
-            self.check_may_record_loss()?;
+            if self.level < LOSS_REPORTS_SINCE {
+                return Err(StopReason::UpgradeUnfinished);
+            }
             self.set_piece_step(id, Step::Reading, Step::ToMarkLost);
         } else {
             self.end_piece(id, Step::Reading);
         }
         Ok(())
-    }
-
-    /// Checks that all unreadable blocks may be recorded as lost, so that a rollback that no store could complete does
-    /// not fill the failed-block lists. Retries only shrink the set, so the check fails before the first block, or never.
-    fn check_may_record_loss(&self) -> Result<(), StopReason> {
-        let first_from = |lba| self.unreadable.first_run(Lba(lba), 1);
-        let extents = std::iter::successors(first_from(0), |block| {
-            first_from(block.end().0.next_multiple_of(u64::from(EXTENT_BLOCKS)))
-        });
-        if extents.count() > LOST_EXTENTS_MAX {
-            Err(StopReason::TooManyUnreadable)
-        } else if self.level < LOSS_REPORTS_SINCE {
-            Err(StopReason::UpgradeUnfinished)
-        } else {
-            Ok(())
-        }
     }
 
     /// Starts the next round of retries.

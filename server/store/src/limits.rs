@@ -64,7 +64,10 @@ pub const MERGE_BACKWARD_RUNS_MAX: u32 = 32;
 pub const FLATTEN_STEP_EXTENTS_MAX: u32 = 4096;
 /// The maximum number of batches that one step of a flatten copies (16 MiB). Merges get their turn between steps.
 pub const FLATTEN_STEP_BATCHES_MAX: u32 = 32;
-/// The maximum number of extents in which a store records blocks as lost. This is half of its failed-block list.
+/// The number of extents with failed copies above which a flatten visits no new ones, until these are healed or lost.
+/// The server's healer remembers as many blocks.
+pub const FLATTEN_FAILED_EXTENTS_MAX: usize = 1024;
+/// The maximum number of extents in which a store lists blocks as lost. This is half of its failed-block list.
 pub const LOST_EXTENTS_MAX: usize = 179;
 /// The maximum number of cells that one space or rollback-cost query examines. This blocks the data path for well under
 /// a millisecond.

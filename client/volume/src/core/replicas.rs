@@ -235,6 +235,7 @@ impl Replica {
 
     pub(super) fn end_unchecked(&mut self) {
         (self.status.unchecked, self.status.crash_peers) = (false, Members::EMPTY);
+        self.status.earlier_peers = Members::EMPTY;
     }
 
     pub(super) fn eviction(&self) -> Option<Eviction> {

@@ -129,7 +129,8 @@ impl Field for SliceStatus {
         self.offloaded.put(to);
         self.crash_peers.put(to);
         self.unfinished.put(to);
-        [0; 12].put(to);
+        self.earlier_peers.put(to);
+        [0; 4].put(to);
     }
 
     fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
@@ -155,8 +156,9 @@ impl Field for SliceStatus {
             unchecked: flags & 32 != 0,
             crash_peers: Field::take(from)?,
             unfinished: Field::take(from)?,
+            earlier_peers: Field::take(from)?,
         };
-        <[u8; 12]>::take(from)?;
+        <[u8; 4]>::take(from)?;
         Ok(status)
     }
 }

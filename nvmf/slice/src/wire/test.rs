@@ -368,6 +368,7 @@ fn responses_encode_to_the_expected_bytes() {
         tracks_blocks: true,
         unchecked: true,
         crash_peers: Members(6),
+        earlier_peers: Members(8),
         unfinished: Unfinished::Nothing,
     };
     let status_bytes = "0200330000000000020100000000000003020000000000000403000000000000\
@@ -377,7 +378,9 @@ fn responses_encode_to_the_expected_bytes() {
         + "0a09000000000000"
         + "0c0b0000"
         + "0600000000000000"
-        + &"00".repeat(24);
+        + &"00".repeat(12)
+        + "0800000000000000"
+        + "00000000";
     let regions = || [4, 70_000].map(RegionIndex).into_iter().collect();
     let regions_bytes = "3a300000020000000000000001000000180000001a00000004007011";
     let found = Presence {

@@ -229,14 +229,19 @@ fn no_block_is_lost_if_the_disks_have_failed_as_a_whole() {
     panic!("the rollback does not stop");
 }
 
-/// Rolls back blocks that stay unreadable, and returns those recorded as lost. Checks that a rollback that stops has
-/// used all its retries and has recorded nothing.
+/// Rolls back one readable block and these, which stay unreadable. Returns the blocks that were recorded as lost. Checks
+/// that a rollback that stops has used all its retries and has recorded nothing.
 fn run_unreadable(blocks: &BlockSet, level: Level) -> Result<BlockSet, StopReason> {
     let mut it = RollbackPlan::new(WINDOW_BLOCKS, level);
     let mut lost = BlockSet::new();
-    for _ in 0..10_000 {
+    let readable = Lba(WINDOW_BLOCKS - 1);
+    let mut changed = set(&[(readable.0, 1)]);
+    changed.merge(blocks);
+    for _ in 0..100_000 {
         match it.next_operation().unwrap() {
-            Operation::ListChanged(_) | Operation::ListPresent(_) => it.on_blocks(blocks.clone()),
+            Operation::ListChanged(_) | Operation::ListPresent(_) => it.on_blocks(changed.clone()),
+            Operation::Read(id, range) if range.start() == readable => it.on_read(id, false),
+            Operation::Write(id, range) if range.start() == readable => it.on_written(id),
             Operation::Read(id, _) => {
                 if let Err(reason) = it.on_unreadable(id) {
                     assert_eq!((it.round, lost.len_blocks()), (ROUNDS, 0));
@@ -249,23 +254,17 @@ fn run_unreadable(blocks: &BlockSet, level: Level) -> Result<BlockSet, StopReaso
             }
             Operation::Pause => it.on_paused(),
             Operation::Flush | Operation::Finish => return Ok(lost),
-            Operation::Write(..) | Operation::Zero(..) => panic!("no block is readable"),
+            Operation::Write(..) | Operation::Zero(..) => panic!("the block is unreadable"),
         }
     }
     panic!("the rollback does not end");
 }
 
 #[test]
-fn blocks_are_recorded_as_lost_in_as_many_extents_as_a_store_accepts() {
-    let extents = LOST_EXTENTS_MAX as u64;
-    let mut blocks = set(&Vec::from_iter((0..extents).map(|nth| (nth * 16, 1))));
-    blocks.merge(&set(&[(14, 4)])); // more blocks in the first two extents
-    assert_eq!(run_unreadable(&blocks, Level::NEWEST), Ok(blocks.clone()));
-    blocks.merge(&set(&[(extents * 16, 1)]));
-    assert_eq!(
-        run_unreadable(&blocks, Level::NEWEST),
-        Err(StopReason::TooManyUnreadable)
-    );
+fn any_number_of_blocks_is_recorded_as_lost() {
+    let mut lost = set(&Vec::from_iter((0..500).map(|nth| (nth * 16, 1))));
+    lost.merge(&set(&[(9_000, 2_000)]));
+    assert_eq!(run_unreadable(&lost, Level::NEWEST), Ok(lost));
 }
 
 #[test]

@@ -60,6 +60,7 @@ fn replica(slot: u16, (stride, replicas): (u16, u8), (seq, isr): (u64, u64)) -> 
         changed: false,
         unchecked: false,
         crash_peers: Members::EMPTY,
+        earlier_peers: Members::EMPTY,
     };
     Replica {
         disk: slot.into(),

@@ -6,6 +6,7 @@ use super::checksum_cache::{Check, Span};
 use super::checksum_log::Mode;
 use super::errors::StoreFault;
 use super::format::checksums::UNKNOWN;
+use super::format::filler::FILLER_CHECKSUM;
 use super::io::{CommandId, Outbox};
 use super::status::{BadBlock, Stamp};
 use super::unchecked::Suspicion;
@@ -62,7 +63,7 @@ impl Core {
         assert_ne!(read, UNKNOWN, "no block has the checksum UNKNOWN");
         if stored == read {
             BlockState::Proven
-        } else if self.is_failed(block) {
+        } else if self.is_failed(block) || self.is_filler(read) {
             BlockState::Lost
         } else if self.integrity.findings.is_bad_content(block, read) {
             BlockState::Corrupt
@@ -79,6 +80,12 @@ impl Core {
 
     fn is_failed(&self, block: u64) -> bool {
         self.failed.mask(Span::of_block(block)) != 0
+    }
+
+    /// Returns whether content that no stored checksum supports is the filler of a lost block. A store that serves
+    /// blocks without a checksum cannot tell, because one of those might have the filler's checksum by chance.
+    pub(crate) fn is_filler(&self, read: u32) -> bool {
+        read == FILLER_CHECKSUM && self.all_checksummed()
     }
 
     /// Describes a block that cannot be compared with a checksum.
@@ -102,6 +109,10 @@ impl Core {
         for ((number, stored), &read) in check.span.numbers().zip(checksums.stored(check)).zip(sums)
         {
             into.push(match stored {
+                None if self.is_filler(read) => VerifiedBlock {
+                    state: BlockState::Lost,
+                    ..self.unverifiable(number, true)
+                },
                 None => self.unverifiable(number, true),
                 Some(expected) => {
                     let state = self.block_state(Nsid(nsid), number, expected, read);

@@ -202,6 +202,7 @@ impl Core {
         if !self.sb.checksum_journal {
             stamp.unfinished = Unfinished::Nothing; // release 0.3 must be able to open this store
         }
+        self.record_removed_peers(nsid.0, stamp.isr);
         let slice = self.slices.get_mut(&nsid.0).expect("admitted");
         slice.stamp = stamp;
         self.pages.touch(slice.page);

@@ -12,8 +12,9 @@
 //! ```
 //!
 //! During a resilver, a store may be told that a block is lost, because its write failed on every possible source. The
-//! store writes zeroes as a filler and lists the block in the same way. A flatten lists the inherited blocks that no
-//! replica can read.
+//! store writes a filler and lists the block in the same way. A flatten lists the inherited blocks that no replica can
+//! read. Lost blocks may take half of the list. Beyond that, a store whose blocks all have checksums records a loss only
+//! with the filler (see `format/filler.rs`), and any other store refuses it.
 //!
 //! The list in the superblock also contains blocks whose repair, or whose earlier zeroing, may not be durable yet. So a
 //! power cut never exposes a failed block that is not listed, and a repair that a completed flush covers is never still
@@ -24,7 +25,7 @@ use super::checksum_cache::{AfterWrite, Span};
 use super::errors::StoreFault;
 use super::format::superblock::FAILED_EXTENTS_MAX;
 use super::io::{CommandId, Outbox};
-use super::{Core, Kind, Phase};
+use super::{Core, Kind, Phase, Waiter};
 use crate::limits::LOST_EXTENTS_MAX;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{EXTENT_BLOCKS, Generation, Lba};
@@ -107,6 +108,12 @@ impl FailedBlocks {
         listed(&self.blocks) || listed(&self.repaired)
     }
 
+    /// Returns whether a lost block may be listed.
+    pub(super) fn accepts_lost(&self, block: u64) -> bool {
+        let extent = *Span::of_block(block).extents().start();
+        self.has(extent, u16::MAX) || self.list().len() < LOST_EXTENTS_MAX
+    }
+
     pub(super) fn fail(&mut self, block: u64) {
         self.clock += 1;
         self.repaired.remove(&block);
@@ -182,7 +189,7 @@ impl Core {
         let nsid = self.active_mut(id).nsid;
         let Err(errno) = result else {
             self.mark_repaired(span, began);
-            if self.marks_lost(id) {
+            if self.marks_lost(id) && !self.needs_only_filler(span.first) {
                 self.failed.fail(span.first); // present after this step, if it was not already
                 self.active_mut(id).listed_failed = true;
             }
@@ -216,8 +223,26 @@ impl Core {
         )
     }
 
-    /// Fails if half of the list is used. Blocks that were lost on other stores may take only that half. The rest is
-    /// reserved for this store's own write failures, because the store is poisoned when the list overflows.
+    /// Returns whether the filler is the only record of this block's loss, because the list has no space for it.
+    pub(super) fn needs_only_filler(&self, block: u64) -> bool {
+        self.all_checksummed() && !self.failed.accepts_lost(block)
+    }
+
+    /// Defers a write that has recorded a loss only with the filler, until the block's old checksum is durably
+    /// discarded. With that checksum, the healer could restore the old data. Returns whether the write must wait.
+    pub(super) fn wait_for_filler_checksum(&mut self, id: CommandId) -> bool {
+        let active = self.active_mut(id);
+        let Kind::Write { marks_lost, .. } = &mut active.kind else {
+            unreachable!("the command is a write")
+        };
+        // The flag is cleared, so that the write waits only once.
+        !active.listed_failed
+            && std::mem::take(marks_lost)
+            && self.wait_for_checksums(Waiter::Written(id))
+    }
+
+    /// Fails if half of the list is used, and the store cannot rely on the filler. The rest of the list is reserved for
+    /// this store's own write failures, because the store is poisoned when the list overflows.
     /// A block in an extent that is already listed needs no space.
     pub(super) fn check_space_for_lost(
         &self,
@@ -225,6 +250,9 @@ impl Core {
         lba: Lba,
         generation: Generation,
     ) -> Result<(), StoreFault> {
+        if self.all_checksummed() {
+            return Ok(());
+        }
         let slice = &self.slices[&nsid];
         let ((leaf, index), generation) = (slice.locate(lba), slice.resolve(generation));
         let leaf = slice.leaves.get(&leaf);

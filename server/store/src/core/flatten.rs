@@ -26,8 +26,8 @@ use super::slice::Slice;
 use super::status::{BadBlock, FlattenProgress};
 use super::{Core, Phase, Waiter};
 use crate::limits::{
-    FLATTEN_STEP_BATCHES_MAX, FLATTEN_STEP_EXTENTS_MAX, LOST_EXTENTS_MAX, MERGE_COPIES_MAX,
-    RESERVE_DIVISOR,
+    FLATTEN_FAILED_EXTENTS_MAX, FLATTEN_STEP_BATCHES_MAX, FLATTEN_STEP_EXTENTS_MAX,
+    LOST_EXTENTS_MAX, MERGE_COPIES_MAX, RESERVE_DIVISOR,
 };
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, EXTENT_BYTES, Generation, Lba, Nsid};
@@ -109,20 +109,15 @@ fn next_extent(parent_chain: &[(&Slice, u32)], from: u64) -> Option<u64> {
     slice.locate_extent(next).map(|_| next)
 }
 
-/// Returns the first extent from `from` on that the current pass must visit.
-fn next_to_copy(parent_chain: &[(&Slice, u32)], from: u64) -> Option<u64> {
+/// Returns the first extent from `from` on that the current pass must visit. While the copies of more than `failed_max`
+/// extents have failed, a pass only retries those.
+fn next_to_copy(parent_chain: &[(&Slice, u32)], from: u64, failed_max: usize) -> Option<u64> {
     let cursor = &parent_chain[0].0.flatten;
     match cursor.failed.range(from..).next() {
         Some((extent, _)) => Some(*extent),
-        None if has_too_many_failures(cursor) => None,
+        None if cursor.failed.len() > failed_max => None,
         None => next_extent(parent_chain, from.max(cursor.visited_end)),
     }
-}
-
-/// Returns whether more copies have failed than a store can record as lost. The flatten then only retries them, and
-/// records none.
-fn has_too_many_failures(cursor: &FlattenCursor) -> bool {
-    cursor.failed.len() > LOST_EXTENTS_MAX
 }
 
 impl Slice {
@@ -268,6 +263,14 @@ impl Core {
         })
     }
 
+    /// Returns in how many extents copies may fail before the flatten stops visiting new ones.
+    fn failed_extents_max(&self) -> usize {
+        match self.all_checksummed() {
+            true => FLATTEN_FAILED_EXTENTS_MAX,
+            false => LOST_EXTENTS_MAX,
+        }
+    }
+
     /// Starts the next batch of copies, or ends the pass.
     fn copy_inherited(
         &mut self,
@@ -280,11 +283,12 @@ impl Core {
         let nsid = step.nsid;
         let slice = &self.slices[&nsid];
         let parent_chain = self.parent_chain(nsid, slice.oldest_generation());
-        if has_too_many_failures(&slice.flatten) {
-            step.irreparable.clear();
+        let failed_max = self.failed_extents_max();
+        if slice.flatten.failed.len() > failed_max && !self.all_checksummed() {
+            step.irreparable.clear(); // the store could not record them all
         }
         let (mut passed, mut batch, mut is_blocked) = (slice.flatten.next, Vec::new(), false);
-        while let Some(extent) = next_to_copy(&parent_chain, passed)
+        while let Some(extent) = next_to_copy(&parent_chain, passed, failed_max)
             && step.extents_left > 0
             && step.batches_left > 0
             && batch.len() < MERGE_COPIES_MAX
@@ -327,6 +331,7 @@ impl Core {
         let next = next_to_copy(
             &self.parent_chain(nsid, slice.oldest_generation()),
             slice.flatten.next,
+            self.failed_extents_max(),
         );
         if next.is_some() {
             return Ok(Outcome::Paused);
@@ -376,13 +381,17 @@ impl Core {
 
     /// Returns the bytes of a slice, in all generations, that are in the failed-block list. That list is durable, so a
     /// restart does not hide what a flatten has lost. The slice's map is scanned only if the list is not empty.
+    /// The blocks for which the list had no space are added, but only those since the store opened.
     pub fn lost_bytes(&self, nsid: Nsid) -> u64 {
-        let slice = self.slices.get(&nsid.0);
-        let Some(slice) = slice.filter(|_| !self.failed.is_empty()) else {
+        let Some(slice) = self.slices.get(&nsid.0) else {
             return 0;
         };
-        let mut lost_blocks = 0;
-        for leaf in slice.leaves.values() {
+        let mut lost_blocks = slice.flatten.blocks_filled;
+        for leaf in slice
+            .leaves
+            .values()
+            .take_while(|_| !self.failed.is_empty())
+        {
             for (_, cell) in (0..leaf.extents()).flat_map(|index| leaf.cells(index, u32::MAX)) {
                 let Some(extent) = cell.physical else {
                     continue;

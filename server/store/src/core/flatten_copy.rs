@@ -5,17 +5,18 @@
 //! blocks. Writes and zeroes of the batch's extents wait. A store copies either for a merge or for a flatten, never
 //! both at once, so no merge moves a source block meanwhile.
 //!
-//! A block that no replica can supply is mapped too, but only after the failed-block list durably has it. Its reads
-//! therefore fail at every moment, and after any crash.
+//! A block that no replica can supply is mapped too, but only after the failed-block list durably has it, or the filler
+//! has been written to it. Its reads therefore fail at every moment, and after any crash.
 
 use super::Core;
 use super::active::FirstWrite;
 use super::checksum_cache::{AfterWrite, Span};
 use super::flatten_cursor::Inherited;
 use super::format::checksums::UNKNOWN;
-use super::io::{CommandId, Effect, Outbox};
+use super::format::filler::filler;
+use super::io::{Effect, IoKind, Outbox};
 use super::status::BadBlock;
-use shardmap::units::{EXTENT_BLOCKS, Generation, Lba};
+use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, Generation, Lba};
 
 #[derive(Debug)]
 struct Copy {
@@ -112,18 +113,22 @@ impl Core {
         if batch.ios > 0 {
             return;
         }
-        match self.list_lost_copies() {
-            Some(step) => self.finish_when_listed(step),
-            None => self.write_flatten_checksums(out),
+        self.record_lost_copies(out);
+        let batch = self.flatten_batch.as_ref().expect("being copied");
+        if batch.copies.iter().any(|copy| copy.is_lost) {
+            self.list_lost_copies();
+        } else {
+            self.write_flatten_checksums(out);
         }
     }
 
-    /// Adds the failed copies of irreparable blocks to the failed-block list. Returns the step's command if there are
-    /// any.
-    fn list_lost_copies(&mut self) -> Option<CommandId> {
-        let mut step = self.flatten_step.take()?;
+    /// Adds the failed copies of irreparable blocks to the failed-block list, or starts writing the filler to them.
+    fn record_lost_copies(&mut self, out: &mut Outbox) {
+        let Some(mut step) = self.flatten_step.take() else {
+            return;
+        };
         let mut batch = self.flatten_batch.take().expect("being copied");
-        for copy in &mut batch.copies {
+        for (nth, copy) in batch.copies.iter_mut().enumerate() {
             let Some(block) = copy
                 .bad_block()
                 .filter(|block| step.irreparable.contains(block))
@@ -136,22 +141,44 @@ impl Core {
                 step.fault = Some(fault);
                 continue;
             }
-            let first =
-                u64::from(self.target_of(batch.nsid, copy.write)) * u64::from(EXTENT_BLOCKS);
-            let target = first + block.lba.0 % u64::from(EXTENT_BLOCKS);
+            let extent = self.target_of(batch.nsid, copy.write);
+            let within = block.lba.0 % u64::from(EXTENT_BLOCKS);
+            let target = Span::of_extent(extent).first + within;
             if self.has_checksums() {
                 self.set_checksum(target, UNKNOWN); // the content must never pass verification
             }
-            self.failed.fail(target);
+            if self.needs_only_filler(target) {
+                batch.ios += 1;
+                out.push(Effect::WriteMeta {
+                    io: self.ios.start(IoKind::Filler(nth)),
+                    offset_bytes: self.extent_offset(extent) + within * u64::from(BLOCK_BYTES),
+                    bytes: filler(),
+                    durable: false, // like the copies, it is flushed before the map refers to it
+                });
+            } else {
+                self.failed.fail(target);
+            }
             copy.is_lost = true;
         }
-        let command = batch
-            .copies
-            .iter()
-            .any(|copy| copy.is_lost)
-            .then_some(step.command);
         (self.flatten_step, self.flatten_batch) = (Some(step), Some(batch));
-        command
+    }
+
+    /// Handles the write of a filler. If it has failed, the block stays absent until the next pass.
+    pub(super) fn on_filler_written(&mut self, copy: usize, result: Result<(), i32>) {
+        let batch = self.flatten_batch.as_mut().expect("being copied");
+        batch.ios -= 1;
+        batch.copies[copy].is_lost = result.is_ok();
+        let nsid = batch.nsid;
+        self.flatten_cursor(nsid).blocks_filled += u64::from(result.is_ok());
+        self.list_lost_copies();
+    }
+
+    /// Makes the failed-block list durable once all fillers are written. A poisoned store has no step to continue.
+    fn list_lost_copies(&mut self) {
+        let batch = self.flatten_batch.as_ref().expect("being copied");
+        if let Some(step) = self.flatten_step.as_ref().filter(|_| batch.ios == 0) {
+            self.finish_when_listed(step.command);
+        }
     }
 
     pub(super) fn write_flatten_checksums(&mut self, out: &mut Outbox) {

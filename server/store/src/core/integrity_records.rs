@@ -1,4 +1,4 @@
-//! Loads and journals the integrity records of the slices, whose content `findings` and `guesses` maintain.
+//! Loads and journals the integrity records of the slices, whose content `findings`, `guesses` and `unchecked` maintain.
 
 use super::Core;
 use super::findings::Findings;
@@ -6,6 +6,7 @@ use super::format::entry::Entry;
 use super::format::integrity_record::{GuessedRun, IntegrityRecord};
 use super::journal::Ticket;
 use shardmap::units::Nsid;
+use slice::Members;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
@@ -15,6 +16,8 @@ pub(super) struct IntegrityRecords {
     /// The guesses of the slices that have any, in ascending order.
     pub(super) guesses: BTreeMap<u32, Vec<GuessedRun>>,
     pub(super) findings: Findings,
+    /// The crash peers that a stamp has removed, for the slices that have any.
+    pub(super) removed_peers: BTreeMap<u32, Members>,
     /// The slices whose record has changed during this event.
     changed: BTreeSet<u32>,
     /// The newest journal entry of any record.
@@ -27,7 +30,12 @@ impl IntegrityRecords {
             stopped_unchecked: self.stopped_unchecked.contains(&nsid),
             guesses: self.guesses.get(&nsid).cloned().unwrap_or_default(),
             corrupt: self.findings.recorded(nsid),
+            removed_peers: self.removed_peers_of(nsid),
         }
+    }
+
+    pub(super) fn removed_peers_of(&self, nsid: u32) -> Members {
+        self.removed_peers.get(&nsid).copied().unwrap_or_default()
     }
 
     pub(super) fn load(&mut self, nsid: u32, record: IntegrityRecord) {
@@ -38,12 +46,16 @@ impl IntegrityRecords {
         if !record.guesses.is_empty() {
             self.guesses.insert(nsid, record.guesses);
         }
+        if !record.removed_peers.is_empty() {
+            self.removed_peers.insert(nsid, record.removed_peers);
+        }
         self.findings.load(nsid, &record.corrupt);
     }
 
     pub(super) fn forget_slice(&mut self, nsid: u32) {
         self.stopped_unchecked.remove(&nsid);
         self.guesses.remove(&nsid);
+        self.removed_peers.remove(&nsid);
         self.findings.forget_slice(nsid);
         self.changed.remove(&nsid);
     }

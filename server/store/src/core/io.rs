@@ -271,6 +271,8 @@ pub(super) enum IoKind {
         /// The failed-block list's clock when the operation began.
         began: u64,
     },
+    /// The write of the filler for this copy of the flatten's batch.
+    Filler(usize),
     /// The flush after the copies of a backward merge.
     MergeFlush,
     ChecksumsRead(u32),

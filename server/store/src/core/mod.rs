@@ -296,6 +296,7 @@ impl Core {
                 self.on_copy_io(from, to, since, sums, out);
                 self.release_drained(out);
             }
+            (IoKind::Filler(copy), result) => self.on_filler_written(copy, result),
             (IoKind::MergeFlush, result) => self.on_merge_flush(result, out),
             (IoKind::ChecksumsRead(checksum_block), Err(errno)) => {
                 self.on_checksums_read(checksum_block, Err(errno), out);
@@ -649,7 +650,7 @@ impl Core {
             &self.sb,
             self.open_history.last(),
             self.was_clean,
-            unchecked.map(|it| it.crash_peers(slice.epoch)),
+            unchecked.map(|it| (it.crash_peers(slice.epoch), it.earlier_peers)),
         )
     }
 

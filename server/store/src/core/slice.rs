@@ -203,14 +203,15 @@ impl Slice {
     }
 
     /// Returns the slice's status. `clean` is whether the store's previous stop was clean.
-    /// Only an unchecked slice has `crash_peers`.
+    /// Only an unchecked slice has `peers`: the crash peers of its last crash, and those of earlier ones.
     pub(super) fn state(
         &self,
         sb: &Superblock,
         open_id: OpenId,
         clean: bool,
-        crash_peers: Option<Members>,
+        peers: Option<(Members, Members)>,
     ) -> SliceState {
+        let (crash_peers, earlier_peers) = peers.unwrap_or_default();
         SliceState {
             spec: self.spec,
             epoch: self.epoch,
@@ -227,8 +228,9 @@ impl Slice {
             used_blocks: self.used_extents() * u64::from(EXTENT_BLOCKS),
             offloaded: self.generations.offloaded(),
             changed: self.has_changed_since_offload(),
-            unchecked: crash_peers.is_some(),
-            crash_peers: crash_peers.unwrap_or_default(),
+            unchecked: peers.is_some(),
+            crash_peers,
+            earlier_peers,
         }
     }
 

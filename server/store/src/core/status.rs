@@ -82,6 +82,8 @@ pub struct SliceState {
     pub unchecked: bool,
     /// The stores that hold a legal value of each doubtful block.
     pub crash_peers: Members,
+    /// The crash peers of earlier crashes, whose copies may be stale.
+    pub earlier_peers: Members,
 }
 
 impl SliceState {
@@ -107,6 +109,7 @@ impl SliceState {
             tracks_blocks: true,
             unchecked: self.unchecked,
             crash_peers: self.crash_peers,
+            earlier_peers: self.earlier_peers,
         }
     }
 }

@@ -48,10 +48,13 @@ pub(super) struct Unchecked {
     crash_peers: Members,
     /// The blocks that they may have lost, according to the client with that epoch.
     unflushed: Option<UnflushedBlocks>,
+    /// The crash peers that were removed before this open. The store does not know which blocks were written or decided
+    /// without them, so they can only confirm a member's content.
+    pub(super) earlier_peers: Members,
 }
 
 impl Unchecked {
-    fn of(slice: &Slice) -> Self {
+    fn of(slice: &Slice, earlier_peers: Members) -> Self {
         // A store can have 16 million marked extents per TiB, so the snapshots are not searched for each of them.
         let generations = &slice.generations;
         let owners = generations
@@ -81,6 +84,7 @@ impl Unchecked {
                 .collect(),
             epoch: slice.epoch,
             crash_peers: slice.stamp.isr,
+            earlier_peers,
             ..Self::default()
         }
     }
@@ -108,8 +112,24 @@ impl Core {
         for (nsid, slice) in &self.slices {
             let has_crashed = !self.was_clean || self.integrity.stopped_unchecked.contains(nsid);
             if has_crashed && !slice.marks.is_empty() {
-                self.unchecked.insert(*nsid, Unchecked::of(slice));
+                let unchecked = Unchecked::of(slice, self.integrity.removed_peers_of(*nsid));
+                self.unchecked.insert(*nsid, unchecked);
             }
+        }
+    }
+
+    /// Journals the crash peers that a new stamp with this in-sync set omits. Call this before the stamp is journaled,
+    /// because the next open takes the other peers from the stamp.
+    pub(super) fn record_removed_peers(&mut self, nsid: u32, isr: Members) {
+        let Some(unchecked) = self.unchecked.get(&nsid) else {
+            return;
+        };
+        let recorded = self.integrity.removed_peers_of(nsid);
+        let removed = recorded.or(unchecked.crash_peers.minus(isr));
+        if removed != recorded {
+            self.integrity.removed_peers.insert(nsid, removed);
+            self.touch_integrity_record(nsid);
+            self.append_integrity_records();
         }
     }
 
@@ -225,6 +245,10 @@ impl Core {
     /// Declares that every mismatch in the slice is corruption from now on.
     pub(super) fn end_unchecked(&mut self, nsid: u32, out: &mut Outbox) {
         if let Some(unchecked) = self.unchecked.remove(&nsid) {
+            // No command waits for this record. If a crash loses it, the next vote only asks more stores.
+            if self.integrity.removed_peers.remove(&nsid).is_some() {
+                self.touch_integrity_record(nsid);
+            }
             self.report_suspects(nsid, unchecked.suspects, out);
         }
     }

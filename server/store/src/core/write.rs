@@ -394,6 +394,9 @@ impl Core {
         if fault.is_none() && !self.journal.is_durable(removal) {
             return self.wait_for(removal, Waiter::Written(id));
         }
+        if fault.is_none() && self.wait_for_filler_checksum(id) {
+            return;
+        }
         let active = self.active_mut(id);
         let nsid = active.nsid;
         let Kind::Write {

@@ -116,8 +116,11 @@ impl OfflineStore {
             let (_, offset_bytes) = self.core.checksum_block_of(extent)?;
             let checksums = self.checksum_block(&mut cache, extent)?;
             let blocks = u32::from(blocks) & !self.core.failed_of(extent);
-            let is_lost =
-                |index| blocks >> index & 1 == 1 && checksums.get(extent, index) == UNKNOWN;
+            let is_lost = |index| {
+                blocks >> index & 1 == 1
+                    && checksums.get(extent, index) == UNKNOWN
+                    && !self.holds_filler(extent, index)
+            };
             let has_lost = self.core.all_checksummed() && (0..EXTENT_BLOCKS).any(is_lost);
             (checksums.is_damaged || has_lost).then_some(MetadataDamage {
                 structure: "checksum block",
@@ -130,6 +133,14 @@ impl OfflineStore {
         damage
             .filter(|damage| last.replace(*damage) != Some(*damage))
             .collect()
+    }
+
+    /// Returns whether a block holds the filler of a lost block, which never has a checksum.
+    fn holds_filler(&self, extent: u32, index: u32) -> bool {
+        let mut data = [0; BLOCK_BYTES as usize];
+        let offset = self.offset_of(Location::Device { extent, index });
+        let errors = self.read_blocks(&[offset], &mut data);
+        errors == [None] && self.core.is_filler(crate::hash::block_checksum(&data))
     }
 
     /// Reads all data of all generations and verifies its checksums, without changing anything. Calls `progress`

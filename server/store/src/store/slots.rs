@@ -2,6 +2,7 @@
 
 use crate::api::{LocalOp, StoreOp};
 use crate::core::errors::StoreFault;
+use crate::core::format::filler::filler;
 use crate::core::io::{Command, Local};
 use crate::counters::OpKind;
 use crate::hash::block_checksum;
@@ -145,8 +146,8 @@ pub(super) fn kind_of(command: &Command) -> (OpKind, u64) {
     }
 }
 
-/// Allocates the buffer for `ReadReplica` and `MarkLost`, which come without one. For `MarkLost` it is
-/// filled with zeroes. Any other command that gets here has a buffer of the wrong length, and fails.
+/// Allocates the buffer for `ReadReplica` and `MarkLost`, which come without one. For `MarkLost` it holds
+/// the filler. Any other command that gets here has a buffer of the wrong length, and fails.
 pub(super) fn allocate_block(
     io: &dyn Driver,
     command: &Command,
@@ -163,6 +164,6 @@ pub(super) fn allocate_block(
     if !marks_lost {
         return Ok(Body::read(block));
     }
-    block.bytes_mut().fill(0);
+    block.bytes_mut().copy_from_slice(&filler());
     Ok(Body::Write(block.freeze()))
 }

@@ -442,6 +442,7 @@ impl FakeStore {
             tracks_blocks: self.release != Release::Old,
             unchecked: self.is_unchecked(),
             crash_peers: self.checksums.crash_peers(self.epoch),
+            earlier_peers: self.checksums.earlier_peers,
             ..SliceStatus::default()
         }
     }
@@ -450,6 +451,7 @@ impl FakeStore {
         Ok(match what {
             Command::SliceState => Answer::Status(self.status()),
             Command::Stamp(stamp) => {
+                self.checksums.on_stamp(stamp.isr);
                 self.stamp = (stamp.seq.0, stamp.isr);
                 Answer::Done
             }

@@ -1,9 +1,11 @@
-//! The format of a slice's integrity record, which lists its guessed and its corrupt blocks. The record is a part of
-//! the slice's page, and a journal entry replaces it as a whole. Bytes that are all zero are an empty record.
+//! The format of a slice's integrity record, which lists its guessed and its corrupt blocks and its removed crash peers.
+//! The record is a part of the slice's page, and a journal entry replaces it as a whole. Bytes that are all zero are an
+//! empty record.
 
 use super::Corrupt;
 use super::checksum_changes::BlockChecksum;
 use shardmap::units::{Generation, Lba};
+use slice::Members;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -11,6 +13,10 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 pub const PAGE_RANGE: std::ops::Range<usize> = 512..4096;
 pub const GUESSED_RUNS_MAX: usize = 128;
 pub const CORRUPT_BLOCKS_MAX: usize = 64;
+/// The slice was unchecked at the last clean stop.
+const STOPPED_UNCHECKED: u32 = 1;
+/// The removed crash peers follow the arrays.
+const HAS_REMOVED_PEERS: u32 = 2;
 
 /// A range of a volume with blocks that were accepted although no checksum and no other replica supported them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,12 +34,14 @@ pub struct IntegrityRecord {
     pub guesses: Vec<GuessedRun>,
     /// The corrupt blocks, each with the checksum of its bad content.
     pub corrupt: Vec<BlockChecksum>,
+    /// The crash peers that a stamp has removed while the slice was unchecked.
+    pub removed_peers: Members,
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct RawHead {
-    flags: U32, // bit 0: unchecked at the last clean stop
+    flags: U32,
     guesses: U16,
     corrupt: U16,
 }
@@ -55,15 +63,19 @@ struct RawCorrupt {
 
 const BYTES_MAX: usize = size_of::<RawHead>()
     + GUESSED_RUNS_MAX * size_of::<RawGuess>()
-    + CORRUPT_BLOCKS_MAX * size_of::<RawCorrupt>();
+    + CORRUPT_BLOCKS_MAX * size_of::<RawCorrupt>()
+    + size_of::<U64>();
 const _: () = assert!(PAGE_RANGE.start + BYTES_MAX <= PAGE_RANGE.end);
 
 impl IntegrityRecord {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         assert!(self.guesses.len() <= GUESSED_RUNS_MAX && self.corrupt.len() <= CORRUPT_BLOCKS_MAX);
         let count = |len: usize| u16::try_from(len).expect("checked").into();
+        let has_peers = !self.removed_peers.is_empty();
+        let flags = (u32::from(self.stopped_unchecked) * STOPPED_UNCHECKED)
+            | (u32::from(has_peers) * HAS_REMOVED_PEERS);
         let head = RawHead {
-            flags: u32::from(self.stopped_unchecked).into(),
+            flags: flags.into(),
             guesses: count(self.guesses.len()),
             corrupt: count(self.corrupt.len()),
         };
@@ -83,18 +95,28 @@ impl IntegrityRecord {
             };
             out.extend_from_slice(raw.as_bytes());
         }
+        if has_peers {
+            out.extend_from_slice(U64::new(self.removed_peers.0).as_bytes());
+        }
     }
 
     /// Decodes the record at the start of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
         let (head, rest) = RawHead::ref_from_prefix(bytes).map_err(|_| Corrupt::Length)?;
-        if head.flags.get() > 1 {
+        let flags = head.flags.get();
+        if flags & !(STOPPED_UNCHECKED | HAS_REMOVED_PEERS) != 0 {
             return Err(Corrupt::Unknown);
         }
         let (guesses, rest) = <[RawGuess]>::ref_from_prefix_with_elems(rest, head.guesses.into())
             .map_err(|_| Corrupt::Length)?;
-        let (corrupt, _) = <[RawCorrupt]>::ref_from_prefix_with_elems(rest, head.corrupt.into())
+        let (corrupt, rest) = <[RawCorrupt]>::ref_from_prefix_with_elems(rest, head.corrupt.into())
             .map_err(|_| Corrupt::Length)?;
+        let removed_peers = if flags & HAS_REMOVED_PEERS == 0 {
+            Members::EMPTY
+        } else {
+            let (peers, _) = U64::read_from_prefix(rest).map_err(|_| Corrupt::Length)?;
+            Members(peers.get())
+        };
         let overflows = |raw: &RawGuess| raw.start.get().checked_add(raw.blocks.get()).is_none();
         let too_long = guesses.len() > GUESSED_RUNS_MAX || corrupt.len() > CORRUPT_BLOCKS_MAX;
         if too_long || guesses.iter().any(overflows) {
@@ -110,9 +132,10 @@ impl IntegrityRecord {
             checksum: raw.checksum.get(),
         });
         Ok(Self {
-            stopped_unchecked: head.flags.get() == 1,
+            stopped_unchecked: flags & STOPPED_UNCHECKED != 0,
             guesses: guesses.collect(),
             corrupt: corrupt.collect(),
+            removed_peers,
         })
     }
 }

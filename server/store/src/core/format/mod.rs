@@ -22,6 +22,7 @@ pub mod checksums;
 pub mod cursor;
 pub mod directory;
 pub mod entry;
+pub mod filler;
 pub mod geometry;
 pub mod integrity_record;
 pub mod journal;

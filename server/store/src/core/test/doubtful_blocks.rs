@@ -314,6 +314,34 @@ fn crash_peers_outlast_a_stamp_and_the_return_of_the_old_client() {
     );
 }
 
+/// Returns the crash peers of the first slice, and those of earlier crashes.
+fn peers(world: &World) -> (u64, u64) {
+    let status = world.core.slice(Nsid(1)).unwrap().status();
+    (status.crash_peers.0, status.earlier_peers.0)
+}
+
+#[test]
+fn removed_crash_peers_outlast_restarts_and_crashes_until_the_slice_is_checked() {
+    for reopen in [restart, power_cycle] {
+        let (mut world, _) = crashed();
+        reopen(&mut world);
+        assert_eq!(peers(&world), (0b101, 0));
+        world.ok(1, stamp(0b011));
+        reopen(&mut world);
+        assert_eq!(peers(&world), (0b011, 0b100));
+        world.ok(1, stamp(0b001));
+        for _ in 0..2 {
+            reopen(&mut world);
+            assert_eq!(peers(&world), (0b001, 0b110));
+        }
+        confirm(&mut world, 1, false);
+        world.ok(1, SETTLE);
+        assert_eq!(peers(&world), (0, 0));
+        power_cycle(&mut world);
+        assert_eq!(peers(&world), (0b001, 0));
+    }
+}
+
 #[test]
 fn a_known_corrupt_block_stays_corrupt_and_heals_to_its_last_version() {
     for has_checkpoint in [false, true] {
@@ -563,6 +591,7 @@ fn an_upgraded_store_serves_blocks_without_checksums_until_a_scrub_finds_none() 
 }
 
 /// A history for `crash_states`: a corrupt block is found, and doubtful blocks are guessed while others are written.
+/// Before that, a stamp removes a crash peer.
 pub(super) fn script(world: &mut World, seed: u64, steps: u64, cut: &mut dyn FnMut(&World)) {
     if !world.core.all_checksummed() {
         return;
@@ -576,12 +605,19 @@ pub(super) fn script(world: &mut World, seed: u64, steps: u64, cut: &mut dyn FnM
     corrupt_block(world, 31);
     assert_eq!(states(world, 0, 31, 1), [Corrupt]);
     world.promises.corrupt.insert((1, 31), right);
+    world.ok(1, stamp(0b101));
     world.ok(1, write(0, blocks, true));
     power_cycle(world);
     world
         .promises
         .guessed
         .extend((0..blocks.into()).map(|lba| (1, lba)));
+    world.promises.peers.insert(1, Members(0b101));
+    world.submit(1, stamp(0b001));
+    while !world.order.is_empty() {
+        cut(world);
+        world.complete(0);
+    }
     for lba in 0..blocks.into() {
         let command = confirmation(world, lba, true);
         world.submit(1, write(16 + (lba + seed) % 12, 2, lba % 3 == 0));

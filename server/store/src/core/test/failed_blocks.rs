@@ -9,6 +9,7 @@ use crate::core::io::{Command, Event, Local, LocalResponse, Response};
 use crate::core::status::HealOutcome;
 use crate::hash::block_checksum;
 use shardmap::units::{Generation, Lba, Nsid};
+use slice::recovery::BlockState;
 
 const SIZE: u64 = 4096;
 
@@ -324,10 +325,11 @@ fn a_block_recorded_as_lost_stays_lost_across_power_cuts_until_it_is_written() {
     }
 }
 
-/// Blocks lost on other stores must leave space in the list for this store's own failures.
+/// Blocks lost on other stores must leave space in the list for this store's own failures. Without the checksum journal,
+/// a store has no other record of them.
 #[test]
 fn lost_blocks_take_at_most_half_of_the_failed_block_list() {
-    let mut world = World::with(64 << 20, 16 * 512, Some(64));
+    let mut world = World::without_journal(64 << 20, 16 * 512, Some(64));
     let max = FAILED_EXTENTS_MAX / 2;
     for extent in 0..=u64::try_from(max).unwrap() {
         let (lba, generation) = (Lba(extent * 16), Generation(0));
@@ -343,7 +345,7 @@ fn lost_blocks_take_at_most_half_of_the_failed_block_list() {
 
 #[test]
 fn a_lost_block_in_a_listed_extent_is_accepted_at_that_limit() {
-    let mut world = World::with(64 << 20, 16 * 512, Some(64));
+    let mut world = World::without_journal(64 << 20, 16 * 512, Some(64));
     let max = FAILED_EXTENTS_MAX / 2;
     let lose = |block: usize| Command::MarkLost(Lba(block as u64), Generation(0));
     world.ok(1, write(0, 1, true));
@@ -357,7 +359,7 @@ fn a_lost_block_in_a_listed_extent_is_accepted_at_that_limit() {
 
 #[test]
 fn lost_blocks_that_are_still_being_written_count_towards_that_limit() {
-    let mut world = World::with(64 << 20, 16 * 512, Some(64));
+    let mut world = World::without_journal(64 << 20, 16 * 512, Some(64));
     let max = FAILED_EXTENTS_MAX / 2;
     let lose = |extent: usize| Command::MarkLost(Lba(extent as u64 * 16), Generation(0));
     for extent in 1..max {
@@ -368,6 +370,86 @@ fn lost_blocks_that_are_still_being_written_count_towards_that_limit() {
         world.run(1, lose(max)),
         Err(StoreFault::TooManyLost { max })
     );
+}
+
+fn lose(lba: u64) -> Command {
+    Command::MarkLost(Lba(lba), Generation(0))
+}
+
+/// Returns a store that has used its share of the list for lost blocks, none of them in the first two extents.
+fn with_full_list() -> World {
+    let mut world = World::with(64 << 20, 16 * 512, Some(64));
+    world.ok(1, write(0, 16, true));
+    for extent in 0..FAILED_EXTENTS_MAX as u64 / 2 {
+        world.ok(1, lose((extent + 2) * 16));
+    }
+    world
+}
+
+/// Cuts the power, and leaves the slice unchecked.
+fn cut_power(world: &mut World, survives: bool) {
+    world.lose_power(|| survives);
+    world.outstanding.clear();
+    world.reopen();
+    world.open_session(1);
+}
+
+#[test]
+fn a_store_with_all_checksums_records_any_number_of_lost_blocks() {
+    let mut world = with_full_list();
+    let lost = || (200..500).map(|extent| extent * 16).chain([4]);
+    lost().for_each(|lba| drop(world.ok(1, lose(lba))));
+    assert_eq!(world.core.failed.list().len(), FAILED_EXTENTS_MAX / 2);
+    for _ in 0..2 {
+        lost().for_each(|lba| assert_unreadable(&mut world, lba));
+        world.ok(1, read(0, 4));
+        world.ok(1, read(5, 11));
+        crash(&mut world, false);
+    }
+    let report = world.inspect(1, 0, 4, 1)[0];
+    assert_eq!((report.state, report.checksum), (BlockState::Lost, 0));
+    world.ok(1, write(4, 1, true));
+    world.ok(1, zero(3200, 1, true));
+    crash(&mut world, false);
+    world.ok(1, read(0, 16));
+    world.ok(1, read(3200, 1));
+    assert_unreadable(&mut world, 3216);
+}
+
+/// Block 4 is overwritten in place, and block 20 gets a new extent.
+#[test]
+fn no_power_cut_makes_the_filler_readable_or_undoes_an_acknowledged_loss() {
+    for (lba, survives) in [(4, false), (4, true), (20, false), (20, true)] {
+        let is_acknowledged_after = |steps: &usize| {
+            let mut world = with_full_list();
+            let id = world.submit(1, lose(lba));
+            (0..*steps).for_each(|_| _ = world.complete(0));
+            let response = world.responses.remove(&id);
+            assert!(response.as_ref().is_none_or(Result::is_ok), "{response:?}");
+            cut_power(&mut world, survives);
+            let report = world.inspect(1, 0, lba, 1)[0];
+            if response.is_some() {
+                assert_eq!((report.state, report.checksum), (BlockState::Lost, 0));
+            } else if report.state != BlockState::Lost {
+                world.ok(1, read(lba, 1)); // checks the content
+            }
+            response.is_some()
+        };
+        assert!((0..12).find(is_acknowledged_after).is_some());
+    }
+}
+
+#[test]
+fn a_read_that_overlaps_a_write_does_not_return_the_filler() {
+    let mut world = with_full_list();
+    world.ok(1, lose(4));
+    let id = world.submit(1, read(4, 1));
+    world.submit(1, write(4, 1, false));
+    world.complete(0);
+    world.settle();
+    let response = world.take_response(id);
+    assert!(matches!(response, Err(StoreFault::Lost { .. })));
+    world.ok(1, read(4, 1));
 }
 
 fn extents(world: &World) -> u64 {

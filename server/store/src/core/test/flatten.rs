@@ -7,7 +7,7 @@ use super::generations::{self, BLOCKS, read_all};
 use super::world::{CommandResult, Pending, World, clone_of, create, read, spec, write, zero};
 use crate::core::errors::StoreFault;
 use crate::core::io::{Command, Local, LocalResponse, Response};
-use crate::core::status::FlattenProgress;
+use crate::core::status::{BadBlock, FlattenProgress};
 use crate::limits::LOST_EXTENTS_MAX;
 use proptest::prelude::*;
 use shardmap::units::{Generation, Lba, Nsid};
@@ -225,7 +225,7 @@ fn no_power_cut_makes_an_irreparable_block_readable() {
 #[test]
 fn a_flatten_with_too_many_bad_blocks_records_none_and_resumes_when_they_are_discarded() {
     const EXTENTS: u64 = LOST_EXTENTS_MAX as u64 + 20;
-    let mut world = World::new(64 << 20, EXTENTS * 16);
+    let mut world = World::without_journal(64 << 20, EXTENTS * 16, Some(64));
     for extent in 0..EXTENTS {
         world.ok(1, write(extent * 16, 1, true));
     }
@@ -247,6 +247,96 @@ fn a_flatten_with_too_many_bad_blocks_records_none_and_resumes_when_they_are_dis
         (progress.copied_bytes, world.lost_in_flatten.len()),
         (19 * 4096, 0)
     );
+}
+
+/// Returns a clone whose parent has a corrupt and an intact block at the start of each extent.
+fn with_bad_extents(extents: u64) -> World {
+    let mut world = World::with(256 << 20, extents * 16, Some(64));
+    for extent in 0..extents {
+        world.ok(1, write(extent * 16, 2, true));
+    }
+    let generation = snapshot(&mut world, 1);
+    (0..extents).for_each(|extent| corrupt_block(&mut world, extent * 16));
+    let clone = clone_of(CLONE, extents * 16, (1, generation));
+    world.ok(CLONE, create(clone));
+    world.open_session(CLONE);
+    world
+}
+
+/// Returns a step that declares all blocks of the parent irreparable that have been reported.
+fn step_with_all_losses(world: &World) -> Command {
+    let of_parent = world.to_heal.iter().filter(|block| block.nsid == Nsid(1));
+    let irreparable = of_parent.copied().collect();
+    Command::Local(Local::Flatten { irreparable })
+}
+
+#[test]
+fn a_flatten_ends_however_many_blocks_are_lost() {
+    const EXTENTS: u64 = 1100;
+    let mut world = with_bad_extents(EXTENTS);
+    let ends = (0..100).any(|_| {
+        let step = step_with_all_losses(&world);
+        is_complete(&world.run(CLONE, step))
+    });
+    assert!(ends);
+    let lost = Vec::from_iter((0..EXTENTS).map(|extent| extent * 16));
+    world.lost_in_flatten.sort_unstable();
+    assert_eq!(world.lost_in_flatten, lost);
+    assert_eq!(world.core.lost_bytes(Nsid(CLONE)), EXTENTS * 4096);
+    cut_power(&mut world, false);
+    for lba in lost {
+        let fault = world.run(CLONE, read(lba, 1));
+        assert!(matches!(fault, Err(StoreFault::Lost { .. })), "{fault:?}");
+        world.ok(CLONE, read(lba + 1, 15));
+        world.ok(CLONE, write(lba, 1, false));
+        world.ok(CLONE, read(lba, 1));
+    }
+}
+
+/// Returns a clone that has filled its share of the failed-block list, and the step that loses its last block.
+fn before_first_filler() -> (World, Command, u64) {
+    let last = LOST_EXTENTS_MAX as u64 * 16;
+    let mut world = with_bad_extents(LOST_EXTENTS_MAX as u64 + 1);
+    let Command::Local(Local::Flatten { irreparable }) = step_with_loss(&mut world) else {
+        panic!("the command is a flatten")
+    };
+    let is_last = |block: &BadBlock| block.lba.0 == last;
+    let (late, early) = irreparable.into_iter().partition(is_last);
+    let step = |irreparable| Command::Local(Local::Flatten { irreparable });
+    world.run(CLONE, step(early)).unwrap_err();
+    assert_eq!(world.lost_in_flatten.len(), LOST_EXTENTS_MAX);
+    (world, step(late), last)
+}
+
+#[test]
+fn no_power_cut_makes_a_lost_block_readable_that_the_list_has_no_space_for() {
+    let mut was_complete = false;
+    for cut in 0..16 {
+        let (mut world, step, lba) = before_first_filler();
+        world.submit(CLONE, step);
+        (0..cut).for_each(|_| _ = world.complete(0));
+        cut_power(&mut world, cut % 2 == 0);
+        was_complete = !has_parent(&world, CLONE);
+        let fault = world.run(CLONE, read(lba, 1));
+        let expected = matches!(
+            fault,
+            Err(StoreFault::Lost { .. } | StoreFault::Corrupt { .. })
+        );
+        assert!(expected, "{fault:?}");
+    }
+    assert!(was_complete, "the last cut is after the end");
+}
+
+#[test]
+fn a_block_whose_filler_was_not_written_stays_inherited() {
+    let (mut world, step, lba) = before_first_filler();
+    let id = world.submit(CLONE, step.clone());
+    (0..2).for_each(|_| _ = world.complete(0)); // the read and the write of the copy
+    assert!(world.fail(|pending| matches!(pending, Pending::Write { data: false, .. })));
+    world.settle();
+    assert!(world.take_response(id).is_err());
+    assert!(!world.lost_in_flatten.contains(&lba));
+    assert!(is_complete(&world.run(CLONE, step)));
 }
 
 #[test]

@@ -354,7 +354,7 @@ impl World {
             Command::Local(Local::Scrub) => buffer = vec![b"untouched".to_vec(); 16],
             Command::ReadReplica(..) => buffer = vec![b"untouched".to_vec()],
             Command::Local(Local::Heal { .. }) => buffer.extend(self.offered.take()),
-            Command::MarkLost(..) => buffer = vec![b"filler".to_vec()],
+            Command::MarkLost(..) => buffer = vec![crate::core::format::filler::filler()],
             Command::Flush => covers = self.model.completed(nsid),
             _ => {}
         }

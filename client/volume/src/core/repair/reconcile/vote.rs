@@ -494,9 +494,11 @@ impl Replicator {
         if doubters.is_empty() || !enabled(Mechanism::CrashPeers) {
             return peers;
         }
+        let mut earlier = Members::EMPTY;
         for at in self.layout.replica_set(block).iter() {
             let replica = &self.replicas[at];
             if doubters.has(at) {
+                earlier = earlier.or(replica.status().earlier_peers);
                 peers.all = peers.all.or(replica.status().crash_peers);
                 let maybe_stale = replica.maybe_stale_peers(block.start());
                 peers.maybe_stale = peers.maybe_stale.or(maybe_stale);
@@ -509,6 +511,9 @@ impl Replicator {
                 }
             }
         }
+        // The peers of an earlier crash may have missed any write since then.
+        peers.maybe_stale = peers.maybe_stale.or(earlier.minus(peers.all));
+        peers.all = peers.all.or(earlier);
         peers
     }
 

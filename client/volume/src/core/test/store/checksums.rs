@@ -31,6 +31,9 @@ pub(super) struct Checksums {
     /// `Some` while the slice is unchecked.
     unchecked: Option<BTreeSet<Cell>>,
     crash_peers: Members,
+    /// The crash peers that a stamp has removed, and those of them that the store had when it opened.
+    removed_peers: Members,
+    pub(super) earlier_peers: Members,
     crash_epoch: Epoch,
     unflushed: Option<UnflushedBlocks>,
 }
@@ -58,7 +61,12 @@ impl Checksums {
 
     pub(super) fn end_unchecked(&mut self) {
         (self.unchecked, self.crash_peers) = (None, Members::EMPTY);
+        (self.removed_peers, self.earlier_peers) = (Members::EMPTY, Members::EMPTY);
         self.unflushed = None;
+    }
+
+    pub(super) fn on_stamp(&mut self, isr: Members) {
+        self.removed_peers = self.removed_peers.or(self.crash_peers.minus(isr));
     }
 
     pub(super) fn crash_peers(&self, epoch: Epoch) -> Members {
@@ -113,6 +121,7 @@ impl FakeStore {
     /// Opens the slice after an unclean stop (rules I1 and I5).
     pub(super) fn doubt_marked(&mut self) {
         let sums = &mut self.checksums;
+        let removed_peers = sums.removed_peers;
         sums.pending.clear();
         sums.end_unchecked();
         let is_marked = |cell: &Cell| self.marks.contains_key(&region_of(cell.0));
@@ -132,6 +141,7 @@ impl FakeStore {
                     .collect(),
             );
             (sums.crash_peers, sums.crash_epoch) = (self.stamp.1, self.epoch);
+            (sums.removed_peers, sums.earlier_peers) = (removed_peers, removed_peers);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Tests of the crash peers of a client that survives the crash of its stores (rules I5 and Q3).
 
-use super::overwritten;
+use super::{first_to_boot, overwritten};
 use crate::core::test::cluster::{Cluster, NEW, NEWER, OLD};
 use crate::core::test::script::{is_inspect, is_write, members, write};
 use crate::core::{Command, HostOpKind, TraceEvent};
@@ -209,4 +209,34 @@ fn the_next_client_distrusts_a_peer_only_for_its_unflushed_blocks() {
         cluster.assert_recovers(4, OLD);
         assert_eq!(cluster.guessed(), [0; 0]);
     }
+}
+
+#[test]
+fn a_vote_waits_for_the_peers_of_an_earlier_crash() {
+    for with_host in [false, true] {
+        let mut cluster = first_to_boot(3);
+        if with_host {
+            cluster.cut_power(&[0]);
+            cluster.attach();
+        } else {
+            cluster.crash_and_start(&[0]);
+        }
+        let read = cluster.begin_read(5);
+        cluster.pass_ms(20_000);
+        assert_eq!(cluster.result(read), None);
+        cluster.start(&[1, 2]);
+        cluster.assert_recovers(5, NEW);
+        assert_eq!(cluster.guessed(), [0; 0]);
+    }
+}
+
+#[test]
+fn the_peers_of_an_earlier_crash_do_not_undo_a_later_write() {
+    let mut cluster = first_to_boot(3);
+    cluster.write(4, NEWER);
+    cluster.cut_power(&[0]);
+    cluster.attach();
+    cluster.start(&[1, 2]);
+    cluster.assert_recovers(4, NEWER);
+    assert_eq!(cluster.guessed(), [4]);
 }

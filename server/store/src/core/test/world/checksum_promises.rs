@@ -5,7 +5,8 @@ use crate::core::Phase;
 use crate::core::checksum_journal::SyncPoint;
 use crate::core::io::{Command, Event, Response};
 use crate::core::test::device::Content;
-use shardmap::units::{Generation, Lba};
+use shardmap::units::{Generation, Lba, Nsid};
+use slice::Members;
 use slice::recovery::{BlockReport, BlockState, Confirmation};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +21,8 @@ pub(in crate::core::test) struct Promises {
     pub(in crate::core::test) corrupt: BTreeMap<(u32, u64), (u64, Content)>,
     /// Doubtful blocks that may become readable only with a recorded guess.
     pub(in crate::core::test) guessed: BTreeSet<(u32, u64)>,
+    /// The crash peers that each slice must still know after the next crash.
+    pub(in crate::core::test) peers: BTreeMap<u32, Members>,
 }
 
 impl World {
@@ -72,6 +75,10 @@ impl World {
     pub(in crate::core::test) fn decide_doubtful_blocks(&mut self, nsid: u32) {
         if !self.core.is_unchecked(nsid) {
             return;
+        }
+        if let Some(peers) = self.promises.peers.remove(&nsid) {
+            let state = self.core.slice(Nsid(nsid)).unwrap();
+            assert_eq!(state.stamp.isr.or(state.earlier_peers), peers);
         }
         let size_blocks = self.core.slices[&nsid].spec.size_blocks;
         let starts: BTreeSet<u64> = self
