@@ -55,6 +55,21 @@ fn a_proven_copy_wins_over_two_that_have_the_same_corruption() {
 }
 
 #[test]
+fn a_proven_copy_on_a_crash_peer_wins_over_two_members_with_the_same_corruption() {
+    let mut cluster = Cluster::filled(3);
+    cluster.cut_power(&[0, 1]);
+    for store in &mut cluster.stores[..2] {
+        assert!(store.corrupt(5, store.generations.head, 1));
+    }
+    cluster.hold(|_, what| is_inspect(what));
+    cluster.attach();
+    assert_eq!(cluster.metad.isr, members(&[0, 1]));
+    cluster.start(&[2]);
+    cluster.release();
+    cluster.assert_recovers(5, OLD);
+}
+
+#[test]
 fn a_doubtful_copy_that_equals_a_proven_one_is_confirmed_and_not_copied() {
     let mut cluster = overwritten(2);
     cluster.crash_and_start(&[0]);

@@ -108,6 +108,11 @@ impl Ballot {
         self.stores(|report| report.state == state)
     }
 
+    fn proven(&self) -> Members {
+        self.in_state(BlockState::Proven)
+            .or(self.in_state(BlockState::Unwritten))
+    }
+
     /// Returns the stores that have the same content as this one, including itself.
     pub(super) fn equal_to(&self, at: Position) -> Members {
         let own = self.report_of(at);
@@ -123,10 +128,11 @@ impl Ballot {
             at,
             is_guess: false,
         };
-        if let Some(at) = self.supported(voters.members, voters) {
-            return known(at);
-        }
-        let peers = crash_peers.all.and(voters.available);
+        // Members that merely agree can have the same damage, such as a zeroed sector.
+        let peers = match self.proven().and(voters.members).is_empty() {
+            true => crash_peers.all.and(voters.available),
+            false => Members::EMPTY,
+        };
         let unasked = peers.minus(self.stores(|_| true));
         if !unasked.is_empty() {
             return Choice::Ask(unasked);
@@ -164,9 +170,6 @@ impl Ballot {
     /// that keeps no checksums.
     fn supported(&self, among: Members, voters: &Voters) -> Option<Position> {
         let readable = self.stores(|report| report.state.has_digest()).and(among);
-        let proven = self
-            .in_state(BlockState::Proven)
-            .or(self.in_state(BlockState::Unwritten));
         let is_agreed = |at: &Position| self.equal_to(*at).and(among).count() > 1;
         let doubtful = self.in_state(BlockState::Doubtful).and(among);
         if !doubtful.is_empty() && !enabled(Mechanism::ProvenFirst) {
@@ -174,7 +177,7 @@ impl Ballot {
         }
         // Without a checksum, the member that failed a write is as good a source as any.
         let unverified = self.in_state(BlockState::Unverified).and(among);
-        self.best(proven.and(among), voters)
+        self.best(self.proven().and(among), voters)
             .or_else(|| self.best(unverified.and(voters.failed), voters))
             .or_else(|| self.best(readable.iter().filter(is_agreed).collect(), voters))
             .or_else(|| self.best(unverified, voters))
