@@ -1,7 +1,7 @@
 //! Simulated TCP connection setup: connect, the listen backlog and accept.
 
 use super::net::{End, Link, LinkEnd, Side};
-use super::state::{Action, HandleKind, SimHandle, State, slot};
+use super::state::{Action, HandleKind, SimHandle, State, Syn, slot};
 use crate::driver::{Done, Handle};
 use crate::error::Errno;
 use crate::slab::Key;
@@ -9,8 +9,10 @@ use std::net::SocketAddr;
 
 /// The maximum number of connections that wait to be accepted.
 const BACKLOG: usize = 1024;
-/// The timeout of a connection attempt to a powered-off node, in nanoseconds.
-const CONNECT_TIMEOUT_NS: u64 = 130_000_000_000;
+/// The wait for an answer to the first SYN. It doubles with each further SYN.
+const SYN_TIMEOUT_NS: u64 = 1_000_000_000;
+/// The default of Linux's `tcp_syn_retries`. A connection attempt to a powered-off node fails after 127 s.
+const SYN_RETRIES: u32 = 6;
 
 impl State {
     /// Sends a SYN. Its answer determines the result of the op.
@@ -24,16 +26,15 @@ impl State {
         let incarnation = self.nodes[node].incarnation;
         let at_ns = self.now_ns + self.latency_ns();
         let from = SocketAddr::new(ip, port);
-        self.schedule(
-            at_ns,
-            Action::Syn {
-                node,
-                incarnation,
-                key,
-                from,
-                to,
-            },
-        );
+        let syn = Syn {
+            node,
+            incarnation,
+            key,
+            from,
+            to,
+            retries: 0,
+        };
+        self.schedule(at_ns, Action::Syn(syn));
     }
 
     pub(super) fn free_port(&mut self, node: usize) -> u16 {
@@ -42,44 +43,34 @@ impl State {
         it.next_port
     }
 
-    pub(super) fn on_syn(&mut self, action: Action) {
-        let Action::Syn {
+    pub(super) fn on_syn(&mut self, syn: Syn) {
+        let Syn {
             node,
             incarnation,
             key,
             from,
             to,
-        } = action
-        else {
-            unreachable!("a syn")
-        };
+            retries,
+        } = syn;
+        let is_wanted = self.is_alive(node, incarnation) && self.pending_op(node, key).is_some();
+        if retries > 0 && !is_wanted {
+            return;
+        }
+        if retries > SYN_RETRIES {
+            return self.answer_syn(node, incarnation, key, Err(Errno(libc::ETIMEDOUT)));
+        }
         let Some(target) = self.node_at(node, to.ip()) else {
             return self.answer_syn(node, incarnation, key, Err(Errno::CONNECTION_REFUSED));
         };
         if self.partitions.contains(&(node, target)) {
-            let held = Action::Syn {
-                node,
-                incarnation,
-                key,
-                from,
-                to,
-            };
-            return self.held.push(((node, target), held));
+            return self.held.push(((node, target), Action::Syn(syn)));
         }
         if self.nodes[target].powered_off {
-            if self.is_alive(node, incarnation) && self.pending_op(node, key).is_some() {
-                let at_ns = self.now_ns + CONNECT_TIMEOUT_NS;
-                self.schedule(
-                    at_ns,
-                    Action::SynAnswer {
-                        node,
-                        incarnation,
-                        key,
-                        link: Err(Errno(libc::ETIMEDOUT)),
-                    },
-                );
-            }
-            return;
+            let next = Syn {
+                retries: retries + 1,
+                ..syn
+            };
+            return self.schedule(self.now_ns + (SYN_TIMEOUT_NS << retries), Action::Syn(next));
         }
         let Some(listener) = self.listener(target, to.port()) else {
             return self.answer_syn(node, incarnation, key, Err(Errno::CONNECTION_REFUSED));

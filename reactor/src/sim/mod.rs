@@ -422,7 +422,7 @@ impl SimWorld {
             )?,
             other @ (Action::Iterate { .. }
             | Action::Disk { .. }
-            | Action::Syn { .. }
+            | Action::Syn(_)
             | Action::SynAnswer { link: Err(_), .. }) => other,
         };
         match action {
@@ -441,7 +441,7 @@ impl SimWorld {
                 incarnation,
                 key,
             } => state.on_disk(node, incarnation, key),
-            syn @ Action::Syn { .. } => state.on_syn(syn),
+            Action::Syn(syn) => state.on_syn(syn),
             Action::SynAnswer {
                 node,
                 incarnation,

@@ -16,6 +16,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
+/// A connection request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Syn {
+    pub(super) node: usize,
+    pub(super) incarnation: u32,
+    pub(super) key: Key,
+    pub(super) from: SocketAddr,
+    pub(super) to: SocketAddr,
+    /// How often it has been resent.
+    pub(super) retries: u32,
+}
+
 /// A scheduled event of the simulation.
 #[derive(Debug)]
 pub(super) enum Action {
@@ -30,13 +42,7 @@ pub(super) enum Action {
         key: Key,
     },
     /// A connection request reaches its destination.
-    Syn {
-        node: usize,
-        incarnation: u32,
-        key: Key,
-        from: SocketAddr,
-        to: SocketAddr,
-    },
+    Syn(Syn),
     /// The answer to a connection request.
     SynAnswer {
         node: usize,

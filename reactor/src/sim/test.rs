@@ -326,6 +326,18 @@ fn a_powered_off_peer_is_silent_until_it_reboots() {
 }
 
 #[test]
+fn a_connection_attempt_reaches_a_peer_that_boots_meanwhile() {
+    let (mut bench, server) = with_server(2);
+    bench.world.power_cut(server);
+    let to = SocketAddr::new(bench.world.ip(server), PORT);
+    bench.submit(8, Op::Connect { to });
+    assert!(bench.result_within(8, 4 * SECOND).is_none());
+    bench.world.boot(server, |io| Server::start(io));
+    assert!(bench.result_within(8, 2 * SECOND).is_none());
+    assert!(bench.result_within(8, 2 * SECOND).unwrap().1.is_ok());
+}
+
+#[test]
 fn a_partition_delays_data_without_losing_it() {
     let (mut bench, server) = with_server(3);
     let socket = bench.connect(server).unwrap();

@@ -381,11 +381,11 @@ impl Sim {
     pub(super) fn read_snapshot(&mut self, generation: Generation, skipped: &[u64]) -> ReadResult {
         let blocks = self.write_log.touched();
         let blocks: Vec<u64> = blocks.filter(|block| !skipped.contains(block)).collect();
-        let (result, must_succeed) = (ReadResult::default(), self.faults_ended);
+        let result = ReadResult::default();
         let (s3, has_succeeded) = (self.s3_mut(), Rc::clone(&result));
         let handle = s3.executor.handle();
         s3.views.user_read = Some(s3.executor.spawn(async move {
-            let outcome = read_blocks(&handle, generation, &blocks, must_succeed).await;
+            let outcome = read_blocks(&handle, generation, &blocks).await;
             has_succeeded.set(Some(outcome.is_ok()));
             handle.send(move |sim| {
                 sim.rare.add(Rare::SnapshotRead, outcome.is_ok().into());
@@ -400,14 +400,8 @@ async fn read_blocks(
     sim: &Handle<Sim>,
     generation: Generation,
     blocks: &[u64],
-    must_succeed: bool,
 ) -> Result<(), JobError> {
-    let mut opened = OpenSnapshot::open(sim, VOLUME, generation).await;
-    if opened.is_err() && must_succeed {
-        // The real reader connects again too. The simulated network does not resend a SYN to a server that was off.
-        opened = OpenSnapshot::open(sim, VOLUME, generation).await;
-    }
-    let snapshot = opened?;
+    let snapshot = OpenSnapshot::open(sim, VOLUME, generation).await?;
     for (start, end) in runs_of(blocks) {
         let count = Blocks(u32::try_from(end - start).expect("small"));
         let range = BlockRange::new(Lba(start), count).expect("in the volume");
