@@ -379,14 +379,14 @@ impl Core {
         Outcome::Waits
     }
 
-    /// Returns the bytes of a slice, in all generations, that are in the failed-block list. That list is durable, so a
-    /// restart does not hide what a flatten has lost. The slice's map is scanned only if the list is not empty.
-    /// The blocks for which the list had no space are added, but only those since the store opened.
+    /// Returns the bytes of a slice, in all generations, that are in the failed-block list, or that its flatten has
+    /// filled. Both records are durable, so a restart does not hide what a flatten has lost. The slice's map is scanned
+    /// only if the list is not empty.
     pub fn lost_bytes(&self, nsid: Nsid) -> u64 {
         let Some(slice) = self.slices.get(&nsid.0) else {
             return 0;
         };
-        let mut lost_blocks = slice.flatten.blocks_filled;
+        let mut lost_blocks = self.integrity.blocks_filled_of(nsid.0);
         for leaf in slice
             .leaves
             .values()

@@ -169,7 +169,11 @@ impl Core {
         batch.ios -= 1;
         batch.copies[copy].is_lost = result.is_ok();
         let nsid = batch.nsid;
-        self.flatten_cursor(nsid).blocks_filled += u64::from(result.is_ok());
+        if result.is_ok() {
+            // The record precedes the map entry in the journal, so a crash can only make the count too high.
+            *self.integrity.blocks_filled.entry(nsid).or_default() += 1;
+            self.touch_integrity_record(nsid);
+        }
         self.list_lost_copies();
     }
 

@@ -28,8 +28,6 @@ pub(super) struct FlattenCursor {
     pub(super) extents_needed: u64,
     pub(super) blocks_total: u64,
     pub(super) blocks_copied: u64,
-    /// The lost blocks that only the filler records.
-    pub(super) blocks_filled: u64,
 }
 
 impl FlattenCursor {

@@ -1,4 +1,5 @@
-//! Loads and journals the integrity records of the slices, whose content `findings`, `guesses` and `unchecked` maintain.
+//! Loads and journals the integrity records of the slices, whose content `findings`, `guesses`, `unchecked` and
+//! `flatten_copy` maintain.
 
 use super::Core;
 use super::findings::Findings;
@@ -18,6 +19,8 @@ pub(super) struct IntegrityRecords {
     pub(super) findings: Findings,
     /// The crash peers that a stamp has removed, for the slices that have any.
     pub(super) removed_peers: BTreeMap<u32, Members>,
+    /// The number of lost blocks that a flatten has recorded only with the filler, for the slices that have any.
+    pub(super) blocks_filled: BTreeMap<u32, u64>,
     /// The slices whose record has changed during this event.
     changed: BTreeSet<u32>,
     /// The newest journal entry of any record.
@@ -31,7 +34,12 @@ impl IntegrityRecords {
             guesses: self.guesses.get(&nsid).cloned().unwrap_or_default(),
             corrupt: self.findings.recorded(nsid),
             removed_peers: self.removed_peers_of(nsid),
+            blocks_filled: self.blocks_filled_of(nsid),
         }
+    }
+
+    pub(super) fn blocks_filled_of(&self, nsid: u32) -> u64 {
+        self.blocks_filled.get(&nsid).copied().unwrap_or_default()
     }
 
     pub(super) fn removed_peers_of(&self, nsid: u32) -> Members {
@@ -49,6 +57,9 @@ impl IntegrityRecords {
         if !record.removed_peers.is_empty() {
             self.removed_peers.insert(nsid, record.removed_peers);
         }
+        if record.blocks_filled > 0 {
+            self.blocks_filled.insert(nsid, record.blocks_filled);
+        }
         self.findings.load(nsid, &record.corrupt);
     }
 
@@ -56,6 +67,7 @@ impl IntegrityRecords {
         self.stopped_unchecked.remove(&nsid);
         self.guesses.remove(&nsid);
         self.removed_peers.remove(&nsid);
+        self.blocks_filled.remove(&nsid);
         self.findings.forget_slice(nsid);
         self.changed.remove(&nsid);
     }

@@ -1,6 +1,6 @@
-//! The format of a slice's integrity record, which lists its guessed and its corrupt blocks and its removed crash peers.
-//! The record is a part of the slice's page, and a journal entry replaces it as a whole. Bytes that are all zero are an
-//! empty record.
+//! The format of a slice's integrity record, which lists its guessed and its corrupt blocks and its removed crash peers,
+//! and counts the losses of its flatten. The record is a part of the slice's page, and a journal entry replaces it as a
+//! whole. Bytes that are all zero are an empty record.
 
 use super::Corrupt;
 use super::checksum_changes::BlockChecksum;
@@ -17,6 +17,8 @@ pub const CORRUPT_BLOCKS_MAX: usize = 64;
 const STOPPED_UNCHECKED: u32 = 1;
 /// The removed crash peers follow the arrays.
 const HAS_REMOVED_PEERS: u32 = 2;
+/// The number of filled blocks is the last field.
+const HAS_BLOCKS_FILLED: u32 = 4;
 
 /// A range of a volume with blocks that were accepted although no checksum and no other replica supported them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,6 +38,8 @@ pub struct IntegrityRecord {
     pub corrupt: Vec<BlockChecksum>,
     /// The crash peers that a stamp has removed while the slice was unchecked.
     pub removed_peers: Members,
+    /// The number of blocks that the slice's flatten has recorded as lost only with the filler.
+    pub blocks_filled: u64,
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -64,16 +68,16 @@ struct RawCorrupt {
 const BYTES_MAX: usize = size_of::<RawHead>()
     + GUESSED_RUNS_MAX * size_of::<RawGuess>()
     + CORRUPT_BLOCKS_MAX * size_of::<RawCorrupt>()
-    + size_of::<U64>();
+    + 2 * size_of::<U64>();
 const _: () = assert!(PAGE_RANGE.start + BYTES_MAX <= PAGE_RANGE.end);
 
 impl IntegrityRecord {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         assert!(self.guesses.len() <= GUESSED_RUNS_MAX && self.corrupt.len() <= CORRUPT_BLOCKS_MAX);
         let count = |len: usize| u16::try_from(len).expect("checked").into();
-        let has_peers = !self.removed_peers.is_empty();
         let flags = (u32::from(self.stopped_unchecked) * STOPPED_UNCHECKED)
-            | (u32::from(has_peers) * HAS_REMOVED_PEERS);
+            | (u32::from(!self.removed_peers.is_empty()) * HAS_REMOVED_PEERS)
+            | (u32::from(self.blocks_filled > 0) * HAS_BLOCKS_FILLED);
         let head = RawHead {
             flags: flags.into(),
             guesses: count(self.guesses.len()),
@@ -95,8 +99,10 @@ impl IntegrityRecord {
             };
             out.extend_from_slice(raw.as_bytes());
         }
-        if has_peers {
-            out.extend_from_slice(U64::new(self.removed_peers.0).as_bytes());
+        for optional in [self.removed_peers.0, self.blocks_filled] {
+            if optional != 0 {
+                out.extend_from_slice(U64::new(optional).as_bytes());
+            }
         }
     }
 
@@ -104,19 +110,15 @@ impl IntegrityRecord {
     pub fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
         let (head, rest) = RawHead::ref_from_prefix(bytes).map_err(|_| Corrupt::Length)?;
         let flags = head.flags.get();
-        if flags & !(STOPPED_UNCHECKED | HAS_REMOVED_PEERS) != 0 {
+        if flags & !(STOPPED_UNCHECKED | HAS_REMOVED_PEERS | HAS_BLOCKS_FILLED) != 0 {
             return Err(Corrupt::Unknown);
         }
         let (guesses, rest) = <[RawGuess]>::ref_from_prefix_with_elems(rest, head.guesses.into())
             .map_err(|_| Corrupt::Length)?;
         let (corrupt, rest) = <[RawCorrupt]>::ref_from_prefix_with_elems(rest, head.corrupt.into())
             .map_err(|_| Corrupt::Length)?;
-        let removed_peers = if flags & HAS_REMOVED_PEERS == 0 {
-            Members::EMPTY
-        } else {
-            let (peers, _) = U64::read_from_prefix(rest).map_err(|_| Corrupt::Length)?;
-            Members(peers.get())
-        };
+        let (removed_peers, rest) = take_optional(flags & HAS_REMOVED_PEERS != 0, rest)?;
+        let (blocks_filled, _) = take_optional(flags & HAS_BLOCKS_FILLED != 0, rest)?;
         let overflows = |raw: &RawGuess| raw.start.get().checked_add(raw.blocks.get()).is_none();
         let too_long = guesses.len() > GUESSED_RUNS_MAX || corrupt.len() > CORRUPT_BLOCKS_MAX;
         if too_long || guesses.iter().any(overflows) {
@@ -135,7 +137,17 @@ impl IntegrityRecord {
             stopped_unchecked: flags & STOPPED_UNCHECKED != 0,
             guesses: guesses.collect(),
             corrupt: corrupt.collect(),
-            removed_peers,
+            removed_peers: Members(removed_peers),
+            blocks_filled,
         })
     }
+}
+
+/// Returns a field that is 0 if it is absent, and the bytes after it.
+fn take_optional(is_present: bool, bytes: &[u8]) -> Result<(u64, &[u8]), Corrupt> {
+    if !is_present {
+        return Ok((0, bytes));
+    }
+    let (value, rest) = U64::read_from_prefix(bytes).map_err(|_| Corrupt::Length)?;
+    Ok((value.get(), rest))
 }

@@ -284,6 +284,7 @@ fn a_flatten_ends_however_many_blocks_are_lost() {
     assert_eq!(world.lost_in_flatten, lost);
     assert_eq!(world.core.lost_bytes(Nsid(CLONE)), EXTENTS * 4096);
     cut_power(&mut world, false);
+    assert_eq!(world.core.lost_bytes(Nsid(CLONE)), EXTENTS * 4096);
     for lba in lost {
         let fault = world.run(CLONE, read(lba, 1));
         assert!(matches!(fault, Err(StoreFault::Lost { .. })), "{fault:?}");
@@ -323,6 +324,10 @@ fn no_power_cut_makes_a_lost_block_readable_that_the_list_has_no_space_for() {
             Err(StoreFault::Lost { .. } | StoreFault::Corrupt { .. })
         );
         assert!(expected, "{fault:?}");
+        if matches!(fault, Err(StoreFault::Lost { .. })) {
+            let lost_blocks = world.core.lost_bytes(Nsid(CLONE)) / 4096;
+            assert_eq!(lost_blocks, LOST_EXTENTS_MAX as u64 + 1);
+        }
     }
     assert!(was_complete, "the last cut is after the end");
 }
