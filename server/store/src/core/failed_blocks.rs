@@ -223,9 +223,15 @@ impl Core {
         )
     }
 
+    /// Returns whether the store will recognize the filler even after a crash.
+    fn may_rely_on_filler(&self) -> bool {
+        let durable_update = self.sb.update - u64::from(!self.sb_writes.is_empty());
+        self.all_checksummed() && durable_update >= self.initial_scrub_update
+    }
+
     /// Returns whether the filler is the only record of this block's loss, because the list has no space for it.
     pub(super) fn needs_only_filler(&self, block: u64) -> bool {
-        self.all_checksummed() && !self.failed.accepts_lost(block)
+        self.may_rely_on_filler() && !self.failed.accepts_lost(block)
     }
 
     /// Defers a write that has recorded a loss only with the filler, until the block's old checksum is durably
@@ -250,7 +256,7 @@ impl Core {
         lba: Lba,
         generation: Generation,
     ) -> Result<(), StoreFault> {
-        if self.all_checksummed() {
+        if self.may_rely_on_filler() {
             return Ok(());
         }
         let slice = &self.slices[&nsid];

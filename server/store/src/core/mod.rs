@@ -136,6 +136,8 @@ pub struct Core {
     sb_next: usize,
     /// The remaining writes of the running superblock update, as offset and content.
     sb_writes: VecDeque<(u64, Vec<u8>)>,
+    /// The first superblock update that records the end of the initial scrub, or 0 if it did not end in this run.
+    initial_scrub_update: u64,
     was_clean: bool,
     /// The first tick of this opening. The high half is the superblock's update count at the open, so ticks of
     /// different openings never collide.

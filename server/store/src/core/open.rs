@@ -75,6 +75,7 @@ impl Core {
             metadata_scrub: super::metadata_scrub::MetadataScrub::default(),
             growing: None,
             merge: super::merge::Merge::default(),
+            initial_scrub_update: 0,
             flatten_step: None,
             flatten_batch: None,
             s3_feature: S3Feature::default(),

@@ -87,6 +87,7 @@ impl Core {
         }
         if !self.scrub_pass.lacks_checksums && !self.sb.all_checksummed {
             self.sb.all_checksummed = true;
+            self.initial_scrub_update = self.sb.update + 1;
             self.checksum_log.request_checkpoint();
         }
         // No client settles an open-access slice, but the pass has now proven or accepted each of its blocks.

@@ -440,6 +440,28 @@ fn no_power_cut_makes_the_filler_readable_or_undoes_an_acknowledged_loss() {
 }
 
 #[test]
+fn the_filler_records_no_loss_until_the_end_of_the_initial_scrub_is_durable() {
+    let mut world = World::without_journal(64 << 20, 16 * 512, Some(64));
+    for extent in 0..FAILED_EXTENTS_MAX as u64 / 2 {
+        world.ok(1, lose((extent + 2) * 16));
+    }
+    world.enable_checksum_journal();
+    for _ in 0..10_000 {
+        if world.core.all_checksummed() {
+            break;
+        } else if world.outstanding.is_empty() {
+            world.submit(1, Command::Local(Local::Scrub));
+        } else {
+            world.complete(0);
+        }
+    }
+    assert!(world.core.all_checksummed());
+    let fault = world.run(1, lose(0));
+    assert!(matches!(fault, Err(StoreFault::TooManyLost { .. })));
+    world.ok(1, lose(0));
+}
+
+#[test]
 fn a_read_that_overlaps_a_write_does_not_return_the_filler() {
     let mut world = with_full_list();
     world.ok(1, lose(4));
