@@ -34,6 +34,9 @@ pub const RETRY_PAUSE_MS: u64 = 10_000;
 /// The rounds outlast a passing outage of a disk, and the longest backoff of a server that heals the block.
 pub const RETRY_PERIOD_MS: u64 = UNREADABLE_WAIT_MS.1;
 const ROUNDS: u64 = RETRY_PERIOD_MS / RETRY_PAUSE_MS;
+/// The maximum number of failed reads in a round. Above it, the disks have probably failed as a whole, and the retries
+/// would take hours.
+const FAILED_READS_MAX: usize = 65_536;
 /// The first level at which metad can report lost blocks. Below it, a rollback or a flatten would appear to have
 /// succeeded.
 pub(crate) const LOSS_REPORTS_SINCE: Level = Level(14);
@@ -122,8 +125,8 @@ impl std::fmt::Display for RollbackProgress {
 /// Why a rollback stops instead of recording its unreadable blocks as lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// Many reads have failed and none has succeeded, so the disks have probably failed as a whole.
-    NothingReadable,
+    /// More than this many reads have failed, so the disks have probably failed as a whole.
+    TooManyUnreadable(usize),
     /// The cluster is at a level at which metad cannot report the loss.
     UpgradeUnfinished,
 }
@@ -131,10 +134,10 @@ pub enum StopReason {
 impl std::fmt::Display for StopReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::NothingReadable => write!(
+            Self::TooManyUnreadable(reads) => write!(
                 f,
-                "more than {UNREADABLE_BLOCKS_MAX} reads of the snapshot have failed and none has succeeded; repair \
-                 the disks or roll back to the saved snapshot"
+                "more than {reads} reads of the snapshot have failed; repair the disks or roll back to the saved \
+                 snapshot"
             ),
             Self::UpgradeUnfinished => f.write_str(
                 "the snapshot has unreadable blocks; repair the disks, roll back to the saved snapshot, or finish \
@@ -311,8 +314,12 @@ impl RollbackPlan {
     pub fn on_unreadable(&mut self, id: u64) -> Result<(), StopReason> {
         self.failed_reads += 1;
         // Before the first round, a read of many blocks may fail because of one.
-        if self.round > 0 && self.failed_reads > UNREADABLE_BLOCKS_MAX && !self.has_read {
-            return Err(StopReason::NothingReadable);
+        let failed_max = match self.round > 0 && !self.has_read {
+            true => UNREADABLE_BLOCKS_MAX,
+            false => FAILED_READS_MAX,
+        };
+        if self.failed_reads > failed_max {
+            return Err(StopReason::TooManyUnreadable(failed_max));
         }
         self.unreadable.insert(self.pieces[&id].range);
         if self.round == ROUNDS {

@@ -229,6 +229,29 @@ fn no_block_is_lost_if_the_disks_have_failed_as_a_whole() {
     panic!("the rollback does not stop");
 }
 
+#[test]
+fn no_block_is_lost_if_the_disks_fail_as_a_whole_midway() {
+    let mut it = RollbackPlan::new(WINDOW_BLOCKS, Level::NEWEST);
+    for _ in 0..2 {
+        it.next_operation().unwrap();
+        it.on_blocks(set(&[(0, 100_000)]));
+    }
+    for _ in 0..100_000 {
+        match it.next_operation() {
+            Some(Operation::Pause) => it.on_paused(),
+            Some(Operation::Read(id, range)) if range.start() == Lba(0) => it.on_read(id, false),
+            Some(Operation::Write(id, _)) => it.on_written(id),
+            Some(Operation::Read(id, _)) => {
+                if let Err(reason) = it.on_unreadable(id) {
+                    return assert_eq!(reason, StopReason::TooManyUnreadable(65_536));
+                }
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+    panic!("the rollback does not stop");
+}
+
 /// Rolls back one readable block and these, which stay unreadable. Returns the blocks that were recorded as lost. Checks
 /// that a rollback that stops has used all its retries and has recorded nothing.
 fn run_unreadable(blocks: &BlockSet, level: Level) -> Result<BlockSet, StopReason> {
@@ -261,7 +284,7 @@ fn run_unreadable(blocks: &BlockSet, level: Level) -> Result<BlockSet, StopReaso
 }
 
 #[test]
-fn any_number_of_blocks_is_recorded_as_lost() {
+fn blocks_are_recorded_as_lost_in_more_extents_than_a_store_lists() {
     let mut lost = set(&Vec::from_iter((0..500).map(|nth| (nth * 16, 1))));
     lost.merge(&set(&[(9_000, 2_000)]));
     assert_eq!(run_unreadable(&lost, Level::NEWEST), Ok(lost));
