@@ -78,8 +78,11 @@ impl LeaderView<'_> {
         }
         let replaced = self.stores_to_replace();
         let mut volumes = self.state.volumes.values();
-        let can_join =
-            |volume, store| self.is_available(store) && self.check_gateway(volume, store).is_ok();
+        let can_join = |volume: &Volume, store| {
+            self.is_available(store)
+                && !volume.divergent.contains(&store)
+                && self.check_gateway(volume, store).is_ok()
+        };
         self.silent_stores().all(|store| replaced.contains(&store))
             && !volumes.any(|volume| volume.out_of_sync().any(|store| can_join(volume, store)))
     }

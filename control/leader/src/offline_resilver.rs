@@ -70,6 +70,10 @@ impl LeaderView<'_> {
         if behind.peek().is_none() {
             return Ok(());
         }
+        let mut behind = behind.filter(|s| !volume.divergent.contains(s)).peekable();
+        if behind.peek().is_none() {
+            return not_now("its out-of-sync replicas must be recreated first".into());
+        }
         let here: Vec<ReplicaId> = behind.filter(|store| self.is_available(*store)).collect();
         let Some(first) = here.first() else {
             return not_now("no store that is out of sync reports".into());
@@ -277,6 +281,20 @@ mod test {
         assert!(second_is_silent.contains("host h2"), "{second_is_silent}");
         assert!(after_report(2, &[VOL]).unwrap_err().contains("host h2"));
         assert_eq!(after_report(2, &[]), Ok(()));
+    }
+
+    #[test]
+    fn no_offline_resilver_starts_for_a_divergent_replica() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        let epoch = it.attach(1).epoch;
+        let seq = it.state.volumes[&VOL].seq;
+        it.run(requests::set_isr(VOL, epoch, seq.0, replicas(&[1, 2])));
+        let health = HealthReports::new(10, 30);
+        let check = |it: &TestCluster| view(&it.state, &health, 0).check_offline_resilver(VOL);
+        assert!(check(&it).is_ok());
+        it.state.volumes.get_mut(&VOL).expect("made").divergent = replicas(&[3]);
+        assert!(check(&it).unwrap_err().sentence.contains("recreated"));
     }
 
     /// A storaged works on one volume at a time, so a clone that can only wait would block its parent.

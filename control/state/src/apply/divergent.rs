@@ -59,6 +59,7 @@ impl Step<'_> {
             }
         }
         self.wake_holders(id);
+        self.retry_offline_resilver(id);
         self.update_views(id);
         self.touched.extend(family(self.state, id));
     }
