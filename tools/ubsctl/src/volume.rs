@@ -182,7 +182,7 @@ pub(crate) enum Verb {
         ubsctl volume delete data --with-snapshots --yes   # the origin is no longer needed\n\
         Each store copies the data locally, and needs free space for it. The snapshots and clones of \
         the volume keep their contents. A flatten cannot be cancelled or undone. The command succeeds \
-        if the volume is not a clone.")]
+        if the volume is not a clone, except that --wait fails if a flatten has lost blocks.")]
     Flatten {
         /// Name or UUID of the volume.
         #[arg(add = complete::volumes())]
