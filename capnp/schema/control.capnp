@@ -1,6 +1,5 @@
 @0xc9d5f1a37e2b8406;
 # The control plane's protocol: requests from the daemons and ubsctl to metad, and messages between metad's members.
-#
 # Appending a field or a union member is a compatible change. Any other change raises `protocol`. A member speaks its
 # own protocol and the previous one.
 
