@@ -13,6 +13,12 @@ use std::collections::BTreeSet;
 /// The maximum number of volumes that one round reassigns.
 const ASSIGNED_PER_ROUND: usize = 64;
 
+fn not_now(volume: &Volume, reason: &str) -> Result<(), Refusal> {
+    let sentence = format!("volume {}: {reason}", volume.name);
+    let remedy = "see `ubsctl store ls` for offline or faulted stores; the resilver is retried automatically";
+    Err(Refusal::new(RefusalCode::NotReady, sentence, remedy))
+}
+
 impl LeaderView<'_> {
     /// Refuses a storaged that could only wait, because each attempt costs an epoch and two events. That is the case if
     /// an in-sync store that is needed does not report, or if the only work is a resilver and no target reports.
@@ -23,11 +29,6 @@ impl LeaderView<'_> {
         if volume.rollback.is_some() {
             return Ok(()); // the operator waits for the rollback, so it proceeds without offline stores
         }
-        let not_now = |reason: String| {
-            let sentence = format!("volume {}: {reason}", volume.name);
-            let remedy = "see `ubsctl store ls` for offline or faulted stores; the resilver is retried automatically";
-            Err(Refusal::new(RefusalCode::NotReady, sentence, remedy))
-        };
         if let Some(host) = self.possible_users(id, volume).next() {
             let host = self.state.host_name(host);
             let sentence = format!(
@@ -61,7 +62,7 @@ impl LeaderView<'_> {
                 return Ok(());
             }
             let name = self.state.store_name(offline.real_id());
-            return not_now(format!("in-sync {name} does not report"));
+            return not_now(volume, &format!("in-sync {name} does not report"));
         }
         if !volume.needs_only_resilver() {
             return Ok(());
@@ -72,11 +73,11 @@ impl LeaderView<'_> {
         }
         let mut behind = behind.filter(|s| !volume.divergent.contains(s)).peekable();
         if behind.peek().is_none() {
-            return not_now("its out-of-sync replicas must be recreated first".into());
+            return not_now(volume, "its out-of-sync replicas must be recreated first");
         }
         let here: Vec<ReplicaId> = behind.filter(|store| self.is_available(*store)).collect();
         let Some(first) = here.first() else {
-            return not_now("no store that is out of sync reports".into());
+            return not_now(volume, "no store that is out of sync reports");
         };
         if here
             .iter()
