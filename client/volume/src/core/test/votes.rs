@@ -65,7 +65,7 @@ fn a_proven_copy_on_a_crash_peer_wins_over_two_members_with_the_same_corruption(
     cluster.attach();
     assert_eq!(cluster.metad.isr, members(&[0, 1]));
     cluster.start(&[2]);
-    cluster.release();
+    cluster.pass_ms(5_000); // the client pauses before it opens a removed store
     cluster.assert_recovers(5, OLD);
 }
 
