@@ -564,6 +564,7 @@ struct VolumeReport {
   health @1 :VolumeHealth;
   device @2 :Text;
   note @3 :Text;
+  fullStores @4 :List(UInt32);  # they refused a write, and have not had space since
 }
 
 struct ResilverReport {

@@ -321,6 +321,8 @@ pub struct VolumeReport {
     pub device: String,
     /// A message for the operator. It may be empty.
     pub note: String,
+    /// The in-sync stores that have refused a write for lack of space, and have not had space since.
+    pub full_stores: BTreeSet<ReplicaId>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Wire)]

@@ -809,6 +809,7 @@ mod test {
                 health: control_api::VolumeHealth::Online,
                 device: "x".repeat(REPORT_TEXT_MAX + 1),
                 note: String::new(),
+                full_stores: [].into(),
             }],
             ..ReportContents::default()
         };

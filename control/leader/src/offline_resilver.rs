@@ -258,6 +258,7 @@ mod test {
             health: VolumeHealth::Online,
             device: "/dev/ublkb0".into(),
             note: String::new(),
+            full_stores: [].into(),
         };
         let contents = ReportContents {
             volumes: volumes.iter().map(of).collect(),

@@ -201,6 +201,19 @@ pub struct SliceStatus {
     pub earlier_peers: Members,
     /// See [`Stamp::unfinished`].
     pub unfinished: Unfinished,
+    /// Release 0.3 and earlier always report [`StoreSpace::Ample`].
+    pub space: StoreSpace,
+}
+
+/// Whether a store has space for new blocks of a slice, from best to worst. It covers both data and metadata.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StoreSpace {
+    #[default]
+    Ample,
+    /// Only the space that is kept for the writes of hosts is left, so a resilver cannot allocate.
+    Low,
+    /// A write of the maximum size may be refused.
+    Full,
 }
 
 /// Blocks that are present or zero, in a window of regions.
@@ -210,6 +223,9 @@ pub struct Presence {
     pub from: RegionIndex,
     /// Blocks, counted from the start of the window.
     pub blocks: RoaringBitmap,
+    /// The part of `blocks` that is known to read as zeroes, because it was discarded or zeroed. Release 0.3 and earlier
+    /// report none.
+    pub zeroed: RoaringBitmap,
     /// The first region after the window in which blocks may be present.
     pub next: Option<RegionIndex>,
 }

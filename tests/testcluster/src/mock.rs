@@ -157,6 +157,7 @@ fn rolling_back(volume: VolumeId) -> VolumeReport {
         health: VolumeHealth::Degraded,
         device: String::new(),
         note: "rolling back, 40 %".into(),
+        full_stores: [].into(),
     }
 }
 

@@ -445,6 +445,7 @@ fn held_volumes(host: &Host, desired: &[DesiredAttachment]) -> Vec<HeldVolume> {
         health: VolumeHealth::Attaching,
         device: String::new(),
         note: String::new(),
+        full_stores: [].into(),
     });
     let reports = waited_for.chain(host.reports());
     let reports: BTreeMap<VolumeId, VolumeReport> = reports.map(|r| (r.volume, r)).collect();

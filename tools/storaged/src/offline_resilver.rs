@@ -338,6 +338,7 @@ impl ResilverControl {
                 health,
                 device: String::new(),
                 note: crate::report::truncate_note(note),
+                full_stores: [].into(),
             });
         (volumes.collect(), self.resilvers.reports())
     }

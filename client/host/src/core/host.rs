@@ -91,6 +91,7 @@ impl Host {
             health: state.health,
             device: state.device.clone(),
             note: state.note(),
+            full_stores: [].into(),
         };
         self.volumes.iter().map(report).collect()
     }

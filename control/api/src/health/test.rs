@@ -133,6 +133,7 @@ fn the_report_of_a_host_counts_while_the_host_is_online() {
             health,
             device: String::new(),
             note: String::new(),
+            full_stores: [].into(),
         });
         v.holder_liveness = Online;
         assert_eq!(cause(&v), expected);
@@ -164,6 +165,7 @@ fn an_unverified_volume_is_unavailable_once_opening_it_has_failed() {
             health,
             device: String::new(),
             note: note.into(),
+            full_stores: [].into(),
         });
         assert_eq!(cause(&v), Some(expected), "{health:?} {note}");
         v.unverified = None;

@@ -14,6 +14,7 @@ fn held(n: u8) -> HeldVolume {
             health: VolumeHealth::Degraded,
             device: format!("/dev/ublkb{n}"),
             note: "s2 is offline".into(),
+            full_stores: [].into(),
         },
         epoch: Epoch(u64::from(n)),
         wanted: n == 1,

@@ -94,6 +94,7 @@ impl Node {
                     health,
                     device: "/dev/ublkb0".into(),
                     note: String::new(),
+                    full_stores: [].into(),
                 },
                 epoch: Epoch(self.epoch),
                 wanted: true,

@@ -321,6 +321,7 @@ fn publish_state(shown: watch::Sender<HostState>, mut disks: Option<Disks>) -> H
                 health: VolumeHealth::Online,
                 device: device(v),
                 note: String::new(),
+                full_stores: [].into(),
             },
             epoch: v.epoch.unwrap_or_default(),
             wanted: v.wanted,

@@ -2,7 +2,7 @@
 
 use super::field::{Field, header, take_header};
 use super::{Malformed, PROTOCOL_VERSION, chunks};
-use crate::{Command, Presence, Response, RollbackCost, SliceSpace, SliceStatus};
+use crate::{Command, Presence, Response, RollbackCost, SliceSpace, SliceStatus, StoreSpace};
 use roaring::RoaringBitmap;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{Generation, Incarnation, RegionIndex, WriteTick};
@@ -20,7 +20,13 @@ impl<L> Response<Presence, L> {
             | Self::MarksLeft(result) => (*result, Vec::new()),
             Self::Status(status) => (0, bytes(status)),
             Self::Marks(regions, next) => (encode_next(*next), bytes(regions)),
-            Self::Presence(found) => (encode_next(found.next), bytes(&found.blocks)),
+            Self::Presence(found) => {
+                let mut data = bytes(&found.blocks);
+                if !found.zeroed.is_empty() {
+                    found.zeroed.put(&mut data);
+                }
+                (encode_next(found.next), data)
+            }
             Self::Hashes(hashes) => (0, hashes.iter().flat_map(|h| h.to_le_bytes()).collect()),
             Self::Inspected(blocks) => (0, blocks.iter().flat_map(bytes).collect()),
             Self::Unflushed(blocks) => (0, bytes(blocks)),
@@ -51,9 +57,7 @@ impl<R, W, L> Command<R, W, L> {
             Self::SliceState => Response::Status(Field::take(data)?),
             Self::ReadMarks { .. } => Response::Marks(Field::take(data)?, region(result)?),
             Self::ReadPresence { from, .. } | Self::ReadWritten { from, .. } => {
-                let (from, next) = (*from, region(result)?);
-                let blocks = Field::take(data)?;
-                Response::Presence(Presence { from, blocks, next }.into())
+                Response::Presence(presence(*from, result, data)?.into())
             }
             Self::Hash(range, _) => {
                 let hashes = (0..chunks(*range)).map(|_| Field::take(data));
@@ -76,6 +80,24 @@ impl<R, W, L> Command<R, W, L> {
             _ => Response::Done,
         })
     }
+}
+
+/// Decodes the blocks, and the zeroed blocks unless padding follows. A bitmap never begins with a zero byte.
+fn presence(from: RegionIndex, result: u64, data: &mut &[u8]) -> Result<Presence, Malformed> {
+    let blocks = RoaringBitmap::take(data)?;
+    let zeroed = match data.first() {
+        None | Some(0) => RoaringBitmap::new(),
+        Some(_) => Field::take(data)?,
+    };
+    if !zeroed.is_subset(&blocks) {
+        return Err(Malformed::Field);
+    }
+    Ok(Presence {
+        from,
+        blocks,
+        zeroed,
+        next: region(result)?,
+    })
 }
 
 fn bytes(field: &impl Field) -> Vec<u8> {
@@ -112,7 +134,9 @@ impl Field for SliceStatus {
             | u16::from(self.has_parent == Some(true)) << 2
             | u16::from(self.has_parent.is_some()) << 3
             | u16::from(self.tracks_blocks) << 4
-            | u16::from(self.unchecked) << 5;
+            | u16::from(self.unchecked) << 5
+            | u16::from(self.space >= StoreSpace::Low) << 6
+            | u16::from(self.space == StoreSpace::Full) << 7;
         header(flags, 0).put(to);
         self.incarnation.put(to);
         self.lost_at.put(to);
@@ -157,6 +181,11 @@ impl Field for SliceStatus {
             crash_peers: Field::take(from)?,
             unfinished: Field::take(from)?,
             earlier_peers: Field::take(from)?,
+            space: match flags >> 6 & 3 {
+                0 => StoreSpace::Ample,
+                1 => StoreSpace::Low,
+                _ => StoreSpace::Full,
+            },
         };
         <[u8; 4]>::take(from)?;
         Ok(status)

@@ -370,6 +370,7 @@ fn responses_encode_to_the_expected_bytes() {
         crash_peers: Members(6),
         earlier_peers: Members(8),
         unfinished: Unfinished::Nothing,
+        space: crate::StoreSpace::Ample,
     };
     let status_bytes = "0200330000000000020100000000000003020000000000000403000000000000\
         0504000000000000050000000000000007000000000000000900000\
@@ -387,6 +388,7 @@ fn responses_encode_to_the_expected_bytes() {
         from: RegionIndex(3),
         blocks: [0, 1, 2, 3, 9000].into_iter().collect(),
         next: Some(RegionIndex(16)),
+        zeroed: roaring::RoaringBitmap::new(),
     };
     let snapshots = [(2, SnapshotState::Complete), (3, SnapshotState::Pending)];
     let generations = VolumeGenerations::of(4, snapshots);
@@ -594,4 +596,36 @@ fn a_stamp_ends_with_its_unfinished_operation() {
         data[32] = 4;
         assert_eq!(read(&data), Err(Malformed::Field));
     }
+}
+
+#[test]
+fn zeroed_blocks_follow_the_bitmap_that_earlier_releases_read() {
+    let command: Command<(), ()> = Command::ReadPresence {
+        from: RegionIndex(3),
+        regions: 1,
+        after: Generation(0),
+        upto: Generation(0),
+        with_parents: false,
+    };
+    let encode = |zeroed: &[u32]| {
+        let response: Response<Presence> = Response::Presence(Presence {
+            from: RegionIndex(3),
+            blocks: [1, 2, 3].into_iter().collect(),
+            zeroed: zeroed.iter().collect(),
+            next: None,
+        });
+        let (_, mut data) = response.encode();
+        let len = data.len();
+        data.resize(len + 64, 0);
+        (response, data, len)
+    };
+    let (plain, plain_data, plain_len) = encode(&[]);
+    let (with_zeroes, data, _) = encode(&[2]);
+    assert_eq!(data[..plain_len], plain_data[..plain_len]);
+    assert_eq!(command.decode_response(0, &plain_data), Ok(plain));
+    assert_eq!(command.decode_response(0, &data), Ok(with_zeroes));
+
+    let (_, outside, _) = encode(&[4]);
+    let decoded: Result<Response<Presence>, _> = command.decode_response(0, &outside);
+    assert_eq!(decoded, Err(Malformed::Field));
 }

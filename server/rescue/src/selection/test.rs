@@ -61,6 +61,7 @@ fn replica(slot: u16, (stride, replicas): (u16, u8), (seq, isr): (u64, u64)) -> 
         unchecked: false,
         crash_peers: Members::EMPTY,
         earlier_peers: Members::EMPTY,
+        space: slice::StoreSpace::Ample,
     };
     Replica {
         disk: slot.into(),

@@ -64,10 +64,14 @@ impl Allocator {
         self.free
     }
 
-    /// Returns the free extents that a resilver or restore may use. The rest is reserved for host writes to complete
-    /// slices.
+    /// Returns how many extents are kept for host writes to complete slices.
+    pub(super) const fn reserve(&self) -> u32 {
+        self.extents / RESERVE_DIVISOR
+    }
+
+    /// Returns the free extents that a resilver or restore may use.
     pub(super) const fn free_above_reserve(&self) -> u32 {
-        self.free.saturating_sub(self.extents / RESERVE_DIVISOR)
+        self.free.saturating_sub(self.reserve())
     }
 
     fn is_free(&self, extent: u32) -> bool {

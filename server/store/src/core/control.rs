@@ -4,7 +4,7 @@
 //! `read_presence` lists the blocks that were written or zeroed between two snapshots. It thereby computes this store's
 //! part of the incremental set of a backup, and also tells a resilver which blocks to copy.
 
-use super::cell::known_lanes;
+use super::cell::{known_lanes, overlay, present_lanes};
 use super::errors::StoreFault;
 use super::format::entry::{Entry, spec_error};
 use super::io::{CommandId, Effect, Outbox, Response};
@@ -365,22 +365,33 @@ fn read_cells(
     let start = u64::from(from.0) * u64::from(REGION_BLOCKS);
     let end = start + u64::from(regions) * u64::from(REGION_BLOCKS);
     let size_blocks = slice.spec.size_blocks;
-    let mut blocks = RoaringBitmap::new();
+    let mut found = Presence {
+        from,
+        blocks: RoaringBitmap::new(),
+        zeroed: RoaringBitmap::new(),
+        next: None,
+    };
     if start >= size_blocks {
-        let next = None;
-        return Ok(Presence { from, blocks, next });
+        return Ok(found);
     }
     let mut at = start;
     while at < end.min(size_blocks) {
         let (leaf, index) = slice.locate(Lba(at));
-        let known = sources.iter().fold(0, |known, (slice, generations)| {
+        let states = sources.iter().fold(0, |newer, (slice, generations)| {
             let leaf = slice.leaves.get(&leaf);
-            known | leaf.map_or(0, |l| known_lanes(l.states(index, generations)))
+            overlay(newer, leaf.map_or(0, |l| l.states(index, generations)))
         });
         let relative = u32::try_from(at - start).expect("at most 16 regions");
-        if known != 0 {
-            let known = (0..EXTENT_BLOCKS).filter(|b| known >> (2 * b) & 1 != 0);
-            blocks.extend(known.map(|b| relative + b));
+        let blocks_of = |lanes: u32| {
+            let blocks = (0..EXTENT_BLOCKS).filter(move |b| lanes >> (2 * b) & 1 != 0);
+            blocks.map(|b| relative + b)
+        };
+        if states != 0 {
+            let known = known_lanes(states);
+            found.blocks.extend(blocks_of(known));
+            found
+                .zeroed
+                .extend(blocks_of(known & !present_lanes(states)));
         }
         at += u64::from(EXTENT_BLOCKS);
     }
@@ -390,9 +401,9 @@ fn read_cells(
         let mut later = slice.leaves.range(leaf..).filter(|(_, leaf)| known(leaf));
         later.next().map(|(number, _)| *number)
     });
-    let next = later.min().map(|next| {
+    found.next = later.min().map(|next| {
         let lba = (u64::from(next) * u64::from(slice.leaf_blocks())).max(end);
         RegionIndex(u32::try_from(lba / u64::from(REGION_BLOCKS)).expect("in the volume"))
     });
-    Ok(Presence { from, blocks, next })
+    Ok(found)
 }

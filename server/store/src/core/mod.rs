@@ -47,6 +47,7 @@ mod flatten;
 mod flatten_copy;
 mod flatten_cursor;
 mod flush;
+mod free_space;
 mod freed;
 mod generations;
 mod grow;
@@ -652,6 +653,7 @@ impl Core {
             &self.sb,
             self.open_history.last(),
             self.was_clean,
+            self.space_left(),
             unchecked.map(|it| (it.crash_peers(slice.epoch), it.earlier_peers)),
         )
     }
@@ -676,6 +678,7 @@ impl Core {
             pages_used: self.pages.used(),
             journal_bytes: self.sb.geometry.journal_bytes,
             journal_used_bytes: self.journal.used_bytes(),
+            space: self.space_left(),
         }
     }
 

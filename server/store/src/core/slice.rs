@@ -19,7 +19,7 @@ use roaring::RoaringBitmap;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{BlockRange, Epoch, Generation, Incarnation, OpenId, ShardIndex, WriteTick};
 use shardmap::units::{EXTENT_BLOCKS, Lba};
-use slice::Members;
+use slice::{Members, StoreSpace};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An association's right to do IO.
@@ -209,6 +209,7 @@ impl Slice {
         sb: &Superblock,
         open_id: OpenId,
         clean: bool,
+        space: StoreSpace,
         peers: Option<(Members, Members)>,
     ) -> SliceState {
         let (crash_peers, earlier_peers) = peers.unwrap_or_default();
@@ -231,6 +232,7 @@ impl Slice {
             unchecked: peers.is_some(),
             crash_peers,
             earlier_peers,
+            space,
         }
     }
 

@@ -3,7 +3,7 @@
 
 use shardmap::map::Shape;
 use shardmap::units::{Epoch, Generation, Incarnation, Lba, Nsid, OpenId, VolumeId, WriteTick};
-use slice::{Members, SliceStatus};
+use slice::{Members, SliceStatus, StoreSpace};
 
 pub use slice::growth::{Growth, GrowthFault};
 pub use slice::{RollbackCost, SliceSpace, Stamp};
@@ -84,6 +84,7 @@ pub struct SliceState {
     pub crash_peers: Members,
     /// The crash peers of earlier crashes, whose copies may be stale.
     pub earlier_peers: Members,
+    pub space: StoreSpace,
 }
 
 impl SliceState {
@@ -110,6 +111,7 @@ impl SliceState {
             unchecked: self.unchecked,
             crash_peers: self.crash_peers,
             earlier_peers: self.earlier_peers,
+            space: self.space,
         }
     }
 }
@@ -281,4 +283,6 @@ pub struct StoreUsage {
     pub pages_used: u32,
     pub journal_bytes: u64,
     pub journal_used_bytes: u64,
+    /// Whether a slice without a reservation can allocate.
+    pub space: StoreSpace,
 }

@@ -139,6 +139,7 @@ impl WrittenBlocks {
         Presence {
             from,
             blocks,
+            zeroed: RoaringBitmap::new(),
             next: next.map(RegionIndex),
         }
     }

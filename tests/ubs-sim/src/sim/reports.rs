@@ -185,6 +185,7 @@ impl Sim {
                 health: VolumeHealth::Degraded,
                 device: String::new(),
                 note: String::new(),
+                full_stores: [].into(),
             });
         let from = Reporter::Server(control.id()?);
         let contents = ReportContents {

@@ -74,6 +74,7 @@ pub(crate) fn volume(in_sync: [bool; 3]) -> VolumeView {
             health: VolumeHealth::Online,
             device: String::new(),
             note: String::new(),
+            full_stores: [].into(),
         }),
         holder_liveness: Liveness::Online,
         head: Generation(1),

@@ -15,6 +15,7 @@ fn reports(health: VolumeHealth, device: &str, note: &str) -> [VolumeReport; 1] 
         health,
         device: device.into(),
         note: note.into(),
+        full_stores: [].into(),
     }]
 }
 

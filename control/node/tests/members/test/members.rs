@@ -638,6 +638,7 @@ fn reports_are_seen_and_a_new_leader_asks_for_them_again() {
                 health: VolumeHealth::Online,
                 device: "/dev/ublkb0".into(),
                 note: String::new(),
+                full_stores: [].into(),
             }];
         });
         let seen = async |client: &MetadClient| {

@@ -137,6 +137,7 @@ async fn run_daemon(
                     health: VolumeHealth::Online,
                     device: "/dev/ublkb0".into(),
                     note: String::new(),
+                    full_stores: [].into(),
                 });
                 let contents = ReportContents {
                     volumes: volumes.collect(),

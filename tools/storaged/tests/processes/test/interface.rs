@@ -107,6 +107,7 @@ async fn report(it: &Programs, volume: VolumeId) -> ReportHandle {
             health: VolumeHealth::Online,
             device: "/dev/ublkb0".into(),
             note: "a note".into(),
+            full_stores: [].into(),
         }];
         all.resilvers = vec![ResilverReport {
             volume,

@@ -20,6 +20,7 @@ fn report(volume: VolumeId, (health, text): State) -> Vec<VolumeReport> {
         health,
         device: text.into(),
         note: text.into(),
+        full_stores: [].into(),
     }]
 }
 

@@ -221,6 +221,7 @@ fn served(volume: VolumeId, name: &str, via: Via) -> VolumeReport {
         health,
         device,
         note: note.into(),
+        full_stores: [].into(),
     }
 }
 
