@@ -356,6 +356,7 @@ impl Handler for WriterHandler {
             VolumeEvent::Snapshot(_)
             | VolumeEvent::SaveTakeoverState { .. }
             | VolumeEvent::Progress { .. }
+            | VolumeEvent::WaitsForSpace { .. }
             | VolumeEvent::Resilvered { .. }
             | VolumeEvent::Transition { .. } => {}
         }

@@ -104,7 +104,11 @@ mod test {
             }
             let next = changed.iter().find(|block| **block >= window.end);
             let next = next.map(|block| region_of(*block));
-            std::future::ready(Ok::<_, Infallible>(PresentBlocks { blocks, next }))
+            std::future::ready(Ok::<_, Infallible>(PresentBlocks {
+                blocks,
+                next,
+                zeroed: BlockSet::new(),
+            }))
         };
         let items: Vec<ChangedBlocks> = list_changed_blocks(Lba(from), Lba(size), request_window)
             .try_collect()

@@ -19,7 +19,8 @@ use control_api::{SnapshotView, VolumeView};
 use futures::stream::Stream;
 use location::Location;
 use session::{OpenError, Reply, Request, Session};
-use shardmap::units::{BlockRange, Generation, Lba, VolumeId};
+use shardmap::dirty::BlockSet;
+use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Lba, VolumeId};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -67,6 +68,8 @@ pub struct SnapshotReader {
     next_lookup: Cell<Instant>,
     /// The volume's snapshots at the last lookup.
     snapshots: RefCell<Option<BTreeSet<Generation>>>,
+    /// The changed blocks that were listed as discarded or zeroed, and so need not be read.
+    zeroed: RefCell<BlockSet>,
 }
 
 impl SnapshotReader {
@@ -99,6 +102,7 @@ impl SnapshotReader {
             session: watch::Sender::new(Rc::new(session)),
             next_lookup: Cell::new(Instant::now()),
             snapshots: RefCell::new(None),
+            zeroed: RefCell::default(),
         })
     }
 
@@ -111,15 +115,19 @@ impl SnapshotReader {
     ) -> impl Stream<Item = Result<ChangedBlocks, Fault>> {
         let ask = move |from| async move {
             let answer = self.request(after, move |reply| Request::Changes(from, after, reply));
-            answer
-                .await?
-                .ok_or_else(|| Fault::StorageServers(HostFault::Medium.to_string()))
+            let unreadable = || Fault::StorageServers(HostFault::Medium.to_string());
+            let found = answer.await?.ok_or_else(unreadable)?;
+            self.zeroed.borrow_mut().merge(&found.zeroed);
+            Ok(found)
         };
         incremental_set::list_changed_blocks(from, Lba(self.size_blocks), ask)
     }
 
     /// Reads at most 32 blocks.
     pub async fn read(&self, range: BlockRange) -> Result<Vec<u8>, Fault> {
+        if self.zeroed.borrow().contains_all(range) {
+            return Ok(vec![0; (range.blocks().0 * BLOCK_BYTES) as usize]);
+        }
         let request = |reply| Request::Read(range, reply);
         self.request(Generation(0), request)
             .await?

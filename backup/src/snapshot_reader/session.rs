@@ -251,6 +251,7 @@ impl Handler for Worker<'_> {
             | VolumeEvent::Snapshot(_)
             | VolumeEvent::Failed { .. }
             | VolumeEvent::Progress { .. }
+            | VolumeEvent::WaitsForSpace { .. }
             | VolumeEvent::Resilvered { .. } => unreachable!("a view does not send this event"),
         }
     }

@@ -181,8 +181,9 @@ impl FrontEnd for FrontEnds {
 
     fn on_event(&mut self, io: &mut dyn Driver, event: VolumeEvent) -> Option<Infallible> {
         // No front end has a use for other events.
-        let (VolumeEvent::HostDone { volume, .. } | VolumeEvent::SaveTakeoverState { volume, .. }) =
-            event
+        let (VolumeEvent::HostDone { volume, .. }
+        | VolumeEvent::WaitsForSpace { volume, .. }
+        | VolumeEvent::SaveTakeoverState { volume, .. }) = event
         else {
             return None;
         };

@@ -383,6 +383,7 @@ impl FrontEnd for UblkFrontEnd {
             | VolumeEvent::Detached { .. }
             | VolumeEvent::Failed { .. }
             | VolumeEvent::Progress { .. }
+            | VolumeEvent::WaitsForSpace { .. }
             | VolumeEvent::Resilvered { .. }
             | VolumeEvent::Transition { .. } => {}
         }

@@ -246,7 +246,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     /// Updates the attachment and queues notices for an event. The front end handles the completions of IO requests.
     fn track_event(&mut self, io: &mut dyn Driver, event: &VolumeEvent) {
         match event {
-            VolumeEvent::HostDone { .. } | VolumeEvent::SaveTakeoverState { .. } => {}
+            VolumeEvent::HostDone { .. }
+            | VolumeEvent::WaitsForSpace { .. }
+            | VolumeEvent::SaveTakeoverState { .. } => {}
             VolumeEvent::AskMetad(_) => unreachable!("passed on as a notice"),
             VolumeEvent::Attached { volume } => self.create_device(io, *volume),
             VolumeEvent::AttachFailed {
@@ -410,10 +412,12 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             }
         });
         let slow = status.stores.iter().filter(|(_, store)| store.slow);
+        let full = status.stores.iter().filter(|(_, store)| store.full);
         let event = HostEvent::Status {
             serving: status.serving,
             out_of_sync: out.collect(),
             slow: slow.map(|(store, _)| store.real_id()).collect(),
+            full: full.map(|(store, _)| *store).collect(),
             to_reconcile: status.regions_to_reconcile,
         };
         self.notify(volume, event);

@@ -31,11 +31,11 @@ pub enum DeviceOp {
     Zero {
         offset_bytes: u64,
         len_bytes: u32,
-        /// The space stays allocated.
+        /// The space is allocated.
         no_unmap: bool,
         fua: bool,
     },
-    /// Finds the allocated blocks in the 16 regions that start at `from`. All other blocks read as zeroes.
+    /// Finds the blocks with data in the 16 regions that start at `from`. All other blocks read as zeroes.
     Allocation {
         from: RegionIndex,
     },
@@ -165,6 +165,17 @@ impl Gate {
         })
     }
 
+    /// Ends the wait of a request that [`VolumeEvent::WaitsForSpace`] has named, as [`Volumes::cancel_wait`] does. If
+    /// another part of the request waits later, the event is repeated.
+    pub fn cancel_wait(&mut self, io: &dyn Driver, volume: VolumeId, id: u64) {
+        match self.emulators.get(&volume) {
+            Some(emulator) => emulator
+                .parts_of(id)
+                .for_each(|part| self.volumes.cancel_wait(io, volume, part)),
+            None => self.volumes.cancel_wait(io, volume, id),
+        }
+    }
+
     /// Handles a completion, as [`Volumes::on_completion`] does.
     pub(crate) fn on_completion(
         &mut self,
@@ -192,9 +203,14 @@ impl Gate {
         }
     }
 
-    /// Passes events on, except for the completions of parts, which become completions of whole requests.
+    /// Passes events on. Those of parts become events of whole requests.
     fn filter(&mut self, out: &mut Vec<VolumeEvent>) {
-        for event in self.unfiltered.drain(..) {
+        for mut event in self.unfiltered.drain(..) {
+            if let VolumeEvent::WaitsForSpace { volume, id } = &mut event
+                && let Some(emulator) = self.emulators.get(volume)
+            {
+                *id = emulator.request_of(*id);
+            }
             if let VolumeEvent::Detached { volume } | VolumeEvent::AttachFailed { volume, .. } =
                 &event
                 && let Some(emulator) = self.emulators.remove(volume)

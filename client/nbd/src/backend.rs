@@ -31,7 +31,7 @@ pub enum Piece {
     Zero {
         offset_bytes: u64,
         len_bytes: u32,
-        /// The space stays allocated.
+        /// The space is allocated.
         no_hole: bool,
         fua: bool,
     },
@@ -68,6 +68,9 @@ pub trait Backend {
         id: PieceId,
         piece: Piece,
     ) -> Result<(), Fault>;
+
+    /// Ends the wait of a piece that [`crate::Server::on_waiting`] has named, because its client has left.
+    fn cancel(&mut self, io: &mut dyn Driver, export: ExportId, id: PieceId);
 
     /// Decides whether a new client may use the export. An error refuses the client, and is shown to its user.
     fn admit(&mut self, export: ExportId) -> Result<(), String>;

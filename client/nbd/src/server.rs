@@ -157,6 +157,15 @@ impl Server {
         self.activate(id.connection());
     }
 
+    /// Records that a write waits for space at the backend, which has released its buffer. The backend repeats this call
+    /// at intervals. Each call makes the server check whether the client is still there.
+    pub fn on_waiting(&mut self, id: PieceId) {
+        let connection = self.connections.get_mut(&id.connection());
+        let connection = connection.expect("a connection outlives its pieces");
+        connection.on_waiting(&mut self.exports, id);
+        self.activate(id.connection());
+    }
+
     pub fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         let Completion { token, event } = completion;
         match token.value {

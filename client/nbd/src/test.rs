@@ -7,3 +7,4 @@ mod handshake;
 mod isolation;
 mod requests;
 mod rig;
+mod waiting_writes;

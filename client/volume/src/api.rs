@@ -137,6 +137,8 @@ pub struct VolumeOptions {
     pub min_in_sync: u8,
     /// How long a member may be without a session before it is removed, in milliseconds.
     pub degrade_grace_ms: u64,
+    /// How long a write waits for a full store before it fails with [`HostFault::NoSpace`], in milliseconds.
+    pub space_wait_ms: u64,
     /// How long an attach waits for members to answer, in milliseconds.
     pub attach_wait_ms: u64,
     /// How long a member may take for a write or flush that the other members have completed before it is removed, in
@@ -164,6 +166,7 @@ impl Default for VolumeOptions {
             intent: Intent::Use,
             min_in_sync: 1,
             degrade_grace_ms: 300,
+            space_wait_ms: 0,
             attach_wait_ms: 3_000,
             slow_ms: 3_000,
             remove_slow: true,
@@ -201,7 +204,7 @@ pub enum HostOp {
     Flush,
     /// Makes the range read as zeroes and frees its space.
     Discard { range: BlockRange },
-    /// Makes the range read as zeroes.
+    /// Makes the range read as zeroes. With `no_unmap`, it also allocates the space.
     Zero {
         range: BlockRange,
         no_unmap: bool,
@@ -211,7 +214,7 @@ pub enum HostOp {
     MarkLost { block: BlockRange },
     /// Finds the blocks in 16 regions (64 MiB) that may differ from an earlier snapshot, for example for an incremental
     /// backup. Only the extent maps are read, not the data. The result is [`HostBuffer::Changes`]. For an attached
-    /// volume `after` must be zero, which returns the allocated blocks.
+    /// volume `after` must be zero, which returns the blocks that hold data.
     Changes {
         from: RegionIndex,
         /// The earlier snapshot. Zero stands for an empty volume, in which every block reads as zeroes.
@@ -243,7 +246,8 @@ pub enum RejectReason {
 #[derive(Debug)]
 pub enum HostBuffer {
     Read(BufMut),
-    /// The buffer of a write. Clones of it may still be in flight to a replica that was removed.
+    /// The buffer of a write. Clones of it may still be in flight to a replica that was removed. A write that has failed
+    /// while it waited for space has none.
     Write(Buf),
     /// The result of a successful request for changed blocks.
     Changes(PresentBlocks),
@@ -333,6 +337,9 @@ pub enum VolumeEvent {
         /// The request's buffer. For a read, it holds the data if the result is `Ok`.
         buffer: HostBuffer,
     },
+    /// A store has refused this write, which now waits for space without a buffer of the arena. The event is repeated
+    /// after each retry that fails. `Volumes::cancel_wait` ends the wait.
+    WaitsForSpace { volume: VolumeId, id: u64 },
     /// The volume serves IO, so the block device can be created.
     Attached { volume: VolumeId },
     AttachFailed {
@@ -390,6 +397,8 @@ pub struct VolumeStatus {
     pub failed_attempts: u32,
     /// The number of in-sync stores that the volume is moving away from.
     pub leaving_stores: u32,
+    /// The number of writes that wait for space.
+    pub waiting_writes: usize,
     pub stores: BTreeMap<ReplicaId, StoreStatus>,
     pub counters: VolumeCounters,
 }
@@ -405,6 +414,8 @@ pub struct StoreStatus {
     /// The store has delayed writes, and has not been fast for long enough since. It may be in any state, because the
     /// volume keeps a slow store that it needs.
     pub slow: bool,
+    /// The store is a member that has refused a write for lack of space, and has not had space since.
+    pub full: bool,
     /// The client has asked metad to remove this member, and no longer reads from it.
     pub removal_requested: bool,
 }

@@ -10,6 +10,12 @@ pub const ZERO_BLOCKS_MAX: u32 = 16_384;
 /// The maximum number of outstanding host requests per volume, enough for two full ublk queues. Further requests are
 /// refused until some complete.
 pub const HOST_OPS_MAX: usize = 1024;
+/// How long writes wait for a full store before the volume continues without it, if it can. Space often returns within
+/// this time, and the other stores have reported by then whether they are about to fill up too.
+pub const FULL_GRACE_MS: u64 = 5_000;
+/// How long a refused write keeps its lock while its full store is being removed. metad may be unreachable, and the
+/// write must then still time out or be cancelled.
+pub const FULL_REMOVAL_WAIT_MS: u64 = 3_000;
 /// How many times in a row the host must follow one write with a flush before its next write is sent with FUA. A
 /// workload that does so only by chance then rarely waits for a device flush that it did not need.
 pub const COMMITS_BEFORE_FUA: u32 = 4;

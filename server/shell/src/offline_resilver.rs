@@ -378,6 +378,7 @@ impl OfflineVolumes {
                 let how = self.failed.remove(&volume);
                 self.ended(volume, how.unwrap_or(AttachmentEnd::Detached));
             }
+            VolumeEvent::WaitsForSpace { .. } => unreachable!("a rollback's writes do not wait"),
             VolumeEvent::Progress { volume, progress } => {
                 self.outbox
                     .push(OfflineResilverEvent::Progress { volume, progress });

@@ -196,6 +196,7 @@ impl RollbackRunner {
             | VolumeEvent::Detached { .. }
             | VolumeEvent::Failed { .. }
             | VolumeEvent::Progress { .. }
+            | VolumeEvent::WaitsForSpace { .. }
             | VolumeEvent::Resilvered { .. }
             | VolumeEvent::Transition { .. }) => Some(event),
         }

@@ -287,6 +287,7 @@ impl IdleVolumes {
                 | VolumeEvent::SaveTakeoverState { .. }
                 | VolumeEvent::Snapshot(_)
                 | VolumeEvent::Progress { .. }
+                | VolumeEvent::WaitsForSpace { .. }
                 | VolumeEvent::Resilvered { .. }
                 | VolumeEvent::Transition { .. } => {}
             }

@@ -178,6 +178,7 @@ mod test {
             out_of_sync,
             slow: [].into(),
             to_reconcile: 0,
+            full: [].into(),
         };
         Notice::Volume(VOLUME, status)
     }

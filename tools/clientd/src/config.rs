@@ -180,6 +180,9 @@ pub(crate) struct VolumeConfig {
     /// How long a store may delay a write or flush that the others have completed, at most 600 000; 0 means no limit. A
     /// slower store is excluded for 10 s, and for longer each time.
     pub(crate) slow_ms: u64,
+    /// How long a write waits for a [full store](../operating/space.md) before it fails with ENOSPC, at most 86 400 000;
+    /// with 0 it fails at once.
+    pub(crate) space_wait_ms: u64,
     /// The resilver rate limit for each attached volume; 0 means no limit.
     #[serde(deserialize_with = "input::size::deserialize")]
     pub(crate) resilver_bytes_per_s_max: u64,
@@ -203,6 +206,7 @@ impl Default for VolumeConfig {
             degrade_grace_ms: usual.degrade_grace_ms,
             attach_wait_ms: usual.attach_wait_ms,
             slow_ms: usual.slow_ms,
+            space_wait_ms: 60_000,
             resilver_bytes_per_s_max: usual.resilver_bytes_per_s_max,
             resilver_share_percent: usual.resilver_share_percent,
             stable_period_ms: usual.stable_period_ms,
@@ -218,6 +222,7 @@ impl VolumeConfig {
             degrade_grace_ms: self.degrade_grace_ms,
             attach_wait_ms: self.attach_wait_ms,
             slow_ms: self.slow_ms,
+            space_wait_ms: self.space_wait_ms,
             resilver_bytes_per_s_max: self.resilver_bytes_per_s_max,
             resilver_share_percent: self.resilver_share_percent,
             stable_period_ms: self.stable_period_ms,
@@ -378,6 +383,8 @@ impl Config for ClientdConfig {
             600_000,
         )?;
         within("volume.slow_ms", self.volume.slow_ms, 0, 600_000)?;
+        let space_wait_ms = self.volume.space_wait_ms;
+        within("volume.space_wait_ms", space_wait_ms, 0, 86_400_000)?;
         let share = self.volume.resilver_share_percent;
         within("volume.resilver_share_percent", u64::from(share), 5, 100)?;
         self.ublk.check()?;

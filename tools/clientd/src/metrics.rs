@@ -172,10 +172,23 @@ pub(crate) fn registry(reactors: &[ReactorMetrics], tls: reactor_tls::Counters) 
     let help = "Duration of the successful requests of a volume";
     registry.register("volume_latency_seconds", help, Histograms::of(reactors));
     register_store_latencies(&mut registry, reactors);
+    register_waiting_writes(&mut registry, reactors);
     register_reactors(&mut registry, reactors);
     register_security(&mut registry, reactors);
     daemon::metrics::register_tls(&mut registry, tls);
     registry
+}
+
+fn register_waiting_writes(registry: &mut Registry, reactors: &[ReactorMetrics]) {
+    let waiting = Family::<[(&'static str, String); 1], Gauge>::default();
+    for (id, status) in reactors.iter().flat_map(|r| &r.statuses) {
+        let count = i64::try_from(status.waiting_writes).expect("the queue is bounded");
+        waiting
+            .get_or_create(&[("volume", id.to_string())])
+            .set(count);
+    }
+    let help = "Writes that wait for space on a full store";
+    registry.register("volume_waiting_writes", help, waiting);
 }
 
 /// Registers the number and the total duration of the requests to each store. Histograms would add hundreds of series

@@ -205,6 +205,10 @@ impl nbd::Backend for Backend<'_> {
         nbd_pieces::submit(io, self.gate, volume, id.0, piece)
     }
 
+    fn cancel(&mut self, io: &mut dyn Driver, export: ExportId, id: PieceId) {
+        self.gate.cancel_wait(io, self.table.volumes[&export], id.0);
+    }
+
     fn admit(&mut self, _: ExportId) -> Result<(), String> {
         unreachable!("the server has no listener")
     }
@@ -312,6 +316,8 @@ impl FrontEnd for NbdDevices {
         } = event
         {
             nbd_pieces::complete(&mut self.server, PieceId(id), result, buffer);
+        } else if let VolumeEvent::WaitsForSpace { id, .. } = event {
+            self.server.on_waiting(PieceId(id));
         } else if let VolumeEvent::SaveTakeoverState {
             volume,
             epoch,

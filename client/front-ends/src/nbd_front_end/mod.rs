@@ -190,6 +190,10 @@ impl nbd::Backend for Backend<'_> {
         nbd_pieces::submit(io, self.gate, volume, id.0, piece)
     }
 
+    fn cancel(&mut self, io: &mut dyn Driver, export: ExportId, id: PieceId) {
+        self.gate.cancel_wait(io, self.table.volumes[&export], id.0);
+    }
+
     fn admit(&mut self, export: ExportId) -> Result<(), String> {
         let volume = self.table.volumes[&export];
         let export = self.table.get_mut(volume);
@@ -324,6 +328,8 @@ impl FrontEnd for NbdFrontEnd {
         } = &event
         {
             self.table.records.lock().trust(*volume, *epoch, stores);
+        } else if let VolumeEvent::WaitsForSpace { id, .. } = event {
+            self.server.on_waiting(PieceId(id));
         } else if let VolumeEvent::HostDone {
             volume,
             id,

@@ -59,6 +59,8 @@ pub enum VolumeEvent {
         out_of_sync: Vec<OutOfSync>,
         /// The stores that are much slower than the others, whether they are in sync or not.
         slow: BTreeSet<StoreId>,
+        /// The in-sync stores that have refused a write for lack of space, and have not had space since.
+        full: BTreeSet<ReplicaId>,
         /// The data that remains to be reconciled, in units of 4 MiB, rounded up.
         to_reconcile: u64,
     },

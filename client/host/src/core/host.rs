@@ -91,7 +91,7 @@ impl Host {
             health: state.health,
             device: state.device.clone(),
             note: state.note(),
-            full_stores: [].into(),
+            full_stores: state.full_stores(),
         };
         self.volumes.iter().map(report).collect()
     }
@@ -451,10 +451,11 @@ impl Host {
                 serving,
                 out_of_sync,
                 slow,
+                full,
                 to_reconcile,
             } => {
                 if let Some(attachment) = state.attachment() {
-                    attachment.slow_stores = slow;
+                    (attachment.slow_stores, attachment.full_stores) = (slow, full);
                 }
                 // While the host retries an attach, the note keeps the reason of the last failure.
                 let is_attaching = !serving && state.health == VolumeHealth::Attaching;

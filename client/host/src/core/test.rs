@@ -215,6 +215,7 @@ fn the_reason_of_a_failed_attach_is_reported_until_the_volume_serves() {
             out_of_sync: vec![],
             slow: [].into(),
             to_reconcile: 0,
+            full: [].into(),
         });
         assert_eq!(fixture.note(), note);
     }
@@ -437,6 +438,7 @@ fn the_reason_for_a_missing_device_is_reported_until_the_next_attempt() {
         out_of_sync: vec![],
         slow: [].into(),
         to_reconcile: 0,
+        full: [].into(),
     });
     fixture.on(VolumeEvent::Detached);
     fixture.on(VolumeEvent::Released);
@@ -455,6 +457,7 @@ fn the_connection_error_of_a_store_that_is_out_of_sync_is_reported() {
         }],
         slow: [].into(),
         to_reconcile: 0,
+        full: [].into(),
     });
     assert_eq!(
         fixture.note(),
@@ -507,6 +510,7 @@ fn a_failed_resize_is_reported_whenever_there_is_no_other_note() {
             out_of_sync,
             slow: [].into(),
             to_reconcile: 0,
+            full: [].into(),
         });
         assert_eq!(fixture.note(), note);
     }
@@ -579,6 +583,7 @@ fn a_failed_device_is_reported_as_failed_regardless_of_its_stores() {
         out_of_sync: vec![],
         slow: [].into(),
         to_reconcile: 0,
+        full: [].into(),
     });
     let report = fixture.report();
     assert_eq!(

@@ -4,7 +4,7 @@
 use control_api::VolumeHealth;
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::{AttachGrant, SliceAddress};
-use shardmap::units::{Epoch, Moment, StoreId};
+use shardmap::units::{Epoch, Moment, ReplicaId, StoreId};
 use std::collections::BTreeSet;
 
 /// The backoff before a failed attach is retried.
@@ -64,6 +64,8 @@ pub(crate) struct Attachment {
     pub(crate) keep_slow_replicas: bool,
     /// The stores that the volume currently finds slow.
     pub(crate) slow_stores: BTreeSet<StoreId>,
+    /// The in-sync stores that currently refuse the volume's writes for lack of space.
+    pub(crate) full_stores: BTreeSet<ReplicaId>,
     /// The device returns errors, regardless of the state of the stores.
     pub(crate) failed: bool,
     /// Why the detach was refused, for as long as it is still wanted.
@@ -83,6 +85,7 @@ impl Attachment {
             ticket: granted.ticket.clone(),
             keep_slow_replicas: false,
             slow_stores: BTreeSet::new(),
+            full_stores: BTreeSet::new(),
             failed: false,
             refusal: None,
             not_grown: None,
@@ -149,6 +152,13 @@ impl VolumeState {
             attachment.refusal = None;
         }
         (self.detach_backoff, self.due) = (DETACH_BACKOFF, None);
+    }
+
+    pub(crate) fn full_stores(&self) -> BTreeSet<ReplicaId> {
+        if let Stage::Attached(attachment) = &self.stage {
+            return attachment.full_stores.clone();
+        }
+        BTreeSet::new()
     }
 
     pub(crate) fn note(&self) -> String {

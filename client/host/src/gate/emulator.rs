@@ -138,6 +138,17 @@ impl Emulator {
         }
     }
 
+    /// Returns the front end's ID for the request of an outstanding part.
+    pub(super) fn request_of(&self, part_id: u64) -> u64 {
+        self.requests[&(part_id / PARTS)].id
+    }
+
+    /// Returns the IDs that the parts of a front end's request can have.
+    pub(super) fn parts_of(&self, id: u64) -> impl Iterator<Item = u64> {
+        let requests = self.requests.iter().filter(move |(_, it)| it.id == id);
+        requests.flat_map(|(number, _)| number * PARTS..(number + 1) * PARTS)
+    }
+
     fn take_scratch(&mut self, io: &dyn Driver) -> Option<BufMut> {
         io.arena().take_unreserved(BLOCK_BYTES).or_else(|| {
             // A send to a replica that was removed may still hold the spare buffer.
@@ -156,6 +167,10 @@ impl Emulator {
     ) -> Option<VolumeEvent> {
         let part = part_mut(&mut self.requests, part_id);
         let share = match (std::mem::replace(part, Part::WritingBack), buffer) {
+            // Another part may wait for space, and the request must then hold no buffer.
+            (Part::Whole(None), HostBuffer::Write(_)) | (Part::WritingBack, HostBuffer::None) => {
+                HostBuffer::None
+            }
             (Part::Whole(None), buffer) => buffer,
             (Part::Reading(span, Partial::Modify { data, fua }), HostBuffer::Read(mut block))
                 if result.is_ok() =>

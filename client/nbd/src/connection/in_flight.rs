@@ -107,6 +107,17 @@ impl InFlight {
         }
     }
 
+    /// Records that the backend has released the buffer of an outstanding piece. Returns that buffer, if it had one.
+    pub(super) fn on_buffer_released(&mut self, (key, index): (u32, u16)) -> BufferCounts {
+        let entry = self.entries.get_mut(&key);
+        let entry = entry.expect("a request outlives its pieces");
+        let mut freed = BufferCounts::default();
+        if let buffer_bytes @ 1.. = std::mem::take(&mut entry.pieces[usize::from(index)].0) {
+            freed.add(buffer_bytes);
+        }
+        freed
+    }
+
     /// Records the result of a piece. Returns the payload buffers that are now free.
     pub(super) fn on_piece_done(
         &mut self,

@@ -240,6 +240,31 @@ impl Connection {
         session.complete(exports, id, result);
     }
 
+    pub(crate) fn on_waiting(&mut self, exports: &mut Exports, id: PieceId) {
+        let Phase::Transmission(session) = &mut self.phase else {
+            unreachable!("a piece of a connection without an export")
+        };
+        session.on_waiting(exports, id);
+    }
+
+    /// Cancels the writes that wait for space once the client has left, so that none of them lands later. A connection
+    /// at its limit has no receive in flight, so the socket is polled.
+    fn cancel_waiting(&mut self, io: &mut dyn Driver, shared: &mut Shared<'_>) {
+        if !self.session().is_some_and(Session::has_waiting) {
+            return;
+        }
+        if self.socket == Socket::Open {
+            match io.peer_hangup(self.client.handle) {
+                Hangup::None => return,
+                Hangup::Half => {}
+                Hangup::Full => self.on_socket_ended(io, shared.exports, None),
+            }
+        }
+        if let Phase::Transmission(session) = &mut self.phase {
+            session.cancel_waiting(io, shared.backend);
+        }
+    }
+
     /// Processes input and sends replies as far as possible. Returns whether the connection has reached a limit and
     /// must be driven again.
     pub(crate) fn drive(&mut self, io: &mut dyn Driver, shared: &mut Shared<'_>) -> bool {
@@ -260,6 +285,7 @@ impl Connection {
         if self.socket == Socket::Open && pause == Some(Pause::Disconnect) {
             self.socket = Socket::Draining;
         }
+        self.cancel_waiting(io, shared);
         let is_answered = self
             .session()
             .is_none_or(|session| session.in_flight.len() == 0);
@@ -473,7 +499,8 @@ impl Connection {
         self.close(io, exports);
     }
 
-    /// Closes the socket, and drops unread requests and unsent replies. Pieces at the backend run to completion.
+    /// Closes the socket, and drops unread requests and unsent replies. Pieces at the backend run to completion, unless
+    /// they wait for space.
     fn close(&mut self, io: &mut dyn Driver, exports: &mut Exports) {
         if matches!(self.socket, Socket::Closing | Socket::Closed) {
             return;

@@ -5,7 +5,7 @@ use super::in_flight::InFlight;
 use super::inbox::Inbox;
 use super::outbox::Outbox;
 use super::{Pause, Shared};
-use crate::backend::{ExportId, Outcome, Piece, PieceId};
+use crate::backend::{Backend, ExportId, Outcome, Piece, PieceId};
 use crate::budget::{self, BufferCounts};
 use crate::exports::{Exports, Transport};
 use crate::limits::{CONNECTION_BUFFER_BYTES_MAX, CONNECTION_PIECES_MAX, EXPORT_PIECES_MAX};
@@ -48,6 +48,8 @@ pub(super) struct Session {
     pub(super) in_flight: InFlight,
     /// Pieces at the backend.
     pub(super) pieces: u32,
+    /// Those of them that wait for space.
+    waiting: Vec<PieceId>,
     held: BufferCounts,
 }
 
@@ -69,6 +71,7 @@ impl Session {
             filling: None,
             in_flight: InFlight::new(terms.structured_replies),
             pieces: 0,
+            waiting: Vec::new(),
             held: BufferCounts::default(),
         }
     }
@@ -248,9 +251,28 @@ impl Session {
         result: Result<Outcome<'_>, Fault>,
     ) {
         self.pieces -= 1;
+        self.waiting.retain(|other| *other != id);
         exports.get_mut(self.export).pieces -= 1;
         let freed = self.in_flight.on_piece_done(id.request_and_index(), result);
         self.release(exports, freed);
+    }
+
+    pub(super) fn on_waiting(&mut self, exports: &mut Exports, id: PieceId) {
+        if !self.waiting.contains(&id) {
+            self.waiting.push(id);
+        }
+        let freed = self.in_flight.on_buffer_released(id.request_and_index());
+        self.release(exports, freed);
+    }
+
+    pub(super) const fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    pub(super) fn cancel_waiting(&mut self, io: &mut dyn Driver, backend: &mut dyn Backend) {
+        for id in self.waiting.drain(..) {
+            backend.cancel(io, self.export, id);
+        }
     }
 
     /// Subtracts freed buffers from the budgets of the connection, the export and the server.

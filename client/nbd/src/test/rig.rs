@@ -211,6 +211,7 @@ pub(super) struct Memory {
     pub(super) pending: VecDeque<(PieceId, Piece)>,
     pub(super) refusal: Option<String>,
     pub(super) unused: Vec<ExportId>,
+    pub(super) cancelled: Vec<PieceId>,
 }
 
 impl Backend for Memory {
@@ -241,6 +242,10 @@ impl Backend for Memory {
         assert!((1..=crate::limits::RANGE_BYTES_MAX).contains(&len) && id.0 >> 63 == 0);
         self.pending.push_back((id, piece));
         Ok(())
+    }
+
+    fn cancel(&mut self, _: &mut dyn Driver, _: ExportId, id: PieceId) {
+        self.cancelled.push(id);
     }
 
     fn admit(&mut self, _: ExportId) -> Result<(), String> {

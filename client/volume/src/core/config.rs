@@ -11,6 +11,8 @@ pub struct Config {
     pub min_in_sync: u32,
     /// How long a member may be without a session before it is removed.
     pub degrade_grace_ms: u64,
+    /// How long a member may refuse writes for lack of space before it is removed, if the volume can spare it.
+    pub full_grace_ms: u64,
     /// How long an attach waits for members.
     pub attach_wait_ms: u64,
     /// How long to wait for metad's answer before the request is retried.
@@ -52,6 +54,7 @@ impl Default for Config {
             intent: Intent::Use,
             min_in_sync: 1,
             degrade_grace_ms: 300,
+            full_grace_ms: 0,
             attach_wait_ms: 3_000,
             metad_retry_ms: 2_000,
             reopen_ms: (100, 10_000),

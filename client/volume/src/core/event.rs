@@ -10,7 +10,8 @@ use shardmap::generations::{SnapshotStep, VolumeGenerations};
 use shardmap::grant::StoreFindings;
 use shardmap::map::VolumeMap;
 use shardmap::units::{
-    BlockRange, Epoch, Generation, Incarnation, Lba, MembershipSeq, Moment, RegionIndex, ReplicaId,
+    BlockRange, Epoch, Generation, Incarnation, Lba, MembershipSeq, Moment, REGION_BLOCKS,
+    RegionIndex, ReplicaId,
 };
 use std::collections::BTreeMap;
 
@@ -118,16 +119,31 @@ pub type Command = slice::Command<Payload, Payload>;
 pub type Answer = slice::Response<PresentBlocks>;
 
 /// The blocks that were found in a window of regions.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct PresentBlocks {
     pub blocks: BlockSet,
+    /// The part of `blocks` that is known to read as zeroes, because it was discarded or zeroed.
+    pub zeroed: BlockSet,
     /// The first region after the window that may have such blocks, or `None` if no region has any.
     pub next: Option<RegionIndex>,
 }
 
+impl PresentBlocks {
+    /// Returns the blocks that may hold data.
+    pub fn data(&self) -> BlockSet {
+        let mut data = self.blocks.clone();
+        data.subtract(&self.zeroed);
+        data
+    }
+}
+
 impl From<slice::Presence> for PresentBlocks {
     fn from(presence: slice::Presence) -> Self {
+        let mut zeroed = BlockSet::new();
+        let base = u64::from(presence.from.0) * u64::from(REGION_BLOCKS);
+        zeroed.insert_relative(Lba(base), &presence.zeroed);
         Self {
+            zeroed,
             next: presence.next,
             blocks: presence.into(),
         }
@@ -195,6 +211,10 @@ pub enum Timer {
     Hold,
     /// Check whether metad still lists a snapshot that an out-of-sync store has dropped.
     Dropped,
+    /// Ask the members whether they have space.
+    Space,
+    /// Retry the writes that wait for space. Only a [`SpaceQueue`](super::SpaceQueue) needs it.
+    SpaceRetry,
     /// Check the deadlines and retries of a view.
     View,
 }
@@ -324,7 +344,7 @@ pub enum Effect {
 pub enum HostFault {
     #[error("every replica reports a medium error")]
     Medium,
-    #[error("every replica's store is full")]
+    #[error("the store of a replica is full")]
     NoSpace,
     #[error("the range is outside the volume or too large")]
     Range,
@@ -475,6 +495,14 @@ pub enum TraceEvent {
     },
     /// A slow store is fast again, or has lost its connection.
     NoLongerSlow {
+        store: ReplicaId,
+    },
+    /// A member has refused a write for lack of space.
+    Full {
+        store: ReplicaId,
+    },
+    /// A full member has space again.
+    NoLongerFull {
         store: ReplicaId,
     },
     /// Read repair rewrote blocks that a member could not read.

@@ -11,7 +11,9 @@ use super::{
     Effect, FlushFor, HostFault, HostOpKind, Members, OpId, Payload, Phase, PieceId, Position,
     PresentBlocks, Replicator, Step,
 };
-use crate::limits::{IO_BLOCKS_MAX, PRESENCE_REGIONS, RESTORE_TIMEOUT_MS, ZERO_BLOCKS_MAX};
+use crate::limits::{
+    FULL_REMOVAL_WAIT_MS, IO_BLOCKS_MAX, PRESENCE_REGIONS, RESTORE_TIMEOUT_MS, ZERO_BLOCKS_MAX,
+};
 use commit_pattern::CommitPattern;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
@@ -49,6 +51,8 @@ struct Piece {
     failed: Members,
     /// The stores in `failed` that are full.
     full: Members,
+    /// The number of write commands that were sent and not refused for lack of space. Each may have changed a replica.
+    writes: u16,
     /// The stores in `failed` that could not read their medium.
     unreadable: Members,
     /// Stores that could not fetch these blocks from a backup in time. Other stores are asked first.
@@ -80,6 +84,10 @@ struct Request {
 impl Request {
     fn is_read(&self) -> bool {
         matches!(self.what, HostOpKind::Read(_) | HostOpKind::Changes { .. })
+    }
+
+    const fn zeroes(&self) -> bool {
+        matches!(self.what, HostOpKind::Zero { .. })
     }
 
     fn is_started_write(&self) -> bool {
@@ -170,6 +178,12 @@ impl HostIo {
             .map(|r| (r.range, r.generation))
     }
 
+    /// Returns whether this store has refused an outstanding write for lack of space.
+    pub(super) fn has_write_refused_by(&self, at: Position) -> bool {
+        let running = self.started_writes().filter(|r| r.stage == Stage::Running);
+        running.flat_map(|r| &r.pieces).any(|p| p.full.has(at))
+    }
+
     /// Returns the ranges of outstanding writes that this store has completed. Failed pieces are excluded, because
     /// their contents are unknown.
     pub(super) fn completed_on(&self, at: Position) -> impl Iterator<Item = BlockRange> {
@@ -188,12 +202,16 @@ impl HostIo {
     }
 
     /// Handles a store that leaves the write set. Calls `missed` for each range of an in-flight write that the store
-    /// has not completed.
-    pub(super) fn leave(&mut self, at: Position, mut missed: impl FnMut(BlockRange, Generation)) {
+    /// has not completed, and says whether that write zeroes it.
+    pub(super) fn leave(
+        &mut self,
+        at: Position,
+        mut missed: impl FnMut(BlockRange, bool, Generation),
+    ) {
         let lacks = |p: &&Piece| p.replicas.has(at) && !p.done.has(at);
         for request in self.started_writes() {
             let pieces = request.pieces.iter().filter(lacks);
-            pieces.for_each(|p| missed(p.range, request.generation));
+            pieces.for_each(|p| missed(p.range, request.zeroes(), request.generation));
         }
         for piece in self.pieces_mut() {
             piece.failed.remove(at); // it may retry the write as a resilver target
@@ -297,6 +315,7 @@ impl Replicator {
             done: Members::EMPTY,
             failed: Members::EMPTY,
             full: Members::EMPTY,
+            writes: 0,
             unreadable: Members::EMPTY,
             restoring: Members::EMPTY,
             repeats: 0,
@@ -412,9 +431,10 @@ impl Replicator {
         request.start_no = self.host.last_start;
         request.generation = self.snapshots.tag();
         if !request.is_read() {
+            let zeroes = request.zeroes();
             for piece in &request.pieces {
                 for at in piece.replicas.and(outside).iter() {
-                    self.replicas[at].on_write_missed(piece.range, request.generation);
+                    self.replicas[at].on_write_missed(piece.range, zeroes, request.generation);
                 }
             }
             self.marks.note_write(request.range, step);
@@ -445,7 +465,7 @@ impl Replicator {
             return self.park(id, step); // a member has crashed during the read
         }
         let (write_set, target) = (self.write_set(), self.target());
-        let s3_reads_max = self.s3_host_reads_max();
+        let (s3_reads_max, leaving) = (self.s3_host_reads_max(), self.leaving_for_space());
         let Some(request) = self.host.requests.get_mut(&id) else {
             return;
         };
@@ -466,12 +486,17 @@ impl Replicator {
             // Below the in-sync minimum a write is still sent, so that no replica falls behind. Only its
             // acknowledgement waits.
             piece.advance_write(what, generation, write_set, replicas, step);
-            if has_enough {
-                piece.evaluate_write(what, &self.layout, membership, target, replicas, step);
+            if !piece.full.is_empty() {
+                let may_wait = step.now < request.began.plus_ms(FULL_REMOVAL_WAIT_MS);
+                piece.evaluate_refusal(if may_wait { leaving } else { Members::EMPTY });
+            } else if has_enough {
+                piece.evaluate_write(&self.layout, membership, target, replicas, step);
             }
         }
         if request.is_read() {
             request.fail_if_unreadable(membership, &self.layout);
+        } else {
+            request.fail_with_refused_piece();
         }
         if request.pieces.iter().all(|p| p.finished) {
             request.stage = Stage::Finished;
@@ -479,8 +504,8 @@ impl Replicator {
             if is_written && self.snapshots.draining().is_none() {
                 self.reconcile.on_overwritten(request.range, step);
             }
-            for part in request.failed() {
-                self.on_failed(part, generation, step);
+            for piece in request.failed() {
+                self.on_failed(&piece, generation, step);
             }
             self.try_ack(id, step);
         }
@@ -499,6 +524,7 @@ impl Replicator {
             let next = from.0.checked_add(PRESENCE_REGIONS).map(RegionIndex);
             let found = PresentBlocks {
                 blocks: std::mem::take(&mut request.found),
+                zeroed: BlockSet::new(),
                 next: next.filter(|next| self.layout.region_range(*next).is_some()),
             };
             step.push(Effect::Found { op: id, found });

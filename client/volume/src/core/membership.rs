@@ -349,6 +349,7 @@ impl Replicator {
         self.close_slice(at, step);
         self.leave_write_set(at, step);
         self.note_unreconciled(at);
+        self.replicas.forget_refusals(at);
         let flapping = self.replicas.is_flapping(at, step.now);
         let replica = &mut self.replicas[at];
         replica.reset_eviction();
@@ -377,8 +378,8 @@ impl Replicator {
     pub(super) fn leave_write_set(&mut self, at: Position, step: &mut Step) {
         assert!(!self.write_set().has(at));
         let replica = &mut self.replicas[at];
-        self.host.leave(at, |range, generation| {
-            replica.on_write_missed(range, generation)
+        self.host.leave(at, |range, zeroes, generation| {
+            replica.on_write_missed(range, zeroes, generation)
         });
         self.on_flusher_left(at, step);
         step.wake_waiting = true;

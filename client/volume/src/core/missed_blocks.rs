@@ -12,6 +12,8 @@ pub(super) struct Todo {
     pub(super) blocks: BlockSet,
     /// Blocks that the target may have already. They are copied only if their digests differ.
     pub(super) to_compare: BlockSet,
+    /// The part of `blocks` in which the sources probably have no data.
+    pub(super) discarded: BlockSet,
 }
 
 impl Todo {
@@ -30,7 +32,11 @@ impl Todo {
         to_compare.intersect(&blocks);
         blocks.subtract(&foreign);
         blocks.subtract(&to_compare);
-        Self { blocks, to_compare }
+        Self {
+            blocks,
+            to_compare,
+            discarded: BlockSet::new(),
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -48,6 +54,7 @@ impl Todo {
     pub(super) fn remove(&mut self, range: BlockRange) {
         self.blocks.remove(range);
         self.to_compare.remove(range);
+        self.discarded.remove(range);
     }
 
     /// Removes and returns the blocks of a range.
@@ -55,17 +62,20 @@ impl Todo {
         Self {
             blocks: self.blocks.take(range),
             to_compare: self.to_compare.take(range),
+            discarded: self.discarded.take(range),
         }
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
         self.blocks.merge(&other.blocks);
         self.to_compare.merge(&other.to_compare);
+        self.discarded.merge(&other.discarded);
     }
 
     pub(super) fn optimize(&mut self) {
         self.blocks.optimize();
         self.to_compare.optimize();
+        self.discarded.optimize();
     }
 }
 

@@ -42,6 +42,7 @@ mod replicas;
 mod replicator;
 mod settle;
 mod snapshots;
+mod space_queue;
 mod step;
 mod unsettled;
 mod view;
@@ -55,6 +56,7 @@ pub use event::{
 };
 pub use membership::Intent;
 pub use slice::members::{self, MEMBERS_MAX, Members, Position};
+pub use space_queue::SpaceQueue;
 pub use step::Outbox;
 pub use view::View;
 

@@ -15,6 +15,7 @@ mod changed_blocks;
 pub(super) mod compare;
 mod copy_window;
 mod corrupt_blocks;
+mod discards;
 mod progress;
 mod read_errors;
 pub(super) mod reconcile;
@@ -47,6 +48,8 @@ enum CopyStage {
 enum Content {
     /// The data is in the copy's buffer. Each bit stands for a block of the range that is all zeroes.
     Data { zero_blocks: u32 },
+    /// Discarded blocks. The source's extent map is read instead of its data.
+    Zeroes,
     /// A single block that no source can read.
     Lost,
 }
@@ -86,7 +89,7 @@ impl Copy {
     /// the other kind.
     fn next_write(&self) -> (BlockRange, bool) {
         let Content::Data { zero_blocks } = self.content else {
-            return (self.range, false);
+            return (self.range, self.content == Content::Zeroes);
         };
         let start = self.range.start();
         let is_zero = |part: &BlockRange| {
@@ -227,7 +230,14 @@ impl Replicator {
     ) -> CopyId {
         let id = CopyId(self.copies.next_id);
         self.copies.next_id += 1;
-        let data = Content::Data { zero_blocks: 0 };
+        let data = match purpose {
+            CopyFor::Resilver | CopyFor::CatchUp if self.todo().discarded.intersects(range) => {
+                Content::Zeroes
+            }
+            CopyFor::Resilver | CopyFor::CatchUp | CopyFor::Reconcile | CopyFor::Repair => {
+                Content::Data { zero_blocks: 0 }
+            }
+        };
         let (stage, content) = match purpose {
             CopyFor::Resilver | CopyFor::Repair => (CopyStage::Locking, data),
             CopyFor::Reconcile if source.is_none() => (CopyStage::Writing, Content::Lost),
@@ -306,6 +316,9 @@ impl Replicator {
         let Some(at) = source.filter(|at| self.replicas[*at].accepts_read(S3_READS_MAX)) else {
             return self.on_no_source(id, step);
         };
+        if copy.content == Content::Zeroes {
+            return self.check_zeroes(id, at, step);
+        }
         self.read_copy_from(id, at, step);
     }
 
@@ -362,7 +375,7 @@ impl Replicator {
                     fua,
                     generation,
                 },
-                Content::Data { .. } => Command::Zero {
+                Content::Data { .. } | Content::Zeroes => Command::Zero {
                     range,
                     deallocate: true,
                     fua,
@@ -386,24 +399,36 @@ impl Replicator {
         self.advance_copy(id, step);
     }
 
-    /// Handles a member that has no space for a copy of a vote. If it only cannot record a block as lost, it stays a
-    /// member, because its resilver would stop at the same block (rule C2).
+    /// Handles a member that has no space for a copy of a vote. The vote is repeated, and then prefers that member's
+    /// copy (rule Y3). A member that only cannot record a block as lost stays too, because its resilver would stop at
+    /// the same block (rule C2).
     pub(super) fn on_vote_target_full(&mut self, id: CopyId, at: Position, step: &mut Step) {
-        let copy = self.copies.all.get_mut(&id);
-        let Some(copy) = copy.filter(|copy| copy.content == Content::Lost) else {
-            return self.fail_store(at, step);
+        let Some(copy) = self.copies.all.get_mut(&id) else {
+            return;
         };
+        if copy.content == Content::Lost {
+            self.reconcile.on_lost_refused(copy.range, at);
+        } else if !self.reconcile.on_copy_refused(copy.next_write().0, at) {
+            return self.fail_store(at, step);
+        }
         copy.sent.remove(at);
         copy.targets.remove(at);
-        self.reconcile.on_lost_refused(copy.range, at);
         self.advance_copy(id, step);
+    }
+
+    /// Returns whether a vote reads this store because it has no space for the copy of another.
+    pub(super) fn is_undoing_from(&self, id: CopyId, at: Position) -> bool {
+        self.copies.all.get(&id).is_some_and(|copy| {
+            copy.purpose == CopyFor::Reconcile
+                && (self.is_full(at) || self.reconcile.has_refused(copy.range, at))
+        })
     }
 
     fn on_all_written(&mut self, id: CopyId, step: &mut Step) {
         self.copies.steps += 1;
         let copy = &self.copies.all[&id];
         let ((range, zeroes), done) = (copy.next_write(), copy.done);
-        if copy.is_to_target() {
+        if copy.is_to_target() && copy.content != Content::Zeroes {
             self.transfer.meter.blocks_moved += u64::from(range.blocks().0);
             if !zeroes {
                 let took_ns = step.now.since_ns(copy.began);

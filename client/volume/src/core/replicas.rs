@@ -2,6 +2,7 @@
 //! store, and the commands in flight to it.
 
 mod early_removal;
+mod full_members;
 mod late_reads;
 mod probation;
 mod read;
@@ -71,6 +72,8 @@ pub(super) enum Eviction {
     Lagging,
     /// Its server has announced a stop, and the volume has enough other replicas.
     Stopping,
+    /// It has no space for a write, and the volume has enough other replicas with space.
+    Full,
 }
 
 #[derive(Debug, Default)]
@@ -97,6 +100,8 @@ pub(super) struct Replica {
     /// Set after an S3 slice ran out of space: its offloaded snapshot at that time, and the end of the wait for a newer
     /// one.
     no_space: Option<(Generation, Moment)>,
+    /// Set while the store is a member that has refused a write, and has not had space since.
+    refusals: Option<full_members::Refusals>,
     /// The last successful command of the current session (`answered`), and the last ping (`pinged`).
     answered: Option<CommandId>,
     pinged: Option<CommandId>,
@@ -208,8 +213,13 @@ impl Replica {
     }
 
     /// Records a write of the host that the store does not receive.
-    pub(super) fn on_write_missed(&mut self, range: BlockRange, generation: Generation) {
-        self.missed.todo.blocks.insert(range);
+    pub(super) fn on_write_missed(
+        &mut self,
+        range: BlockRange,
+        zeroes: bool,
+        generation: Generation,
+    ) {
+        self.missed.todo.insert_write(range, zeroes);
         if let Some(former) = &mut self.former_member {
             former.on_write_missed(range, generation);
         }
@@ -264,10 +274,13 @@ impl Replica {
         (self.suspect, self.eviction) = (true, Some(Eviction::Diverged));
     }
 
-    /// Cancels the store's removal unless it is suspect. The write that it failed has failed as a whole, so it is not
-    /// behind.
-    pub(super) fn cancel_eviction(&mut self) {
-        self.eviction = self.eviction.filter(|_| self.suspect);
+    /// Cancels the store's removal for a write that it failed, unless it is suspect. The write has failed as a whole,
+    /// so the store is not behind.
+    pub(super) fn cancel_diverged(&mut self) {
+        let has_failed_write = |reason: &mut Eviction| *reason == Eviction::Diverged;
+        if !self.suspect {
+            self.eviction.take_if(has_failed_write);
+        }
     }
 
     /// Clears the suspicion and the eviction of a store that is no longer a member.
@@ -321,6 +334,8 @@ pub(super) struct Outstanding {
 pub(super) struct Replicas {
     config: Config,
     replicas: Vec<Replica>,
+    /// The stores that have `refusals`. Every write checks this set.
+    full: Members,
     commands: IdMap<CommandId, Outstanding>,
     next_command: u64,
     /// When [`super::event::Timer::Slow`] is due, if it is armed.
@@ -357,6 +372,7 @@ impl Replicas {
         Self {
             config,
             replicas: slots.map(|at| Replica::new(layout, at)).collect(),
+            full: Members::EMPTY,
             commands: IdMap::default(),
             next_command: 0,
             slow_due: None,
@@ -374,6 +390,7 @@ impl Replicas {
         let slots = self.replicas.len().max(at.index() + 1);
         self.replicas.resize_with(slots, Replica::default);
         self[at] = Replica::new(layout, at);
+        self.full.remove(at);
     }
 
     /// Returns the stores in `among` that satisfy the predicate.
@@ -406,6 +423,18 @@ impl Replicas {
 
     /// Sends a command on the current session.
     pub(super) fn send(&mut self, to: Position, purpose: Purpose, what: Command, step: &mut Step) {
+        self.send_about(None, to, purpose, what, step);
+    }
+
+    /// Like `send`. The trace names the blocks `about` instead of those of the command, if they are given.
+    pub(super) fn send_about(
+        &mut self,
+        about: Option<BlockRange>,
+        to: Position,
+        purpose: Purpose,
+        what: Command,
+        step: &mut Step,
+    ) {
         let command = self.next_command();
         self.next_command += 1;
         let replica = &mut self[to];
@@ -429,8 +458,9 @@ impl Replicas {
         };
         let store = replica.store;
         if self.config.record_commands
-            && let Some(trace) = trace_of(store, purpose, &what)
+            && let Some(mut trace) = trace_of(store, purpose, &what)
         {
+            trace.range = about.or(trace.range);
             step.trace(TraceEvent::Sent(trace));
             sent.trace = Some(Box::new(trace));
         }

@@ -11,6 +11,7 @@ use super::{
     replica_slots, snapshots, write_intent,
 };
 use shardmap::canary::{Mechanism, enabled};
+use shardmap::dirty::BlockSet;
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Incarnation, MembershipSeq, Moment, REGION_BLOCKS};
 
@@ -151,7 +152,10 @@ impl Replicator {
             Timer::Snapshot => self.snapshots.on_timer(step),
             Timer::Hold => self.on_hold_timer(step),
             Timer::Dropped => self.on_dropped_timer(step),
-            Timer::View => unreachable!("armed by views only"),
+            Timer::Space => self.on_space_timer(step),
+            Timer::SpaceRetry | Timer::View => {
+                unreachable!("the replicator does not arm {timer:?}")
+            }
         }
     }
 
@@ -276,7 +280,7 @@ impl Replicator {
                 self.on_read_done(piece, at, step);
             }
             (Purpose::HostRead(piece), Answer::Presence(found)) => {
-                self.on_allocation_read(piece, at, &found.blocks, step);
+                self.on_allocation_read(piece, at, &found.data(), step);
             }
             (Purpose::HostWrite(piece), Answer::Done) => self.on_write_done(piece, at, false, step),
             (Purpose::Flush, Answer::Done) => self.on_flushed(at, step),
@@ -334,6 +338,9 @@ impl Replicator {
             (Purpose::CopyRead(copy, _), Answer::Inspected(blocks)) => {
                 self.on_bad_block_inspected(copy, at, &blocks, step)
             }
+            (Purpose::CopyRead(copy, _), Answer::Presence(found)) => {
+                self.on_zeroes_checked(copy, &found.data(), step)
+            }
             (Purpose::Confirm(round), Answer::Done) => self.reconcile.on_confirmed(round, at, step),
             (Purpose::DigestCheck(number), answer) => {
                 self.on_digests(at, number, Some(answer), step)
@@ -343,7 +350,17 @@ impl Replicator {
             }
             (Purpose::Changed(query), Answer::Marks(marks, next)) => {
                 let blocks = self.layout.blocks_of(&marks);
-                self.on_changed(query, at, PresentBlocks { blocks, next }, step);
+                let zeroed = BlockSet::new();
+                self.on_changed(
+                    query,
+                    at,
+                    PresentBlocks {
+                        blocks,
+                        zeroed,
+                        next,
+                    },
+                    step,
+                );
             }
             (purpose, answer) => panic!("position {at}: {purpose:?} answered by {answer:?}"),
         }
@@ -388,7 +405,11 @@ impl Replicator {
         } else if let Purpose::CopyRead(copy, CopyFor::CatchUp) = purpose {
             self.read_copy_again(copy, step); // keeps the reads sequential
         } else if let Purpose::CopyRead(copy, CopyFor::Resilver | CopyFor::Reconcile) = purpose {
+            let is_only_source = self.is_undoing_from(copy, at);
             self.abandon_copy(copy, step); // frees the lock for the host until the retry
+            if is_only_source {
+                self.fail_store(at, step); // it can neither take the other copy nor supply its own (rule Y3)
+            }
         } else if let Purpose::Inspect(_) = purpose {
             self.on_fault(at, purpose, Fault::Medium, step);
         } else if let Purpose::Resilver(_) | Purpose::CatchUp(_) = purpose
@@ -425,7 +446,7 @@ impl Replicator {
             Purpose::HostRead(piece) => self.on_read_fault(piece, at, fault, step),
             Purpose::HostWrite(piece) => self.on_write_fault(piece, at, fault, step),
             Purpose::CopyRead(copy, _) => self.on_copy_unreadable(copy, at, fault, step),
-            Purpose::CopyWrite(copy, CopyFor::Repair) => self.repair_refused(copy, at, step),
+            Purpose::CopyWrite(copy, CopyFor::Repair) => self.repair_refused(copy, at, fault, step),
             Purpose::CopyWrite(copy, CopyFor::Reconcile) if fault == Fault::NoSpace => {
                 self.on_vote_target_full(copy, at, step);
             }
@@ -433,7 +454,10 @@ impl Replicator {
             Purpose::DigestCheck(number) => self.on_digests(at, number, None, step),
             // A source refuses the query, because the snapshot was deleted meanwhile.
             Purpose::Resilver(ResilverStep::Presence(_)) if !self.target().has(at) => {
-                self.abort_resilver(step);
+                // The query may belong to an earlier attempt.
+                if self.awaits_presence(at, purpose) {
+                    self.abort_resilver(step);
+                }
             }
             Purpose::CatchUp(CatchUpStep::Presence(_)) => self.abort_catch_up(step),
             Purpose::Begin(_) | Purpose::Seal(_) => self.on_snapshot_refused(at, fault, step),

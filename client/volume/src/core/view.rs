@@ -23,7 +23,6 @@ use super::step::{Outbox, Step};
 use crate::limits::{
     IO_BLOCKS_MAX, PRESENCE_REGIONS, S3_READS_MAX, VIEW_FULL_REPLICA_WAIT_MS, VIEW_TIMEOUT_MS,
 };
-use shardmap::dirty::BlockSet;
 use shardmap::generations::SnapshotState;
 use shardmap::map::VolumeMap;
 use shardmap::units::{BlockRange, Generation, Moment, REGION_BLOCKS};
@@ -72,7 +71,7 @@ struct Op {
     what: HostOpKind,
     pieces: SmallVec<[Piece; 1]>,
     until: Moment,
-    found: BlockSet,
+    found: PresentBlocks,
 }
 
 impl Op {
@@ -404,10 +403,15 @@ impl View {
             .ops
             .get_mut(&id.op)
             .expect("the request is outstanding");
-        op.found.merge(&found.blocks);
         let HostOpKind::Changes { after, .. } = op.what else {
             unreachable!("only a request for changes asks for presence")
         };
+        if after == Generation(0) {
+            op.found.blocks.merge(&found.data()); // zeroes do not differ from an empty volume
+        } else {
+            op.found.blocks.merge(&found.blocks);
+            op.found.zeroed.merge(&found.zeroed);
+        }
         if after != self.empty_since {
             (self.empty, self.empty_since) = (EmptyRanges::default(), after);
         }
@@ -450,7 +454,7 @@ impl View {
                     what,
                     pieces,
                     until: step.now.plus_ms(VIEW_TIMEOUT_MS),
-                    found: BlockSet::new(),
+                    found: PresentBlocks::default(),
                 };
                 let before = self.ops.insert(op, op_state);
                 assert!(before.is_none(), "{op:?} is already outstanding");
@@ -617,8 +621,8 @@ impl View {
             let end = u64::from(from.0) + u64::from(PRESENCE_REGIONS);
             let next = self.empty.skip(end, self.layout.replica_sets());
             let found = PresentBlocks {
-                blocks: op.found,
                 next: next.filter(|next| self.layout.region_range(*next).is_some()),
+                ..op.found
             };
             step.push(Effect::Found { op: id, found });
         }

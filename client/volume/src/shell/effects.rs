@@ -64,9 +64,7 @@ impl Volumes {
                 self.send(io, slot, slot_gen, command, to, what);
             }
             Effect::CancelRead(command) => _ = self.late_reads.insert((slot, slot_gen, command)),
-            Effect::Complete { op, result } => {
-                entry.complete(op, result, Moment(io.now_ns()), events)
-            }
+            Effect::Complete { op, result } => self.on_request_ended(io, slot, op, result),
             Effect::Found { op, found } => entry.found(op, found),
             Effect::DropCopy(copy) => entry.drop_copy(copy),
             Effect::Arm { timer, at } => self.arm(io, slot, timer, at),
@@ -83,7 +81,7 @@ impl Volumes {
         }
     }
 
-    fn arm(&mut self, io: &mut dyn Driver, slot: u32, timer: Timer, at: Moment) {
+    pub(super) fn arm(&mut self, io: &mut dyn Driver, slot: u32, timer: Timer, at: Moment) {
         let token = Token {
             owner: self.config.owner,
             index: slot,
@@ -132,6 +130,10 @@ impl Volumes {
             tracing::warn!(%volume, %store,
                 "the volume waits up to {seconds} s for this offline store to verify blocks after a crash; \
                 start its server, or the unverified blocks are used and reported as guesses");
+        }
+        if let TraceEvent::Full { store } = what {
+            tracing::warn!(%volume, %store,
+                "this store is full, so writes that need space wait or fail; see `ubsctl volume explain`");
         }
         if let TraceEvent::Propose { .. } = what {
             entry.counters.degrades += 1;

@@ -18,6 +18,7 @@ mod stopping_servers;
 mod tickets;
 mod views;
 mod volume_state;
+mod waiting_writes;
 
 use crate::api::{
     AttachGrant, HostOp, HostRequest, MetadAnswer, MetadVerdict, RejectReason, Rejected, SlicePath,
@@ -29,7 +30,7 @@ use crate::core::{
     Command, CommandId, Config, CopyId, Event, Grant, HostOpKind, MEMBERS_MAX, OpId, Outbox,
     Position, Replicator, RequestId, Timer, Verdict,
 };
-use crate::limits::HOST_OPS_MAX;
+use crate::limits::{FULL_GRACE_MS, HOST_OPS_MAX};
 use associations::{Link, Path, Server};
 use nvmf::initiator::{self, AssociationId, Initiator, InitiatorEvent};
 use reactor::{Completion, Driver, TimerId, Token};
@@ -111,6 +112,8 @@ pub struct Volumes {
     outbox: Outbox,
     /// Copy reads that wait for arena memory.
     waiting_copies: VecDeque<(u32, u32, CommandId, Position, CopyRead)>,
+    /// The slots of the volumes that may have writes waiting for space.
+    short_of_space: BTreeSet<u32>,
     events: Vec<VolumeEvent>,
     from_initiator: Vec<InitiatorEvent>,
     /// The reads to cancel at the end of this reactor iteration, each with its volume's slot and slot generation.
@@ -149,6 +152,7 @@ impl Volumes {
             work: VecDeque::new(),
             outbox: Outbox::default(),
             waiting_copies: VecDeque::new(),
+            short_of_space: BTreeSet::new(),
             events: Vec::new(),
             from_initiator: Vec::new(),
             late_reads: BTreeSet::new(),
@@ -270,6 +274,7 @@ impl Volumes {
         Config {
             min_in_sync: u32::from(options.min_in_sync),
             degrade_grace_ms: options.degrade_grace_ms,
+            full_grace_ms: FULL_GRACE_MS.min(options.space_wait_ms / 2),
             attach_wait_ms: options.attach_wait_ms,
             slow_ms: options.slow_ms,
             remove_slow: options.remove_slow,
@@ -451,6 +456,7 @@ impl Volumes {
         let Some(slot) = self.by_id.get(&volume).copied() else {
             return false;
         };
+        self.close_space_queue(io, slot);
         self.step(io, slot, Event::Detach);
         true
     }
@@ -461,6 +467,7 @@ impl Volumes {
         let Some(slot) = self.by_id.get(&volume).copied() else {
             return false;
         };
+        self.close_space_queue(io, slot);
         self.step(io, slot, Event::Abandon);
         true
     }
@@ -506,6 +513,7 @@ impl Volumes {
         self.cancel_late_reads(io);
         self.acknowledge_stops(io);
         self.start_waiting_copies(io);
+        self.retry_waiting_writes(io);
         for server in &mut self.servers {
             server.drain(io, &mut self.initiator);
         }
@@ -536,6 +544,7 @@ impl Volumes {
                 dirty_blocks,
                 outstanding,
                 slow: core.is_slow(at),
+                full: core.is_full(at),
                 removal_requested: core.is_removal_requested(at),
             };
             (entry.store(at), status)
@@ -550,6 +559,7 @@ impl Volumes {
             resilver_steps: core.resilver_steps(),
             failed_attempts: core.failed_attempts(),
             leaving_stores: core.leaving_stores().count(),
+            waiting_writes: entry.space_queue.len(),
             stores: stores.collect(),
             counters: entry.counters,
         })
@@ -604,6 +614,9 @@ impl Volumes {
         let entry = self.slots[token.index as usize].entry.as_mut();
         let entry = entry.expect("timers are disarmed before a volume is removed");
         assert!(entry.timers.remove(&timer).is_some());
+        if timer == Timer::SpaceRetry {
+            return self.on_retry_timer(io, token.index);
+        }
         self.step(io, token.index, Event::Timer(timer));
     }
 
@@ -675,6 +688,8 @@ fn timer_value(timer: Timer) -> u64 {
         Timer::LateReads => 13,
         Timer::Reconcile => 14,
         Timer::Settle => 15,
+        Timer::Space => 16,
+        Timer::SpaceRetry => 17,
     }
 }
 
@@ -696,6 +711,8 @@ fn timer_of(value: u64) -> Timer {
         13 => Timer::LateReads,
         14 => Timer::Reconcile,
         15 => Timer::Settle,
+        16 => Timer::Space,
+        17 => Timer::SpaceRetry,
         other => unreachable!("timer {other}"),
     }
 }

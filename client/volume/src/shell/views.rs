@@ -40,6 +40,7 @@ impl Volumes {
                 outstanding,
                 slow: false,
                 removal_requested: false,
+                full: false,
             };
             (entry.store(at), status)
         });
@@ -55,6 +56,7 @@ impl Volumes {
             leaving_stores: 0,
             stores: stores.collect(),
             counters: entry.counters,
+            waiting_writes: 0,
         }
     }
 }

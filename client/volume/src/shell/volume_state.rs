@@ -8,7 +8,7 @@ use crate::api::{AttachGrant, HostBuffer, ViewGrant, VolumeCounters, VolumeEvent
 use crate::core::latency::Latencies;
 use crate::core::{
     AttachFault, CopyId, Effect, Event, HostFault, HostOpKind, MEMBERS_MAX, Members, OpId, Outbox,
-    Payload, Position, PresentBlocks, Replicator, RequestId, Timer, View,
+    Payload, Position, PresentBlocks, Replicator, RequestId, SpaceQueue, Timer, View,
 };
 use reactor::{Buf, BufMut, TimerId};
 use shardmap::generations::{SnapshotReport, SnapshotStep};
@@ -33,6 +33,8 @@ pub(super) enum CallBuffer {
         lent_parts: u32,
     },
     Write(Buf),
+    /// The data of a write that waits for space.
+    Waiting(Box<[u8]>),
     None,
 }
 
@@ -102,7 +104,7 @@ impl CallBuffer {
                 HostBuffer::Read(whole)
             }
             Self::Write(data) => HostBuffer::Write(data),
-            Self::None => HostBuffer::None,
+            Self::Waiting(_) | Self::None => HostBuffer::None,
         }
     }
 }
@@ -177,6 +179,7 @@ pub(super) struct VolumeState {
     /// metad's full list of slices, kept while some of them have no replica slot here yet.
     pub(super) unassigned: Vec<SliceSlot>,
     pub(super) calls: IdMap<OpId, Call>,
+    pub(super) space_queue: SpaceQueue,
     pub(super) copies: BTreeMap<CopyId, CopyBuffer>,
     pub(super) timers: BTreeMap<Timer, TimerId>,
     pub(super) counters: VolumeCounters,
@@ -200,6 +203,7 @@ impl VolumeState {
                 .map(|replica_slot| Position::new(replica_slot.into()))
                 .collect(),
             has_host: grant.options.may_shrink,
+            space_queue: SpaceQueue::new(grant.options.space_wait_ms),
             ticket: grant.ticket.clone(),
             open_ids: OpenIds::from_grant(&grant.slices),
             ..entry
@@ -237,6 +241,7 @@ impl VolumeState {
             min_in_sync: 0,
             unassigned: Vec::new(),
             calls: IdMap::default(),
+            space_queue: SpaceQueue::default(),
             copies: BTreeMap::new(),
             timers: BTreeMap::new(),
             counters: VolumeCounters::default(),

@@ -37,6 +37,7 @@ fn status(state: StoreState, moves: u64) -> VolumeStatus {
         outstanding: 0,
         slow: false,
         removal_requested: false,
+        full: false,
     };
     let first = (ReplicaId(1), store(StoreState::InSync));
     let second = (ReplicaId(2), store(state));
@@ -52,6 +53,7 @@ fn status(state: StoreState, moves: u64) -> VolumeStatus {
         generations: VolumeGenerations::default(),
         stores: [first, second].into(),
         counters: VolumeCounters::default(),
+        waiting_writes: 0,
     }
 }
 

@@ -336,6 +336,7 @@ fn status(isr: &[u32]) -> VolumeStatus {
             outstanding: 0,
             slow: false,
             removal_requested: false,
+            full: false,
         };
         (ReplicaId(id), status)
     };
@@ -351,6 +352,7 @@ fn status(isr: &[u32]) -> VolumeStatus {
         leaving_stores: 0,
         stores: (1..=3).map(store).collect(),
         counters: volume::VolumeCounters::default(),
+        waiting_writes: 0,
     }
 }
 

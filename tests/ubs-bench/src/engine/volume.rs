@@ -139,6 +139,7 @@ impl VolumeEngine {
             }
             // The benchmark keeps no state beyond its run.
             VolumeEvent::SaveTakeoverState { .. }
+            | VolumeEvent::WaitsForSpace { .. }
             | VolumeEvent::Progress { .. }
             | VolumeEvent::Transition { .. } => {}
         }

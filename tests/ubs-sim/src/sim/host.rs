@@ -181,6 +181,8 @@ pub(crate) fn critical_moment_of(what: TraceEvent) -> Option<CriticalMoment> {
         | TraceEvent::Verify { .. }
         | TraceEvent::Slow { .. }
         | TraceEvent::NoLongerSlow { .. }
+        | TraceEvent::Full { .. }
+        | TraceEvent::NoLongerFull { .. }
         | TraceEvent::Differed { .. }
         | TraceEvent::AwaitsStore { .. }
         | TraceEvent::Repaired { .. }
@@ -262,6 +264,7 @@ pub(crate) fn volume_of(event: &VolumeEvent) -> VolumeId {
         | VolumeEvent::AskMetad(MembershipRequest { volume, .. })
         | VolumeEvent::SaveTakeoverState { volume, .. }
         | VolumeEvent::Progress { volume, .. }
+        | VolumeEvent::WaitsForSpace { volume, .. }
         | VolumeEvent::Resilvered { volume, .. }
         | VolumeEvent::Snapshot(SnapshotReport { volume, .. })
         | VolumeEvent::Transition { volume, .. } => *volume,
@@ -547,6 +550,7 @@ impl Sim {
             VolumeEvent::Attached { .. }
             | VolumeEvent::Snapshot(_)
             | VolumeEvent::Progress { .. }
+            | VolumeEvent::WaitsForSpace { .. }
             | VolumeEvent::Resilvered { .. } => {}
             VolumeEvent::Transition {
                 what: TraceEvent::Sent(_) | TraceEvent::Answered(_),

@@ -392,6 +392,7 @@ impl Sim {
             | VolumeEvent::SaveTakeoverState { .. }
             | VolumeEvent::Snapshot(_)
             | VolumeEvent::Progress { .. }
+            | VolumeEvent::WaitsForSpace { .. }
             | VolumeEvent::Resilvered { .. }
             | VolumeEvent::Transition { .. } => {}
         }

@@ -184,6 +184,7 @@ impl Sim {
             | VolumeEvent::SaveTakeoverState { .. }
             | VolumeEvent::Snapshot(_)
             | VolumeEvent::Progress { .. }
+            | VolumeEvent::WaitsForSpace { .. }
             | VolumeEvent::Resilvered { .. } => {}
         }
     }
@@ -218,6 +219,8 @@ impl Sim {
             | TraceEvent::Verify { .. }
             | TraceEvent::Slow { .. }
             | TraceEvent::NoLongerSlow { .. }
+            | TraceEvent::Full { .. }
+            | TraceEvent::NoLongerFull { .. }
             | TraceEvent::Differed { .. }
             | TraceEvent::AwaitsStore { .. }
             | TraceEvent::Repaired { .. }

@@ -334,6 +334,7 @@ impl Sim {
             VolumeEvent::AskMetad(_)
             | VolumeEvent::SaveTakeoverState { .. }
             | VolumeEvent::Progress { .. }
+            | VolumeEvent::WaitsForSpace { .. }
             | VolumeEvent::Resilvered { .. }
             | VolumeEvent::Transition { .. } => {}
             VolumeEvent::Snapshot(report) if self.metad.up => {

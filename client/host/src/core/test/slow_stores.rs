@@ -12,6 +12,7 @@ fn a_slow_store_is_reported_until_it_is_fast_or_the_volume_is_detached() {
         out_of_sync: Vec::new(),
         slow,
         to_reconcile: 0,
+        full: [].into(),
     };
     for end in [status([].into()), VolumeEvent::Detached] {
         let mut fixture = Fixture::serving();

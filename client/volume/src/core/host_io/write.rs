@@ -11,24 +11,37 @@ use crate::core::{
     Command, Fault, HostFault, HostOpKind, Members, PieceId, Position, Purpose, Replicator, Step,
 };
 use shardmap::canary::{Mechanism, enabled};
-use shardmap::units::{BlockRange, Generation};
+use shardmap::units::Generation;
 
 impl Request {
-    /// Sets the error for the host if a piece has failed. Returns the range, the replicas and the failing stores of
-    /// each failed piece.
-    pub(super) fn failed(&mut self) -> Vec<(BlockRange, Members, Members)> {
+    /// Sets the error for the host if a piece has failed. Returns the failed pieces.
+    pub(super) fn failed(&mut self) -> Vec<Piece> {
         let failed = self.pieces.iter().filter(|p| p.has_failed);
-        let failed = failed.map(|piece| {
-            let full = piece.full.covers(piece.failed);
-            let fault = if full {
-                HostFault::NoSpace
-            } else {
-                HostFault::Medium
-            };
-            self.fault.get_or_insert(fault);
-            (piece.range, piece.replicas, piece.failed)
-        });
-        failed.collect()
+        let failed: Vec<Piece> = failed.cloned().collect();
+        if failed.iter().any(|piece| !piece.full.is_empty()) {
+            self.fault.get_or_insert(HostFault::NoSpace);
+        } else if !failed.is_empty() {
+            self.fault.get_or_insert(HostFault::Medium);
+        }
+        failed
+    }
+
+    /// Fails the pieces that wait for something else once one has failed for lack of space. They would keep the lock of
+    /// that piece, and so block the resilver that they may be waiting for.
+    pub(super) fn fail_with_refused_piece(&mut self) {
+        if self
+            .pieces
+            .iter()
+            .any(|p| p.has_failed && !p.full.is_empty())
+        {
+            for piece in self
+                .pieces
+                .iter_mut()
+                .filter(|p| !p.finished && p.sent.is_empty())
+            {
+                (piece.finished, piece.has_failed) = (true, true);
+            }
+        }
     }
 
     fn is_durable(&self) -> bool {
@@ -53,10 +66,14 @@ impl Piece {
         // Until the whole request ends, a new resilver target also receives its finished and failed pieces. Another
         // piece may be waiting for a removal that is possible only after the target has joined.
         (self.finished, self.has_failed) = (false, false);
+        if !self.full.is_empty() {
+            return;
+        }
         let asked = self.sent.or(self.done).or(self.failed);
         let missing = replicas.usable(self.replicas.and(write_set)).minus(asked);
-        for at in missing.iter() {
+        for at in replicas.next_to_write(missing, self.sent).iter() {
             self.sent.insert(at);
+            self.writes = self.writes.saturating_add(1);
             let what = self.write_command(what, generation);
             replicas.send(at, Purpose::HostWrite(self.id), what, step);
         }
@@ -86,12 +103,18 @@ impl Piece {
         }
     }
 
+    /// Fails a piece that a member has refused for lack of space, unless all such members are `leaving` (rule Y2). This
+    /// does not wait for the in-sync minimum, because a resilver target that lacks the write would wait for its lock.
+    pub(super) fn evaluate_refusal(&mut self, leaving: Members) {
+        let is_decided = self.sent.is_empty() && !leaving.covers(self.full);
+        (self.finished, self.has_failed) = (is_decided, is_decided);
+    }
+
     /// Finishes the piece if all required stores have answered. A member that failed a write which others completed is
     /// scheduled for removal. If every member failed, or one that can never be replaced, the host gets an error and the
     /// range must be reconciled.
     pub(super) fn evaluate_write(
         &mut self,
-        what: HostOpKind,
         layout: &Layout,
         membership: &Membership,
         target: Members,
@@ -105,10 +128,7 @@ impl Piece {
             self.finished = true;
         } else if !need.is_empty() && self.done.or(self.failed).covers(need) {
             let failed = self.failed.and(need);
-            // A member that refuses a lost block would refuse it in its resilver too, so it is not removed (rule U11).
-            let is_refused =
-                matches!(what, HostOpKind::MarkLost(_)) && !self.full.and(failed).is_empty();
-            if !some_have_it || is_refused || failed.iter().any(|at| layout.is_only_replica(at)) {
+            if !some_have_it || failed.iter().any(|at| layout.is_only_replica(at)) {
                 let decided = self.sent.is_empty();
                 (self.finished, self.has_failed) = (decided, decided);
                 return;
@@ -121,23 +141,21 @@ impl Piece {
 }
 
 impl Replicator {
-    /// Handles a failed piece of a write, which leaves the contents of its range unknown.
-    pub(super) fn on_failed(
-        &mut self,
-        (range, replicas, failed): (BlockRange, Members, Members),
-        generation: Generation,
-        step: &mut Step,
-    ) {
-        let members = self.membership.ack_set();
-        for at in replicas.iter() {
-            if members.has(at) {
-                self.replicas[at].cancel_eviction(); // it is not behind any other member
-            } else {
-                self.replicas[at].missed.todo.blocks.insert(range);
+    /// Handles a failed piece of a write. It leaves the contents of its range unknown, unless it was only refused.
+    pub(super) fn on_failed(&mut self, piece: &Piece, generation: Generation, step: &mut Step) {
+        if piece.writes > 0 {
+            let members = self.membership.ack_set();
+            for at in piece.replicas.iter() {
+                if members.has(at) {
+                    self.replicas[at].cancel_diverged(); // it is not behind any other member
+                } else {
+                    self.replicas[at].missed.todo.blocks.insert(piece.range);
+                }
             }
+            self.reconcile_again(piece.range, step);
+            self.invalidate_resilver(generation, step);
         }
-        self.reconcile_again(range, failed, step);
-        self.invalidate_resilver(generation, step);
+        self.reconcile.on_write_failed(piece.range, piece.failed);
     }
 
     /// Returns the piece that a store's answer belongs to. Returns `None` if the write has already ended, which happens
@@ -192,13 +210,19 @@ impl Replicator {
         if !self.membership.ack_set().has(at) {
             return self.fail_store(at, step);
         }
-        if let Some(piece) = self.written_piece(id) {
-            piece.sent.remove(at);
-            piece.failed.insert(at);
-            if fault == Fault::NoSpace {
-                piece.full.insert(at);
+        let Some(piece) = self.written_piece(id) else {
+            return;
+        };
+        piece.sent.remove(at);
+        piece.failed.insert(at);
+        if fault == Fault::NoSpace {
+            piece.full.insert(at);
+            piece.writes -= 1;
+            // A member that refuses a lost block would refuse it in its resilver too, so it is not removed (rule U11).
+            if !matches!(self.host.requests[&id.op].what, HostOpKind::MarkLost(_)) {
+                self.on_write_refused(at, step);
             }
-            self.advance_request(id.op, step);
         }
+        self.advance_request(id.op, step);
     }
 }

@@ -16,6 +16,7 @@
 //!
 //! The numbered rules are in `docs/internals/replication-snapshots.md`.
 
+use super::discards::WindowData;
 use super::transfer::Transfer;
 use crate::core::empty_ranges::EmptyRanges;
 use crate::core::missed_blocks::Todo;
@@ -70,6 +71,7 @@ pub(in crate::core) struct CatchUp {
     empty: EmptyRanges,
     /// The blocks that the stores have reported for the current window.
     present: BlockSet,
+    data: WindowData,
     /// The regions of the window in which the target already has blocks.
     held: Vec<BlockRange>,
     /// The blocks of the current snapshot that remain to be copied.
@@ -200,6 +202,7 @@ impl Replicator {
             next: RegionIndex(0),
             empty: EmptyRanges::default(),
             present: BlockSet::new(),
+            data: WindowData::default(),
             held: Vec::new(),
             todo: Todo::default(),
             outdated: false,
@@ -374,6 +377,9 @@ impl Replicator {
             .record(at, window.next().0.into(), found.next);
         if at == catch_up.target {
             catch_up.held = window.parts_with(blocks).collect();
+            catch_up.data.on_target = found.data();
+        } else {
+            catch_up.data.on_source = found.data();
         }
         if !catch_up.awaiting.is_empty() {
             return;
@@ -388,11 +394,12 @@ impl Replicator {
         if changes || target.predates_restore(self.membership.seq()) {
             held.clear();
         }
-        let planned = if target.is_untracked(self.membership.seq()) {
+        let mut planned = if target.is_untracked(self.membership.seq()) {
             Todo::of_blank(present, &held)
         } else {
             target.missed.todo.restricted_to(present, &held)
         };
+        planned.find_discards(window.range, &std::mem::take(&mut catch_up.data));
         if enabled(Mechanism::CatchUp) {
             catch_up.todo.merge(&planned);
         }

@@ -38,6 +38,7 @@ impl Todo {
         Self {
             blocks: present,
             to_compare,
+            discarded: BlockSet::new(),
         }
     }
 
@@ -53,7 +54,11 @@ impl Todo {
             to_compare.merge(&present.take(*part));
         }
         blocks.merge(&present);
-        Self { blocks, to_compare }
+        Self {
+            blocks,
+            to_compare,
+            discarded: BlockSet::new(),
+        }
     }
 
     pub(super) fn skip_comparison(&mut self) {

@@ -9,7 +9,7 @@
 use super::{Copy, CopyStage};
 use crate::core::range_lock::Holder;
 use crate::core::replicas::Eviction;
-use crate::core::{CopyFor, CopyId, Members, Phase, Position, Replicator, Step, TraceEvent};
+use crate::core::{CopyFor, CopyId, Fault, Members, Phase, Position, Replicator, Step, TraceEvent};
 use crate::limits::REPAIRS_MAX;
 use shardmap::units::BlockRange;
 
@@ -74,10 +74,19 @@ impl Replicator {
         self.end_copies(concerned, step);
     }
 
-    /// Handles a member that failed the repair write. It is removed as soon as that is safe.
-    pub(in crate::core) fn repair_refused(&mut self, id: CopyId, at: Position, step: &mut Step) {
+    /// Handles a member that failed the repair write. It is removed as soon as that is safe, unless it only lacks space.
+    /// Its server then heals the block in place.
+    pub(in crate::core) fn repair_refused(
+        &mut self,
+        id: CopyId,
+        at: Position,
+        fault: Fault,
+        step: &mut Step,
+    ) {
         self.end_copy(id, step);
-        self.replicas[at].evict(Eviction::Refused);
+        if fault != Fault::NoSpace {
+            self.replicas[at].evict(Eviction::Refused);
+        }
     }
 
     pub(super) fn repaired(&self, at: Position, range: BlockRange, step: &mut Step) {

@@ -37,6 +37,9 @@ impl Replicator {
         if copy.is_to_target() && copy.targets.has(at) {
             return self.on_target_read(id, !matches!(fault, Fault::Medium | Fault::Lost), step);
         }
+        if copy.content == Content::Zeroes {
+            return self.copy_as_data(id, step);
+        }
         if copy.purpose == CopyFor::Reconcile {
             self.reconcile
                 .on_copy_abandoned(copy.range, Some((at, fault)));

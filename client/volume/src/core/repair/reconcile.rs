@@ -16,7 +16,7 @@ use crate::limits::{
     VOTES_QUEUED_MAX,
 };
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BlockRange, Lba, Moment, RegionIndex};
+use shardmap::units::{BlockRange, Lba, Moment};
 use slice::recovery::INSPECT_BLOCKS_MAX;
 use std::collections::BTreeMap;
 use vote::{Stage, Vote};
@@ -48,9 +48,9 @@ pub(in crate::core) struct Reconcile {
     /// The offline stores that the deferred blocks wait for, and those that have been reported.
     awaited: Members,
     reported: Members,
-    /// The members that failed a write in each region. They are preferred as the source, because they might fail a
-    /// write again.
-    failed: BTreeMap<RegionIndex, Members>,
+    /// The undecided blocks of the writes that each member has failed. It is preferred as their source, because it might fail a
+    /// write again, and because its copy undoes a write that it had no space for.
+    failed: BTreeMap<Position, BlockSet>,
     /// The end of the reconciliation has not been reported yet.
     is_running: bool,
     flushing: bool,
@@ -141,8 +141,28 @@ impl Reconcile {
             self.postponed.remove(range);
             self.deferred.remove(range);
             self.unreadable.remove(range);
+            self.forget_failed(range);
             step.wake_waiting |= was_deferred || self.todo.is_empty();
         }
+    }
+
+    /// Records the members that have failed a write to blocks that wait for a vote. Those of an earlier write keep their
+    /// precedence, because the others may hold that write.
+    pub(in crate::core) fn on_write_failed(&mut self, range: BlockRange, failed: Members) {
+        let mut blocks = self.undecided_in(range);
+        self.failed.values().for_each(|set| blocks.subtract(set));
+        for at in failed.iter() {
+            self.failed.entry(at).or_default().merge(&blocks);
+        }
+    }
+
+    fn forget_failed(&mut self, range: BlockRange) {
+        self.failed.values_mut().for_each(|set| set.remove(range));
+    }
+
+    fn failed_on(&self, block: BlockRange) -> Members {
+        let failed = self.failed.iter().filter(|(_, set)| set.intersects(block));
+        failed.map(|(at, _)| *at).collect()
     }
 
     /// Gives the deferred blocks another vote.
@@ -226,14 +246,7 @@ impl Replicator {
     }
 
     /// Schedules a range for reconciliation, because a failed write has left its contents unknown.
-    pub(in crate::core) fn reconcile_again(
-        &mut self,
-        range: BlockRange,
-        failed: Members,
-        step: &mut Step,
-    ) {
-        let regions = range.regions().map(|region| (region, failed));
-        self.reconcile.failed.extend(regions);
+    pub(in crate::core) fn reconcile_again(&mut self, range: BlockRange, step: &mut Step) {
         let mut blocks = BlockSet::new();
         blocks.insert(range);
         self.reconcile_blocks(&blocks, step);
@@ -413,6 +426,7 @@ impl Replicator {
 
     /// Records the blocks that are not yet reconciled as missed by a store that is no longer a member.
     pub(in crate::core) fn note_unreconciled(&mut self, at: Position) {
+        self.reconcile.failed.remove(&at);
         if !self.reconcile.is_empty() {
             let missed = &mut self.replicas[at].missed;
             missed.insert_changed(at, self.reconcile.undecided(), &self.layout);

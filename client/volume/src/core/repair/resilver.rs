@@ -9,6 +9,7 @@
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use super::Copy;
+use super::discards::WindowData;
 use super::transfer::Transfer;
 use crate::core::empty_ranges::EmptyRanges;
 use crate::core::missed_blocks::Todo;
@@ -54,6 +55,7 @@ pub(in crate::core) struct Resilver {
     empty: EmptyRanges,
     /// The blocks that the stores have reported for the current window.
     present: BlockSet,
+    data: WindowData,
     /// The regions of the window in which the target already has blocks.
     held: Vec<BlockRange>,
     /// A snapshot that was copied to the target while it was pending. Later changes to it reach the target only as host
@@ -206,6 +208,7 @@ impl Replicator {
             presence_next: RegionIndex(0),
             empty: EmptyRanges::default(),
             present: BlockSet::new(),
+            data: WindowData::default(),
             held: Vec::new(),
             snapshot,
             outdated: false,
@@ -357,6 +360,9 @@ impl Replicator {
         rs.empty.record(at, window.next().0.into(), found.next);
         if at == rs.target {
             rs.held = window.parts_with(blocks).collect();
+            rs.data.on_target = found.data();
+        } else {
+            rs.data.on_source = found.data();
         }
         if !rs.awaiting.is_empty() {
             return;
@@ -365,7 +371,7 @@ impl Replicator {
         let (target, now) = (&mut self.replicas[rs.target], self.membership.seq());
         let held = std::mem::take(&mut rs.held);
         let present = std::mem::take(&mut rs.present);
-        let planned = if !target.is_blank(now) {
+        let mut planned = if !target.is_blank(now) {
             std::mem::take(&mut target.missed.undecided).restricted_to(present, &held)
         } else if target.predates_restore(now) {
             target.missed.unmarked.merge(&window.regions_with(&present));
@@ -373,6 +379,7 @@ impl Replicator {
         } else {
             Todo::of_blank(present, &held)
         };
+        planned.find_discards(window.range, &std::mem::take(&mut rs.data));
         target.missed.todo.merge(&planned);
         rs.presence_next = window.next();
         step.wake_waiting = true;

@@ -8,7 +8,7 @@ use super::unreadable_blocks::UnreadableBlocks;
 use crate::core::missed_blocks::Todo;
 use crate::core::{CopyFor, Members, Position, Replicator, Step, Timer};
 use crate::limits::{LAST_COPY_SHARE_PERCENT, S3_COPIES_BUSY_MAX, S3_COPIES_MAX};
-use shardmap::units::{BlockRange, Generation, Lba, Moment};
+use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Lba, Moment, REGION_BLOCKS};
 
 /// The state of one attempt of a resilver or catch-up. Only one runs at a time.
 #[derive(Debug, Default)]
@@ -111,17 +111,31 @@ impl Replicator {
         self.is_resilvering() && self.todo().is_empty() && self.copies.count(purpose) == 0
     }
 
-    /// Returns the next run that is not being copied, and charges it. It lies in one shard.
+    /// Returns the next run that is not being copied, and charges it. It lies in one shard. Data waits until all
+    /// discards are applied.
     fn take_next_run(&mut self, copies: InFlight) -> Option<BlockRange> {
-        let (unreadable, todo) = (&self.transfer.unreadable, &self.todo().blocks);
-        let run = match unreadable.first_run(self.now, todo, self.transfer.cursor) {
-            None if copies.count == 0 => unreadable.first_run(self.now, todo, Lba(0)),
+        let todo = self.todo();
+        let has_discards = !todo.discarded.is_empty();
+        let first_run = |from| match has_discards {
+            true => todo.discarded.first_run(from, REGION_BLOCKS),
+            false => self
+                .transfer
+                .unreadable
+                .first_run(self.now, &todo.blocks, from),
+        };
+        let run = match first_run(self.transfer.cursor) {
+            None if copies.count == 0 => first_run(Lba(0)),
             run => run,
         }?;
         let shard_blocks = self.layout.map().shape.shard_blocks;
         let run = run.split_at_multiples(shard_blocks).next()?;
         self.transfer.cursor = run.end();
-        self.transfer.throttle.charge(self.now, run.len_bytes());
+        let bytes = if has_discards {
+            BLOCK_BYTES.into()
+        } else {
+            run.len_bytes()
+        };
+        self.transfer.throttle.charge(self.now, bytes);
         Some(run)
     }
 

@@ -1,4 +1,5 @@
-//! Removes a store that still answers, because it lags (rule D11) or has announced its stop (rule D13).
+//! Removes a store that still answers, because it lags (rule D11), has announced its stop (rule D13) or is full
+//! (rule Y4).
 //!
 //! Unlike the removal of a failed store, this one is optional. It is decided again after every change, and is cancelled
 //! if the volume needs the store.
@@ -14,7 +15,7 @@ const NOTICE_MS: u64 = 2_000;
 
 impl Eviction {
     pub(in crate::core) const fn is_optional(self) -> bool {
-        matches!(self, Self::Lagging | Self::Stopping)
+        matches!(self, Self::Lagging | Self::Stopping | Self::Full)
     }
 }
 
@@ -92,6 +93,10 @@ impl Replicator {
             && enabled(Mechanism::RemoveSlow)
     }
 
+    pub(super) fn removes_optionally(&self) -> bool {
+        self.phase == Phase::Serving && self.config.may_shrink
+    }
+
     pub(in crate::core) fn advance_early_removals(&mut self, step: &mut Step) {
         let members = self.membership.ack_set();
         for at in members.iter() {
@@ -99,7 +104,7 @@ impl Replicator {
                 .eviction
                 .take_if(|reason| reason.is_optional());
         }
-        if self.phase != Phase::Serving || !self.config.may_shrink {
+        if !self.removes_optionally() {
             return;
         }
         for at in self.replicas.open(members).iter() {
@@ -107,6 +112,8 @@ impl Replicator {
                 self.replicas[at].evict(Eviction::Stopping);
             } else if self.membership.isr().has(at) && self.is_removable_for_lag(at) {
                 self.replicas[at].evict(Eviction::Lagging);
+            } else if self.is_removable_for_space(at) {
+                self.replicas[at].evict(Eviction::Full);
             }
         }
         for at in self.target().minus(members).iter() {

@@ -277,6 +277,7 @@ impl Replicator {
     pub(in crate::core) fn on_pong(&mut self, at: Position, status: SliceStatus, step: &mut Step) {
         let same = self.replicas[at].incarnation == Some(status.incarnation);
         if same && !status.incomplete {
+            self.on_space_reported(at, status.space, step);
             step.wake_waiting = true;
         } else {
             self.end_session(at, step);

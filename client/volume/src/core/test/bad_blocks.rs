@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, NEW};
 use super::resilvering::copied;
-use super::script::{MS, Script, at, discard, done, failed, is_write, range, write};
+use super::script::{MS, Script, at, done, failed, is_write, range, write};
 use crate::core::{
     Answer, Command, Effect, Event, Fault, HostFault, HostOpKind, Members, Timer, TraceEvent,
 };
@@ -54,7 +54,11 @@ pub(super) fn serve_with(
 fn degraded(stores: u16, blocks: u32) -> Script {
     let mut script = Script::sized(stores, 2).attach();
     script.lose(1, (0, 1), &[0, 2][..usize::from(stores) - 1]);
-    script.run(1, discard(0, blocks));
+    for first in (0..blocks).step_by(32) {
+        let (range, fua) = (range(first.into(), 32.min(blocks - first)), false);
+        script.run(1, HostOpKind::Write { range, fua });
+    }
+    script.sent.clear();
     script.now += 60_000 * MS;
     script
 }

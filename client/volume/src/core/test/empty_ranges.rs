@@ -1,6 +1,5 @@
 //! Tests that the number of requests of a resilver depends on the volume's data, not on its size.
 
-use super::resilvering::copied;
 use super::script::{Script, ask, config, grant, members, range};
 use crate::core::{Command, Event, Grant};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
@@ -11,7 +10,7 @@ const SHARDS: u64 = 3 << 20;
 
 /// Resilvers the blank store 2 of a ring of three stores with two replicas, in which shard n is on the stores n and
 /// n + 1. The sources have a block in each of `shards`, and the target has a stale block in each of `stale`.
-/// Returns the shards that were copied and the number of presence requests.
+/// Returns the shards that were copied or zeroed, and the number of presence requests.
 fn resilver(snapshots: u32, shards: &[u64], stale: &[u64]) -> (Vec<u64>, usize) {
     let complete = (1..=snapshots).map(|number| (number, SnapshotState::Complete));
     let generations = VolumeGenerations::of(snapshots + 1, complete);
@@ -41,8 +40,11 @@ fn resilver(snapshots: u32, shards: &[u64], stale: &[u64]) -> (Vec<u64>, usize) 
     let opened = script.open(2);
     assert_eq!(script.serve(opened), [ask(0, 5, &[0, 1, 2])]);
 
-    let copies = copied(&script, 2).into_iter();
-    let mut copies: Vec<u64> = copies.map(|(block, _)| block / 1024).collect();
+    let copies = script.sent.iter().filter_map(|(_, what)| match what {
+        Command::Write { range, .. } | Command::Zero { range, .. } => Some(range.start().0 / 1024),
+        _ => None,
+    });
+    let mut copies: Vec<u64> = copies.collect();
     copies.sort_unstable();
     let is_presence = |(_, what): &&(usize, Command)| matches!(what, Command::ReadPresence { .. });
     (copies, script.sent.iter().filter(is_presence).count())

@@ -11,6 +11,7 @@ mod commits;
 mod degraded;
 mod digest_votes;
 mod empty_ranges;
+mod full_stores;
 mod group_snapshots;
 mod growth;
 mod io_rules;

@@ -74,7 +74,11 @@ fn a_target_that_loses_its_cache_is_compared_again() {
 fn an_extent_of_zeroes_within_a_copy_is_not_written() {
     let mut script = Script::attached(2);
     script.lose(1, (0, 1), &[0]);
-    script.run(1, discard(12, 32));
+    let written = HostOpKind::Write {
+        range: range(12, 32),
+        fua: false,
+    };
+    script.run(1, written);
     script.now += 60_000 * MS;
     let opened = script.open(1);
     let read = script.serve_except(opened, |_, what| is_read(what));

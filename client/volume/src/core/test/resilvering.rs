@@ -58,6 +58,7 @@ fn zeroes_on_the_source_are_not_copied_as_data() {
     let mut script = Script::attached(2);
     script.lose(1, (0, 1), &[0]);
     script.run(1, discard(64, 64));
+    script.stores[0].present = vec![range(64, 64)]; // release 0.3 does not report which blocks are zeroed
     script.now += 60_000 * MS;
     let opened = script.open(1);
     // The reads of the copies return zeroes.

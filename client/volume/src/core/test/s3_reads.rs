@@ -173,23 +173,38 @@ fn an_s3_slice_leaves_only_when_all_full_replicas_are_in_sync() {
     assert_eq!(script.serve(pings), [ask(0, 0, &[0])]);
 }
 
-/// Returns a volume whose S3 slice was removed after it ran out of space.
+/// Returns a volume with two full replicas whose S3 slice was removed after it ran out of space.
 fn out_of_space() -> Script {
-    let mut script = attached();
+    let config = crate::core::Config {
+        full_grace_ms: 5_000,
+        ..config(1)
+    };
+    let mut script = Script::with_s3(config, 2, &[1]).attach();
     let sent = script.host(1, write(5, false));
-    script.answer(command_to(&sent, 0, is_write), Answer::Done);
-    let pings = script.fault(command_to(&sent, 1, is_write), Fault::NoSpace);
-    assert_eq!(script.serve(pings), [ask(0, 0, &[0])]);
-    let removed = script.committed(0, 1, &[0]);
+    let refused = command_to(&sent, 2, is_write);
+    script.serve_except(sent, |to, _| to == 2);
+    let pings = script.fault(refused, Fault::NoSpace);
+    assert_eq!(script.serve(pings), [ask(0, 0, &[0, 1])]);
+    let removed = script.committed(0, 1, &[0, 1]);
     assert_eq!(script.serve(removed), [done(1)]);
     script
 }
 
 /// Lets the client reopen the S3 slice, and returns the effects that follow.
 fn reopen(script: &mut Script) -> Vec<Effect> {
-    script.now = script.armed[&Timer::Reopen(at(1))].0;
-    let sent = script.timer(Timer::Reopen(at(1)));
+    script.now = script.armed[&Timer::Reopen(at(2))].0;
+    let sent = script.timer(Timer::Reopen(at(2)));
     script.serve(sent)
+}
+
+#[test]
+fn an_s3_slice_without_space_stays_beside_a_single_full_replica() {
+    let mut script = attached();
+    let sent = script.host(1, write(5, false));
+    script.answer(command_to(&sent, 0, is_write), Answer::Done);
+    let refused = script.fault(command_to(&sent, 1, is_write), Fault::NoSpace);
+    assert_eq!(script.serve(refused), [failed(1, HostFault::NoSpace)]);
+    assert_eq!(script.machine.store_state(at(1)), StoreState::InSync);
 }
 
 #[test]
@@ -197,14 +212,14 @@ fn an_s3_slice_without_space_is_resilvered_only_after_its_next_offload() {
     let mut script = out_of_space();
     for _ in 0..20 {
         assert_eq!(reopen(&mut script), []);
-        assert_eq!(script.machine.store_state(at(1)), StoreState::Out);
+        assert_eq!(script.machine.store_state(at(2)), StoreState::Out);
     }
     let snapshots = [(1, SnapshotState::Complete), (2, SnapshotState::Pending)];
     let begun = script.step(Event::Generations(VolumeGenerations::of(3, snapshots)));
     script.serve(begun);
-    script.stores[1].generations = complete_snapshots(&[1, 2]);
-    script.stores[1].offloaded = Generation(2);
-    assert_eq!(reopen(&mut script), [ask(1, 1, &[0, 1])]);
+    script.stores[2].generations = complete_snapshots(&[1, 2]);
+    script.stores[2].offloaded = Generation(2);
+    assert_eq!(reopen(&mut script), [ask(1, 1, &[0, 1, 2])]);
 }
 
 #[test]

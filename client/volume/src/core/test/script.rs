@@ -30,6 +30,9 @@ pub(super) struct ScriptedStore {
     pub(super) marks: Vec<u32>,
     /// The blocks that presence queries report.
     pub(super) present: Vec<BlockRange>,
+    /// Those of them that it reports as zeroed.
+    pub(super) zeroed: Vec<BlockRange>,
+    pub(super) space: slice::StoreSpace,
     pub(super) generations: VolumeGenerations,
     /// The numbers of the 64 KiB chunks whose digests differ from those of the other stores.
     pub(super) differs: Vec<u64>,
@@ -74,6 +77,7 @@ pub(super) fn presence(present: &[BlockRange], from: RegionIndex, regions: u32) 
     PresentBlocks {
         blocks: all.take(window),
         next: later.and_then(|run| run.regions().next()),
+        zeroed: BlockSet::new(),
     }
 }
 
@@ -246,6 +250,8 @@ impl Script {
             size_blocks: 0,
             marks: Vec::new(),
             present: Vec::new(),
+            zeroed: Vec::new(),
+            space: slice::StoreSpace::Ample,
             generations: VolumeGenerations::default(),
             differs: Vec::new(),
             offloaded: Generation(0),
@@ -458,6 +464,7 @@ impl ScriptedStore {
             size_blocks: self.size_blocks,
             offloaded: self.offloaded,
             tracks_blocks: self.tracks_blocks,
+            space: self.space,
             ..SliceStatus::default()
         }
     }
@@ -484,9 +491,10 @@ impl ScriptedStore {
             Command::Tick => Answer::Tick(WriteTick(1)),
             Command::ClearMarks { .. } => Answer::MarksLeft(0),
             Command::ReadMarks { .. } => Answer::Marks(self.mark_set(), None),
-            Command::ReadPresence { from, regions, .. } => {
-                Answer::Presence(presence(&self.present, *from, *regions))
-            }
+            Command::ReadPresence { from, regions, .. } => Answer::Presence(PresentBlocks {
+                zeroed: presence(&self.zeroed, *from, *regions).blocks,
+                ..presence(&self.present, *from, *regions)
+            }),
             Command::Hash(range, _) => {
                 let chunks = range.split_at_multiples(EXTENT_BLOCKS);
                 Answer::Hashes(chunks.map(|chunk| self.digest(chunk)).collect())
@@ -504,7 +512,11 @@ impl ScriptedStore {
                 self.mark_set()
                     .iter()
                     .for_each(|region| blocks.insert_region(region, u64::MAX));
-                Answer::Presence(PresentBlocks { blocks, next: None })
+                Answer::Presence(PresentBlocks {
+                    blocks,
+                    next: None,
+                    zeroed: BlockSet::new(),
+                })
             }
             _ => Answer::Done,
         }

@@ -544,19 +544,30 @@ impl FakeStore {
         }
         let first = u64::from(from.0) * u64::from(REGION_BLOCKS);
         let end = first + u64::from(regions) * u64::from(REGION_BLOCKS);
-        let mut set = BlockSet::new();
+        let (mut set, mut zeroed) = (BlockSet::new(), BlockSet::new());
         let known = self.durable.range((first, 0)..(end, 0)).map(|(b, _)| *b);
         let volatile = self.volatile.range((first, 0)..(end, 0)).map(|(b, _)| *b);
         for (block, generation) in known.chain(volatile) {
             if generation > after.0 && generation <= upto.0 {
                 set.insert(one_block(block));
+                if self
+                    .visible(block, upto)
+                    .and_then(|cell| self.content(cell))
+                    == Some(0)
+                {
+                    zeroed.insert(one_block(block));
+                }
             }
         }
         let later = self.durable.range((end, 0)..).map(|(b, _)| *b);
         let later = later.chain(self.volatile.range((end, 0)..).map(|(b, _)| *b));
         let later = later.filter(|(_, generation)| *generation > after.0 && *generation <= upto.0);
         let next = later.map(|(block, _)| RegionIndex(region_of(block))).min();
-        Ok(Answer::Presence(PresentBlocks { blocks: set, next }))
+        Ok(Answer::Presence(PresentBlocks {
+            blocks: set,
+            next,
+            zeroed,
+        }))
     }
 
     /// Returns at most two regions at a time, so that paging is exercised.

@@ -355,13 +355,18 @@ fn changes_are_queried_from_one_store_per_shard_and_merged() {
         let mut blocks = BlockSet::new();
         blocks.insert(range(u64::from(shard) * 1024 + 7, 2));
         found.merge(&blocks);
-        let answer = PresentBlocks { blocks, next: None };
+        let answer = PresentBlocks {
+            blocks,
+            next: None,
+            zeroed: BlockSet::new(),
+        };
         last = script.done(effect, Ok(Answer::Presence(answer)));
     }
     let op = OpId(1);
     let found = PresentBlocks {
         blocks: found,
         next: None,
+        zeroed: BlockSet::new(),
     };
     let expected = [Effect::Found { op, found }, ends(1, Ok(())).remove(0)];
     assert_eq!(last, expected);

@@ -47,11 +47,18 @@ pub(super) struct Medium {
     pub(super) marks_added: RegionSet,
     pub(super) writes: u64,
     pub(super) is_stuck: bool,
+    /// The store refuses writes to blocks that it does not hold.
+    pub(super) is_full: bool,
     /// The ticket that must be shown before the slice is opened. Empty if none is needed.
     pub(super) ticket: Vec<u8>,
 }
 
 impl Medium {
+    fn refuses(&self, command: &CommandKind) -> bool {
+        self.is_full
+            && matches!(command, CommandKind::Write { slba, .. } if !self.blocks.contains_key(slba))
+    }
+
     /// Returns one region at a time, so that paging is exercised.
     fn page_of_marks(&mut self, from: RegionIndex) -> Response<Presence> {
         self.marks_asked.push(from.0);
@@ -125,6 +132,10 @@ impl Slice {
                 head: Generation(1),
                 incarnation: Incarnation(77),
                 mark_count: u32::try_from(medium.marks.len_regions()).unwrap(),
+                space: match medium.is_full {
+                    true => slice::StoreSpace::Full,
+                    false => slice::StoreSpace::Ample,
+                },
                 ..SliceStatus::default()
             }),
             Asked::ReadMarks { from } => medium.page_of_marks(from),
@@ -240,6 +251,8 @@ impl Namespaces for Slices {
             (Status::SUCCESS, result, ReplyData::Bytes(bytes))
         } else if slice.session != Some(command.association) {
             (Status::NOT_OPEN, 0, ReplyData::None)
+        } else if slice.medium.borrow().refuses(&command.kind) {
+            (Status::CAPACITY_EXCEEDED, 0, ReplyData::None)
         } else {
             (Status::SUCCESS, 0, slice.data(command.kind))
         };
@@ -499,6 +512,7 @@ impl Cluster {
             slices: locations.into_iter().map(path).collect(),
             options: VolumeOptions {
                 stable_period_ms: 0,
+                space_wait_ms: 40_000,
                 ..VolumeOptions::default()
             },
         }

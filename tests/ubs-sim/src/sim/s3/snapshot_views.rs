@@ -350,6 +350,7 @@ impl Sim {
             | VolumeEvent::Snapshot(_)
             | VolumeEvent::Failed { .. }
             | VolumeEvent::Progress { .. }
+            | VolumeEvent::WaitsForSpace { .. }
             | VolumeEvent::Resilvered { .. } => unreachable!("a view does not send this event"),
         };
         // The task may have been killed, or may have timed out.

@@ -135,6 +135,7 @@ impl Host {
                 VolumeEvent::AskMetad(ask) => ClientEvent::Ask(ask),
                 VolumeEvent::SaveTakeoverState { .. }
                 | VolumeEvent::Progress { .. }
+                | VolumeEvent::WaitsForSpace { .. }
                 | VolumeEvent::Resilvered { .. }
                 | VolumeEvent::Transition { .. } => continue,
             };

@@ -17,6 +17,8 @@ pub(super) struct Voters {
     pub(super) failed: Members,
     /// The members that have no space to record a block as lost.
     pub(super) full: Members,
+    /// The members that last had no space for the block. Their copy can be given to all.
+    pub(super) refused: Members,
     pub(super) unchecked: Members,
     pub(super) s3: Members,
     /// The out-of-sync stores that can answer, and those that are offline.
@@ -178,7 +180,7 @@ impl Ballot {
         // Without a checksum, the member that failed a write is as good a source as any.
         let unverified = self.in_state(BlockState::Unverified).and(among);
         self.best(self.proven().and(among), voters)
-            .or_else(|| self.best(unverified.and(voters.failed), voters))
+            .or_else(|| self.best(unverified.and(voters.failed.or(voters.refused)), voters))
             .or_else(|| self.best(readable.iter().filter(is_agreed).collect(), voters))
             .or_else(|| self.best(unverified, voters))
     }
@@ -187,6 +189,7 @@ impl Ballot {
         let unwritten = self.in_state(BlockState::Unwritten);
         candidates.iter().min_by_key(|at| {
             (
+                !voters.refused.has(*at),
                 unwritten.and(voters.s3).has(*at), // it would need the bucket
                 !voters.failed.has(*at),
                 unwritten.has(*at),

@@ -29,6 +29,10 @@ use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Moment};
 use slice::recovery::{BlockReport, BlockState, Confirmation, INSPECT_BLOCKS_MAX};
 use std::collections::{BTreeMap, VecDeque};
 
+/// How often a member may refuse the copy of a block for lack of space. A refusal names all blocks of its copy, so
+/// another full member can be chosen as the source of a block that it has, and is then refused in turn.
+const REFUSALS_MAX: usize = 3;
+
 #[derive(Clone, Copy, Debug)]
 struct Chunk {
     range: BlockRange,
@@ -169,6 +173,8 @@ pub(super) struct Vote {
     failed_reads: Vec<(Position, BlockRange, Fault)>,
     /// The members that had no space to record a block as lost.
     full: Members,
+    /// The copies for which members had no space in this generation.
+    refused: Vec<(Position, BlockRange)>,
     /// The blocks that were deferred in an earlier generation.
     deferred: BlockSet,
     round: Round,
@@ -186,6 +192,15 @@ impl Vote {
             .filter(|(of, read, _)| *of == at && read.overlaps(block))
             .nth(1)
             .map(|(.., fault)| *fault)
+    }
+
+    /// Iterates over the members that had no space for a copy of any of these blocks, in the order of their answers.
+    fn refusals(&self, range: BlockRange) -> impl Iterator<Item = Position> {
+        let refused = self
+            .refused
+            .iter()
+            .filter(move |(_, it)| it.overlaps(range));
+        refused.map(|(at, _)| *at)
     }
 
     fn is_unreadable(&self, at: Position, block: BlockRange) -> bool {
@@ -284,6 +299,28 @@ impl Reconcile {
                 vote.full.insert(at);
             }
         }
+    }
+
+    /// Repeats the round in which a member had no space for a copy. Returns false if it has refused all these blocks
+    /// so often that its own copy must be unusable as a source.
+    pub(in crate::core) fn on_copy_refused(&mut self, range: BlockRange, at: Position) -> bool {
+        let mut may_repeat = false;
+        for vote in self.votes.values_mut().filter(|v| v.range.overlaps(range)) {
+            if let Some(plan) = &mut vote.round.plan {
+                plan.is_outdated = true;
+                vote.refused.push((at, range));
+                let count = |block| vote.refusals(block).filter(|other| *other == at).count();
+                may_repeat |= range
+                    .split_at_multiples(1)
+                    .any(|block| count(block) <= REFUSALS_MAX);
+            }
+        }
+        may_repeat
+    }
+
+    pub(in crate::core) fn has_refused(&self, range: BlockRange, at: Position) -> bool {
+        let mut votes = self.votes.values();
+        votes.any(|vote| vote.refusals(range).any(|other| other == at))
     }
 
     /// Discards the answers of a store whose session has ended.
@@ -451,6 +488,7 @@ impl Replicator {
         self.on_inspected(round, at, reports_of(range, state, 0).collect(), step);
     }
 
+    /// Returns the voters, without the facts that differ from block to block.
     fn voters(&self, vote: &Vote, members: Members) -> Voters {
         let stores = self.layout.replica_set(vote.range);
         let outside = stores.and(self.replica_slots()).minus(members);
@@ -461,14 +499,11 @@ impl Replicator {
                 && r.generations.head >= vote.generation
         };
         let offline = outside.minus(self.replicas.open(outside)).iter();
-        let failed = vote
-            .range
-            .regions()
-            .find_map(|r| self.reconcile.failed.get(&r));
         Voters {
             members,
-            failed: failed.copied().unwrap_or_default(),
+            failed: Members::EMPTY,
             full: vote.full,
+            refused: Members::EMPTY,
             unchecked: self.replicas.filter(stores, |r| r.status().unchecked),
             s3: self.layout.s3(),
             available: self.replicas.filter(outside, can_answer),
@@ -518,7 +553,7 @@ impl Replicator {
     }
 
     fn plan_vote(&self, vote: &Vote, members: Members) -> Result<Plan, Undecided> {
-        let voters = self.voters(vote, members);
+        let mut voters = self.voters(vote, members);
         // A member that has completed the snapshot takes no write to it. Its server heals it instead.
         let writable = self.incomplete_at(members, vote.generation);
         let may_split = vote.round.by_hash && vote.range.blocks().0 > 1 && members.count() > 1;
@@ -531,6 +566,15 @@ impl Replicator {
         let blocks = vote.range.split_at_multiples(1).enumerate();
         for (index, block) in blocks.filter(|(_, block)| !vote.deferred.intersects(*block)) {
             let ballot = vote.ballot(index, block);
+            voters.failed = self.reconcile.failed_on(block);
+            let full = || {
+                voters
+                    .failed
+                    .iter()
+                    .filter(|at| self.is_full(*at))
+                    .collect()
+            };
+            voters.refused = vote.refusals(block).last().map_or_else(full, Members::one);
             if vote.inherits_bad_block(&voters, index, block) {
                 continue;
             }
@@ -678,6 +722,7 @@ impl Replicator {
         let vote = self.reconcile.vote_mut(id);
         vote.deferred.merge(&deferred);
         vote.failed_reads.clear();
+        vote.refused.clear();
         if vote.stage == Stage::SnapshotOnly {
             self.finish_snapshot_only(id, step);
         } else if let Some(next) = vote.next.take() {
@@ -688,6 +733,9 @@ impl Replicator {
             let mut unreadable = self.reconcile.unreadable.take(vote.range);
             unreadable.intersect(&vote.deferred);
             self.reconcile.unreadable.merge(&unreadable);
+            if vote.deferred.is_empty() {
+                self.reconcile.forget_failed(vote.range);
+            }
             self.note_vote_missed(&vote);
             self.copies.note_window();
         }

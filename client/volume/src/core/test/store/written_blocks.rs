@@ -49,7 +49,11 @@ impl WrittenBlocks {
         }
         let blocks = all.take(blocks_of(from.0));
         let next = all.regions().find(|region| *region > from);
-        Answer::Presence(PresentBlocks { blocks, next })
+        Answer::Presence(PresentBlocks {
+            blocks,
+            next,
+            zeroed: BlockSet::new(),
+        })
     }
 }
 

@@ -223,6 +223,8 @@ impl World {
             }
             TraceEvent::Slow { .. } => self.coverage.slow_stores += 1,
             TraceEvent::NoLongerSlow { .. }
+            | TraceEvent::Full { .. }
+            | TraceEvent::NoLongerFull { .. }
             | TraceEvent::Open { .. }
             | TraceEvent::ConnBreak { .. }
             | TraceEvent::ViewSource { .. }

@@ -238,6 +238,8 @@ impl World {
             | TraceEvent::Verify { .. }
             | TraceEvent::Slow { .. }
             | TraceEvent::NoLongerSlow { .. }
+            | TraceEvent::Full { .. }
+            | TraceEvent::NoLongerFull { .. }
             | TraceEvent::Differed { .. }
             | TraceEvent::AwaitsStore { .. }
             | TraceEvent::Repaired { .. }

@@ -37,6 +37,7 @@ impl Replicator {
             next: None,
             failed_reads: Vec::new(),
             full: Members::EMPTY,
+            refused: Vec::new(),
             deferred: BlockSet::new(),
             round: Round::default(),
         };

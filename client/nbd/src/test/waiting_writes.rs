@@ -1,0 +1,80 @@
+//! Tests of writes that wait for space at the backend.
+
+use super::client::*;
+use super::rig::{Rig, SECOND_NS};
+use crate::{Fault, Piece};
+
+const PIECE: usize = 128 << 10;
+
+/// Reports every pending write as waiting, as the backend does after each retry, and drops its buffer.
+fn let_writes_wait(rig: &mut Rig) {
+    for _ in 0..10 {
+        rig.run();
+        for (id, piece) in &mut rig.memory.pending {
+            *piece = Piece::Flush;
+            rig.server.on_waiting(*id);
+        }
+        rig.sleep(SECOND_NS / 4);
+    }
+}
+
+fn fail_pending(rig: &mut Rig) {
+    while !rig.memory.pending.is_empty() {
+        rig.complete(0, Err(Fault::NoSpace));
+        rig.run();
+    }
+}
+
+#[test]
+fn a_read_passes_more_waiting_writes_than_its_connection_has_buffers_for() {
+    let mut rig = Rig::new();
+    let socket = rig.open("disk", true);
+    rig.send(socket, &write(1, 0, &vec![1; 100 * PIECE]));
+    let_writes_wait(&mut rig);
+    rig.sleep(100 * SECOND_NS);
+    rig.send(socket, &request(READ, 0, 2, 0, 512));
+    rig.run();
+    rig.complete(100, Ok(()));
+    rig.run();
+    assert_eq!(rig.replies(socket, |_| Some((0, 512)))[0].cookie, 2);
+    assert_eq!(rig.memory.cancelled, []);
+    fail_pending(&mut rig);
+    assert_eq!(rig.replies(socket, |_| None)[0].error, 28);
+    rig.finish();
+}
+
+#[test]
+fn waiting_writes_are_cancelled_when_a_client_leaves_a_connection_that_is_not_being_read() {
+    let mut rig = Rig::new();
+    let socket = rig.open("disk", true);
+    rig.send(socket, &write(1, 0, &vec![1; 256 * PIECE]));
+    let_writes_wait(&mut rig);
+    rig.sleep(100 * SECOND_NS);
+    assert!(!rig.is_closed(socket), "the client is not at fault");
+    assert_eq!(
+        (rig.memory.pending.len(), rig.memory.cancelled.len()),
+        (128, 0)
+    );
+
+    rig.io.sockets[socket].client_closed = true;
+    rig.sleep(SECOND_NS / 4);
+    assert_eq!(rig.memory.cancelled.len(), 128);
+    (0..128).for_each(|_| rig.complete(0, Err(Fault::NoSpace)));
+    rig.run();
+    assert!(rig.memory.pending.is_empty(), "the unread rest is dropped");
+    rig.finish();
+}
+
+#[test]
+fn a_request_to_disconnect_cancels_the_waiting_writes() {
+    let mut rig = Rig::new();
+    let socket = rig.open("disk", true);
+    rig.send(socket, &write(1, 0, &[1; 512]));
+    let_writes_wait(&mut rig);
+    rig.send(socket, &request(DISC, 0, 2, 0, 0));
+    rig.run();
+    assert_eq!(rig.memory.cancelled.len(), 1);
+    fail_pending(&mut rig);
+    assert!(rig.is_closed(socket));
+    rig.finish();
+}
