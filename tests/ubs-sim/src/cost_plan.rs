@@ -1,6 +1,7 @@
 //! Defines the *cost seeds*, and the scenario that each of them runs. `sim/cost.rs` runs them.
 
 use crate::plan::DEVICE_BYTES;
+use reactor::sim::Prng;
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS};
 
 /// Most scenarios use this many blocks at the start of the volume.
@@ -48,6 +49,17 @@ pub(crate) enum Scenario {
     Crash(CrashScript),
     RollbackWithLoss,
     FlattenWithLoss,
+    FullStores(FillFault),
+}
+
+/// What goes wrong while the stores fill up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FillFault {
+    None,
+    /// Servers stop and return, one at a time.
+    Outages,
+    /// All machines lose power during the first writes that do not fit.
+    PowerCut,
 }
 
 /// A sequence of faults that leads to a hazard of crash recovery.
@@ -63,7 +75,7 @@ pub(crate) enum CrashScript {
 }
 
 /// The scenarios, by the distance from the first cost seed modulo their number.
-const SCENARIOS: [Scenario; 27] = [
+const SCENARIOS: [Scenario; 30] = [
     Scenario::UniformOverload,
     Scenario::CopiedBytes(Attachment::Continues),
     Scenario::CopiedBytes(Attachment::Crashes),
@@ -99,6 +111,9 @@ const SCENARIOS: [Scenario; 27] = [
     }),
     Scenario::RollbackWithLoss,
     Scenario::FlattenWithLoss,
+    Scenario::FullStores(FillFault::None),
+    Scenario::FullStores(FillFault::Outages),
+    Scenario::FullStores(FillFault::PowerCut),
 ];
 
 impl Scenario {
@@ -118,14 +133,25 @@ impl Scenario {
     pub(crate) const fn size_bytes(self) -> u64 {
         if let Self::HostCrash { size_bytes } = self {
             size_bytes
+        } else if self.fills_stores() {
+            2 * DEVICE_BYTES
         } else {
             DEVICE_BYTES / 2
         }
     }
 
-    /// Returns the size of each disk. The largest volume is overcommitted, because a store trims all its space at start.
-    pub(crate) fn disk_bytes(self) -> u64 {
-        (2 * self.size_bytes()).min(8 << 30)
+    /// Returns whether the volume is spread over more stores than it has replicas, and is too large for most of them.
+    pub(crate) const fn fills_stores(self) -> bool {
+        matches!(self, Self::FullStores(_))
+    }
+
+    /// Draws the size of a disk. The largest volume is overcommitted, because a store trims all its space at start.
+    pub(crate) fn draw_disk_bytes(self, server: usize, prng: &mut Prng) -> u64 {
+        match self.fills_stores() {
+            true if server == 0 => 4 * DEVICE_BYTES,
+            true => prng.within(52, 58) << 20,
+            false => (2 * self.size_bytes()).min(8 << 30),
+        }
     }
 
     /// Returns the first block of each extent that the load uses.

@@ -21,6 +21,7 @@ const CACHE_SALT: u64 = 0x6361_6368_6500_0000;
 const MARKS_SALT: u64 = 0x6d61_726b_7300_0000;
 const LATE_SALT: u64 = 0x6c61_7465_0000_0000;
 const DAMAGE_SALT: u64 = 0x6461_6d61_6765_0000;
+const SPACE_SALT: u64 = 0x7370_6163_6500_0000;
 const POWER_SALT: u64 = 0x726f_6f6d_0000_0000;
 
 /// The size of a store's device in bytes, or the smallest size if they differ.
@@ -245,6 +246,8 @@ impl Plan {
         if Prng::new(seed ^ MARKS_SALT).chance(1, 4) {
             plan.options.write_intent_bytes_max = 2 * REGION_BYTES;
         }
+        plan.options.space_wait_ms =
+            [0, 2_000, 12_000][index(&mut Prng::new(seed ^ SPACE_SALT), 3)];
         plan.late_disk = LateDisk::draw(&mut Prng::new(seed ^ LATE_SALT));
         let mut damage_prng = Prng::new(seed ^ DAMAGE_SALT);
         plan.damage = DamagePlan::draw(&mut damage_prng);
@@ -264,15 +267,23 @@ impl Plan {
             .replicas()
             .unwrap_or_else(|| if prng.chance(2, 3) { 3 } else { 2 });
         let defaults = nvmf::initiator::Config::new(0, String::new(), [0; 16]);
+        let (servers, stride, layout) = match scenario.fills_stores() {
+            true => (4, 4, Layout::Ring),
+            false => (replicas + 1, replicas, self.layout),
+        };
         Self {
-            servers: usize::from(replicas) + 1,
+            servers: servers.into(),
             hosts: 2,
             replicas,
-            stride: replicas.into(),
+            stride: stride.into(),
+            layout,
             size_bytes: scenario.size_bytes(),
             shard_bytes: (scenario.size_bytes() / 16).clamp(self.shard_bytes, 64 << 20),
             hot: scenario.working_set(),
-            options: VolumeOptions::default(),
+            options: VolumeOptions {
+                space_wait_ms: 60_000,
+                ..VolumeOptions::default()
+            },
             host_buffers: Some(ArenaConfig::default().slot_counts),
             queue_depth: defaults.queue_depth,
             kato_ms: defaults.kato_ms,

@@ -232,6 +232,8 @@ pub(crate) struct Sim {
     pub(crate) ops_count: u64,
     /// The number of requests to the main volume that have returned an error.
     pub(crate) failed_requests: u64,
+    /// The first block of each of those requests that has failed for lack of space, by its ID.
+    pub(crate) without_space: BTreeMap<u64, u64>,
     /// The membership version when a store last lost its data.
     pub(crate) wiped_at_seq: Option<MembershipSeq>,
     pub(crate) volume: shardmap::units::VolumeId,
@@ -344,6 +346,7 @@ impl Sim {
             faults_count: 0,
             ops_count: 0,
             failed_requests: 0,
+            without_space: BTreeMap::new(),
             wiped_at_seq: None,
             volume: VOLUME,
             faults_ended: false,

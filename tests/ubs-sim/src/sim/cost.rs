@@ -6,6 +6,7 @@
 mod copied_bytes;
 mod copy_log;
 mod crash_scripts;
+mod full_stores;
 mod load;
 mod lost_blocks;
 mod pauses;
@@ -49,6 +50,7 @@ impl Sim {
             Scenario::Crash(script) => self.run_crash_script(script),
             Scenario::RollbackWithLoss => self.check_rollback_with_loss(),
             Scenario::FlattenWithLoss => self.check_flatten_with_loss(),
+            Scenario::FullStores(fault) => self.check_full_stores(fault),
         }
     }
 

@@ -1,7 +1,6 @@
 //! Chooses the number and sizes of the simulated storage servers' disks, and tracks the state of each. A disk sits in a
 //! drive slot (*bay*), holds one store and has its own injected faults.
 
-use crate::cost_plan::Scenario;
 use crate::plan::{DEVICE_BYTES, Plan, SHARED_DISKS, index};
 use crate::sim::Sim;
 use crate::sim::bay::Bay;
@@ -52,11 +51,12 @@ impl DiskLayout {
         }
         let mut prng = Prng::new(seed ^ DISK_SALT);
         if plan.cost.is_some() || plan.servers > SERVERS_MAX || !prng.chance(1, SEVERAL_IN) {
+            let size = |server| match plan.cost {
+                Some(scenario) => vec![scenario.draw_disk_bytes(server, &mut prng)],
+                None => vec![DEVICE_BYTES],
+            };
             return Self {
-                sizes: vec![
-                    vec![plan.cost.map_or(DEVICE_BYTES, Scenario::disk_bytes)];
-                    plan.servers
-                ],
+                sizes: (0..plan.servers).map(size).collect(),
                 domain: Domain::Server,
                 reactors: 1,
             };

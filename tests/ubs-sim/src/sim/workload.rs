@@ -374,6 +374,9 @@ impl Sim {
         if result == Err(HostFault::Medium) {
             self.rare.note(Rare::MediumFault);
         }
+        if result == Err(HostFault::NoSpace) {
+            self.without_space.insert(id, op.start);
+        }
         if result == Err(HostFault::Range) {
             return self.fail(format!(
                 "host {host}: #{id} {op:?} is refused as out of range"
