@@ -3,28 +3,23 @@
 use std::path::Path;
 use std::{env, fs};
 
+const SCHEMAS: [&str; 6] = ["control", "faults", "host", "reports", "security", "views"];
+
 fn main() {
     println!("cargo:rerun-if-changed=schema");
-    let generated = capnpc::CompilerCommand::new()
-        .src_prefix("schema")
-        .file("schema/control.capnp")
-        .file("schema/faults.capnp")
-        .file("schema/host.capnp")
-        .file("schema/security.capnp")
-        .run();
-    if let Err(e) = generated {
+    let mut compiler = capnpc::CompilerCommand::new();
+    compiler.src_prefix("schema");
+    for schema in SCHEMAS {
+        compiler.file(format!("schema/{schema}.capnp"));
+    }
+    if let Err(e) = compiler.run() {
         eprintln!("ubs-capnp: {e}");
         eprintln!("ubs-capnp: is the Cap'n Proto compiler installed? Run `apt install capnproto`");
         std::process::exit(1);
     }
     let generated = env::var("OUT_DIR").expect("cargo sets it");
-    for file in [
-        "control_capnp.rs",
-        "faults_capnp.rs",
-        "host_capnp.rs",
-        "security_capnp.rs",
-    ] {
-        let file = Path::new(&generated).join(file);
+    for schema in SCHEMAS {
+        let file = Path::new(&generated).join(format!("{schema}_capnp.rs"));
         let text = fs::read_to_string(&file).expect("capnpc has written it");
         let lines: Vec<String> = text.lines().map(widen_setter).collect();
         fs::write(&file, lines.join("\n")).expect("the generated file is writable");

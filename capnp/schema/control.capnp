@@ -6,6 +6,44 @@
 using Faults = import "faults.capnp";
 using Security = import "security.capnp";
 
+# Schemas that import this file find the reports and the views under these names.
+using import "reports.capnp".FlattenReport;
+using import "reports.capnp".FlattenView;
+using import "reports.capnp".HeldSlice;
+using import "reports.capnp".NotRestored;
+using import "reports.capnp".Report;
+using import "reports.capnp".Reporter;
+using import "reports.capnp".ResilverOutcome;
+using import "reports.capnp".ResilverReport;
+using import "reports.capnp".S3SliceReport;
+using import "reports.capnp".ScrubReport;
+using import "reports.capnp".StoreHealth;
+using import "reports.capnp".StoreReport;
+using import "reports.capnp".VolumeHealth;
+using import "reports.capnp".VolumeReport;
+using import "views.capnp".BackupView;
+using import "views.capnp".ClusterView;
+using import "views.capnp".Event;
+using import "views.capnp".HostView;
+using import "views.capnp".Liveness;
+using import "views.capnp".MemberStatus;
+using import "views.capnp".MemberView;
+using import "views.capnp".Move;
+using import "views.capnp".Plan;
+using import "views.capnp".Program;
+using import "views.capnp".ResilverView;
+using import "views.capnp".RunRecord;
+using import "views.capnp".S3ReplicaState;
+using import "views.capnp".S3ReplicaView;
+using import "views.capnp".SchedulesView;
+using import "views.capnp".ServerView;
+using import "views.capnp".SliceView;
+using import "views.capnp".SnapshotView;
+using import "views.capnp".StoreView;
+using import "views.capnp".UpgradeView;
+using import "views.capnp".VolumeDoubt;
+using import "views.capnp".VolumeView;
+
 const protocol :UInt16 = 1;
 
 struct Uuid {
@@ -480,407 +518,6 @@ struct DesiredMaintenance {
   rollbackBefore @5 :UInt32;
   unverified @6 :Bool;       # `generations` come from a metadata backup
   epoch @7 :UInt64; ticket @8 :List(UInt8);  # while the server holds the volume and security is on
-}
-
-# ---- reports: volatile, kept in the leader's memory --------------------------------------------
-
-struct Reporter {
-  union {
-    server @0 :UInt32;
-    host @1 :UInt32;
-  }
-}
-
-enum StoreHealth { online @0; opening @1; faulted @2; }
-enum VolumeHealth { attaching @0; online @1; degraded @2; stalled @3; failed @4; detaching @5; }
-
-struct StoreReport {
-  store @0 :UInt32;
-  health @1 :StoreHealth;
-  usedBytes @2 :UInt64;
-  sizeBytes @3 :UInt64;
-  note @4 :Text;
-  scrub @5 :ScrubReport;
-  metadataPercent @6 :UInt8; # the share of metadata pages in use
-  notRestored @7 :List(NotRestored);
-  held @8 :List(HeldSlice);  # the largest slices by usage
-  path @9 :Text;             # as in storaged.toml
-  serial @10 :Text;          # of the disk; empty if it has none
-  unknownSlices @11 :UInt32; # slices on it that metad has no record of
-  unknownVolumes @12 :List(Uuid);  # the volumes of the first few
-  s3Slices @13 :List(S3SliceReport);
-  buckets @14 :List(Text);   # the names of the bucket files on its server
-  flattens @15 :List(FlattenReport);
-  uncheckedSlices @16 :List(UInt32);  # not reconciled since the store crashed
-  checksumJournal @17 :Bool; # its checksums survive a crash
-}
-
-struct S3SliceReport {
-  volume @0 :Uuid;
-  nsid @1 :UInt32;
-  offloaded @2 :UInt32;      # the newest snapshot that it reads from the bucket; 0: none yet
-  localBytes @3 :UInt64;
-  changed @4 :Bool;          # something was written or zeroed after that snapshot
-  problem @5 :Text;          # "cause; remedy", or empty
-  problemSinceUnixMs @6 :UInt64;
-  damaged @7 :Bool;          # an object of a backup is lost or corrupt
-}
-
-struct HeldSlice {
-  nsid @0 :UInt32;
-  bytes @1 :UInt64;
-}
-
-struct NotRestored {
-  volume @0 :Uuid;
-  sinceUnixMs @1 :UInt64;
-  why @2 :Text;
-}
-
-struct FlattenReport {
-  nsid @0 :UInt32;
-  copiedBytes @1 :UInt64;
-  totalBytes @2 :UInt64;
-  problem @3 :Text;
-}
-
-struct FlattenView {
-  copiedBytes @0 :UInt64;
-  totalBytes @1 :UInt64;
-  replicasDone @2 :UInt32;
-  replicas @3 :UInt32;
-  problem @4 :Text;
-}
-
-struct ScrubReport {
-  passBytes @0 :UInt64;
-  passedUnixMs @1 :UInt64;
-  badBlocks @2 :UInt64;
-  initial @3 :Bool; # the upgraded store may still have blocks without a checksum
-}
-
-struct VolumeReport {
-  volume @0 :Uuid;
-  health @1 :VolumeHealth;
-  device @2 :Text;
-  note @3 :Text;
-  fullStores @4 :List(UInt32);  # they refused a write, and have not had space since
-}
-
-struct ResilverReport {
-  volume @0 :Uuid;
-  store @1 :UInt32;
-  startedUnixMs @2 :UInt64;
-  doneBytes @3 :UInt64;
-  totalBytes @4 :UInt64;
-  bytesPerS @5 :UInt64;
-  outcome @6 :ResilverOutcome;
-  endedUnixMs @7 :UInt64;
-  generation @8 :UInt32;     # the generation being copied, a snapshot or the head; 0: not reported
-}
-
-enum ResilverOutcome { running @0; complete @1; failed @2; }
-
-struct Report {
-  from @0 :Reporter;
-  run @1 :Uuid;              # identifies the reporting process
-  turn @2 :UInt64;           # the version of the contents
-  contents @3 :Bool;         # false: a heartbeat; the contents of version `turn` are still current
-  stores @4 :List(StoreReport);
-  volumes @5 :List(VolumeReport);
-  resilvers @6 :List(ResilverReport);
-  client @7 :Uuid;           # the client ID with which the process sends commands; nil: not reported
-  dataPath @8 :Security.DataPathReport;
-  bootId @9 :Uuid;           # identifies the machine until it reboots; nil: not reported
-  slowReplicas @10 :List(Faults.SlowReplica);
-}
-
-# ---- views -------------------------------------------------------------------------------------
-
-enum Liveness { unknown @0; online @1; suspect @2; offline @3; }
-
-struct MemberStatus {
-  id @0 :UInt64;
-  stage @1 :MemberFacts.Stage;
-  cluster @2 :Uuid;
-  role @3 :Text;
-  term @4 :UInt64;
-  leader @5 :UInt64;         # 0: none known
-  appliedIndex @6 :UInt64;
-  committedIndex @7 :UInt64;
-  members @8 :List(MemberAddress);
-  voters @9 :List(UInt64);
-  version @10 :Text;
-  note @11 :Text;            # what it is waiting for, as a sentence
-  logFillPercent @12 :UInt8;
-  knows @13 :UInt16;         # the newest level that it supports; 0: the first, 11
-  life @14 :UInt16;
-  lineage @15 :UInt16;
-  start @16 :UInt64;
-  lastIndex @17 :UInt64;
-  doubt @18 :MemberFacts.Doubt;
-  bootId @19 :Uuid;          # identifies the machine until it reboots; nil: not reported
-}
-
-struct MemberView {
-  id @0 :UInt64;
-  address @1 :Text;          # its actual or requested address
-  life @2 :UInt16;
-  role @3 :Text;             # leader, follower, learner, or waiting
-  note @4 :Text;             # a problem or a pending change; empty: none
-}
-
-struct ClusterView {
-  uuid @0 :Uuid;
-  name @1 :Text;
-  lineage @2 :UInt16;
-  schema @3 :UInt16;         # the cluster's level
-  leader @4 :MemberAddress;
-  appliedIndex @5 :UInt64;
-  members @6 :List(MemberAddress);
-  overcommitPercent @7 :UInt32;
-  highWaterPercent @8 :UInt32;
-  keepDeletedS @9 :UInt64;   # the trash retention; 0: there is no trash
-  replaceAfterS @10 :UInt64; # 0: offline stores are not replaced
-  evenOut @11 :Bool;         # volumes are rebalanced until the stores are evenly filled
-  restoredUnixMs @12 :UInt64; # when metad was last restored; 0: never, or not known
-}
-
-struct UpgradeView {
-  level @0 :UInt16;
-  knows @1 :UInt16;          # the newest level that the leader supports
-  programs @2 :List(Program);
-}
-
-struct Program {
-  kind @0 :Kind;
-  id @1 :UInt64;
-  name @2 :Text;
-  version @3 :Text;
-  knows @4 :UInt16;          # the newest level that it supports; 0: it has not reported to this leader
-  enum Kind { member @0; server @1; host @2; }
-}
-
-struct ServerView {
-  id @0 :UInt32;
-  uuid @1 :Uuid;
-  name @2 :Text;
-  address @3 :Text;
-  subsystemNqn @4 :Text;
-  labels @5 :List(Label);
-  standing @6 :Standing;
-  liveness @7 :Liveness;
-  stores @8 :UInt32;
-  pausedUntilUnixMs @9 :UInt64;  # when maintenance mode expires; 0: not in maintenance mode
-  bootId @10 :Uuid;          # from its last report to this leader; nil: not known
-}
-
-struct StoreView {
-  id @0 :UInt32;
-  uuid @1 :Uuid;
-  server @2 :UInt32;
-  serverName @3 :Text;
-  sizeBytes @4 :UInt64;
-  promisedBytes @5 :UInt64;
-  slices @6 :UInt32;
-  liveness @7 :Liveness;
-  reported @8 :Bool;
-  report @9 :StoreReport;
-  life @10 :UInt64;          # the last reported open ID; 0: none
-  keepsLives @11 :Bool;      # metad records open IDs
-  standing @12 :Standing;
-  address @13 :Text;         # empty: the server's address
-  isReplaced @14 :Bool;      # it is offline, and its replicas will be replaced
-  replacedInS @15 :UInt64;   # seconds until then; 0: the replacement has begun
-  isSlow @16 :Bool;          # `slow` is set
-  slow @17 :Faults.SlowStoreView;
-}
-
-struct HostView {
-  id @0 :UInt32;
-  uuid @1 :Uuid;
-  name @2 :Text;
-  hostNqn @3 :Text;
-  liveness @4 :Liveness;
-  volumes @5 :UInt32;
-  standard @6 :Bool;         # an NVMe host without clientd, which sends no reports
-}
-
-struct SliceView {
-  nsid @0 :UInt32;
-  store @1 :UInt32;
-  server @2 :UInt32;
-  serverName @3 :Text;
-  address @4 :Text;
-  position @5 :UInt16;
-  confirmed @6 :Bool;
-  inSync @7 :Bool;
-  liveness @8 :Liveness;
-  sizeBlocks @9 :UInt64;
-  leaving @10 :Bool;         # the replica is being removed
-  joining @11 :Bool;         # a new replica that is not in sync yet; no replica was lost
-  layer @12 :UInt8;
-  full @13 :Bool;            # its store cannot take writes that need space
-  restoreBlocked @14 :Bool;  # it lacks data of an instant restore, and cannot fetch it
-  recreationObstacle @15 :Text;  # why a divergent replica is not recreated yet; empty for any other
-}
-
-struct VolumeView {
-  id @0 :Uuid;
-  name @1 :Text;
-  map @2 :VolumeMap;
-  set @3 :UInt32;
-  minInSync @4 :UInt8;
-  openAccess @5 :Bool;
-  phase @6 :Phase;
-  desiredOn @7 :Text;        # the host that should attach it; empty: none
-  heldBy @8 :Text;           # the host that has attached it; empty: none
-  epoch @9 :UInt64;
-  seq @10 :UInt64;
-  slices @11 :List(SliceView);
-  reported @12 :Bool;
-  report @13 :VolumeReport;
-  holderLiveness @14 :Liveness;
-  maintainedBy @15 :Text;    # the server that is assigned its offline resilver; empty: none
-  head @16 :UInt32;          # generation
-  snapshots @17 :UInt32;     # the number of snapshots
-  pendingSnapshot @18 :Text; # its name; empty: none
-  shows @19 :Text;           # VOLUME@NAME if it is a view, else empty
-  growingTo @20 :UInt64;     # the target size in blocks; 0: not growing
-  cloneOf @21 :Text;         # VOLUME@NAME if it is a clone, else empty
-  pendingFor @22 :Text;      # other volumes that the pending snapshot waits for, comma-separated
-  rollsBackTo @23 :Text;     # name of the snapshot that it is being rolled back to, else empty
-  labels @24 :List(Label);
-  deletedUnixMs @25 :UInt64; # 0: it is not in the trash
-  keptUntilUnixMs @26 :UInt64;
-  retired @27 :Bool;         # deleted, and kept for its snapshots
-  content @28 :Content;
-  publishedOn @29 :Text;     # the host that an orchestrator requested; empty: none
-  beginsWith @30 :Uuid;      # the parent of a clone; nil: not a clone
-  beginsWithGeneration @31 :UInt32;
-  domain @32 :Text;
-  restoresFrom @33 :Text;    # the backup of an instant restore in progress, else empty
-  backups @34 :List(BackupView);
-  isDoubtful @35 :Bool; # it is unverified since metad was restored, and `doubt` is set
-  doubt @36 :VolumeDoubt;
-  via @37 :Via;
-  sectorSize @38 :SectorSize;
-  runs @39 :List(RunRecord);
-  reverted @40 :Bool;        # its last in-sync replica was reverted to an old image
-  hasS3Replica @41 :Bool;    # `s3Replica` is set
-  s3Replica @42 :S3ReplicaView;
-  cloneDepth @43 :UInt8;     # the number of parent volumes; 0: not a clone
-  isFlattening @44 :Bool;    # `flatten` is set
-  flatten @45 :FlattenView;
-  keepSlowReplicas @46 :Bool;
-  slowStores @47 :List(UInt32);  # as its host reports them
-  unfinished @48 :Faults.Unfinished;    # found on its stores after metad was restored
-  guesses @49 :Faults.GuessesView;
-}
-
-enum S3ReplicaState { waitingForBackup @0; unplaced @1; syncing @2; inSync @3; offline @4; removing @5; }
-
-struct S3ReplicaView {
-  bucket @0 :Text;
-  state @1 :S3ReplicaState;
-  gateways @2 :List(UInt32); # stores
-  localBytes @3 :UInt64;
-  reservedBytes @4 :UInt64;
-  backupUnixMs @5 :UInt64;   # when the snapshot of the newest backup was taken; 0: there is none
-  generation @6 :UInt32;     # of that snapshot
-  offloaded @7 :UInt32;      # the oldest over its slices
-  changed @8 :Bool;
-  wantsBackup @9 :Bool;
-  damaged @10 :Bool;
-  problem @11 :Text;         # "cause; remedy", or empty
-  retained @12 :List(SnapshotView);  # deleted snapshots that the stores still have
-}
-
-struct RunRecord {
-  schedule @0 :Text;
-  version @1 :UInt64;
-  sinceUnixMs @2 :UInt64;
-  succeededUnixMs @3 :UInt64; # 0: no run has succeeded
-  startedUnixMs @4 :UInt64;
-  renewedUnixMs @5 :UInt64;  # 0: the latest run has ended
-  machine @6 :Text;
-  failure @7 :Text;          # empty: the last completed run succeeded
-  idle @8 :Bool;             # the volume has not changed since its last backup
-}
-
-struct SchedulesView {
-  level @0 :UInt16;
-  nowUnixMs @1 :UInt64;      # the leader's wall clock
-  list @2 :List(Schedule);
-  restoredUnixMs @3 :UInt64; # as in ClusterView
-}
-
-struct VolumeDoubt {
-  awaited @0 :List(UInt32);
-  users @1 :List(Text);
-}
-
-struct BackupView {
-  bucket @0 :Text;
-  everyS @1 :UInt64;         # 0: no schedule
-  keep @2 :UInt32;           # 0: all backups are retained
-  sinceUnixMs @3 :UInt64;
-  lastPoint @4 :UInt32;      # the number of the latest backup; 0: none yet
-  lastUnixMs @5 :UInt64;
-  idle @6 :Bool;             # the volume has not changed since that backup
-}
-
-struct SnapshotView {
-  volume @0 :Uuid;
-  volumeName @1 :Text;
-  name @2 :Text;
-  generation @3 :UInt32;
-  createdUnixMs @4 :UInt64;
-  pending @5 :Bool;
-  content @6 :Content;
-  sectorSize @7 :SectorSize;
-  owner @8 :SnapshotOwner;
-}
-
-struct ResilverView {
-  volumeName @0 :Text;
-  storeName @1 :Text;
-  report @2 :ResilverReport;
-}
-
-struct Event {
-  index @0 :UInt64;
-  atUnixMs @1 :UInt64;
-  subject @2 :Subject;
-  kind @3 :Text;
-  text @4 :Text;
-}
-
-struct Plan {
-  reusedSet @0 :UInt32;      # 0: a new stride set
-  shape @1 :Shape;
-  stores @2 :List(UInt32);
-  serverNames @3 :List(Text);
-  sliceBytes @4 :List(UInt64);
-  copysets @5 :UInt32;
-  lossProbability @6 :List(Float64);
-  resilverSeconds @7 :UInt64;
-}
-
-struct Move {
-  volume @0 :Uuid;
-  volumeName @1 :Text;
-  from @2 :UInt32;
-  fromName @3 :Text;
-  to @4 :UInt32;             # 0: none yet
-  toName @5 :Text;
-  bytes @6 :UInt64;
-  stage @7 :Stage;
-  note @8 :Text;
-  copiedBytes @9 :UInt64;
-  totalBytes @10 :UInt64;
-  bytesPerS @11 :UInt64;
-  enum Stage { running @0; next @1; waits @2; stuck @3; }
 }
 
 # ---- questions and answers ---------------------------------------------------------------------

@@ -21,8 +21,8 @@ extern crate self as ubs_capnp;
 )]
 mod generated {
     pub mod control_capnp {
-        // The three schemas form one protocol, so the derive looks for all their messages here.
-        pub use super::{faults_capnp::*, security_capnp::*};
+        // These schemas form one protocol, so the derive looks for all their messages here.
+        pub use super::{faults_capnp::*, reports_capnp::*, security_capnp::*, views_capnp::*};
         include!(concat!(env!("OUT_DIR"), "/control_capnp.rs"));
     }
     pub mod faults_capnp {
@@ -30,6 +30,12 @@ mod generated {
     }
     pub mod host_capnp {
         include!(concat!(env!("OUT_DIR"), "/host_capnp.rs"));
+    }
+    pub mod reports_capnp {
+        include!(concat!(env!("OUT_DIR"), "/reports_capnp.rs"));
+    }
+    pub mod views_capnp {
+        include!(concat!(env!("OUT_DIR"), "/views_capnp.rs"));
     }
     pub mod security_capnp {
         include!(concat!(env!("OUT_DIR"), "/security_capnp.rs"));
@@ -39,7 +45,9 @@ mod generated {
 mod basic_types;
 pub mod wire;
 
-pub use generated::{control_capnp, faults_capnp, host_capnp, security_capnp};
+pub use generated::{
+    control_capnp, faults_capnp, host_capnp, reports_capnp, security_capnp, views_capnp,
+};
 
 pub use control_capnp::PROTOCOL;
 pub use ubs_capnp_derive::Wire;
