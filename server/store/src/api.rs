@@ -40,6 +40,10 @@ pub enum LocalOp {
     },
     /// Durably deletes the slice: revokes its sessions, waits for its commands and frees its space.
     Remove,
+    /// Durably sets the space that the store guarantees to the slice, for all its generations. Zero removes the
+    /// reservation. The store accepts one that it cannot cover at present. Until it has the checksum journal, it keeps
+    /// reservations only in memory.
+    Reserve { bytes: u64 },
     /// Reports that the association has closed, which ends its sessions on all slices. Commands that were already
     /// admitted still run and get a reply.
     AssociationGone,

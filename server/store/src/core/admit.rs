@@ -155,6 +155,7 @@ impl Core {
         match command {
             Local::Create { spec, incomplete } => self.create_slice(id, spec, incomplete, out),
             Local::Remove => self.remove_slice(id, nsid, out),
+            Local::Reserve { bytes } => self.reserve(id, nsid, bytes, out),
             Local::AssociationGone => self.association_gone(id, association, out),
             Local::DropGeneration(generation) => {
                 self.change_generations(id, nsid, Change::Drop(generation.0), out)

@@ -581,6 +581,9 @@ impl Core {
                 head.offloaded = generations.offloaded();
                 let mut image = PageImage::new(store, page, number, &head);
                 image.set_integrity_record(&self.integrity.record_of(of_slice));
+                if self.sb.checksum_journal {
+                    image.set_reserved_bytes(slice.reserved_bytes);
+                }
                 for (slot, (snapshot, pending)) in generations.snapshots().iter().enumerate() {
                     image.set_snapshot(slot, *snapshot, *pending);
                 }

@@ -192,7 +192,7 @@ impl Core {
                 .is_some_and(Checksums::has_untrusted)
         );
         self.checksum_log.begin_activation();
-        self.sb.all_checksummed = self.slices.values().all(|slice| slice.used_extents() == 0);
+        self.sb.all_checksummed = self.slices.values().all(|slice| slice.allocated == 0);
     }
 
     pub(super) const fn on_checksum_journal_committed(&mut self) {

@@ -63,6 +63,7 @@ impl Core {
                 return Ok(());
             }
             slice.spec = spec;
+            self.claimed.update(slice);
             self.pages.touch(slice.page);
         } else {
             self.check_parent(&spec)?;
@@ -143,8 +144,10 @@ impl Core {
     /// Removes a slice from memory and journals its deletion. Its space is reclaimed once the returned ticket is
     /// durable.
     pub(super) fn drop_slice(&mut self, nsid: Nsid) -> Ticket {
+        self.on_unmapped(nsid.0, self.slices[&nsid.0].allocated);
         let mut slice = self.slices.remove(&nsid.0).expect("it is here");
-        let extents = slice.used_extents();
+        slice.reserved_bytes = 0;
+        self.claimed.update(&mut slice);
         for leaf in slice.leaves.values() {
             leaf.pages().for_each(|page| self.pages.release(page));
         }
@@ -160,8 +163,6 @@ impl Core {
         if slice.spec.s3 {
             self.s3_feature.on_removed(ticket);
         }
-        self.reclaim.waiting += extents;
-        self.counts.extents_freed += extents;
         let leaves = std::mem::take(&mut slice.leaves);
         self.wait_for(ticket, Waiter::Freed(leaves.into()));
         ticket

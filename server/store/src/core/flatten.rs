@@ -21,13 +21,14 @@ use super::errors::StoreFault;
 use super::flatten_cursor::{FlattenCursor, Inherited, Stage};
 use super::format::entry::Entry;
 use super::format::page::PRESENT;
+use super::free_space::Use;
 use super::io::{CommandId, Effect, LocalResponse, Outbox, Response};
 use super::slice::Slice;
 use super::status::{BadBlock, FlattenProgress};
 use super::{Core, Phase, Waiter};
 use crate::limits::{
     FLATTEN_FAILED_EXTENTS_MAX, FLATTEN_STEP_BATCHES_MAX, FLATTEN_STEP_EXTENTS_MAX,
-    LOST_EXTENTS_MAX, MERGE_COPIES_MAX, RESERVE_DIVISOR,
+    LOST_EXTENTS_MAX, MERGE_COPIES_MAX,
 };
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, EXTENT_BYTES, Generation, Lba, Nsid};
@@ -250,7 +251,7 @@ impl Core {
 
     /// Fails unless this many extents are free above the reserve for host writes. The next attempt then counts again.
     fn check_flatten_space(&mut self, nsid: u32, extents: u64) -> Result<(), StoreFault> {
-        let free = u64::from(self.space.free_above_reserve());
+        let free = self.available(self.slices.get(&nsid), Use::Copy).extents;
         if extents <= free {
             return Ok(());
         }
@@ -319,7 +320,10 @@ impl Core {
                 self.end_pass_if_complete(nsid)
             };
         }
-        self.check_batch_space(nsid, &batch)?;
+        if !self.check_batch_space(nsid, &batch)? {
+            self.flusher.want();
+            return Ok(Outcome::Paused);
+        }
         self.flatten_cursor(nsid).advance_to(passed);
         step.batches_left -= 1;
         self.start_flatten_batch(nsid, batch.into_iter().flatten(), out);
@@ -347,11 +351,12 @@ impl Core {
     }
 
     /// Fails if the remaining copies would take extents, or a batch metadata pages, that are reserved for host writes.
+    /// Returns false if the batch needs extents that are still being freed.
     fn check_batch_space(
         &mut self,
         nsid: u32,
         batch: &[SmallVec<[Inherited; 2]>],
-    ) -> Result<(), StoreFault> {
+    ) -> Result<bool, StoreFault> {
         let generation = self.slices[&nsid].oldest_generation();
         let needs = batch.iter().map(|sources| sources[0].first_block());
         let needs = needs.map(|block| self.needs(nsid, block, generation).extents);
@@ -361,12 +366,15 @@ impl Core {
         self.check_flatten_space(nsid, extents.max(remaining))?;
         // Each extent adds at most one cell, and so at most one page.
         let pages = self.pages.count();
-        if self.pages.free_for_leaves() < batch.len() + (pages / RESERVE_DIVISOR) as usize {
+        if self.available(self.slices.get(&nsid), Use::Copy).pages < batch.len() as u64 {
             return Err(StoreFault::NoPages { pages });
+        }
+        if extents > self.space.free().into() {
+            return Ok(false);
         }
         let cursor = self.flatten_cursor(nsid);
         cursor.extents_needed = cursor.extents_needed.saturating_sub(extents);
-        Ok(())
+        Ok(true)
     }
 
     /// Waits until the map that the scan saw is durable. That includes the unflushed writes and zeroes of hosts: if a

@@ -34,6 +34,9 @@ pub enum Local {
         incomplete: bool,
     },
     Remove,
+    Reserve {
+        bytes: u64,
+    },
     AssociationGone,
     DropGeneration(Generation),
     /// Grows the store. Carries the size of the device, or the errno if the size could not be determined.

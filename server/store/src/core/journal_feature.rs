@@ -58,6 +58,7 @@ impl Core {
     pub(super) fn finish_journal_feature_update(&mut self) {
         self.sb.checksum_journal = true;
         self.on_checksum_journal_committed();
+        self.journal_reservations();
         self.journal_feature = JournalFeature::Unchanged;
         if self.journal.head().sequence > self.sb.tail_sequence {
             self.repairs.insert(Repair::Plain);

@@ -331,8 +331,6 @@ impl Core {
     /// extents.
     pub(super) fn wait_for_merge_steps(&mut self, freed: Vec<u32>) {
         let ticket = self.journal.newest_pending().expect("steps were appended");
-        self.reclaim.waiting += freed.len() as u64;
-        self.counts.extents_freed += freed.len() as u64;
         self.merge.unsettled = true;
         self.wait_for(ticket, Waiter::Freed(freed.into()));
         self.wait_for(ticket, Waiter::Merged);
@@ -423,9 +421,10 @@ impl Core {
             self.pages.touch(leaf.page_of((index, generation)));
         }
         let named = leaf.merge(index, from, to);
-        round
-            .freed
-            .extend(named.expect("nothing is left to be copied"));
+        if let Some(freed) = named.expect("nothing is left to be copied") {
+            round.freed.push(freed);
+            self.on_unmapped(nsid, 1);
+        }
         self.counts.cells_moved += 1;
         self.append_merge(nsid, extent, 1, from, to);
         Outcome::Done

@@ -280,6 +280,7 @@ impl Core {
             } else if may_commit {
                 self.take_over_older_extent(nsid, &copy);
                 freed.push(copy.newer);
+                self.on_unmapped(nsid, 1);
             }
         }
         if freed.is_empty() {

@@ -77,6 +77,7 @@ mod read;
 mod reclaim;
 mod replay;
 mod replica_report;
+mod reservation;
 mod restore_progress;
 pub mod revert_detection;
 mod rollback_cost;
@@ -151,6 +152,8 @@ pub struct Core {
     reverted: Option<(Vec<OpenId>, Box<status::OpenStatus>)>,
     slices: BTreeMap<u32, Slice>,
     space: Allocator,
+    /// The free space that is kept for the reservations of all slices.
+    claimed: reservation::Claim,
     pages: Pages,
     journal: Journal,
     waiters: BTreeMap<(Ticket, u64), Waiter>,
@@ -653,7 +656,7 @@ impl Core {
             &self.sb,
             self.open_history.last(),
             self.was_clean,
-            self.space_left(),
+            self.space_left(Some(slice)),
             unchecked.map(|it| (it.crash_peers(slice.epoch), it.earlier_peers)),
         )
     }
@@ -671,14 +674,14 @@ impl Core {
     pub fn usage(&self) -> StoreUsage {
         StoreUsage {
             capacity_bytes: self.sb.geometry.capacity_bytes(),
-            free_bytes: (u64::from(self.space.free()) + self.not_yet_free())
-                * u64::from(EXTENT_BYTES),
+            free_bytes: self.free_extents() * u64::from(EXTENT_BYTES),
+            reserved_free_bytes: self.claimed.extents * u64::from(EXTENT_BYTES),
             returning_bytes: self.not_yet_free() * u64::from(EXTENT_BYTES),
             pages: self.pages.count(),
             pages_used: self.pages.used(),
             journal_bytes: self.sb.geometry.journal_bytes,
             journal_used_bytes: self.journal.used_bytes(),
-            space: self.space_left(),
+            space: self.space_left(None),
         }
     }
 

@@ -12,7 +12,7 @@ use super::format::offload::Offload;
 use super::format::page::PAGE_SNAPSHOTS;
 use super::slice::Slice;
 use super::write::mask_of;
-use crate::limits::{HIGH_WATER_PERCENT, IO_BLOCKS_MAX};
+use crate::limits::IO_BLOCKS_MAX;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{BlockRange, EXTENT_BLOCKS, Generation, Lba, Nsid};
 
@@ -114,47 +114,7 @@ impl Slice {
     }
 }
 
-/// Returns how many of `total` extents or pages lie below the high-water mark.
-fn below_high_water(total: u32) -> u64 {
-    u64::from(total) * u64::from(HIGH_WATER_PERCENT) / 100
-}
-
 impl Core {
-    /// Returns the extents and the metadata pages that S3 slices may still allocate. Extents that are being freed count
-    /// as available.
-    pub(super) fn free_for_s3_slices(&self) -> (u64, u64) {
-        let extents = self.sb.geometry.extents();
-        let used = u64::from(extents - self.space.free()) - self.not_yet_free();
-        let pages = below_high_water(self.pages.count()).saturating_sub(self.pages.used().into());
-        (below_high_water(extents).saturating_sub(used), pages)
-    }
-
-    /// Returns the fault for a write or zero of an S3 slice that would allocate above the high-water mark.
-    pub(super) fn high_water_fault(
-        &self,
-        nsid: u32,
-        extents: u32,
-        pages: usize,
-    ) -> Option<StoreFault> {
-        if !self.slices[&nsid].spec.s3 {
-            return None;
-        }
-        let (free_extents, free_pages) = self.free_for_s3_slices();
-        let what = if u64::from(extents) > free_extents {
-            "space"
-        } else if pages as u64 > free_pages {
-            "metadata pages"
-        } else {
-            return None;
-        };
-        let (nsid, percent) = (Nsid(nsid), HIGH_WATER_PERCENT);
-        Some(StoreFault::HighWaterMark {
-            nsid,
-            what,
-            percent,
-        })
-    }
-
     /// Returns the fault for a write or zero whose generation was offloaded while the command waited. That offload has
     /// ended the command's session.
     pub(super) fn offloaded_meanwhile(&self, nsid: u32, generation: u32) -> Option<StoreFault> {

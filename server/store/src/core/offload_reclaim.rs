@@ -48,7 +48,9 @@ impl Core {
             let counts = leaf.generation_counts().iter();
             let cells: usize = counts.map(|counts| usize::from(counts.cells)).sum();
             *steps = steps.saturating_sub(1 + cells / OFFLOADED_CELLS_PER_STEP);
-            freed.append(&mut self.free_leaf(nsid, number, upto));
+            let mut extents = self.free_leaf(nsid, number, upto);
+            self.on_unmapped(nsid, extents.len() as u64);
+            freed.append(&mut extents);
             self.journal
                 .append(&Entry::LeafFreed(LeafFreed { nsid, upto, extent }));
         }

@@ -60,6 +60,7 @@ impl Core {
             reverted: None,
             slices: BTreeMap::new(),
             space: Allocator::new(nothing.extents()),
+            claimed: super::reservation::Claim::default(),
             pages: Pages::new(nothing.pages()),
             journal: Journal::new(nothing.journal_bytes, tail, tail, 0),
             waiters: BTreeMap::new(),
@@ -251,6 +252,7 @@ impl Core {
                 Stage::Journal => {
                     self.finish_replay()?;
                     self.rebuild_space()?;
+                    self.count_allocated();
                     self.unlist_unmapped();
                     self.distrust_marked();
                     self.mark_in_use(out);
@@ -439,6 +441,7 @@ impl Core {
             PageKind::Slice => {
                 slice.epoch = Epoch(head.epoch);
                 slice.stamp = head.stamp;
+                slice.reserved_bytes = view.reserved_bytes();
                 slice.incomplete = head.incomplete;
                 let snapshots = view.snapshots()?.into_iter().collect();
                 slice.generations =

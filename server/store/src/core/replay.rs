@@ -48,6 +48,9 @@ impl Core {
             Entry::Incomplete(nsid, incomplete) => {
                 self.replay_slice(nsid.0, |slice| slice.incomplete = incomplete);
             }
+            Entry::Reserved(nsid, bytes) => {
+                self.replay_slice(nsid.0, |slice| slice.reserved_bytes = bytes);
+            }
             Entry::Extent(change) => self.replay_extent(&change)?,
             Entry::ZeroRun {
                 nsid,

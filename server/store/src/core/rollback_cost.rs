@@ -12,6 +12,7 @@ use super::Core;
 use super::cell::{known_lanes, present_lanes};
 use super::clones::visible_states;
 use super::errors::StoreFault;
+use super::free_space::Use;
 use super::io::{CommandId, Effect, Outbox, Response};
 use super::status::RollbackCost;
 use crate::limits::SPACE_CELLS_MAX;
@@ -47,16 +48,12 @@ impl Core {
     ) -> RollbackCost {
         let (slice, parent_chain) = (&self.slices[&nsid], self.parent_chain(nsid, to));
         let newer = slice.first_visible().max(to + 1)..=u32::MAX;
+        let available = self.available(Some(slice), Use::Host);
         let mut cost = RollbackCost {
-            free_bytes: self.usage().free_bytes,
-            free_pages: self.pages.free_for_leaves() as u64,
+            free_bytes: available.extents * u64::from(EXTENT_BYTES),
+            free_pages: available.pages,
             ..RollbackCost::default()
         };
-        if slice.spec.s3 {
-            let (extents, pages) = self.free_for_s3_slices();
-            cost.free_bytes = extents * u64::from(EXTENT_BYTES);
-            cost.free_pages = cost.free_pages.min(pages);
-        }
         let mut visited = 0;
         // An out-of-range start lies after the last leaf, so the loop finds nothing.
         let first = u32::try_from(from / u64::from(slice.leaf_extents())).unwrap_or(u32::MAX);

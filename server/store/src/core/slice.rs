@@ -11,6 +11,7 @@ use super::io::{CommandId, Drain};
 use super::journal::Ticket;
 use super::leaf::Leaf;
 use super::merge_backlog::Merging;
+use super::reservation::Claim;
 use super::restore_progress::{self, RestoreProgress};
 use super::status::{SliceSpec, SliceState, Stamp};
 use super::write_history::WriteHistory;
@@ -53,6 +54,11 @@ pub(super) struct Slice {
     pub(super) restore: RestoreProgress,
     pub(super) flatten: FlattenCursor,
     pub(super) leaves: BTreeMap<u32, Leaf>,
+    /// The number of physical extents in all leaves.
+    pub(super) allocated: u64,
+    pub(super) reserved_bytes: u64,
+    /// The part of the reservation that is not allocated.
+    pub(super) claim: Claim,
     pub(super) marks: RoaringBitmap,
     /// Write-intent bits whose journal entries are not durable yet.
     pub(super) marking: BTreeMap<u32, Ticket>,
@@ -93,6 +99,9 @@ impl Slice {
             restore: RestoreProgress::default(),
             flatten: FlattenCursor::default(),
             leaves: BTreeMap::new(),
+            allocated: 0,
+            reserved_bytes: 0,
+            claim: Claim::default(),
             marks: RoaringBitmap::new(),
             marking: BTreeMap::new(),
             mark_pages: BTreeMap::new(),
@@ -198,7 +207,7 @@ impl Slice {
         }
     }
 
-    pub(super) fn used_extents(&self) -> u64 {
+    pub(super) fn count_extents(&self) -> u64 {
         self.leaves.values().map(|l| u64::from(l.allocated())).sum()
     }
 
@@ -226,7 +235,8 @@ impl Slice {
             lost_at: Incarnation(sb.lost_at),
             clean,
             open_id,
-            used_blocks: self.used_extents() * u64::from(EXTENT_BLOCKS),
+            used_blocks: self.allocated * u64::from(EXTENT_BLOCKS),
+            reserved_bytes: self.reserved_bytes,
             offloaded: self.generations.offloaded(),
             changed: self.has_changed_since_offload(),
             unchecked: peers.is_some(),

@@ -74,6 +74,8 @@ pub struct SliceState {
     pub open_id: OpenId,
     /// The space allocated to the slice, in blocks. Always a whole number of extents.
     pub used_blocks: u64,
+    /// The space that the store guarantees to the slice for all its generations, or zero.
+    pub reserved_bytes: u64,
     /// Set for an S3 slice from its first offload on.
     pub offloaded: Option<Offloaded>,
     /// An S3 slice has written or zeroed a block after its offloaded snapshot. Always false for other slices.
@@ -84,6 +86,7 @@ pub struct SliceState {
     pub crash_peers: Members,
     /// The crash peers of earlier crashes, whose copies may be stale.
     pub earlier_peers: Members,
+    /// Whether this slice can allocate, given its own reservation and those of the others.
     pub space: StoreSpace,
 }
 
@@ -278,6 +281,8 @@ pub struct StoreUsage {
     /// The part of `free_bytes` that cannot be reused yet. It waits for a journal record to become durable, for IO in
     /// flight to finish, or for a trim.
     pub returning_bytes: u64,
+    /// The space that slices have reserved and not allocated. It exceeds `free_bytes` if the store cannot cover it.
+    pub reserved_free_bytes: u64,
     /// Metadata pages, and how many are in use.
     pub pages: u32,
     pub pages_used: u32,

@@ -10,18 +10,18 @@
 //! that is not durable yet. The response says so, and the client then sends no flush (rule F4).
 
 use super::active::FirstWrite;
-use super::allocator::Allocated;
 use super::cell::{Cell, lanes, present_lanes, with_state};
 use super::checksum_cache::Span;
 use super::errors::StoreFault;
 use super::format::NO_EXTENT;
 use super::format::page::PRESENT;
+use super::free_space::{Amount, Use};
 use super::io::{CommandId, Effect, Outbox, Response};
 use super::leaf::{CellKey, Leaf};
 use super::pages::PageOf;
 use super::slice::Slice;
 use super::{Core, Kind, Phase, Waiter};
-use crate::limits::{RESERVE_DIVISOR, SPACE_WAIT_MS};
+use crate::limits::SPACE_WAIT_MS;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Lba};
 use smallvec::SmallVec;
@@ -133,16 +133,15 @@ impl Core {
         needs
     }
 
-    /// Returns whether a resilver or a restore would take space that is reserved for the writes of hosts.
-    fn takes_the_reserve(&self, id: CommandId, needs: &Needs) -> bool {
+    /// Returns whether a write or zero belongs to a host, or to a resilver or restore.
+    pub(super) fn use_of(&self, id: CommandId) -> Use {
         let active = self.active[id.0 as usize].as_ref().expect("it is active");
-        let takes_extents = needs.extents > self.space.free_above_reserve();
-        if matches!(active.kind, Kind::Write { restores: true, .. }) {
-            let reserved = (self.pages.count() / RESERVE_DIVISOR) as usize;
-            let free_pages = self.pages.free_for_leaves().saturating_sub(reserved);
-            return takes_extents || needs.pages > free_pages;
+        let restores = matches!(active.kind, Kind::Write { restores: true, .. });
+        if restores || self.slices[&active.nsid].incomplete {
+            Use::Copy
+        } else {
+            Use::Host
         }
-        takes_extents && needs.extents <= self.space.free() && self.slices[&active.nsid].incomplete
     }
 
     fn begin_write(
@@ -188,24 +187,12 @@ impl Core {
     ) {
         let nsid = self.active_mut(id).nsid;
         let needs = self.needs(nsid, range, generation);
-        if let Some(fault) = self.high_water_fault(nsid, needs.extents, needs.pages) {
-            return self.wait_for_space_or_fail(id, fault, out);
-        }
-        let (free, needed) = (self.space.free(), needs.extents);
-        if self.takes_the_reserve(id, &needs) {
-            return self.finish(id, Err(StoreFault::ReserveReached { free }), out);
-        }
-        let no_pages = needs.pages > self.pages.free_for_leaves();
-        let space_pending = needed > free && self.reclaim.waiting > 0;
-        if space_pending || (needed > free || no_pages) && self.may_wait_for_space(id) {
-            return self.park_for_space(id);
-        }
-        if needed > free {
-            return self.finish(id, Err(StoreFault::NoSpace { needed, free }), out);
-        }
-        if no_pages {
-            let pages = self.pages.count();
-            return self.finish(id, Err(StoreFault::NoPages { pages }), out);
+        let needed = Amount {
+            extents: needs.extents.into(),
+            pages: needs.pages as u64,
+        };
+        if !self.obtain_space(id, needed, self.use_of(id), out) {
+            return;
         }
         let overlaps = needs.spans.iter().any(|span| self.waits_for_overlap(*span));
         if overlaps || needs.first && self.flusher.is_overfull() {
@@ -306,7 +293,7 @@ impl Core {
     }
 
     /// Returns whether a command should keep waiting for merges to free space.
-    pub(super) fn may_wait_for_space(&mut self, id: CommandId) -> bool {
+    fn may_wait_for_space(&mut self, id: CommandId) -> bool {
         let now = self.now;
         let since = *self.active_mut(id).short_since.get_or_insert(now);
         let serving = matches!(self.phase, Phase::Serving);
@@ -332,21 +319,11 @@ impl Core {
             if cell.is_empty() {
                 self.make_space(nsid, number, key);
             }
+            let Cell { physical, states } = cell;
+            let extent =
+                physical.unwrap_or_else(|| self.map_new_extent(nsid, number, key, neighbour));
             let slice = self.slices.get_mut(&nsid).expect("admitted");
             let leaf = slice.leaves.get_mut(&number).expect("required");
-            let Cell { physical, states } = cell;
-            let extent = physical.unwrap_or_else(|| {
-                let before = index.checked_sub(1);
-                let before = before.and_then(|i| leaf.get((i, key.1)).physical);
-                let wanted = neighbour.or(before).map(|e| e + 1);
-                let Allocated { extent, recycled } =
-                    self.space.allocate(wanted).expect("counted before");
-                self.counts.extents_allocated += 1;
-                self.counts.extents_recycled += u64::from(recycled);
-                let physical = Some(extent);
-                leaf.set(key, Cell { physical, states });
-                extent
-            });
             let mask = mask_of(piece);
             if present_lanes(states) & lanes(mask) != lanes(mask) {
                 leaf.pin(key);
@@ -371,6 +348,25 @@ impl Core {
             at_blocks += piece.blocks().0;
         }
         (first, runs)
+    }
+
+    /// Gives a cell a new extent, if possible the one after `neighbour` or after that of the preceding cell.
+    pub(super) fn map_new_extent(
+        &mut self,
+        nsid: u32,
+        number: u32,
+        key: CellKey,
+        neighbour: Option<u32>,
+    ) -> u32 {
+        let leaf = &self.slices[&nsid].leaves[&number];
+        let before = key.0.checked_sub(1);
+        let before = before.and_then(|index| leaf.get((index, key.1)).physical);
+        let extent = self.allocate_extent(nsid, neighbour.or(before).map(|e| e + 1));
+        let slice = self.slices.get_mut(&nsid).expect("admitted");
+        let leaf = slice.leaves.get_mut(&number).expect("required");
+        let (physical, states) = (Some(extent), leaf.get(key).states);
+        leaf.set(key, Cell { physical, states });
+        extent
     }
 
     /// Creates the leaf if it does not exist. The caller has checked that a metadata page is free.
@@ -455,8 +451,7 @@ impl Core {
             leaf.set(key, Cell { physical, states });
             self.flusher.record(extent, NO_EXTENT, 0, 0);
             self.flusher.freed.push(named);
-            self.reclaim.waiting += 1;
-            self.counts.extents_freed += 1;
+            self.on_unmapped(nsid, 1);
         }
         self.pages.touch(page);
     }

@@ -6,6 +6,7 @@ use super::clones::{ParentChain, visible_states};
 use super::errors::StoreFault;
 use super::format::NO_EXTENT;
 use super::format::page::ZERO;
+use super::free_space::{Amount, Use};
 use super::io::{CommandId, Outbox, Response};
 use super::slice::Slice;
 use super::write::mask_of;
@@ -184,12 +185,12 @@ impl Core {
             let needed = pages_for(parent_chain[0], range, &pieces);
             (pieces, needed)
         };
-        if let Some(fault) = self.high_water_fault(nsid, 0, needed) {
-            return self.wait_for_space_or_fail(id, fault, out);
-        }
-        if needed > self.pages.free_for_leaves() {
-            let pages = self.pages.count();
-            return self.wait_for_space_or_fail(id, StoreFault::NoPages { pages }, out);
+        let needed = Amount {
+            extents: 0,
+            pages: needed as u64,
+        };
+        if !self.obtain_space(id, needed, Use::Host, out) {
+            return;
         }
         for (leaf, index, piece) in pieces {
             self.zero_extent(nsid, leaf, index, generation, mask_of(piece), deallocate);
@@ -233,12 +234,11 @@ impl Core {
             self.flusher.record(extent, named, 0, mask);
         }
         let repaired = cell.physical.filter(|_| journaled);
+        self.merge.cell_changed(slice, number, key);
         if let Some(extent) = cell.physical.filter(|_| release) {
             self.flusher.freed.push(extent);
-            self.reclaim.waiting += 1;
-            self.counts.extents_freed += 1;
+            self.on_unmapped(nsid, 1);
         }
-        self.merge.cell_changed(slice, number, key);
         if let Some(extent) = repaired {
             self.unlist_extent(extent, mask);
         }

@@ -81,6 +81,7 @@ pub(super) fn split(
         LocalOp::Create { spec, incomplete } => Local::Create { spec, incomplete },
         LocalOp::Remove => Local::Remove,
         LocalOp::AssociationGone => Local::AssociationGone,
+        LocalOp::Reserve { bytes } => Local::Reserve { bytes },
         LocalOp::DropGeneration(generation) => Local::DropGeneration(generation),
         LocalOp::Grow => Local::Grow {
             device_bytes: device_bytes(),

@@ -229,6 +229,8 @@ pub enum Entry {
     LeafFreed(LeafFreed),
     Checksums(ChecksumChanges),
     Integrity(Nsid, IntegrityRecord),
+    /// The slice has a reservation of this many bytes.
+    Reserved(Nsid, u64),
     /// The store is stopping cleanly, and the chunks that follow are all recent and changed blocks of the slice.
     WrittenSaved(Nsid),
     WrittenChunk(Nsid, SavedChunk),
@@ -253,6 +255,7 @@ mod tag {
     pub(super) const LEAF_FREED: u8 = 22;
     pub(super) const CHECKSUMS: u8 = 24;
     pub(super) const INTEGRITY: u8 = 25;
+    pub(super) const RESERVED: u8 = 26;
     pub(super) const WRITTEN_SAVED: u8 = 30;
     pub(super) const WRITTEN_CHUNK: u8 = 31;
 }
@@ -364,7 +367,9 @@ impl Entry {
             }
             Self::SliceRemoved(_) | Self::WrittenSaved(_) => {}
             Self::WrittenChunk(_, chunk) => chunk.encode(out),
-            Self::Epoch(_, epoch) => out.extend_from_slice(&epoch.0.to_le_bytes()),
+            Self::Epoch(_, Epoch(number)) | Self::Reserved(_, number) => {
+                out.extend_from_slice(&number.to_le_bytes())
+            }
             Self::Stamp(_, stamp) => RawStamp::encode(stamp, out),
             Self::Incomplete(_, on) => out.extend_from_slice(&u32::from(*on).to_le_bytes()),
             Self::Extent(c) => out.extend_from_slice(
@@ -428,6 +433,7 @@ impl Entry {
             Self::Offloaded(nsid, _) => (tag::OFFLOADED, nsid.0),
             Self::LeafFreed(freed) => (tag::LEAF_FREED, freed.nsid),
             Self::Checksums(_) => (tag::CHECKSUMS, 0),
+            Self::Reserved(nsid, _) => (tag::RESERVED, nsid.0),
             Self::Integrity(nsid, _) => (tag::INTEGRITY, nsid.0),
         }
     }
@@ -460,6 +466,9 @@ impl Entry {
                 nsid,
                 Epoch(u64::from_le_bytes(body.try_into().map_err(length)?)),
             ),
+            tag::RESERVED => {
+                Self::Reserved(nsid, u64::from_le_bytes(body.try_into().map_err(length)?))
+            }
             tag::STAMP => Self::Stamp(nsid, RawStamp::decode(body)?),
             tag::INCOMPLETE => match u32::from_le_bytes(body.try_into().map_err(length)?) {
                 0 => Self::Incomplete(nsid, false),
@@ -707,6 +716,7 @@ pub(crate) mod test {
                 }
             }),
             offload_entry(),
+            any::<u64>().prop_map(|bytes| Entry::Reserved(Nsid(2), bytes)),
             any::<(u32, u32, u64, u32)>().prop_map(|(from, to, extent, count)| {
                 let nsid = 7;
                 Entry::Merged(Merge {

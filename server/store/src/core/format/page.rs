@@ -78,10 +78,10 @@ struct Raw {
     store: [u8; 16],
     checkpoint: U64, // the checkpoint that wrote this page
     generation: U32,
-    reserved_g: U32, // version 1: the generation again
-    shard: U32,      // layer: the shard
-    part: U32,       // layer: which 64 MiB of the shard; marks: which 65 536 regions
-    reserved_a: U64,
+    reserved_g: U32,    // version 1: the generation again
+    shard: U32,         // layer: the shard
+    part: U32,          // layer: which 64 MiB of the shard; marks: which 65 536 regions
+    reservation: U64,   // slice: its reservation in bytes
     slice: SliceRecord, // at 64
     epoch: U64,
     stamp_seq: U64,
@@ -181,7 +181,7 @@ impl PageImage {
             reserved_g: 0.into(),
             shard: head.shard.into(),
             part: head.part.into(),
-            reserved_a: 0.into(),
+            reservation: 0.into(),
             slice: SliceRecord::from(&head.spec).with_offloaded(head.offloaded),
             epoch: head.epoch.into(),
             stamp_seq: head.stamp.seq.0.into(),
@@ -235,6 +235,10 @@ impl PageImage {
         let mut bytes = Vec::new();
         record.encode(&mut bytes);
         self.0[PAGE_RANGE][..bytes.len()].copy_from_slice(&bytes);
+    }
+
+    pub fn set_reserved_bytes(&mut self, bytes: u64) {
+        self.0[offset_of!(Raw, reservation)..][..8].copy_from_slice(&bytes.to_le_bytes());
     }
 
     fn put(&mut self, slot: usize, bytes: &[u8]) {
@@ -328,6 +332,11 @@ impl<'a> PageView<'a> {
             cells.push(cell);
         }
         Ok(cells)
+    }
+
+    /// Returns the reservation in a slice page.
+    pub fn reserved_bytes(&self) -> u64 {
+        self.raw.reservation.get()
     }
 
     pub fn integrity_record(&self) -> Result<IntegrityRecord, Corrupt> {

@@ -25,6 +25,12 @@ pub(super) fn create(spec: SliceSpec) -> Command {
     })
 }
 
+pub(super) const fn reserve(extents: u64) -> Command {
+    Command::Local(Local::Reserve {
+        bytes: extents << 16,
+    })
+}
+
 pub(super) fn write(start: u64, blocks: u32, fua: bool) -> Command {
     write_to(0, start, blocks, fua)
 }

@@ -47,6 +47,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => (1u32..3).prop_map(|nsid| Op::Clean { nsid }),
         1 => (any::<usize>(), any::<u64>()).prop_map(|(nth, seed)| Op::Tear { nth, seed }),
         1 => (any::<bool>(), any::<u64>()).prop_map(|(kill, seed)| Op::Crash { kill, seed }),
+        1 => (1u32..3, 0u64..100).prop_map(|(nsid, extents)| Op::Submit(nsid, super::commands::reserve(extents))),
         3 => Just(Op::ScrubMetadata),
         1 => Just(Op::Timer),
         1 => Just(Op::Stop),

@@ -26,6 +26,7 @@ mod offload_histories;
 mod offload_trace;
 mod open_cost;
 mod replay_pages;
+mod reservations;
 mod revert_detection;
 mod rules;
 mod space_accounting;

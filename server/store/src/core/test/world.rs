@@ -409,6 +409,9 @@ impl World {
             let mut all = range.start().0..range.end().0;
             assert!(all.any(|lba| self.may_be_torn(key, lba, false)), "{fault}");
         }
+        if let (Command::Write { .. }, Err(fault)) = (&out.command, &result) {
+            super::reservations::check_refusal(&self.core, out.nsid, fault);
+        }
         if result.is_ok() {
             self.record_response(&out);
             self.check_response(&out, result == Ok(Response::Durable));

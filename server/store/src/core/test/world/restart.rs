@@ -208,6 +208,13 @@ impl World {
         let usage = self.core.usage();
         let used: u64 = self.core.slices().map(|s| s.used_blocks * BLOCK).sum();
         assert_eq!(usage.free_bytes + used, usage.capacity_bytes);
+        let mut claimed = 0;
+        for slice in self.core.slices.values() {
+            assert_eq!(slice.allocated, slice.count_extents());
+            let reserved = slice.reserved_bytes.next_multiple_of(16 * BLOCK);
+            claimed += reserved.saturating_sub(slice.allocated * 16 * BLOCK);
+        }
+        assert_eq!(usage.reserved_free_bytes, claimed);
     }
 
     /// Checks that all merges have finished, so that each slice has exactly the extents that its generations need.

@@ -1,0 +1,124 @@
+//! Reservations: free space that the store keeps for one slice (its part of a volume).
+//!
+//! A reservation counts the extents of all generations. The part that the slice has not allocated is its *claim*, which
+//! no other slice may use (see `free_space`). Space that the slice frees returns to its claim.
+
+use super::errors::StoreFault;
+use super::format::entry::Entry;
+use super::format::page::PAGE_CELLS;
+use super::io::{CommandId, Effect, Outbox, Response};
+use super::slice::Slice;
+use super::{Core, Waiter};
+use shardmap::units::{EXTENT_BYTES, Nsid};
+
+/// Free extents and metadata pages that are kept for reservations.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Claim {
+    pub(super) extents: u64,
+    pub(super) pages: u64,
+}
+
+impl Claim {
+    /// Updates the claim of a slice, and this total of all claims, after the slice has changed.
+    pub(super) fn update(&mut self, slice: &mut Slice) {
+        let claim = slice.current_claim();
+        self.extents = self.extents - slice.claim.extents + claim.extents;
+        self.pages = self.pages - slice.claim.pages + claim.pages;
+        slice.claim = claim;
+    }
+}
+
+impl Slice {
+    fn current_claim(&self) -> Claim {
+        // No store has more extents, and the limit keeps the total from overflowing.
+        let reserved = self.reserved_bytes.div_ceil(EXTENT_BYTES.into());
+        let reserved = reserved.min(u32::MAX.into());
+        let extents = reserved.saturating_sub(self.allocated);
+        if extents == 0 {
+            return Claim::default();
+        }
+        // Each leaf has a layer page and a first cells page. Further cells pages are at least half full.
+        let pages_max = 2 * self.leaves_max() + reserved / (PAGE_CELLS as u64 / 2);
+        let pages = extents.min(pages_max);
+        Claim { extents, pages }
+    }
+
+    /// Returns an upper bound on the number of leaves in the shards of this slice.
+    fn leaves_max(&self) -> u64 {
+        let shape = self.spec.shape;
+        let shards = self.spec.size_blocks.div_ceil(shape.shard_blocks.into());
+        let held = shards.div_ceil(shape.stride.into()) * u64::from(shape.replicas);
+        held.min(shards) * u64::from(shape.shard_blocks / self.leaf_blocks())
+    }
+}
+
+impl Core {
+    pub(super) fn reserve(
+        &mut self,
+        id: CommandId,
+        nsid: Nsid,
+        bytes: u64,
+        out: &mut Outbox,
+    ) -> Result<(), StoreFault> {
+        let slice = self.slices.get_mut(&nsid.0);
+        let slice = slice.filter(|slice| slice.removing.is_none());
+        let slice = slice.ok_or(StoreFault::UnknownSlice { nsid })?;
+        if std::mem::replace(&mut slice.reserved_bytes, bytes) != bytes {
+            self.claimed.update(slice);
+            self.journal_reservation(nsid.0);
+        }
+        // The entry of an earlier, equal request may not be durable yet.
+        match self.journal.newest_pending() {
+            Some(ticket) => self.wait_for(ticket, Waiter::Respond(id, Response::Done)),
+            None => out.push(Effect::respond(id, Ok(Response::Done))),
+        }
+        self.retry_parked(out);
+        Ok(())
+    }
+
+    fn journal_reservation(&mut self, nsid: u32) {
+        if self.sb.checksum_journal {
+            let slice = &self.slices[&nsid];
+            self.pages.touch(slice.page);
+            let entry = Entry::Reserved(Nsid(nsid), slice.reserved_bytes);
+            self.journal.append(&entry);
+        }
+    }
+
+    /// Journals the reservations that the store has kept only in memory, because release 0.3 had to be able to open it.
+    pub(super) fn journal_reservations(&mut self) {
+        let reserved = self.slices.iter().filter(|(_, s)| s.reserved_bytes > 0);
+        for nsid in Vec::from_iter(reserved.map(|(nsid, _)| *nsid)) {
+            self.journal_reservation(nsid);
+        }
+    }
+
+    /// Counts the extents of all slices after the journal was replayed.
+    pub(super) fn count_allocated(&mut self) {
+        for slice in self.slices.values_mut() {
+            slice.allocated = slice.count_extents();
+            self.claimed.update(slice);
+        }
+    }
+
+    /// Allocates an extent for a slice, if possible `wanted`. The caller has checked that one is available and free.
+    pub(super) fn allocate_extent(&mut self, nsid: u32, wanted: Option<u32>) -> u32 {
+        let allocated = self.space.allocate(wanted).expect("counted before");
+        self.counts.extents_allocated += 1;
+        self.counts.extents_recycled += u64::from(allocated.recycled);
+        let slice = self.slices.get_mut(&nsid).expect("allocates");
+        slice.allocated += 1;
+        self.claimed.update(slice);
+        allocated.extent
+    }
+
+    /// Records that the map of a slice no longer refers to this many extents. The caller passes them to `quarantine`
+    /// when that is durable.
+    pub(super) fn on_unmapped(&mut self, nsid: u32, extents: u64) {
+        self.reclaim.waiting += extents;
+        self.counts.extents_freed += extents;
+        let slice = self.slices.get_mut(&nsid).expect("had the extents");
+        slice.allocated -= extents;
+        self.claimed.update(slice);
+    }
+}
