@@ -158,6 +158,14 @@ struct Domain {
   }
 }
 
+struct Reservation {         # the space that is kept for each replica of a volume; level 14
+  union {
+    none @0 :Void;
+    bytes @1 :UInt64;
+    full @2 :Void;           # the size of the volume
+  }
+}
+
 struct Label {
   key @0 :Text;
   value @1 :Text;
@@ -246,6 +254,7 @@ struct VolumeChange {
     checkAfterCrash @69 :Void;         # level 14; sent by the leader
     rolledBackWithLoss :group { epoch @70 :UInt64; to @71 :UInt32; before @72 :UInt32; lostBytes @73 :UInt64; }  # level 14
     sliceFlattenedWithLoss :group { nsid @74 :UInt32; lostBytes @75 :UInt64; }  # level 14
+    reserve @76 :Reservation;          # level 14
   }
 }
 
@@ -348,6 +357,7 @@ struct NewVolume {
   sectorSize @11 :SectorSize; # level 13; an earlier metad ignores it, so clients check the level first
   s3Replica @12 :Text;       # the bucket of its S3 replica; empty: none. Level 13
   keepSlowReplicas @13 :Bool; # level 14
+  reservation @14 :Reservation; # level 14
 }
 
 struct Command {
@@ -491,6 +501,7 @@ struct DesiredSlice {
   s3 @16 :S3Backup;          # the newest backup
   independent @17 :Bool;     # flatten the slice if it has a parent
   access @18 :Security.SliceAccess;
+  reservedBytes @19 :UInt64; # its share of the volume's reservation
 }
 
 struct DesiredAttachment {

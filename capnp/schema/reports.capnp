@@ -15,6 +15,7 @@ struct Reporter @0x831e1ba58577c745 {
 
 enum StoreHealth @0xa29a0b655885917c { online @0; opening @1; faulted @2; }
 enum VolumeHealth @0xd8390ae17c33049a { attaching @0; online @1; degraded @2; stalled @3; failed @4; detaching @5; }
+enum FreeSpace { unreported @0; ample @1; low @2; full @3; }  # whether a store can allocate
 
 struct StoreReport @0xe3a789858999be47 {
   store @0 :UInt32;
@@ -35,6 +36,9 @@ struct StoreReport @0xe3a789858999be47 {
   flattens @15 :List(FlattenReport);
   uncheckedSlices @16 :List(UInt32);  # not reconciled since the store crashed
   checksumJournal @17 :Bool; # its checksums survive a crash
+  space @18 :FreeSpace;
+  reservedFreeBytes @19 :UInt64;      # reserved by its slices, and not allocated yet
+  reservations @20 :List(HeldSlice);  # the reserved bytes of each slice that has any
 }
 
 struct S3SliceReport @0x84f60eeeb703b771 {

@@ -12,6 +12,7 @@ using import "control.capnp".Label;
 using import "control.capnp".MemberAddress;
 using import "control.capnp".MemberFacts;
 using import "control.capnp".Phase;
+using import "control.capnp".Reservation;
 using import "control.capnp".Schedule;
 using import "control.capnp".SectorSize;
 using import "control.capnp".Shape;
@@ -119,6 +120,14 @@ struct StoreView @0xde7b7fc3e3ddb721 {
   replacedInS @15 :UInt64;   # seconds until then; 0: the replacement has begun
   isSlow @16 :Bool;          # `slow` is set
   slow @17 :Faults.SlowStoreView;
+  largest @18 :List(VolumeOnStore);  # a few volumes, the largest first
+}
+
+struct VolumeOnStore {
+  name @0 :Text;
+  bytes @1 :UInt64;          # allocated or reserved, whichever is more; snapshots included
+  snapshots @2 :UInt32;
+  deleted @3 :Bool;          # it is in the trash, or kept for its snapshots
 }
 
 struct HostView @0xf89530351de1bd17 {
@@ -201,6 +210,8 @@ struct VolumeView @0xa8eff2e62e038c3d {
   slowStores @47 :List(UInt32);  # as its host reports them
   unfinished @48 :Faults.Unfinished;    # found on its stores after metad was restored
   guesses @49 :Faults.GuessesView;
+  reservation @50 :Reservation;
+  unreservedStores @51 :List(UInt32);  # they have not reported their share of the reservation yet
 }
 
 enum S3ReplicaState @0x94b6b52cb835dfe1 { waitingForBackup @0; unplaced @1; syncing @2; inSync @3; offline @4; removing @5; }

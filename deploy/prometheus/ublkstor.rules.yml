@@ -96,6 +96,13 @@ groups:
           summary: "{{ $labels.store }} on {{ $labels.server }} is faulted"
           description: "`ubsctl store show {{ $labels.store }}` shows the cause, the device and its serial number."
 
+      - alert: UblkstorStoreOutOfSpace
+        expr: max without (instance) (ubs_metad_store_space) == 2
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.store }} on {{ $labels.server }} has no space for writes"
+          description: "Run `fstrim`, delete snapshots or volumes, add a server, or grow the store. `ubsctl store show {{ $labels.store }}` names its largest volumes."
+
       - alert: UblkstorStoreSlow
         expr: max without (instance) (ubs_metad_store_slow_hosts) > 0
         labels: {severity: warning}
@@ -174,7 +181,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: store {{ $labels.store }} at {{ $labels.instance }} has {{ $value | humanizePercentage }} free
-          description: By default, a store receives no new volumes once it is 85 % full. Enlarge its device and run `ubsctl store grow`, or delete snapshots or volumes.
+          description: By default, replicas leave a store once it is 85 % full, if another store has space. `ubsctl doctor` names its largest volumes and the remedies.
 
       - alert: UblkstorStoreFull
         expr: ubs_store_bytes{kind="free"} / ignoring(kind) ubs_store_bytes{kind="capacity"} < 0.03
@@ -182,7 +189,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: store {{ $labels.store }} at {{ $labels.instance }} is almost full, with {{ $value | humanizePercentage }} free
-          description: Volumes lose this replica when there is no space for a write.
+          description: Writes that need space will wait, and then fail. Run `fstrim`, delete snapshots or volumes, add a server, or grow the store.
 
       - alert: UblkstorStoreSpoiled
         expr: ubs_store_spoiled_blocks > 0

@@ -14,8 +14,6 @@ use std::pin::pin;
 /// A restore leaves this fraction of each store free. It is slightly more than the store itself reserves for the writes
 /// of hosts, so that an instant restore that passes the check does not pause just before its end.
 const RESERVE_SHARE: u64 = 39;
-/// A store whose metadata pages are this full has reached its reserve.
-const METADATA_PERCENT_MAX: u8 = 97;
 
 /// Bytes by store.
 pub(super) type ByStore = BTreeMap<StoreId, u64>;
@@ -101,15 +99,18 @@ pub(super) fn shortage(needs: &ByStore, pending: &ByStore, stores: &[StoreView])
     let shortages = stores.iter().filter_map(|store| {
         let needed = *needs.get(&store.id).filter(|needed| **needed > 0)?;
         let (report, name) = (store.report.as_ref()?, &store.server_name);
-        if report.metadata_percent >= METADATA_PERCENT_MAX {
+        if report.lacks_metadata_pages() {
             let percent = report.metadata_percent;
             return Some(format!(
                 "{} on {name} has used {percent} % of its metadata pages",
                 store.id
             ));
         }
-        let taken = report.used_bytes + pending.get(&store.id).unwrap_or(&0);
-        let free = available_bytes(report.size_bytes, taken);
+        let taken = report.taken_bytes() + pending.get(&store.id).unwrap_or(&0);
+        let free = match report.is_low() {
+            true => 0,
+            false => available_bytes(report.size_bytes, taken),
+        };
         let [needs, has] =
             [needed.div_ceil(1 << 20), free >> 20].map(|mib| format_bytes(mib << 20));
         (needed > free).then(|| format!("{} on {name} needs {needs} and has {has}", store.id))

@@ -50,6 +50,7 @@ pub enum Cause {
     Unfinished,
     VerificationFailed,
     FailedOnHost,
+    OutOfSpace,
     StalledOnHost,
     GrowthBlocked,
     ReplicasMissing,
@@ -72,6 +73,7 @@ impl Cause {
             | Self::Unfinished
             | Self::VerificationFailed
             | Self::FailedOnHost
+            | Self::OutOfSpace
             | Self::StalledOnHost => Health::Unavailable,
             Self::GrowthBlocked
             | Self::ReplicasMissing
@@ -98,6 +100,7 @@ impl fmt::Display for Cause {
                 "it cannot be opened with the stores that the restored metad knows"
             }
             Self::FailedOnHost => "it has failed on its host",
+            Self::OutOfSpace => "a store is full, so writes that need space wait or fail",
             Self::StalledOnHost => "IO is stalled on its host",
             Self::GrowthBlocked => {
                 "a replica is offline, and the volume has not finished growing"
@@ -105,7 +108,7 @@ impl fmt::Display for Cause {
             Self::ReplicasMissing => "a replica is offline or out of sync",
             Self::S3ReplicaProblem => "the gateway of its S3 replica reports a problem",
             Self::S3ReplicaMissing => "its S3 replica is not placed yet, offline or out of sync",
-            Self::StoreFull => "a replica is on a full store, where writes that need space fail",
+            Self::StoreFull => "a replica is on a full store, where writes that need space will wait",
             Self::Restoring => "it is being restored, and some data is still only in the bucket",
             Self::Unverified => "its replicas have not been verified since metad was restored, so an attach may wait or fail",
             Self::NotReported => "a server has not reported its store to the leader of metad yet",
@@ -193,9 +196,18 @@ fn unavailable_cause(volume: &VolumeView, replicas: u8) -> Option<Cause> {
         Some(Cause::Unfinished)
     } else if on_host == Some(VolumeHealth::Failed) {
         Some(Cause::FailedOnHost)
+    } else if volume.slices.iter().any(|s| refuses_writes(volume, s)) {
+        Some(Cause::OutOfSpace)
     } else {
         (on_host == Some(VolumeHealth::Stalled)).then_some(Cause::StalledOnHost)
     }
+}
+
+/// Returns whether the volume's online host reports that this slice has refused a write, and has had no space since.
+pub fn refuses_writes(volume: &VolumeView, slice: &SliceView) -> bool {
+    let is_current = !volume.held_by.is_empty() && volume.holder_liveness == Liveness::Online;
+    let report = volume.report.as_ref().filter(|_| is_current);
+    report.is_some_and(|report| report.full_stores.contains(&slice.store))
 }
 
 /// Returns whether the volume's last in-sync replica was reverted, and no host shows that it can be used nevertheless.

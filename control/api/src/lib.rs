@@ -21,6 +21,7 @@ pub mod resolver;
 mod s3_replica;
 mod security;
 mod slow_stores;
+mod store_space;
 mod upgrade;
 pub mod wall_clock;
 mod wire;
@@ -37,11 +38,12 @@ pub use security::{
     PlaintextDataPeer, PlaintextPeer, Secret, SecurityView,
 };
 pub use slow_stores::{SlowReplica, SlowStoreView};
+pub use store_space::{FreeSpace, VolumeOnStore};
 pub use upgrade::{ProgramKind, ProgramView, UpgradeView};
 
 use control_state::{
-    AdminState, ClientId, Content, HostId, Origin, Phase, RunRecord, Schedule, SnapshotOwner,
-    SpaceLimits, Trash,
+    AdminState, ClientId, Content, HostId, Origin, Phase, Reservation, RunRecord, Schedule,
+    SnapshotOwner, SpaceLimits, Trash,
 };
 use serde::Serialize;
 use shardmap::device::{SectorSize, Via};
@@ -50,7 +52,8 @@ use shardmap::map::{Shape, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
 use shardmap::unfinished::Unfinished;
 use shardmap::units::{
-    Epoch, Generation, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, StoreId, VolumeId,
+    BLOCK_BYTES, Epoch, Generation, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, StoreId,
+    VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -258,9 +261,16 @@ pub struct StoreReport {
     pub unchecked_slices: BTreeSet<Nsid>,
     /// Whether it has the format in which checksums survive a crash.
     pub checksum_journal: bool,
+    /// Whether it can allocate. Read it with [`Self::free_space`].
+    pub space: FreeSpace,
+    /// The space that its slices have reserved and not allocated yet.
+    pub reserved_free_bytes: u64,
+    /// The reserved bytes of each slice that has any.
+    #[serde(skip)]
+    pub reservations: Vec<HeldSlice>,
 }
 
-/// The space that one slice uses on its store.
+/// The space that one slice uses or reserves on its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Wire)]
 pub struct HeldSlice {
     pub nsid: Nsid,
@@ -289,26 +299,6 @@ pub struct ScrubReport {
     pub bad_blocks: u64,
     /// The store has gained the checksum journal, but no pass has shown yet that all its blocks have checksums.
     pub initial: bool,
-}
-
-impl StoreReport {
-    /// Returns whether writes that need space fail, or are about to. A store refuses a write shortly before its last
-    /// byte is used.
-    pub fn is_full(&self) -> bool {
-        const LARGEST_WRITE_BYTES: u64 = 1 << 20;
-        let free_bytes = self.size_bytes.saturating_sub(self.used_bytes);
-        self.size_bytes > 0 && (free_bytes <= LARGEST_WRITE_BYTES || self.used_percent() >= 99)
-    }
-
-    /// Returns the percentage of data space in use, rounded down.
-    pub fn data_percent(&self) -> u64 {
-        self.used_bytes.saturating_mul(100) / self.size_bytes.max(1)
-    }
-
-    /// Returns the usage of data space or of metadata space in percent, whichever is higher.
-    pub fn used_percent(&self) -> u64 {
-        self.data_percent().max(self.metadata_percent.into())
-    }
 }
 
 /// The state of a volume as its holder reports it. The holder is a clientd, or a storaged that runs an offline
@@ -469,6 +459,8 @@ pub struct StoreView {
     pub replaced_in_s: Option<u64>,
     #[wire(flag = is_slow)]
     pub slow: Option<SlowStoreView>,
+    /// The few volumes that take the most space on it, the largest first.
+    pub largest: Vec<VolumeOnStore>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
@@ -508,7 +500,7 @@ pub struct SliceView {
     pub layer: ReplicaSet,
     /// The liveness of its server. A faulted store is offline.
     pub liveness: Liveness,
-    /// See [`StoreReport::is_full`].
+    /// Its store [is full](StoreReport::is_full), and the slice has no reserved space left.
     pub full: bool,
     /// It still lacks data of an instant restore, and its storaged cannot fetch that from the bucket.
     pub restore_blocked: bool,
@@ -603,6 +595,9 @@ pub struct VolumeView {
     /// The stores that its host reports as slow, whether they are still in sync or not.
     pub slow_stores: BTreeSet<StoreId>,
     pub guesses: GuessesView,
+    pub reservation: Reservation,
+    /// The stores that have not reported their share of the reservation yet.
+    pub unreserved_stores: BTreeSet<StoreId>,
 }
 
 /// The named schedules of the cluster. Their progress is in [`VolumeView::runs`].
@@ -676,6 +671,12 @@ impl BackupView {
 }
 
 impl VolumeView {
+    /// Returns the reserved bytes of each full replica.
+    pub fn reserved_bytes(&self) -> u64 {
+        let size_blocks = self.map.size_blocks.max(self.growing_to);
+        self.reservation.bytes(size_blocks * u64::from(BLOCK_BYTES))
+    }
+
     /// Returns whether the volume is deleted, even if it can still be restored. Another volume may then use its name.
     pub fn is_deleted(&self) -> bool {
         self.phase == Phase::Deleting || self.is_restorable()

@@ -330,6 +330,7 @@ impl<'a> Rules<'a> {
             | VolumeChange::Publish(_)
             | VolumeChange::Release { .. }
             | VolumeChange::Replication { .. }
+            | VolumeChange::Reserve(_)
             | VolumeChange::Flatten => self.is_csi_of(volume),
             VolumeChange::OwnedSnapshot { owner, .. } => {
                 self.has(Role::Backup) && *owner != SnapshotOwner::User

@@ -8,7 +8,7 @@ use crate::maintenance_mode::UNREADABLE_MAX;
 use crate::{Leader, LeaderView};
 use control_api::{Liveness, Reporter, StoreHealth};
 use control_state::{
-    ClientId, Command, HostId, NewStore, NewVolume, Refusal, RefusalCode, State, VolumeChange,
+    ClientId, Command, HostId, NewStore, Refusal, RefusalCode, State, VolumeChange,
 };
 use shardmap::level::Level;
 use shardmap::units::{Moment, StoreId, VolumeId};
@@ -96,7 +96,7 @@ impl LeaderView<'_> {
         {
             self.check_forced_release(*volume, *host)?;
         }
-        Ok(())
+        self.check_reservation(command)
     }
 
     /// Writes the leader's observations into a command. A dry run calls this too.
@@ -126,13 +126,10 @@ impl LeaderView<'_> {
         {
             (*silent, *unreadable) = self.unavailable_peers(*server, UNREADABLE_MAX);
         }
-        if let Command::CreateVolume(NewVolume { avoid, .. })
-        | Command::RestoreVolume {
-            new: NewVolume { avoid, .. },
-            ..
-        } = command
-        {
-            *avoid = self.stores_to_avoid();
+        if let Command::CreateVolume(new) | Command::RestoreVolume { new, .. } = command {
+            // `check` reports the refusal.
+            let covering = self.stores_to_avoid_for(new);
+            new.avoid = covering.unwrap_or_else(|_| self.stores_to_avoid());
         }
         if let Command::CreateClone { avoid, .. } = command
             && self.state.level() >= Level(12)

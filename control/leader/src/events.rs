@@ -2,7 +2,7 @@
 //! resilver began. The leader observes these in memory only, so it must propose a command to record each one.
 
 use crate::Leader;
-use control_api::{Liveness, Reporter, ResilverOutcome, ResilverReport};
+use control_api::{Liveness, Reporter, ResilverOutcome, ResilverReport, VolumeOnStore};
 use control_state::{Command, HostId, State, Subject};
 use shardmap::units::{ServerId, StoreId};
 
@@ -21,6 +21,9 @@ pub(crate) enum Event {
     /// Hosts began to report a store as slow, and this is one of them.
     StoreSlow(StoreId, HostId),
     StoreNoLongerSlow(StoreId),
+    /// A store became full, and these volumes take the most space on it.
+    StoreFull(StoreId, Vec<VolumeOnStore>),
+    StoreHasSpace(StoreId),
 }
 
 impl Leader {
@@ -76,6 +79,11 @@ fn describe(state: &State, event: &Event) -> (Subject, String) {
             let text = format!("{} is no longer reported as slow", state.store_name(*store));
             (Subject::Store(*store), text)
         }
+        Event::StoreFull(store, largest) => describe_full_store(state, *store, largest),
+        Event::StoreHasSpace(store) => {
+            let text = format!("{} has free space again", state.store_name(*store));
+            (Subject::Store(*store), text)
+        }
         Event::ResilverBegan(r) => {
             let bytes = r.total_bytes;
             describe_resilver(state, r, &format!("began, {bytes} bytes to examine"))
@@ -103,6 +111,20 @@ pub(crate) fn daemon_name(state: &State, daemon: Reporter) -> (Subject, String) 
         ),
         Reporter::Host(id) => (Subject::Host(id), format!("host {}", state.host_name(id))),
     }
+}
+
+fn describe_full_store(
+    state: &State,
+    store: StoreId,
+    largest: &[VolumeOnStore],
+) -> (Subject, String) {
+    let volumes = match largest {
+        [] => String::new(),
+        some => format!("; its largest volumes: {}", VolumeOnStore::list(some)),
+    };
+    let name = state.store_name(store);
+    let text = format!("{name} is full{volumes}; `ubsctl doctor` shows how to free space");
+    (Subject::Store(store), text)
 }
 
 fn describe_resilver(state: &State, r: &ResilverReport, what: &str) -> (Subject, String) {

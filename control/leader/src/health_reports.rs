@@ -11,6 +11,7 @@ use control_api::{
     ResilverReport, SlowReplica, StoreHealth, StoreReport, VolumeReport,
 };
 use control_state::{ClientId, HostId, limits};
+use shardmap::map::SLOTS_MAX;
 use shardmap::units::{Generation, Moment, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -34,6 +35,8 @@ struct LastReport {
 const REPORT_ITEMS_MAX: usize = 4096;
 /// The maximum number of S3 slices in one report. One server may be the gateway of most volumes.
 const REPORT_S3_SLICES_MAX: usize = 65_536;
+/// The maximum number of reservations on one store, which has no more slices than this.
+const REPORT_RESERVATIONS_MAX: usize = 16_384;
 /// The longest text of one report item, in bytes.
 const REPORT_TEXT_MAX: usize = 512;
 /// How many ended resilvers the leader remembers.
@@ -64,6 +67,28 @@ fn check_data_path(report: &DataPathReport) -> Result<(), String> {
         ),
         ("revocations", revocations, 2 * limits::REVOCATIONS_MAX),
     ];
+    check_sizes(sizes)
+}
+
+fn check_space(contents: &ReportContents) -> Result<(), String> {
+    let reservations = contents.stores.iter().map(|s| s.reservations.len()).max();
+    let full = contents.volumes.iter().map(|v| v.full_stores.len()).max();
+    check_sizes([
+        (
+            "reservations on one store",
+            reservations.unwrap_or(0),
+            REPORT_RESERVATIONS_MAX,
+        ),
+        (
+            "full stores of one volume",
+            full.unwrap_or(0),
+            SLOTS_MAX.into(),
+        ),
+    ])
+}
+
+/// Checks counts, each with its name and its maximum.
+fn check_sizes<const N: usize>(sizes: [(&str, usize, usize); N]) -> Result<(), String> {
     match sizes.into_iter().find(|(_, count, max)| count > max) {
         Some((what, count, max)) => Err(format!(
             "the report has {count} {what}; the maximum is {max}"
@@ -215,6 +240,7 @@ impl HealthReports {
             return Ok(());
         };
         check_data_path(&c.data_path)?;
+        check_space(c)?;
         let (slow, max) = (c.slow_replicas.len(), SlowReplica::REPORTED_MAX);
         if slow > max {
             return Err(format!(
@@ -330,7 +356,10 @@ impl HealthReports {
         };
         contents.data_path.revoked = None; // only `recovered_revocations` reads them
         for store in &mut contents.stores {
-            store.s3_slices.sort_unstable_by_key(|slice| slice.nsid); // for a binary search
+            // These lists are searched by NSID.
+            store.s3_slices.sort_unstable_by_key(|slice| slice.nsid);
+            store.held.sort_unstable_by_key(|slice| slice.nsid);
+            store.reservations.sort_unstable_by_key(|slice| slice.nsid);
         }
         let before = self.reports.remove(&from);
         if let Some(before) = &before {
@@ -474,9 +503,10 @@ impl HealthReports {
         store: StoreId,
     ) -> Option<StoreReport> {
         if let Some(reported) = self.reported_store(server, store) {
-            // Only the leader uses these two.
+            // Only the leader uses these three.
             return Some(StoreReport {
                 held: Vec::new(),
+                reservations: Vec::new(),
                 unchecked_slices: BTreeSet::new(),
                 ..reported.clone()
             });
@@ -553,11 +583,11 @@ impl HealthReports {
         self.history.iter()
     }
 
-    /// Returns the stores whose usage is at or above this percentage.
-    pub(crate) fn full_stores(&self, high_water_percent: u32) -> BTreeSet<StoreId> {
-        let full = |s: &&StoreReport| s.used_percent() >= u64::from(high_water_percent);
+    /// Returns the stores that have reached this high-water mark, or have no space for a resilver.
+    pub(crate) fn filling_stores(&self, high_water_percent: u32) -> BTreeSet<StoreId> {
+        let filling = |s: &&StoreReport| s.is_filling(high_water_percent);
         let all = self.stores().into_values();
-        all.filter(full).map(|s| s.store).collect()
+        all.filter(filling).map(|s| s.store).collect()
     }
 }
 
@@ -796,7 +826,7 @@ mod test {
             ..ReportContents::default()
         };
         health.on_report(at_ms(0), 1, report(1, Some(contents)));
-        let full = |percent| health.full_stores(percent);
+        let full = |percent| health.filling_stores(percent);
         assert_eq!(full(85), BTreeSet::from([StoreId(2), StoreId(3)]));
         assert_eq!(full(86), BTreeSet::new());
     }
@@ -815,5 +845,12 @@ mod test {
         };
         assert!(HealthReports::check(&report(1, Some(contents))).is_err());
         assert!(HealthReports::check(&report(1, None)).is_ok());
+        let (nsid, bytes) = (shardmap::units::Nsid(1), 1);
+        let stores = vec![StoreReport {
+            reservations: vec![control_api::HeldSlice { nsid, bytes }; REPORT_RESERVATIONS_MAX + 1],
+            ..StoreReport::default()
+        }];
+        let refused = HealthReports::check(&crate::fixtures::server_report(1, stores));
+        assert!(refused.unwrap_err().contains("16385 reservations"));
     }
 }

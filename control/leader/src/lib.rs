@@ -28,6 +28,7 @@ mod expiry_guard;
 #[cfg(test)]
 mod fixtures;
 mod flatten_progress;
+mod full_stores;
 mod health_reports;
 mod listings;
 mod lost_history;
@@ -38,6 +39,7 @@ mod moves;
 mod offline_resilver;
 mod pagination;
 mod periodic_duties;
+mod reservations;
 mod retained_snapshots;
 mod reverted_stores;
 mod s3_replicas;
@@ -61,6 +63,7 @@ use control_api::Report;
 use control_state::{Refusal, State};
 use events::Event;
 use expiry_guard::ExpiryGuard;
+use full_stores::FullStores;
 use health_reports::HealthReports;
 use members::Members;
 use periodic_duties::DutySchedule;
@@ -115,6 +118,7 @@ pub struct Leader {
     expiry_guard: ExpiryGuard,
     growth_attempts: GrowthAttempts,
     crash_checks: CrashChecks,
+    full_stores: FullStores,
     /// The driver takes these after every call, so they do not accumulate.
     events: Vec<Event>,
 }
@@ -139,6 +143,7 @@ impl Leader {
             schedule: DutySchedule::new(now),
             growth_attempts: GrowthAttempts::default(),
             crash_checks: CrashChecks::default(),
+            full_stores: FullStores::default(),
             members,
             expiry_guard: ExpiryGuard::default(),
             events: Vec::new(),

@@ -1,13 +1,14 @@
 //! Answers the queries that list servers, stores, hosts, volumes and other objects. Each answer combines the replicated
 //! state with the daemons' latest health reports.
 
+use crate::full_stores::is_full_for;
 use crate::{LeaderView, Page};
 use control_api::health::{Assessment, HealthSummary, assess};
 use control_api::{
     BackupView, GuessesView, HostView, Liveness, MoveView, PlanView, Reporter, ResilverReport,
     ResilverView, ServerView, SliceView, SnapshotView, StoreReport, StoreView, VolumeView,
 };
-use control_state::apply::{place_volume, plan_volume};
+use control_state::apply::plan_volume;
 use control_state::desired_state::{UNREACHABLE_ADDRESS, slices_read};
 use control_state::limits;
 use control_state::query::joining_replicas;
@@ -18,6 +19,7 @@ use control_state::{
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
+use shardmap::map::VolumeMap;
 use shardmap::placement::forecast;
 use shardmap::units::{Generation, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,6 +56,14 @@ pub(crate) fn snapshot_view(
         content: snapshot.content,
         sector_size: snapshot.sector_size,
         owner: snapshot.owner.clone(),
+    }
+}
+
+/// Returns a volume's map without the moves in progress.
+fn shown_map(volume: &Volume) -> VolumeMap {
+    match volume.map.desired_replicas {
+        0 if volume.map.s3_stores().next().is_none() => volume.settled_map(),
+        _ => volume.settled_slots(),
     }
 }
 
@@ -159,6 +169,10 @@ impl LeaderView<'_> {
                 address: self.state.address_of(s),
                 replaced_in_s: replaced_in_ns.get(&id).map(|ns| ns.div_ceil(1_000_000_000)),
                 slow: self.slow_store_view(id, &slow_reports),
+                largest: self
+                    .health
+                    .reported_store(s.server, id)
+                    .map_or_else(Vec::new, |r| self.largest_volumes(r)),
             }
         };
         Some((stores.into_iter().map(view).collect(), next))
@@ -241,10 +255,7 @@ impl LeaderView<'_> {
         VolumeView {
             id,
             name: volume.name.clone(),
-            map: match volume.map.desired_replicas {
-                0 if volume.map.s3_stores().next().is_none() => volume.settled_map(),
-                _ => volume.settled_slots(),
-            },
+            map: shown_map(volume),
             set: volume.set.0,
             min_in_sync: volume.min_in_sync,
             open_access: volume.open_access,
@@ -295,6 +306,8 @@ impl LeaderView<'_> {
             unfinished: volume.unfinished,
             slow_stores: self.slow_stores_of(id, volume),
             guesses: GuessesView::summary(&volume.guesses),
+            reservation: volume.reservation,
+            unreserved_stores: self.unreserved_stores(volume),
         }
     }
 
@@ -359,7 +372,7 @@ impl LeaderView<'_> {
                 full: self
                     .health
                     .reported_store(store.server, slice.store.real_id())
-                    .is_some_and(StoreReport::is_full),
+                    .is_some_and(|report| is_full_for(report, *nsid)),
                 restore_blocked: self.is_restore_blocked(slice, store.server),
                 recreation_obstacle: is_divergent.then(obstacle).flatten().unwrap_or_default(),
             })
@@ -430,7 +443,7 @@ impl LeaderView<'_> {
     /// not report.
     pub fn stores_to_avoid(&self) -> BTreeSet<StoreId> {
         let high_water = self.state.space_limits().high_water_percent;
-        let full = self.health.full_stores(high_water);
+        let full = self.health.filling_stores(high_water);
         let stores = self.state.stores.iter();
         let lost = stores.filter(|(id, s)| self.health.is_faulted(self.now, s.server, **id));
         self.silent_stores()
@@ -448,12 +461,13 @@ impl LeaderView<'_> {
 
     /// Returns the size of the largest volume with these settings that can be placed.
     pub fn largest_volume_bytes(&self, new: &NewVolume) -> Result<u64, Refusal> {
+        let taken = self.taken_bytes();
         let fits = |size_bytes: u64| {
             let new = NewVolume {
                 size_bytes,
                 ..new.clone()
             };
-            place_volume(self.state, &new)
+            self.covered(new, &taken)
         };
         let step = new.shard_bytes.max(limits::VOLUME_BYTES_MIN);
         match fits(step) {
@@ -475,7 +489,10 @@ impl LeaderView<'_> {
     }
 
     pub fn plan(&self, new: &NewVolume) -> Result<PlanView, Refusal> {
-        let choice = plan_volume(self.state, new)?;
+        let mut new = new.clone();
+        let uncovering = self.stores_to_avoid_for(&new)?;
+        new.avoid.extend(uncovering);
+        let choice = plan_volume(self.state, &new)?;
         let servers: Vec<ServerId> = choice
             .stores
             .iter()

@@ -1,4 +1,4 @@
-//! Moves replicas off stores that are drained or replaced, and between stores during a rebalance.
+//! Moves replicas off stores that are drained, replaced or filling up, and between stores during a rebalance.
 
 use crate::LeaderView;
 use crate::health_reports::HealthReports;
@@ -11,6 +11,7 @@ use control_state::placement::replication;
 use control_state::{
     Command, HostId, NewSpaceLimits, Phase, Refusal, Replication, State, Subject, Volume,
 };
+use shardmap::level::Level;
 use shardmap::map::FREE_SLOT;
 use shardmap::units::{Moment, ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -20,18 +21,6 @@ const CHANGES_PER_ROUND: usize = 64;
 /// A move whose target has been offline for this long restarts on another store. A reboot or a hung disk takes less
 /// time, and waiting preserves what was copied.
 const TARGET_TIMEOUT_NS: u64 = 15 * 60 * 1_000_000_000;
-
-/// A store with less than 1/39 of its space free cannot take a joining replica. The store itself reserves slightly less
-/// for in-sync replicas (`RESERVE_DIVISOR`), and may be about to reach that limit.
-const FULL_SHARE: u64 = 39;
-/// The same limit for metadata, which scattered writes exhaust first.
-const FULL_METADATA_PERCENT: u8 = 98;
-
-/// Returns whether a store has no free capacity for a joining replica.
-fn is_full(report: &StoreReport) -> bool {
-    let free = report.size_bytes.saturating_sub(report.used_bytes);
-    free < report.size_bytes / FULL_SHARE || report.metadata_percent >= FULL_METADATA_PERCENT
-}
 
 /// Records which volumes are moving, which of them make progress, and which have filled their target store.
 pub(crate) fn track_moves(health: &mut HealthReports, state: &State, now: Moment) {
@@ -77,9 +66,10 @@ impl LeaderView<'_> {
             return false;
         }
         let replaced = self.stores_to_replace();
-        let mut volumes = self.state.volumes.values();
-        let can_join = |volume: &Volume, store| {
+        let (mut volumes, full) = (self.state.volumes.values(), self.full_stores());
+        let can_join = |volume: &Volume, store: ReplicaId| {
             self.is_available(store)
+                && !full.contains(&store.real_id())
                 && !volume.divergent.contains(&store)
                 && self.check_gateway(volume, store).is_ok()
         };
@@ -118,17 +108,21 @@ impl LeaderView<'_> {
             held.sort_unstable();
             held
         };
-        let high_water = u64::from(self.state.space_limits().high_water_percent);
+        let (limits, taken) = (self.state.space_limits(), self.taken_bytes());
+        let high_water = u64::from(limits.high_water_percent);
         let fill = |r: &StoreReport| Usage {
             used: r.used_bytes,
-            free: (r.size_bytes / 100 * high_water).saturating_sub(r.used_bytes),
+            free: (r.size_bytes / 100 * high_water).saturating_sub(taken[&r.store]),
             held: held(r),
         };
         let stores = self.state.stores.keys();
         let lost =
             stores.filter(|id| self.health.outages.offline_ns(self.now, **id) >= TARGET_TIMEOUT_NS);
         let replaced = self.stores_to_replace();
+        let unreachable = self.stores_with_liveness_from(Liveness::Suspect);
         PlanInput {
+            filling: &self.health.filling_stores(limits.high_water_percent) - &unreachable,
+            relieve: limits.replace_after_s > 0 && self.state.level() >= Level(14),
             lost: lost.copied().chain(replaced.iter().copied()).collect(),
             avoid: &self.stores_to_avoid() | &self.slow_stores_to_avoid(),
             rebalance: false,
@@ -138,7 +132,7 @@ impl LeaderView<'_> {
             full: self.full_stores(),
             stranded: self.volumes_of_offline_hosts(),
             stalled: self.stalled(),
-            unreachable: self.stores_with_liveness_from(Liveness::Suspect),
+            unreachable,
             offline: self.stores_with_liveness_from(Liveness::Offline),
             moved: self.health.moved(),
             too_small: self.health.too_small(self.now),
@@ -185,7 +179,7 @@ impl LeaderView<'_> {
     /// Returns the stores that have no free capacity for a joining replica.
     pub(crate) fn full_stores(&self) -> BTreeSet<StoreId> {
         let reports = self.health.stores().into_iter();
-        let full = reports.filter(|(_, report)| is_full(report));
+        let full = reports.filter(|(_, report)| report.is_low());
         full.map(|(id, _)| id).collect()
     }
 
@@ -326,8 +320,9 @@ impl LeaderView<'_> {
 mod test {
     use super::*;
     use crate::fixtures::server_report;
-    use control_state::fixtures::{TestCluster, requests, server, store, volume};
-    use control_state::{AdminState, NewVolume, VolumeChange};
+    use control_api::{FreeSpace, HeldSlice, StoreHealth};
+    use control_state::fixtures::{TestCluster, VOL, replicas, requests, server, store, volume};
+    use control_state::{AdminState, NewVolume, SliceKey, VolumeChange};
     use shardmap::units::ServerId;
 
     /// Builds three volumes that must leave server 1. The first two have begun to move to server 4.
@@ -391,16 +386,99 @@ mod test {
         assert!(begins_a_move(&it.state, 30));
     }
 
-    #[test]
-    fn a_store_is_full_when_its_space_or_its_metadata_is_used_up() {
-        let is = |used_bytes, metadata_percent| {
-            is_full(&StoreReport {
-                size_bytes: 1000,
-                used_bytes,
-                metadata_percent,
+    /// Returns the moves that the leader starts if store 1 reports this, and store 4 is empty.
+    fn relief(it: &TestCluster, health_of_first: StoreHealth) -> Vec<Command> {
+        let mut health = HealthReports::new(10, 30);
+        for id in 1..=4 {
+            let slices = it.state.slices.by_key(SliceKey::Store(StoreId(id)));
+            let held = slices.map(|(nsid, _)| HeldSlice {
+                nsid: *nsid,
+                bytes: 20 << 30,
+            });
+            let held: Vec<HeldSlice> = held.collect();
+            let report = StoreReport {
+                store: StoreId(id),
+                health: if id == 1 {
+                    health_of_first
+                } else {
+                    StoreHealth::Online
+                },
+                size_bytes: 64 << 30,
+                used_bytes: held.iter().map(|slice| slice.bytes).sum(),
+                held,
                 ..StoreReport::default()
-            })
+            };
+            health.on_report(Moment(0), 1, server_report(id, vec![report]));
+        }
+        crate::fixtures::view(&it.state, &health, 0).advance_moves()
+    }
+
+    /// Builds three stores that are 94 % full with three volumes, and an empty fourth one.
+    fn filling(level: Level) -> TestCluster {
+        let mut it = TestCluster::at_level(level, 3);
+        for i in 1..=3 {
+            it.run(Command::CreateVolume(NewVolume {
+                id: VolumeId([i; 16]),
+                ..volume(&format!("v{i}"))
+            }));
+        }
+        it.confirm_all();
+        it.run(server(4));
+        it.run(store(4, 4));
+        it
+    }
+
+    fn sources(commands: &[Command]) -> Vec<u32> {
+        let source = |command: &Command| {
+            let Command::ChangeVolume {
+                change: VolumeChange::Move { from, .. },
+                ..
+            } = command
+            else {
+                panic!("{command:?}")
+            };
+            from.0
         };
-        assert!(!is(970, 97) && is(980, 1) && is(10, 98));
+        commands.iter().map(source).collect()
+    }
+
+    #[test]
+    fn the_leader_relieves_working_stores_unless_automatic_moves_are_off() {
+        let mut it = filling(Level::NEWEST);
+        assert_eq!(sources(&relief(&it, StoreHealth::Online)), [1, 2]);
+        assert_eq!(sources(&relief(&it, StoreHealth::Faulted)), [2, 3]);
+        it.run(Command::SetSpaceLimits(NewSpaceLimits {
+            replace_after_s: Some(0),
+            ..NewSpaceLimits::default()
+        }));
+        assert_eq!(relief(&it, StoreHealth::Online), []);
+        assert_eq!(relief(&filling(Level(13)), StoreHealth::Online), []);
+    }
+
+    #[test]
+    fn a_rebalance_does_not_wait_for_a_resilver_to_a_full_store() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        let epoch = it.attach(1).epoch;
+        it.run(requests::set_isr(VOL, epoch, 1, replicas(&[2, 3])));
+        it.run(Command::SetSpaceLimits(NewSpaceLimits {
+            even_out: Some(true),
+            ..NewSpaceLimits::default()
+        }));
+        for (space, is_done) in [(FreeSpace::Ample, false), (FreeSpace::Low, true)] {
+            let mut health = HealthReports::new(10, 30);
+            for id in 1..=3 {
+                let report = StoreReport {
+                    store: StoreId(id),
+                    space,
+                    ..StoreReport::default()
+                };
+                health.on_report(Moment(0), 1, server_report(id, vec![report]));
+            }
+            assert_eq!(
+                crate::fixtures::view(&it.state, &health, 0).is_rebalance_done(),
+                is_done
+            );
+        }
     }
 }

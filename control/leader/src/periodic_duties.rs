@@ -25,6 +25,7 @@ enum Duty {
     EndMaintenanceMode,
     TrackOfflineStores,
     TrackSlowStores,
+    TrackFullStores,
     RecordS3Status,
     TrackMoves,
     AdvanceMoves,
@@ -39,6 +40,7 @@ const ROUND: &[Duty] = &[
     Duty::EndMaintenanceMode,
     Duty::TrackOfflineStores,
     Duty::TrackSlowStores,
+    Duty::TrackFullStores,
     Duty::RecordS3Status,
     Duty::TrackMoves,
     Duty::AdvanceMoves,
@@ -180,6 +182,12 @@ impl Leader {
             Duty::TrackSlowStores => {
                 let (health, events) = (&mut self.health, &mut self.events);
                 Vec::from_iter(slow_stores::track_slow_stores(health, state, now, events))
+            }
+            Duty::TrackFullStores => {
+                let health = &self.health;
+                let events = self.full_stores.observe(LeaderView { state, health, now });
+                self.events.extend(events);
+                Vec::new()
             }
             Duty::RecordS3Status => self.view(state, now).record_s3_status(),
             Duty::TrackMoves => {

@@ -3,6 +3,7 @@
 use super::guesses::GuessedRange;
 use super::model::{AdminState, Content, Domain, HostId, Origin, Rollback, SpaceLimits};
 pub use super::model::{ClientId, EventRecord, Reply, Subject};
+use super::reservation::Reservation;
 use super::s3_replica::S3Backup;
 use super::schedule::{RunOutcome, Schedule, SnapshotOwner};
 use super::security::{KeyId, SecurityChange};
@@ -121,6 +122,8 @@ pub struct NewVolume {
     /// Whether the volume keeps a replica that is much slower than the others, such as a distant one.
     #[serde(with = "Since::<14>")]
     pub keep_slow_replicas: bool,
+    #[serde(with = "Since::<14>")]
+    pub reservation: Reservation,
 }
 
 impl NewVolume {
@@ -141,6 +144,7 @@ impl NewVolume {
             sector_size: SectorSize::default(),
             s3_replica: String::new(),
             keep_slow_replicas: false,
+            reservation: Reservation::None,
         }
     }
 }
@@ -644,6 +648,8 @@ pub enum VolumeChange {
     },
     /// Like [`Self::SliceFlattened`], for a slice that has recorded unreadable blocks as lost.
     SliceFlattenedWithLoss { nsid: Nsid, lost_bytes: u64 },
+    /// Set the space that the stores keep for the volume.
+    Reserve(Reservation),
 }
 
 /// The requested replication of a volume: the number of replicas, their failure domain and the stride.
@@ -863,6 +869,8 @@ pub enum VolumeEvent {
     /// A store has reported the first guessed blocks of a recovery.
     BlocksGuessed,
     GuessesCleared,
+    /// The volume now has this reservation.
+    Reservation(Reservation),
 }
 
 /// A stage of a rollback.

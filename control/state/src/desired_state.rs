@@ -89,6 +89,8 @@ pub struct DesiredSlice {
     /// still set, and a missing slice is created as a clone.
     pub independent: bool,
     pub access: SliceAccess,
+    /// The slice's share of the volume's reservation, in bytes.
+    pub reserved_bytes: u64,
 }
 
 /// The snapshot that a clone's slice starts from: a complete snapshot of another slice on the same store.
@@ -197,7 +199,7 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
         store_uuid: store.uuid,
         nsid,
         volume: slice.volume,
-        size_blocks: volume.growing_to.unwrap_or(volume.map.size_blocks),
+        size_blocks: volume.target_blocks(),
         has_blocks: slice.size_blocks,
         shape: {
             let shard_group = volume.map.group_of_slot(slice.position);
@@ -215,6 +217,10 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
         s3: s3_replica.and_then(|s3_replica| s3_replica.newest.clone()),
         independent: volume.clone_of.is_none() || volume.flatten.is_some(),
         access: state.slice_access(slice.volume, volume),
+        reserved_bytes: match slice.dropped {
+            true => 0,
+            false => volume.share_at(volume.reservation, volume.target_blocks(), slice.position),
+        },
     })
 }
 

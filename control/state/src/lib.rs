@@ -23,6 +23,7 @@ mod new_volume;
 pub mod placement;
 pub mod query;
 pub mod refusal;
+mod reservation;
 mod s3_replica;
 mod schedule;
 mod security;
@@ -53,6 +54,7 @@ pub use model::{
     reader_host_nqn, storaged_host_nqn,
 };
 pub use refusal::{Refusal, RefusalCode};
+pub use reservation::Reservation;
 pub use s3_replica::{S3Backup, S3Replica};
 pub use schedule::{
     Retention, RunOutcome, RunRecord, Schedule, ScheduleAction, Selector, SnapshotOwner, Timing,

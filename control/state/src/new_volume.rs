@@ -3,6 +3,7 @@
 use crate::data_path::ReadNumbers;
 use crate::guesses::Guesses;
 use crate::model::{Content, Phase, SetId, Volume};
+use crate::reservation::Reservation;
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::map::VolumeMap;
@@ -60,6 +61,7 @@ impl Volume {
             guesses: Guesses::default(),
             flatten_losses: BTreeMap::new(),
             divergent: BTreeSet::new(),
+            reservation: Reservation::None,
         }
     }
 }

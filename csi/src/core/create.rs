@@ -13,7 +13,7 @@ use super::params::{Attributes, Class};
 use super::stage::is_encrypted;
 use super::{Code, Next};
 use control_api::{S3ReplicaState, S3ReplicaView, SnapshotView, VolumeView};
-use control_state::{Command, Origin, Phase, VolumeChange};
+use control_state::{Command, Origin, Phase, Reservation, VolumeChange};
 use shardmap::level::Level;
 use shardmap::map::Shape;
 use shardmap::units::{BLOCK_BYTES, VolumeId};
@@ -121,6 +121,9 @@ fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, Vo
     if size_bytes < claim.min_bytes {
         return grow(made, claim.min_bytes);
     }
+    if let Some(next) = reserve(made).filter(|_| claim.class.reserve) {
+        return next;
+    }
     if let (Some(Source::Volume(_)), Some(snapshot)) = (claim.source, &seen.snapshot) {
         return Next::Do(delete_snapshot(snapshot));
     }
@@ -130,6 +133,21 @@ fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, Vo
         return Next::Do(Command::ChangeVolume { volume, change });
     }
     add_labels(made, claim.labels.clone()).map_or_else(|| Next::Done(made.clone()), Next::Do)
+}
+
+/// Returns the next step to reserve the size of a volume. A clone starts without a reservation. A store that is out of
+/// sync may be offline, so it is not awaited.
+fn reserve(volume: &VolumeView) -> Option<Next<Command, VolumeView>> {
+    if volume.reservation == Reservation::None {
+        let (volume, change) = (volume.id, VolumeChange::Reserve(Reservation::Full));
+        return Some(Next::Do(Command::ChangeVolume { volume, change }));
+    }
+    let mut in_sync = volume.slices.iter().filter(|s| s.in_sync);
+    let awaited = in_sync.find(|s| volume.unreserved_stores.contains(&s.store.real_id()))?;
+    Some(Next::Wait(format!(
+        "volume {} waits for its reservation on {}; check that storaged is running there",
+        volume.name, awaited.server_name
+    )))
 }
 
 /// Returns the command that sets these labels, unless the volume already has them.

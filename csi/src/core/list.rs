@@ -1,5 +1,6 @@
 //! Splits the results of the CSI list calls into pages, and describes a volume's health as a CSI volume condition.
 
+use control_api::health::refuses_writes;
 use control_api::{S3ReplicaState, VolumeView};
 use std::num::NonZeroUsize;
 
@@ -57,6 +58,16 @@ fn s3_replica_problem(volume: &VolumeView) -> Option<String> {
 }
 
 fn replica_condition(volume: &VolumeView) -> (bool, String) {
+    if let Some(full) = volume.slices.iter().find(|s| refuses_writes(volume, s)) {
+        let (store, server) = (full.store.real_id(), &full.server_name);
+        let name = &volume.name;
+        return (
+            true,
+            format!(
+                "{store} on {server} is full, so writes wait or fail; see `ubsctl volume explain {name}`"
+            ),
+        );
+    }
     if let Some(report) = &volume.report {
         return (report.health.is_abnormal(), report.note.clone());
     }

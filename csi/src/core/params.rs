@@ -1,6 +1,6 @@
 //! Parses the parameters of a StorageClass and of a VolumeAttributesClass.
 
-use control_state::{Domain, NewVolume, check_name, limits};
+use control_state::{Domain, NewVolume, Reservation, check_name, limits};
 use input::size;
 use shardmap::device::SectorSize;
 use shardmap::map::Layout;
@@ -10,7 +10,7 @@ use std::num::{NonZeroU8, NonZeroU16};
 
 /// The parameters that a StorageClass may have.
 const KEYS: &str =
-    "replicas, s3Replica, minInSync, shard, stride, layout, domain, sectorSize, encrypted";
+    "replicas, s3Replica, minInSync, shard, stride, layout, domain, sectorSize, reserve, encrypted";
 /// The only parameter that is also passed to the nodes, in the volume context.
 const ENCRYPTED: &str = "encrypted";
 /// The prefix of the parameters that the sidecars add.
@@ -39,6 +39,8 @@ pub struct Class {
     /// The failure domain, which must differ between a volume's stores.
     pub domain: Option<Domain>,
     pub sector_size: Option<SectorSize>,
+    /// Whether the stores reserve the size of the claim.
+    pub reserve: bool,
     /// Whether the nodes encrypt the volume with LUKS.
     pub encrypted: bool,
 }
@@ -87,6 +89,7 @@ impl Class {
                     || format!("{key}: {value:?} is not supported; use \"512\" or \"4096\"");
                 self.sector_size = Some(size.ok_or_else(unsupported)?);
             }
+            "reserve" => self.reserve = boolean(key, value)?,
             ENCRYPTED => self.encrypted = boolean(key, value)?,
             _ => {
                 return Err(format!(
@@ -108,6 +111,11 @@ impl Class {
             min_in_sync: self.min_in_sync.unwrap_or(1),
             domain: self.domain.clone().unwrap_or_default(),
             sector_size: self.sector_size.unwrap_or_default(),
+            reservation: if self.reserve {
+                Reservation::Full
+            } else {
+                Reservation::None
+            },
             ..NewVolume::new(id, name, size_bytes)
         }
     }
@@ -258,6 +266,7 @@ mod test {
             ("domain", "label:rack"),
             ("sectorSize", "512"),
             ("sectorSize", "4096"),
+            ("reserve", "true"),
             ("encrypted", "true"),
         ];
         for key in KEYS.split(", ") {
@@ -299,6 +308,7 @@ mod test {
             ("layout", "raid5", "ring"),
             ("sectorSize", "1024", "4096"),
             ("encrypted", "yes", "true"),
+            ("reserve", "10Gi", "true"),
         ] {
             let reason = Class::read(&map(&[(key, value)])).unwrap_err();
             assert!(

@@ -3,6 +3,7 @@
 mod condition;
 mod flatten;
 mod histories;
+mod reservations;
 mod s3_replicas;
 mod staging;
 mod world;

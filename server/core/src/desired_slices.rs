@@ -1,5 +1,5 @@
-//! Reconciles the slices on a server's stores with metad's desired state: creates, grows and removes slices, and
-//! confirms the results to metad.
+//! Reconciles the slices on a server's stores with metad's desired state: creates, grows and removes slices, sets
+//! their reservations, and confirms the results to metad.
 
 use crate::event::{Request, SliceOutcome, SliceRestore};
 use crate::flatten::Flattens;
@@ -49,6 +49,8 @@ pub(crate) struct DesiredSlices {
     /// Existing slices whose instant restore must be started.
     restores: Vec<SliceRestore>,
     inventory: Inventory,
+    /// The reserved bytes of each slice that has any, by the index of its store.
+    reservations: BTreeMap<(usize, Nsid), u64>,
     pub(crate) flattens: Flattens,
     pub(crate) guesses: GuessReports,
     /// Whether metad has sent a list yet.
@@ -79,8 +81,28 @@ impl DesiredSlices {
 
     /// Records the slices that the store at this index had when it opened.
     pub(crate) fn opened(&mut self, store_index: usize, slices: &[SliceState]) {
+        self.reservations
+            .retain(|(index, _), _| *index != store_index);
+        for slice in slices {
+            self.record_reservation((store_index, slice.spec.nsid), slice.reserved_bytes);
+        }
         let slices = slices.iter().map(|s| (s.spec.nsid, s.spec.volume));
         self.inventory.reset(store_index, slices.collect());
+    }
+
+    fn record_reservation(&mut self, slice: (usize, Nsid), bytes: u64) {
+        match bytes {
+            0 => self.reservations.remove(&slice),
+            _ => self.reservations.insert(slice, bytes),
+        };
+    }
+
+    /// Lists the slices on this store that have a reservation, each with its reserved bytes.
+    pub(crate) fn reservations(&self, store_index: usize) -> impl Iterator<Item = (Nsid, u64)> {
+        let here = self
+            .reservations
+            .range((store_index, Nsid(0))..(store_index + 1, Nsid(0)));
+        here.map(|((_, nsid), bytes)| (*nsid, *bytes))
     }
 
     /// Returns the volume of each slice on this store that metad has no record of.
@@ -361,7 +383,16 @@ impl DesiredSlices {
                 spec,
                 confirmed: slice.confirmed,
             }
+        } else if self.reservations.get(&(store_index, nsid)).unwrap_or(&0) != &slice.reserved_bytes
+        {
+            let bytes = slice.reserved_bytes;
+            Request::Reserve {
+                store_index,
+                nsid,
+                bytes,
+            }
         } else {
+            self.refused.remove(&nsid); // a refused reservation may no longer be wanted
             return None;
         };
         self.in_flight.insert(nsid, (store_index, slice));
@@ -399,25 +430,33 @@ impl DesiredSlices {
         self.due.extend(due.map(|(nsid, _)| nsid));
     }
 
+    /// Records what a store now has. This holds even if the answer no longer counts for metad.
+    fn record_outcome(&mut self, nsid: Nsid, outcome: &SliceOutcome) {
+        let Some(&(store_index, DesiredSlice { volume, .. })) = self.in_flight.get(&nsid) else {
+            return;
+        };
+        match outcome {
+            SliceOutcome::Created {
+                has_parent,
+                lost_bytes,
+                ..
+            } => {
+                self.inventory.insert(store_index, nsid, volume);
+                self.flattens.observe(nsid, *has_parent, *lost_bytes);
+            }
+            SliceOutcome::Reserved(bytes) => self.record_reservation((store_index, nsid), *bytes),
+            SliceOutcome::Removed => {
+                self.inventory.remove(store_index, nsid);
+                self.record_reservation((store_index, nsid), 0);
+                self.flattens.observe(nsid, false, 0);
+            }
+            SliceOutcome::Refused(_) => {}
+        }
+    }
+
     /// Handles a store's answer to a request, and returns the commands to send to metad.
     pub(crate) fn done(&mut self, nsid: Nsid, outcome: &SliceOutcome) -> Vec<Command> {
-        if let Some((store_index, slice)) = self.in_flight.get(&nsid) {
-            match outcome {
-                SliceOutcome::Created {
-                    has_parent,
-                    lost_bytes,
-                    ..
-                } => {
-                    self.inventory.insert(*store_index, nsid, slice.volume);
-                    self.flattens.observe(nsid, *has_parent, *lost_bytes);
-                }
-                SliceOutcome::Removed => {
-                    self.inventory.remove(*store_index, nsid);
-                    self.flattens.observe(nsid, false, 0);
-                }
-                SliceOutcome::Refused(_) => {}
-            }
-        }
+        self.record_outcome(nsid, outcome);
         let Some(slice) = self.end_request(nsid) else {
             return Vec::new();
         };
@@ -425,6 +464,10 @@ impl DesiredSlices {
         let (incomplete, restoring, size_blocks) = match outcome {
             SliceOutcome::Refused(reason) => {
                 self.refused.insert(nsid, (slice.store, reason.clone()));
+                return Vec::new();
+            }
+            SliceOutcome::Reserved(_) => {
+                self.due.insert(nsid); // the desired state may have changed in the meantime
                 return Vec::new();
             }
             SliceOutcome::Removed => {

@@ -82,7 +82,7 @@ pub enum StoreUpdate {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SliceUpdate {
-    /// The outcome of [`Request::Create`] or [`Request::Remove`].
+    /// The outcome of [`Request::Create`], [`Request::Reserve`] or [`Request::Remove`].
     Done(SliceOutcome),
     /// A clone's slice cannot be created yet, because its parent is not complete on this store. Completes
     /// [`Request::Create`].
@@ -120,6 +120,8 @@ pub enum SliceOutcome {
         /// Its size in blocks. It exceeds the requested size if metad was restored from before a growth.
         size_blocks: u64,
     },
+    /// The slice now has a reservation of this many bytes.
+    Reserved(u64),
     Removed,
     /// The store refused for this reason, and the slice is unchanged.
     Refused(String),
@@ -172,7 +174,7 @@ pub enum Effect {
     StartRestore(Box<SliceRestore>),
     /// Log why a store failed to open. Emitted once for each reason.
     NotOpened(String),
-    /// Log why a slice could not be created or removed. Emitted once for each reason.
+    /// Log why a slice could not be created, changed or removed. Emitted once for each reason.
     SliceRefused(Nsid, String),
     /// Exit the process with this error.
     Exit(String),
@@ -227,6 +229,12 @@ pub enum Request {
         /// The slice has existed before. If it is missing, it was lost, and the new slice must be resilvered.
         confirmed: bool,
     },
+    /// Set the reservation of a slice. Completed by [`SliceUpdate::Done`].
+    Reserve {
+        store_index: usize,
+        nsid: Nsid,
+        bytes: u64,
+    },
     /// Remove a slice. Completed by [`SliceUpdate::Done`].
     Remove {
         store_index: usize,
@@ -279,6 +287,7 @@ impl Request {
             | Self::Close { store_index }
             | Self::CheckOpenId { store_index, .. }
             | Self::Create { store_index, .. }
+            | Self::Reserve { store_index, .. }
             | Self::Remove { store_index, .. }
             | Self::Offload { store_index, .. }
             | Self::Flatten { store_index, .. }

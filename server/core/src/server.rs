@@ -221,6 +221,11 @@ impl Server {
         slices.take(UNCHECKED_SLICES_MAX).copied().collect()
     }
 
+    /// Lists the slices that have a reservation on the store at this index, each with its reserved bytes.
+    pub fn reservations(&self, index: usize) -> impl Iterator<Item = (Nsid, u64)> {
+        self.slices.reservations(index)
+    }
+
     /// Returns the name of the bucket file of an S3 slice. It is unknown only if the saved state was lost and metad has
     /// not answered yet.
     pub fn bucket_of(&self, nsid: Nsid) -> Option<&str> {
@@ -340,7 +345,8 @@ impl Server {
                 self.offloads.on_created(store_index, nsid, slice.volume);
             }
             SliceOutcome::Removed => self.offloads.on_removed(nsid, slice.volume),
-            SliceOutcome::Created { .. } | SliceOutcome::Refused(_) => {}
+            SliceOutcome::Created { .. } | SliceOutcome::Reserved(_) | SliceOutcome::Refused(_) => {
+            }
         }
     }
 

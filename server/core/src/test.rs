@@ -560,6 +560,7 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
         s3: None,
         independent: true,
         access: control_state::SliceAccess::default(),
+        reserved_bytes: 0,
     };
     let wanted = fixture.step(Event::Desired {
         index: 9,

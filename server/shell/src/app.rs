@@ -218,6 +218,11 @@ impl Storaged {
                 spec,
                 confirmed,
             } => self.slices.create(io, store_index, spec, confirmed),
+            Request::Reserve {
+                store_index,
+                nsid,
+                bytes,
+            } => self.slices.reserve(io, store_index, nsid, bytes),
             Request::Remove { store_index, nsid } => self.slices.remove(io, store_index, nsid),
             Request::KeepGenerations {
                 nsid, generations, ..
@@ -515,6 +520,9 @@ impl App for Storaged {
         self.report_access(io);
         self.slices
             .publish_all(self.healer.as_ref().map(Healer::healing));
+        if self.slices.announce_space() {
+            self.send_event(ReactorEvent::SpaceChanged);
+        }
     }
 
     fn is_finished(&self) -> bool {

@@ -132,6 +132,8 @@ pub enum ReactorEvent {
     Executed(ExecutedCommand),
     /// The hosts that are now connected to this reactor without authentication. It is never sent while security is off.
     PlaintextPeers(Vec<PlaintextPeer>),
+    /// Whether a store can allocate has changed since [`StoreStats::take_space`](crate::StoreStats::take_space).
+    SpaceChanged,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -59,8 +59,16 @@ const RESTORE_BIT: u64 = 1 << 59;
 const OFFLOAD_BIT: u64 = 1 << 58;
 /// Marks the steps of flattens. The ID also holds the NSID.
 const FLATTEN_BIT: u64 = 1 << 57;
-const ANY_BIT: u64 =
-    CONTROL_BIT | DISCONNECT_BIT | GC_BIT | HEAL_BIT | RESTORE_BIT | OFFLOAD_BIT | FLATTEN_BIT;
+/// Marks changes of a reservation. The ID also holds the NSID.
+const RESERVE_BIT: u64 = 1 << 56;
+const ANY_BIT: u64 = CONTROL_BIT
+    | RESERVE_BIT
+    | DISCONNECT_BIT
+    | GC_BIT
+    | HEAL_BIT
+    | RESTORE_BIT
+    | OFFLOAD_BIT
+    | FLATTEN_BIT;
 
 /// The stores of one reactor, with their slices as namespaces.
 #[derive(Debug, Default)]
@@ -267,6 +275,12 @@ impl Slices {
                 self.store_stats[index].publish_s3_activity(self.event_count);
             }
         }
+    }
+
+    /// Returns whether the control thread must be woken, because a store has become full or has space again.
+    pub(crate) fn announce_space(&self) -> bool {
+        let mut stores = self.stores();
+        stores.any(|(index, _)| self.store_stats[index].announce_space())
     }
 
     fn slice(&self, nsid: u32) -> Option<SliceState> {

@@ -1,5 +1,6 @@
 //! The usage and scrub statistics of a store, which the reactor shares with the control thread.
 
+use slice::StoreSpace;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use store::{ScrubCounters, StoreUsage};
 
@@ -9,7 +10,13 @@ use store::{ScrubCounters, StoreUsage};
 pub struct StoreStats {
     used_bytes: AtomicU64,
     capacity_bytes: AtomicU64,
+    reserved_free_bytes: AtomicU64,
     metadata_percent: AtomicU8,
+    /// A [`StoreSpace`]: the current one, and the one that the control thread has read last.
+    space: AtomicU8,
+    taken_space: AtomicU8,
+    /// The control thread was woken, and has not read `space` since.
+    is_space_announced: AtomicBool,
     corrupt_blocks: AtomicU64,
     /// The number of the store's device while the store relies on it being write-through, and otherwise zero.
     write_through_device: AtomicU64,
@@ -41,6 +48,31 @@ impl StoreStats {
         let percent = u64::from(usage.pages_used) * 100 / u64::from(usage.pages.max(1));
         let percent = u8::try_from(percent).unwrap_or(100);
         self.metadata_percent.store(percent, Ordering::Relaxed);
+        self.reserved_free_bytes
+            .store(usage.reserved_free_bytes, Ordering::Relaxed);
+        self.space.store(usage.space as u8, Ordering::Relaxed);
+    }
+
+    /// Returns whether the control thread must be woken to report a change of the store's space. That is needed at most
+    /// once between two reports, however often the space changes. Called by the reactor.
+    pub(crate) fn announce_space(&self) -> bool {
+        self.space.load(Ordering::Relaxed) != self.taken_space.load(Ordering::Relaxed)
+            && !self.is_space_announced.swap(true, Ordering::Relaxed)
+    }
+
+    /// Returns whether the store can allocate. The reactor announces the next change.
+    pub fn take_space(&self) -> StoreSpace {
+        let space = self.space.load(Ordering::Relaxed);
+        self.taken_space.store(space, Ordering::Relaxed);
+        self.is_space_announced.store(false, Ordering::Relaxed);
+        let all = [StoreSpace::Ample, StoreSpace::Low, StoreSpace::Full];
+        let found = all.into_iter().find(|known| *known as u8 == space);
+        found.expect("only `publish` stores it")
+    }
+
+    /// Returns the space that the store's slices have reserved and not allocated.
+    pub fn reserved_free_bytes(&self) -> u64 {
+        self.reserved_free_bytes.load(Ordering::Relaxed)
     }
 
     /// Publishes the number of corrupt blocks that are not healed yet. Called by the reactor.
@@ -142,5 +174,23 @@ impl StoreStats {
             self.used_bytes.load(Ordering::Relaxed),
             self.capacity_bytes.load(Ordering::Relaxed),
         )
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_change_of_space_is_announced_once_until_it_is_read() {
+        let stats = StoreStats::default();
+        let is_announced = |space: StoreSpace| {
+            stats.space.store(space as u8, Ordering::Relaxed);
+            stats.announce_space()
+        };
+        assert!(!is_announced(StoreSpace::Ample));
+        assert!(is_announced(StoreSpace::Low) && !is_announced(StoreSpace::Full));
+        assert_eq!(stats.take_space(), StoreSpace::Full);
+        assert!(!is_announced(StoreSpace::Full) && is_announced(StoreSpace::Ample));
     }
 }

@@ -137,6 +137,21 @@ async fn run_storaged(client: MetadClient, server: ServerId, reports: ReportHand
                 accepted(client.detach(job.volume, epoch).await);
             }
         }
+        let reserving = desired
+            .slices
+            .iter()
+            .filter(|s| s.reserved_bytes > 0 && !s.remove);
+        let reserving = reserving.map(|s| control_api::HeldSlice {
+            nsid: s.nsid,
+            bytes: s.reserved_bytes,
+        });
+        let reservations: Vec<_> = reserving.collect();
+        reports.change(|contents| {
+            if let Some(store) = contents.stores.first_mut() {
+                store.reserved_free_bytes = reservations.iter().map(|slice| slice.bytes).sum();
+                store.reservations = reservations;
+            }
+        });
         for slice in desired.slices {
             if slice.remove {
                 accepted(client.confirm_slice_gone(slice.store, slice.nsid).await);

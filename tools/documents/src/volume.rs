@@ -167,6 +167,9 @@ pub fn to_json(v: &VolumeView) -> Value {
     });
     document["unfinished"] = v.unfinished.operation().into();
     document["guessedBytes"] = v.guesses.bytes.into();
+    document["reservedBytes"] = v.reserved_bytes().into();
+    document["reservesFullSize"] = (v.reservation == control_state::Reservation::Full).into();
+    document["unreservedStores"] = v.unreserved_stores.iter().map(|store| store.0).collect();
     add_flatten(&mut document, v);
     add_health(&mut document, v);
     document

@@ -235,6 +235,7 @@ impl Control {
                 // The loop sends a report after every step.
                 Some(Event::Due)
             }
+            ReactorEvent::SpaceChanged => Some(Event::Due),
             ReactorEvent::Executed(_) | ReactorEvent::OfflineResilver(_) => None,
         })
     }
@@ -300,7 +301,7 @@ impl Control {
                 }
                 Effect::SliceRefused(nsid, reason) => {
                     tracing::error!(%nsid, why = reason,
-                        "the slice could not be created or removed; it will be tried again");
+                        "the slice could not be created, changed or removed; it will be tried again");
                 }
                 Effect::SaveS3Slices(slices) => saved_state::save_s3_slices(data_dir, &slices),
                 Effect::Bucket(task) => self

@@ -7,8 +7,9 @@ use crate::serial;
 use crate::slice_usage::SliceUsage;
 use backup::s3_replica::slice_reports;
 use control_api::wall_clock::unix_ms;
-use control_api::{FlattenReport, ScrubReport, StoreHealth, StoreReport};
+use control_api::{FlattenReport, FreeSpace, HeldSlice, ScrubReport, StoreHealth, StoreReport};
 use shardmap::units::{BLOCK_BYTES, OpenId};
+use slice::StoreSpace;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -125,6 +126,9 @@ impl Reports {
             let damaged = damaged_metadata_note(stats).filter(|_| corrupt.is_empty());
             let duplicate = server.duplicate_warning(index);
             let unknown = server.unknown_slices(index);
+            let reservations = server
+                .reservations(index)
+                .map(|(nsid, bytes)| HeldSlice { nsid, bytes });
             let device = &mut self.devices[index];
             device.refresh(failure.is_none());
             device.follow_opening(server.open_status(index));
@@ -165,9 +169,20 @@ impl Reports {
                 flattens: flatten_reports(server, index),
                 unchecked_slices: server.unchecked_slices(index),
                 checksum_journal: stats.has_checksum_journal(),
+                space: free_space(stats),
+                reserved_free_bytes: stats.reserved_free_bytes(),
+                reservations: reservations.collect(),
             }
         });
         reports.collect()
+    }
+}
+
+fn free_space(stats: &StoreStats) -> FreeSpace {
+    match stats.take_space() {
+        StoreSpace::Ample => FreeSpace::Ample,
+        StoreSpace::Low => FreeSpace::Low,
+        StoreSpace::Full => FreeSpace::Full,
     }
 }
 

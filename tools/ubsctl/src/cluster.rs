@@ -20,21 +20,22 @@ pub(crate) enum Verb {
     /// trash, and when failed stores are replaced.
     #[command(
         after_help = "Example: ubsctl cluster limits --overcommit-percent 400 --high-water-percent 80\n\
-        Lowering a limit does not affect what is already provisioned or used."
+        Lowering the overcommit limit does not affect what is already provisioned."
     )]
     Limits {
         /// Limit thin provisioning: the space that volumes would use on a store if they were fully written may be at
         /// most this percentage of its capacity, 10 to 10000.
         #[arg(long, value_name = "PERCENT")]
         overcommit_percent: Option<u32>,
-        /// Place no new volumes on a store whose usage has reached this percentage: 1 to 100.
+        /// Place no new volumes on a store whose usage has reached this percentage, 1 to 100, and move replicas off it
+        /// if another store has space.
         #[arg(long, value_name = "PERCENT")]
         high_water_percent: Option<u32>,
         /// Keep deleted volumes in the trash for this long, such as 7d. With 0s, they are deleted immediately.
         #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
         keep_deleted: Option<u64>,
         /// Rebuild a store's replicas elsewhere after it has been offline, faulted or slow for this long, such as 1h.
-        /// With 0s, stores are never replaced automatically.
+        /// With 0s, stores are never replaced automatically, and no replica leaves a full store by itself.
         #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
         replace_after: Option<u64>,
     },

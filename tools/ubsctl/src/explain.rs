@@ -4,15 +4,17 @@ use crate::admission::{Admission, Lockout};
 use crate::colocated_replicas::on_one_server;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::free_space::lacks_space;
+use crate::free_space::{full_stores, lacks_space};
 use crate::listings::ClusterContext;
 use crate::lookup::named;
 use crate::output::{Format, document, print_line, size, time};
 use crate::problem::Problem;
 use crate::recovery::{how_to_delete, verification_problems};
+use crate::relief::Relief;
 use crate::s3_replica;
 use crate::slow_stores::replica_problem;
-use crate::volume::{accept_unfinished, flatten, guesses};
+use crate::volume::{accept_unfinished, flatten, guesses, reservation};
+use control_api::client::MetadError;
 use control_api::health::{
     assess, awaited_by_growth, awaits_acceptance, blocking_growth, in_sync_replicas,
 };
@@ -40,12 +42,12 @@ pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), F
         admission: &admission,
     };
     let moves = if context.client.cluster().await?.level >= Level(12) {
-        context.client.moves(BTreeSet::new(), false).await
+        fetch_moves(context, &volumes, cluster).await
     } else {
-        Ok(Vec::new())
+        Ok(Default::default())
     };
     let moves_of = |v| match &moves {
-        Ok(moves) => stuck_moves(v, moves),
+        Ok((moves, relief)) => [relief.lines(v), stuck_moves(v, moves)].concat(),
         Err(error) => vec![format!(
             "cannot check whether a replica needs another store: {error}"
         )],
@@ -74,6 +76,17 @@ pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), F
         lines.iter().for_each(|line| print_line(line));
     }
     Ok(())
+}
+
+/// Returns the current moves, and the ways to move replicas off the full stores of these volumes.
+async fn fetch_moves(
+    context: &Context,
+    volumes: &[VolumeView],
+    cluster: ClusterContext<'_>,
+) -> Result<(Vec<MoveView>, Relief), MetadError> {
+    let moves = context.client.moves(BTreeSet::new(), false).await?;
+    let relief = Relief::fetch(context, volumes, cluster, &moves).await?;
+    Ok((moves, relief))
 }
 
 /// Returns the summary line, such as `volume v is degraded (state: online), 2/3 replicas available: …`.
@@ -113,6 +126,7 @@ fn lines(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<String> {
         ));
     }
     lines.extend(s3_replica::summary(v));
+    lines.extend(reservation::pending(v));
     if is_idle(v) {
         lines.push("it is detached, and no attach is pending".into());
     }
@@ -405,21 +419,6 @@ fn not_served(v: &VolumeView, cluster: ClusterContext<'_>) -> impl Iterator<Item
             format!("{} is unavailable", s.store.real_id()),
             remedy(s, cluster),
         )
-    })
-}
-
-/// Lists the replicas that are in sync, but whose stores cannot take writes that need space.
-fn full_stores(v: &VolumeView, cluster: ClusterContext<'_>) -> impl Iterator<Item = Problem> {
-    let written = v.slices.iter().filter(|s| s.in_sync && v.shows.is_empty());
-    written.filter_map(move |s| {
-        let store = cluster.stores.iter().find(|store| store.id == s.store.real_id())?;
-        let (id, server) = (store.id, &store.server_name);
-        store.report.as_ref()?.is_full().then(|| {
-            Problem::new(
-                format!("{id} on {server} is full"),
-                format!("enlarge its device and run `ubsctl store grow {id}`, or delete snapshots or volumes that are on it"),
-            )
-        })
     })
 }
 

@@ -1,15 +1,88 @@
-//! Detects that a store lacks the free space or metadata pages to create or resilver its part of a volume (a *slice*),
-//! and suggests a remedy.
+//! Detects that a store lacks the space to write, create or resilver its part of a volume (a *slice*), and describes
+//! what uses the space and how to get more.
 
 use crate::listings::ClusterContext;
 use crate::output::size;
+use crate::problem::Problem;
 use ::store::limits::RESERVE_DIVISOR;
-use control_api::{ResilverOutcome, SliceView, StoreReport, VolumeView};
+use control_api::health::refuses_writes;
+use control_api::{ResilverOutcome, SliceView, StoreReport, StoreView, VolumeOnStore, VolumeView};
 
-/// From this usage on, a store has practically no free metadata pages.
-const FULL_PERCENT: u64 = 99;
-/// A write can fail for lack of space while up to this many bytes are still free.
-const LARGEST_WRITE_BYTES: u64 = 1 << 20;
+/// Returns the clause that names the largest volumes on a store, or an empty string if they are not known.
+pub(crate) fn largest_volumes(store: &StoreView) -> String {
+    match &store.largest[..] {
+        [] => String::new(),
+        some => format!(
+            ", and its largest volumes are {}",
+            VolumeOnStore::list(some)
+        ),
+    }
+}
+
+/// Lists the ways to get space on a store. Each is enough by itself.
+pub(crate) fn remedies(store: &StoreView) -> String {
+    let with_snapshots = store.largest.iter().find(|volume| volume.snapshots > 0);
+    let (kept, delete) = match with_snapshots {
+        None => (
+            "",
+            "delete a volume (`ubsctl volume delete --now`)".to_owned(),
+        ),
+        Some(volume) => (
+            ", which frees no block that a snapshot has",
+            format!(
+                "delete a snapshot (`ubsctl volume space {}` shows what each one frees) or a volume",
+                volume.name
+            ),
+        ),
+    };
+    let reserved = store
+        .report
+        .as_ref()
+        .is_some_and(|r| r.reserved_free_bytes > 0);
+    let lower = if reserved {
+        "lower a reservation (`ubsctl volume set --reserve`); "
+    } else {
+        ""
+    };
+    // A replica moves as a whole, and its new store must stay below the high-water mark.
+    let largest_bytes = store
+        .largest
+        .first()
+        .map_or(store.size_bytes, |volume| volume.bytes);
+    let new_size = size(store.size_bytes.max(largest_bytes.saturating_mul(2)));
+    format!(
+        "do one of these: discard unused blocks (`fstrim`){kept}; {delete}; {lower}add a server with a store of at \
+         least {new_size} to take over replicas; or enlarge the device on {} and run `ubsctl store grow {}`",
+        store.server_name, store.id
+    )
+}
+
+fn store_of<'a>(s: &SliceView, cluster: ClusterContext<'a>) -> Option<&'a StoreView> {
+    cluster
+        .stores
+        .iter()
+        .find(|store| store.id == s.store.real_id())
+}
+
+/// Returns whether the writes of a volume wait or fail on this slice for lack of space.
+pub(crate) fn blocks_writes(v: &VolumeView, s: &SliceView) -> bool {
+    s.in_sync && v.shows.is_empty() && (s.full || refuses_writes(v, s))
+}
+
+/// Lists the replicas that are in sync, but whose stores cannot take writes that need space.
+pub(crate) fn full_stores(
+    v: &VolumeView,
+    cluster: ClusterContext<'_>,
+) -> impl Iterator<Item = Problem> {
+    let full = v.slices.iter().filter(|s| blocks_writes(v, s));
+    full.filter_map(move |s| store_of(s, cluster)).map(|store| {
+        let (id, server) = (store.id, &store.server_name);
+        Problem::new(
+            format!("{id} on {server} is full{}", largest_volumes(store)),
+            remedies(store),
+        )
+    })
+}
 
 /// Returns an explanation and a remedy if the store is too full to create or resilver the slice.
 pub(crate) fn lacks_space(
@@ -17,32 +90,28 @@ pub(crate) fn lacks_space(
     s: &SliceView,
     cluster: ClusterContext<'_>,
 ) -> Option<String> {
-    let store = cluster
-        .stores
-        .iter()
-        .find(|store| store.id == s.store.real_id())?;
+    let store = store_of(s, cluster)?;
     let report = store.report.as_ref().filter(|r| r.size_bytes > 0)?;
-    let free = report.size_bytes.saturating_sub(report.used_bytes);
+    let free = report.size_bytes.saturating_sub(report.taken_bytes());
     let reserved = report.size_bytes / u64::from(RESERVE_DIVISOR);
-    let reason = if u64::from(report.metadata_percent) >= FULL_PERCENT {
+    let reason = if report.lacks_metadata_pages() {
         "has no metadata pages left, and every slice needs some".to_owned()
-    } else if free.saturating_sub(reserved + LARGEST_WRITE_BYTES) <= bytes_remaining(v, s, cluster)
-    {
+    } else if report.is_low() || free.saturating_sub(reserved) < bytes_remaining(v, s, cluster) {
         full(report, free, reserved)
     } else {
         return None;
     };
-    let id = s.store.real_id();
     Some(format!(
-        "{id} {reason}: enlarge its device on {} and run `ubsctl store grow {id}`, or delete snapshots or \
-         volumes that are on it",
-        s.server_name
+        "{} {reason}{}; {}",
+        store.id,
+        largest_volumes(store),
+        remedies(store)
     ))
 }
 
 fn full(report: &StoreReport, free: u64, reserved: u64) -> String {
     format!(
-        "is {} % full, with {} left of {}, and the last {} are reserved for in-sync replicas",
+        "is {} % full, with {} left of {} (the last {} are reserved for in-sync replicas)",
         report.data_percent(),
         size(free),
         size(report.size_bytes),
@@ -69,7 +138,7 @@ pub(crate) mod test {
     use super::*;
     use crate::explain::test::{rolling_back, volume};
     use crate::explain::{how_to_unblock_rollback, problems};
-    use control_api::{Liveness, ResilverReport, ResilverView, Resilvers, StoreView};
+    use control_api::{Liveness, ResilverReport, ResilverView, Resilvers};
     use control_state::AdminState;
     use control_state::Phase;
     use shardmap::units::{Generation, ReplicaId, ServerId, StoreId};
@@ -97,6 +166,7 @@ pub(crate) mod test {
             address: None,
             replaced_in_s: None,
             slow: None,
+            largest: Vec::new(),
         }
     }
 
@@ -154,6 +224,35 @@ pub(crate) mod test {
             message.contains("are reserved for in-sync replicas"),
             "{message}"
         );
+    }
+
+    #[test]
+    fn a_refused_write_is_explained_with_the_users_of_the_space_and_every_remedy() {
+        let mut v = volume([true; 3]);
+        v.report.as_mut().unwrap().full_stores = [ReplicaId(3)].into();
+        let mut store = store(100, 0);
+        let without_snapshots = remedy(&v, store.clone(), &Resilvers::default());
+        assert!(
+            !without_snapshots.contains("snapshot") && !without_snapshots.contains("--reserve")
+        );
+        store.report.as_mut().unwrap().reserved_free_bytes = 1;
+        store.largest = vec![VolumeOnStore {
+            name: "db".into(),
+            bytes: 3 << 28,
+            snapshots: 2,
+            deleted: false,
+        }];
+        assert!(largest_volumes(&store).ends_with("db (768.0 MiB, 2 snapshots)"));
+        let message = remedy(&v, store, &Resilvers::default());
+        for way in [
+            "`fstrim`",
+            "delete a snapshot (`ubsctl volume space db`",
+            "lower a reservation",
+            "add a server with a store of at least 1.5 GiB",
+            "`ubsctl store grow store-3`",
+        ] {
+            assert!(message.contains(way), "{way}: {message}");
+        }
     }
 
     /// The advice matters, because no host can attach the volume during a rollback.

@@ -33,6 +33,7 @@ mod paged_query;
 mod problem;
 mod progress;
 mod recovery;
+mod relief;
 mod resilver;
 mod s3_replica;
 mod schedule;

@@ -350,6 +350,23 @@ fn detail(s: &StoreView) -> Detail {
         ("size", size(s.size_bytes)),
         ("used", used),
         (
+            "reserved, unused",
+            s.report
+                .as_ref()
+                .map_or_else(|| "-".into(), |r| size(r.reserved_free_bytes)),
+        ),
+        (
+            "free space",
+            s.report
+                .as_ref()
+                .map_or("-", |r| r.free_space().name())
+                .into(),
+        ),
+        (
+            "largest volumes",
+            or_dash(&control_api::VolumeOnStore::list(&s.largest)),
+        ),
+        (
             "metadata pages",
             s.report.as_ref().map_or_else(
                 || "-".into(),

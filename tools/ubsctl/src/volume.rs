@@ -12,6 +12,7 @@ pub(crate) mod flatten;
 pub(crate) mod guesses;
 mod import;
 mod list;
+pub(crate) mod reservation;
 mod set;
 mod show;
 mod timeout;
@@ -191,8 +192,8 @@ pub(crate) enum Verb {
         #[arg(long)]
         wait: bool,
     },
-    /// Change a volume's number of replicas, its S3 replica, its failure domain or the number of stores that it is
-    /// spread over, while it is in use. The sector size can be changed while the volume is detached.
+    /// Change a volume's number of replicas, its S3 replica, its failure domain, its reservation or the number of stores
+    /// that it is spread over, while it is in use. The sector size can be changed while the volume is detached.
     #[command(after_help = "Examples:\n  \
         ubsctl volume set data --replicas 3 --dry-run   # what would be copied where\n  \
         ubsctl volume set data --replicas 3 --wait\n  \

@@ -143,6 +143,26 @@ fn the_report_of_a_host_counts_while_the_host_is_online() {
 }
 
 #[test]
+fn a_volume_is_unavailable_while_its_online_host_reports_a_full_store() {
+    let mut v = volume(&[Online; 3]);
+    (v.held_by, v.holder_liveness) = ("h".into(), Online);
+    v.report = Some(VolumeReport {
+        volume: v.id,
+        health: VolumeHealth::Online,
+        device: String::new(),
+        note: String::new(),
+        full_stores: [v.slices[1].store].into(),
+    });
+    let found = assess(&v).unwrap();
+    assert_eq!(
+        (found.cause, found.health(), found.available),
+        (Some(Cause::OutOfSpace), Health::Unavailable, 3)
+    );
+    v.holder_liveness = Offline;
+    assert_eq!(cause(&v), None);
+}
+
+#[test]
 fn an_unverified_volume_is_unavailable_once_opening_it_has_failed() {
     for (health, note, expected) in [
         (VolumeHealth::Failed, "no store", Cause::VerificationFailed),

@@ -18,6 +18,7 @@ use super::cluster::check_labels_of;
 use super::snapshot_owner::has_needed_snapshots;
 use super::volume::check_min_in_sync;
 use crate::query::not_ready;
+use crate::reservation::Reservation;
 use crate::wording::text;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeMap;
@@ -120,6 +121,7 @@ impl Step<'_> {
                 self.slice_flattened(id, nsid, lost_bytes)
             }
             V::KeepSlowReplicas(keep) => self.keep_slow_replicas(id, keep),
+            V::Reserve(reservation) => self.reserve(id, reservation),
             V::AcceptUnfinished => self.accept_unfinished(id),
             V::ReportGuesses { nsid, ranges } => self.record_guesses(id, nsid, ranges),
             V::ClearGuesses(revision) => self.clear_guesses(id, revision),
@@ -214,6 +216,7 @@ impl Step<'_> {
         }
         volume.trash = Some(trash);
         self.emit(Change::VolumeChanged(id, VolumeEvent::Trashed(keep_s)));
+        self.set_reservation(id, Reservation::None);
         Ok(Reply::Done)
     }
 
@@ -267,6 +270,7 @@ impl Step<'_> {
         let volume = self.volume(id)?;
         (volume.retired, volume.trash) = (true, trash);
         self.emit(Change::VolumeChanged(id, VolumeEvent::Retired));
+        self.set_reservation(id, Reservation::None);
         Ok(Reply::Done)
     }
 
@@ -346,6 +350,7 @@ fn used_by(command: &Command) -> Vec<VolumeId> {
             | VolumeChange::Label(_)
             | VolumeChange::MinInSync(_)
             | VolumeChange::KeepSlowReplicas(_)
+            | VolumeChange::Reserve(_)
             | VolumeChange::AcceptUnfinished
             | VolumeChange::Replication { .. }
             | VolumeChange::ReplicationWithS3 { .. }

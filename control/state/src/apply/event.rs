@@ -5,6 +5,7 @@ use super::super::command::{
 };
 use super::super::limits;
 use super::super::model::{AdminState, HostId, Origin, SpaceLimits, State};
+use super::super::reservation::Reservation;
 use super::super::schedule::SnapshotOwner;
 use crate::wording::{self, text};
 use shardmap::level::Level;
@@ -332,6 +333,7 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
         VolumeEvent::LostInFlatten(bytes) => lost_in_flatten(*bytes),
         VolumeEvent::ParentMissing(snapshot) => parent_missing(snapshot),
         VolumeEvent::KeepSlowReplicas(keep) => keep_slow_replicas(*keep),
+        VolumeEvent::Reservation(reservation) => reserved(*reservation),
         VolumeEvent::Unfinished(operation) => unfinished(operation),
         VolumeEvent::UnfinishedAccepted(operation) => unfinished_accepted(operation),
         VolumeEvent::BlocksGuessed => blocks_guessed(&state.volume_name(id)),
@@ -370,6 +372,15 @@ fn unfinished(operation: &str) -> (&'static str, String) {
 fn unfinished_accepted(operation: &str) -> (&'static str, String) {
     let what = format!("was accepted with the contents that its unfinished {operation} left");
     ("UnfinishedAccepted", what)
+}
+
+fn reserved(reservation: Reservation) -> (&'static str, String) {
+    let what = match reservation {
+        Reservation::None => "no longer reserves space".to_owned(),
+        Reservation::Bytes(bytes) => format!("now reserves {bytes} bytes for each replica"),
+        Reservation::Full => "now reserves its whole size for each replica".to_owned(),
+    };
+    ("VolumeReservation", what)
 }
 
 fn keep_slow_replicas(keep: bool) -> (&'static str, String) {

@@ -14,6 +14,7 @@ use super::super::indexes::SliceKey;
 use super::super::model::Phase;
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
+use super::reservation::check_new_shares;
 use super::volume::check_size;
 use crate::query::{bytes_at, check_not_view, not_ready, shard_without};
 use crate::wording::text;
@@ -58,6 +59,7 @@ impl Step<'_> {
             let slice = &self.state.slices[nsid];
             self.check_overcommit(slice.store.real_id(), slice.provisioned_bytes, *bytes)?;
         }
+        check_new_shares(self.state, volume, volume.reservation, size_blocks)?;
         for (nsid, bytes) in slices {
             let slice = self.state.slices.get_mut(&nsid).expect("a volume's slice");
             slice.provisioned_bytes = bytes;

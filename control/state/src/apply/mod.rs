@@ -30,6 +30,7 @@ mod offline_resilver;
 mod publish;
 mod recreate;
 mod remove;
+mod reservation;
 mod reverted_store;
 mod rollback;
 mod s3_replica;

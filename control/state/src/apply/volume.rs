@@ -11,9 +11,11 @@ use super::super::schedule::SnapshotOwner;
 use super::checks::check_new_name;
 use super::clone::{Deletion, check_has_no_clones};
 use super::device::check_sector_size;
+use super::reservation::{check_reservation, check_store_sizes};
 use super::view::check_no_views;
 use super::{Step, check_limit, s3_replica};
 use crate::placement::replication::s3_replica::check_slots;
+use crate::query::reservations::shares_of_new;
 use crate::query::{bytes_at, domain_of, last_shard_at, no_such_label};
 use crate::wording::text;
 use shardmap::level::Level;
@@ -106,6 +108,7 @@ pub(super) fn check_min_in_sync(name: &str, wanted: u8, replicas: u8) -> Result<
 fn check_numbers(new: &NewVolume) -> Result<(), Refusal> {
     let name = &new.name;
     check_size(name, new.size_bytes)?;
+    check_reservation(name, new.reservation)?;
     if !(1..=placement::REPLICAS_MAX).contains(&new.replicas) {
         return Err(Refusal::invalid(
             text!(
@@ -278,6 +281,8 @@ fn candidates(state: &State, domain: &Domain, avoid: &BTreeSet<StoreId>) -> Vec<
 impl Step<'_> {
     pub(super) fn create_volume(&mut self, new: NewVolume) -> Result<Reply, Refusal> {
         let choice = plan_volume(self.state, &new)?;
+        let shares = shares_of_new(new.reservation, new.size_bytes, &choice);
+        check_store_sizes(self.state, &new.name, &shares)?;
         let set = self.stride_set_for(&choice, new.domain);
         let map = VolumeMap {
             size_blocks: new.size_bytes / u64::from(BLOCK_BYTES),
@@ -297,6 +302,7 @@ impl Step<'_> {
             slices,
             min_in_sync: new.min_in_sync,
             keep_slow_replicas: new.keep_slow_replicas,
+            reservation: new.reservation,
             open_access: new.open_access,
             content,
             sector_size: new.sector_size,

@@ -3,6 +3,7 @@
 use super::ids::{HostId, SetId};
 use crate::data_path::ReadNumbers;
 use crate::guesses::Guesses;
+use crate::reservation::Reservation;
 use crate::s3_replica::S3Replica;
 use crate::schedule::{RunRecord, SnapshotOwner};
 use serde::{Deserialize, Serialize};
@@ -258,6 +259,9 @@ pub struct Volume {
     /// not read and never join the in-sync set (rule T17).
     #[serde(with = "Since::<14>")]
     pub divergent: BTreeSet<ReplicaId>,
+    /// The space that its stores keep for it. It ends when the volume is deleted, even if that can be undone.
+    #[serde(with = "Since::<14>")]
+    pub reservation: Reservation,
 }
 
 /// The schedule and the latest backup of a volume in one bucket.

@@ -1,5 +1,5 @@
-//! Plans the moves of replicas: draining and replacing stores, rebalancing, and adding or removing replicas after the
-//! requested replication has changed.
+//! Plans the moves of replicas: draining and replacing stores, relieving those that fill up, rebalancing, and adding or
+//! removing replicas after the requested replication has changed.
 //!
 //! The plan is not stored. The current leader derives it each time from the requested and the actual placement.
 
@@ -7,7 +7,9 @@ mod balance;
 mod capacity;
 mod clones;
 mod creation;
+mod loads;
 mod planner;
+mod relief;
 mod s3_replica;
 mod split;
 mod surplus;
@@ -18,6 +20,7 @@ mod usage;
 use crate::model::{AdminState, Phase, State, Volume};
 use crate::query::{has_clones_on, joining_replacement, joining_replicas, successor};
 use clones::{CloneMoves, left_for_lost_target};
+use loads::{Loads, RebalanceMove};
 use planner::Planner;
 use s3_replica::S3Plan;
 use shardmap::map::FREE_SLOT;
@@ -96,10 +99,7 @@ fn plan(
         all.extend(parts().into_iter().map(|part| (*id, part)));
         yielding.extend((!s3.yielding.is_empty()).then_some((*id, s3.yielding)));
     }
-    let rebalance_moves = match even {
-        true => balance::rebalance_moves(state, input),
-        false => Vec::new(),
-    };
+    let rebalance_moves = moves_for_space(state, input);
     if all.is_empty() && rebalance_moves.is_empty() {
         return (Vec::new(), Unplaced::new());
     }
@@ -121,6 +121,21 @@ fn plan(
         spare.pieces.can_split(&volume, *group)
     });
     (moves, to_split)
+}
+
+/// Returns the moves that relieve the filling stores, and then those of a rebalance, with at most one slice of each
+/// volume.
+fn moves_for_space(state: &State, input: &PlanInput) -> Vec<RebalanceMove> {
+    let even = input.is_rebalancing(state);
+    if !even && !relief::is_possible(state, input) {
+        return Vec::new();
+    }
+    let mut loads = Loads::new(state, input);
+    loads.plan_relief();
+    if even {
+        loads.plan_rebalance();
+    }
+    loads.planned
 }
 
 /// Stalled volumes go last. Of the others, those that have lost a replica go first, and then small ones, which finish

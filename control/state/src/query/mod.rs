@@ -6,6 +6,7 @@ mod data_path;
 mod move_checks;
 mod offline_resilver;
 mod replica_slots;
+pub mod reservations;
 mod s3_replica;
 mod security;
 

@@ -30,8 +30,7 @@ pub(crate) fn last_shard_at(level: Level) -> LastShard {
 
 /// Returns the provisioned bytes of one replica of a shard group, including a growth in progress.
 pub(crate) fn replica_bytes(level: Level, volume: &Volume, shard_group: ShardGroup) -> u64 {
-    let blocks = volume.growing_to.unwrap_or(volume.map.size_blocks);
-    group_bytes(level, &volume.map, blocks, shard_group)
+    group_bytes(level, &volume.map, volume.target_blocks(), shard_group)
 }
 
 /// Returns the provisioned bytes of a replica slot, for a volume of `size_blocks`.

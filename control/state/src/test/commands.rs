@@ -248,7 +248,10 @@ fn any_change() -> impl Strategy<Value = Command> {
         Just(VolumeChange::EndRevert),
         Just(VolumeChange::AcceptUnfinished),
         any_crash_recovery(),
-        any::<bool>().prop_map(VolumeChange::KeepSlowReplicas),
+        prop_oneof![
+            any::<bool>().prop_map(VolumeChange::KeepSlowReplicas),
+            any_reservation().prop_map(VolumeChange::Reserve),
+        ],
         (1u64..4, 1u32..4).prop_map(|(epoch, store)| VolumeChange::RecreateReplica {
             epoch: Epoch(epoch),
             store: ReplicaId(store),
@@ -517,5 +520,14 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         }),
         (1u32..4).prop_map(standard_host),
         any_removal(),
+    ]
+}
+
+fn any_reservation() -> impl Strategy<Value = control_state::Reservation> {
+    use control_state::Reservation;
+    prop_oneof![
+        Just(Reservation::None),
+        Just(Reservation::Full),
+        (0u64..80).prop_map(|gib| Reservation::Bytes(gib << 30)),
     ]
 }

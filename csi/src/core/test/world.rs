@@ -267,6 +267,7 @@ impl World {
             published_on: host(volume.published),
             begins_with: volume.clone_of,
             clone_depth: u8::try_from(self.state.clone_depth(volume)).expect("few"),
+            reservation: volume.reservation,
             flatten: volume.flatten.as_ref().map(|_| FlattenView::default()),
             domain: self.state.sets[&volume.set].domain.to_string(),
             s3_replica: volume.s3_replica.as_ref().map(|replica| S3ReplicaView {

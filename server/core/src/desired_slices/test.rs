@@ -39,6 +39,7 @@ fn desired(nsid: u32, confirmed: bool) -> DesiredSlice {
         s3: None,
         independent: true,
         access: control_state::SliceAccess::default(),
+        reserved_bytes: 0,
     }
 }
 
@@ -408,4 +409,69 @@ fn a_refused_request_is_retried() {
     assert_eq!(desired_slices.requests(vec![gone]).len(), 1);
     let commands = desired_slices.done(Nsid(6), &SliceOutcome::Removed);
     assert_eq!(commands, [super::gone(StoreId(4), Nsid(6))]);
+}
+
+fn reserving(reserved_bytes: u64) -> Vec<DesiredSlice> {
+    vec![DesiredSlice {
+        reserved_bytes,
+        ..desired(5, true)
+    }]
+}
+
+const fn reserve(bytes: u64) -> [Request; 1] {
+    [Request::Reserve {
+        store_index: 1,
+        nsid: Nsid(5),
+        bytes,
+    }]
+}
+
+#[test]
+fn a_reservation_follows_the_creation_and_every_change() {
+    let mut slices = desired_slices();
+    assert!(matches!(
+        slices.requests(reserving(7))[..],
+        [Request::Create { .. }]
+    ));
+    slices.done(Nsid(5), &COMPLETE);
+    assert_eq!(slices.due_requests(), reserve(7));
+    assert_eq!(slices.reservations(1).count(), 0, "it is not durable yet");
+    assert_eq!(slices.requests(reserving(0)), [], "one request at a time");
+    assert_eq!(slices.done(Nsid(5), &SliceOutcome::Reserved(7)), []);
+    assert_eq!(Vec::from_iter(slices.reservations(1)), [(Nsid(5), 7)]);
+    assert_eq!(slices.due_requests(), reserve(0));
+    slices.done(Nsid(5), &SliceOutcome::Reserved(0));
+    assert_eq!(
+        (slices.due_requests(), slices.reservations(1).count()),
+        (vec![], 0)
+    );
+}
+
+#[test]
+fn a_store_that_reopens_without_a_reservation_gets_it_again() {
+    let mut slices = desired_slices();
+    for _ in 0..2 {
+        slices.requests(reserving(7));
+        slices.done(Nsid(5), &COMPLETE);
+        assert_eq!(slices.due_requests(), reserve(7));
+        slices.done(Nsid(5), &SliceOutcome::Reserved(7));
+        slices.on_store_closed(1);
+        slices.opened(1, &[]);
+        slices.registered(1, StoreId(4));
+    }
+}
+
+#[test]
+fn a_refused_reservation_is_retried_until_it_is_withdrawn() {
+    let mut slices = desired_slices();
+    slices.requests(reserving(7));
+    slices.done(Nsid(5), &COMPLETE);
+    for _ in 0..2 {
+        assert_eq!(slices.due_requests(), reserve(7));
+        slices.done(Nsid(5), &SliceOutcome::Refused("it is busy".into()));
+        assert_eq!(slices.refusal_on(StoreId(4)), Some("it is busy"));
+        slices.retry();
+    }
+    assert_eq!(slices.requests(reserving(0)), []);
+    assert!(!slices.has_refusals());
 }

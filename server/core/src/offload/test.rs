@@ -50,6 +50,7 @@ fn desired(generation: u32, snapshots: &[u32]) -> DesiredSlice {
             generation: Generation(generation),
         }),
         access: control_state::SliceAccess::default(),
+        reserved_bytes: 0,
     }
 }
 

@@ -23,6 +23,7 @@ pub(crate) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
         s3: None,
         independent: true,
         access: control_state::SliceAccess::default(),
+        reserved_bytes: 0,
     }
 }
 

@@ -1,6 +1,7 @@
-//! Creates, grows and removes slices at the request of the control thread, which follows metad's desired state.
+//! Creates, grows and removes slices and sets their reservations at the request of the control thread, which follows
+//! metad's desired state.
 
-use super::{AppEvent, CONTROL_BIT, Slices};
+use super::{AppEvent, CONTROL_BIT, RESERVE_BIT, Slices};
 use reactor::Driver;
 use shardmap::units::Nsid;
 use storaged_core::{SliceOutcome, SliceUpdate};
@@ -38,6 +39,24 @@ impl Slices {
             incomplete: confirmed,
         };
         self.submit_local(io, index, id, spec.nsid, create);
+    }
+
+    pub(crate) fn reserve(&mut self, io: &mut dyn Driver, index: usize, nsid: Nsid, bytes: u64) {
+        let id = RESERVE_BIT | u64::from(nsid.0);
+        self.submit_local(io, index, id, nsid, LocalOp::Reserve { bytes });
+    }
+
+    pub(super) fn on_reserve_reply(
+        &self,
+        index: usize,
+        id: u64,
+        refused: Option<String>,
+    ) -> AppEvent {
+        let nsid = Nsid(u32::try_from(id & !RESERVE_BIT).expect("the ID holds an NSID"));
+        let bytes = self.slice(nsid.0).map_or(0, |slice| slice.reserved_bytes);
+        let outcome = refused.map_or(SliceOutcome::Reserved(bytes), SliceOutcome::Refused);
+        self.publish(index);
+        AppEvent::Slice(nsid, SliceUpdate::Done(outcome))
     }
 
     pub(crate) fn remove(&mut self, io: &mut dyn Driver, index: usize, nsid: Nsid) {

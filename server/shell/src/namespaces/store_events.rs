@@ -4,8 +4,8 @@ use super::growth::growth_of;
 use super::heal::CorruptBlock;
 use super::store_lifecycle::kind_of;
 use super::{
-    AppEvent, CONTROL_BIT, DISCONNECT_BIT, FLATTEN_BIT, GC_BIT, HEAL_BIT, OFFLOAD_BIT, RESTORE_BIT,
-    Slices,
+    AppEvent, CONTROL_BIT, DISCONNECT_BIT, FLATTEN_BIT, GC_BIT, HEAL_BIT, OFFLOAD_BIT, RESERVE_BIT,
+    RESTORE_BIT, Slices,
 };
 use reactor::Driver;
 use storaged_core::heal::FoundBy;
@@ -96,6 +96,9 @@ impl Slices {
             }
             StoreEvent::Reply { id, result } if id & OFFLOAD_BIT != 0 => {
                 Some(self.on_offload_reply(id, result))
+            }
+            StoreEvent::Reply { id, result } if id & RESERVE_BIT != 0 => {
+                Some(self.on_reserve_reply(index, id, result.err().map(|f| f.to_string())))
             }
             StoreEvent::Reply { id, result } if id & CONTROL_BIT != 0 => {
                 Some(self.on_slice_done(index, id, result.err().map(|f| f.to_string())))

@@ -7,13 +7,14 @@ use crate::sim::Sim;
 use crate::sim::task::{Party, Task};
 use control_api::client::ResilverLog;
 use control_api::{
-    HeldSlice, Report, ReportContents, Reporter, StoreHealth, StoreReport, VolumeHealth,
+    FreeSpace, HeldSlice, Report, ReportContents, Reporter, StoreHealth, StoreReport, VolumeHealth,
     VolumeReport,
 };
 use control_leader::{Connection, Program};
 use host::Notice;
 use shardmap::level::Level;
 use shardmap::units::{StoreId, VolumeId};
+use slice::StoreSpace;
 use std::rc::Rc;
 use storaged_shell::OfflineResilverEvent;
 use store::Cursor;
@@ -170,6 +171,17 @@ impl Sim {
                 used_bytes,
                 size_bytes,
                 metadata_percent: stats.metadata_percent(),
+                checksum_journal: stats.has_checksum_journal(),
+                space: match stats.take_space() {
+                    StoreSpace::Ample => FreeSpace::Ample,
+                    StoreSpace::Low => FreeSpace::Low,
+                    StoreSpace::Full => FreeSpace::Full,
+                },
+                reserved_free_bytes: stats.reserved_free_bytes(),
+                reservations: control
+                    .reservations(disk)
+                    .map(|(nsid, bytes)| HeldSlice { nsid, bytes })
+                    .collect(),
                 held: self.held_on(store),
                 buckets: self.bucket_files(),
                 unchecked_slices: control.unchecked_slices(disk),

@@ -170,6 +170,7 @@ impl Sim {
                 );
             }
             ReactorEvent::OfflineResilver(event) => self.on_resilver_event(index, event),
+            ReactorEvent::SpaceChanged => self.report_soon(Party::Server(index)),
             ReactorEvent::PlaintextPeers(peers) => {
                 self.servers[index].plaintext_peers.insert(reactor, peers);
                 self.report_soon(Party::Server(index));

@@ -2,7 +2,9 @@
 //! them.
 
 use control_api::health::Health;
-use control_api::{Liveness, MoveStage, ServerView, SlowStoreView, StoreHealth, StoreView};
+use control_api::{
+    FreeSpace, Liveness, MoveStage, ServerView, SlowStoreView, StoreHealth, StoreView,
+};
 use control_node::ClusterHealth;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -77,6 +79,7 @@ pub(super) fn register(registry: &mut Registry, cluster: &ClusterHealth) {
         moves,
     );
     register_slow_stores(registry, &cluster.stores);
+    register_space(registry, &cluster.stores);
     register_volumes(registry, cluster);
 }
 
@@ -107,6 +110,35 @@ fn register_slow_stores(registry: &mut Registry, stores: &[StoreView]) {
         help,
         series(|slow| slow.evacuated.into()),
     );
+}
+
+fn register_space(registry: &mut Registry, stores: &[StoreView]) {
+    let bytes = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+    let reports = || {
+        stores
+            .iter()
+            .filter_map(|s| Some((store_labels(s), s.report.as_ref()?)))
+    };
+    let space = reports().map(|(labels, report)| match report.free_space() {
+        FreeSpace::Unreported | FreeSpace::Ample => (labels, 0),
+        FreeSpace::Low => (labels, 1),
+        FreeSpace::Full => (labels, 2),
+    });
+    let help = "0 is ample space, 1 is no space for resilvers, 2 is no space for writes";
+    add(registry, "store_space", help, space);
+    let reserved = reports().map(|(labels, report)| (labels, bytes(report.reserved_free_bytes)));
+    let help = "The space that volumes have reserved on the store and not allocated";
+    add(registry, "store_reserved_free_bytes", help, reserved);
+    let largest = stores.iter().flat_map(|s| {
+        let live = s.largest.iter().filter(|volume| !volume.deleted); // the names of deleted volumes are not unique
+        live.map(move |volume| {
+            let mut labels = store_labels(s);
+            labels.push(("volume", volume.name.clone()));
+            (labels, bytes(volume.bytes))
+        })
+    });
+    let help = "The space that one of the store's largest volumes has allocated or reserved, with its snapshots";
+    add(registry, "store_volume_bytes", help, largest);
 }
 
 fn register_volumes(registry: &mut Registry, cluster: &ClusterHealth) {
@@ -179,7 +211,13 @@ mod test {
             wanted: 3,
             cause: Some(Cause::NoReplica),
         };
-        let mut slow = store(2, StoreHealth::Online, 0);
+        let mut slow = store(2, StoreHealth::Online, 100);
+        slow.largest = vec![control_api::VolumeOnStore {
+            name: "data".into(),
+            bytes: 90,
+            snapshots: 0,
+            deleted: false,
+        }];
         slow.slow.get_or_insert_default().host_count = 3;
         let cluster = ClusterHealth {
             servers: vec![server(1, Liveness::Online), server(2, Liveness::Suspect)],
@@ -199,6 +237,9 @@ mod test {
             r#"ubs_metad_store_faulted{store="store-1",server="s1"} 1"#,
             r#"ubs_metad_store_slow_hosts{store="store-1",server="s1"} 0"#,
             r#"ubs_metad_store_slow_hosts{store="store-2",server="s1"} 3"#,
+            r#"ubs_metad_store_space{store="store-1",server="s1"} 0"#,
+            r#"ubs_metad_store_space{store="store-2",server="s1"} 2"#,
+            r#"ubs_metad_store_volume_bytes{store="store-2",server="s1",volume="data"} 90"#,
             r#"ubs_metad_volumes{kind="unavailable"} 1"#,
             r#"ubs_metad_volume_health{volume="data",uuid="00000000-0000-0000-0000-000000000000"} 2"#,
             r#"ubs_metad_volume_replicas{volume="data",kind="wanted"} 3"#,

@@ -44,10 +44,6 @@ pub(super) fn of(cluster: &Cluster) -> Vec<Problem> {
     let explain = "`ubsctl volume explain VOLUME` shows the cause.";
     let stores = |has: &dyn Fn(&StoreReport) -> bool| stores_where(cluster, has);
     let faulted = stores(&|r| r.health == StoreHealth::Faulted);
-    let filling = stores(&|r| {
-        r.health != StoreHealth::Faulted
-            && r.used_percent() >= u64::from(cluster.high_water_percent)
-    });
     let noted = stores(&|r| r.health != StoreHealth::Faulted && !r.note.is_empty());
     let offline = cluster
         .servers
@@ -68,6 +64,7 @@ pub(super) fn of(cluster: &Cluster) -> Vec<Problem> {
             "faulted",
             "If the disk is dead, run `ubsctl store replace STORE DEVICE`.",
         ),
+        full_stores(cluster),
         offline.are(
             Attention,
             "server",
@@ -81,12 +78,7 @@ pub(super) fn of(cluster: &Cluster) -> Vec<Problem> {
             "Start metad there.",
         ),
         degraded.are(Attention, "volume", "degraded", explain),
-        filling.are(
-            Attention,
-            "store",
-            "running out of space",
-            "Add capacity, or delete snapshots or volumes.",
-        ),
+        filling_stores(cluster),
         noted.are(
             Attention,
             "store",
@@ -116,6 +108,28 @@ fn stores_where(cluster: &Cluster, has: &dyn Fn(&StoreReport) -> bool) -> Affect
     let online = stores.filter(|s| s.liveness == Liveness::Online);
     let found = online.filter(|s| s.report.as_ref().is_some_and(has));
     Affected::all(found.map(|s| format!("{} on {}", s.id, s.server_name)))
+}
+
+const SPACE_REMEDY: &str = "Run `fstrim`, delete snapshots or volumes, add a server, or grow the store. \
+                            `ubsctl store show STORE` names its largest volumes.";
+
+fn full_stores(cluster: &Cluster) -> Option<Problem> {
+    let full = stores_where(cluster, &|r| {
+        r.health != StoreHealth::Faulted && r.is_full()
+    });
+    full.are(Level::Critical, "store", "full", SPACE_REMEDY)
+}
+
+fn filling_stores(cluster: &Cluster) -> Option<Problem> {
+    let filling = stores_where(cluster, &|r| {
+        r.health != StoreHealth::Faulted && !r.is_full() && r.is_filling(cluster.high_water_percent)
+    });
+    filling.are(
+        Level::Attention,
+        "store",
+        "running out of space",
+        SPACE_REMEDY,
+    )
 }
 
 fn slow_stores(cluster: &Cluster) -> Option<Problem> {
@@ -244,6 +258,7 @@ pub(crate) mod test {
             address: None,
             replaced_in_s: None,
             slow: None,
+            largest: Vec::new(),
         }
     }
 
@@ -262,6 +277,7 @@ pub(crate) mod test {
         cluster.stores.extend([
             store(2, StoreHealth::Online, 85),
             store(3, StoreHealth::Faulted, 99),
+            store(4, StoreHealth::Online, 100),
         ]);
         cluster.silent_members.push("m3:7700".into());
         cluster.volumes.unavailable = 2053;
@@ -270,6 +286,7 @@ pub(crate) mod test {
         let expected = [
             (Level::Critical, "2053 volumes are unavailable."),
             (Level::Critical, "1 store is faulted: store-3 on s1."),
+            (Level::Critical, "1 store is full: store-4 on s1."),
             (
                 Level::Attention,
                 "7 servers are not answering: s2, s3, s4, s5, s6 and 2 more.",

@@ -367,8 +367,6 @@ fn store(s: &StoreView, mark: u32, admission: &Admission) -> Option<Finding> {
     const CHECK: &str = "store";
     let report = s.report.as_ref()?;
     let name = format!("{} on {}", s.id, s.server_name);
-    let free_space = "free space before writes fail: enlarge its device and run `ubsctl store grow`, discard unused \
-         blocks (fstrim), or delete snapshots and volumes";
     match report.health {
         StoreHealth::Faulted => Some(Finding::new(
             Level::Problem,
@@ -393,20 +391,8 @@ fn store(s: &StoreView, mark: u32, admission: &Admission) -> Option<Finding> {
             "check again in a few seconds",
         )),
         StoreHealth::Online => {
-            let percent = report.used_percent();
-            let mut text = format!(
-                "{name} is {percent} % full ({} of {}) and receives no new replicas at {mark} % or more",
-                size(report.used_bytes),
-                size(report.size_bytes)
-            );
-            if percent > report.data_percent() {
-                text = format!(
-                    "{name} has {percent} % of its metadata pages in use and receives no new replicas at \
-                     {mark} % or more"
-                );
-            }
-            if percent >= u64::from(mark) {
-                return Some(Finding::new(Level::Warning, CHECK, text, free_space));
+            if let Some(finding) = super::space::finding(s, report, mark) {
+                return Some(finding);
             }
             let remedy = "for details, see the log of its storaged and `ubsctl events`";
             let found = || {

@@ -16,6 +16,7 @@ mod replicas;
 mod s3_replicas;
 mod schedules;
 mod security;
+mod space;
 mod stores;
 mod ublk_driver;
 

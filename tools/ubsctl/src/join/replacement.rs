@@ -111,6 +111,7 @@ mod test {
             address: None,
             replaced_in_s: None,
             slow: None,
+            largest: Vec::new(),
         };
         let missing: Vec<StoreView> = (1..).zip(stores).map(store).collect();
         let empty = ["a", "b"]

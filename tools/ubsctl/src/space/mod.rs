@@ -210,6 +210,7 @@ fn volume_json(v: &VolumeView, sum: &Space, s3_bytes: u64, missing: usize) -> Va
         "replicas": replicas,
         "logicalLiveBytes": sum.live_bytes / replicas,
         "logicalSnapshotsBytes": sum.snapshots_bytes / replicas,
+        "reservedBytes": v.reserved_bytes(),
         "s3LocalBytes": s3_bytes,
         "missingSlices": missing,
     });
@@ -248,6 +249,7 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
     let mut pairs = vec![
         ("volume", volume.name.clone()),
         ("provisioned", both(provisioned(volume) * replicas)),
+        ("reserved", both(volume.reserved_bytes() * replicas)),
         ("live", both(sum.live_bytes)),
         ("snapshots", both(sum.snapshots_bytes)),
         ("reclaimable", both(sum.reclaimable_bytes)),
@@ -308,6 +310,7 @@ pub(crate) async fn stores(context: &Context, name: Option<&str>) -> Result<(), 
         json["server"] = s.server_name.clone().into();
         json["sizeBytes"] = s.size_bytes.into();
         json["promisedBytes"] = s.provisioned_bytes.into();
+        json["reservedFreeBytes"] = s.report.as_ref().map(|r| r.reserved_free_bytes).into();
         json["missingSlices"] = missing.into();
         Row {
             name: id,

@@ -1,6 +1,6 @@
 //! `ubsctl volume create`: creates a volume, or shows its placement with `--dry-run`.
 
-use super::or_still_running;
+use super::{or_still_running, reservation};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::{deleted_meanwhile, named};
@@ -12,7 +12,8 @@ use clap::builder::NonEmptyStringValueParser;
 use control_api::client::MetadError;
 use control_api::{PlanView, VolumeView};
 use control_state::{
-    Command, Domain, NewVolume, Phase, Refusal, RefusalCode, VolumeChange, check_labels_of,
+    Command, Domain, NewVolume, Phase, Refusal, RefusalCode, Reservation, VolumeChange,
+    check_labels_of,
 };
 use input::size::parse;
 use serde_json::{Value, json};
@@ -40,6 +41,10 @@ pub(crate) struct Create {
     /// Choose what happens to a replica that is much slower than the others.
     #[arg(long, value_name = "ACTION", value_enum, default_value_t = SlowReplicas::Remove)]
     slow_replicas: SlowReplicas,
+    /// Reserve this much space for each replica, snapshots included, so that no other volume can take it. `full`
+    /// reserves the size of the volume, also after it has grown.
+    #[arg(long, value_name = "SIZE", value_parser = reservation::parse)]
+    reserve: Option<Reservation>,
     /// Expose the volume directly to standard NVMe/TCP hosts, without clientd. Needs --replicas 1 --stride 1.
     #[arg(long)]
     pub(super) open_access: bool,
@@ -49,7 +54,7 @@ pub(crate) struct Create {
     /// Show where the volume would be placed, without creating it.
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Wait until the volume is ready, and its S3 replica, if it has one, is in sync.
+    /// Wait until the volume is ready, its stores hold its reservation, and its S3 replica, if it has one, is in sync.
     #[arg(long)]
     wait: bool,
 }
@@ -143,6 +148,7 @@ impl Create {
             domain: given.domain.unwrap_or_else(|| default.domain.clone()),
             open_access: self.open_access,
             keep_slow_replicas: self.slow_replicas == SlowReplicas::Keep,
+            reservation: self.reserve.unwrap_or_default(),
             s3_replica: self.s3_replica.clone().unwrap_or_default(),
             sector_size: given.sector_size.unwrap_or_default(),
             ..default
@@ -194,12 +200,18 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
     if let Some(bucket) = create.s3_replica.as_ref().filter(|_| existing.is_some()) {
         check_has_s3_replica(&context.volume(&id.to_string()).await?, bucket)?;
     }
+    if let Some(requested) = create.reserve.filter(|_| existing.is_some()) {
+        reservation::check_has(&context.volume(&id.to_string()).await?, requested)?;
+    }
     if !create.options.labels.is_empty() && existing.is_none() {
         let labels = VolumeChange::Label(create.options.labels.into_iter().collect());
         context.client.change_volume(id, labels).await?;
     }
     if create.wait {
         until_ready(context, id, name).await?;
+        if let Some(requested) = create.reserve {
+            reservation::until_held(context, id, name, requested).await?;
+        }
         if let Some(bucket) = &create.s3_replica {
             s3_replica::wait(context, id, name, bucket).await?;
         }

@@ -1,7 +1,8 @@
 //! `ubsctl volume set`: changes a volume's number of replicas, S3 replica, failure domain, stride (the number of stores
-//! that it is spread over), minimum of in-sync replicas, sector size or treatment of slow replicas.
+//! that it is spread over), minimum of in-sync replicas, sector size, reservation or treatment of slow replicas.
 
 use super::create::{SlowReplicas, domain};
+use super::reservation;
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -11,7 +12,7 @@ use crate::output::{count_of, print_success};
 use crate::s3_replica;
 use clap::builder::NonEmptyStringValueParser;
 use control_api::{MoveView, VolumeView};
-use control_state::{Command, Replication, VolumeChange};
+use control_state::{Command, Replication, Reservation, VolumeChange};
 use shardmap::device::SectorSize;
 
 /// The arguments of `volume set`.
@@ -63,6 +64,13 @@ struct Changes {
         conflicts_with_all = ["replicas", "s3_replica", "no_s3_replica", "domain", "stride", "min_in_sync", "dry_run",
             "partly", "sector_size"])]
     slow_replicas: Option<SlowReplicas>,
+    /// Reserve this much space for each replica, snapshots included, so that no other volume can take it. `full`
+    /// reserves the size of the volume, also after it has grown, and 0 ends the reservation. --wait waits until the
+    /// stores hold it.
+    #[arg(long, value_name = "SIZE", value_parser = reservation::parse,
+        conflicts_with_all = ["replicas", "s3_replica", "no_s3_replica", "domain", "stride", "min_in_sync", "dry_run",
+            "partly", "sector_size", "slow_replicas"])]
+    reserve: Option<Reservation>,
 }
 
 pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
@@ -73,6 +81,14 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     if let Some(action) = set.what.slow_replicas {
         return set_slow_replicas(context, &volume, action).await;
     }
+    if let Some(requested) = set.what.reserve {
+        return reservation::set(context, &volume, requested, set.how.wait).await;
+    }
+    set_replicas(context, volume, set).await
+}
+
+/// Changes the replicas of a volume, or their minimum.
+async fn set_replicas(context: &Context, volume: VolumeView, set: &Set) -> Result<(), Failure> {
     let (lower_min, higher_min): (Option<u8>, Option<u8>) = match set.what.min_in_sync {
         Some(min) if min < volume.min_in_sync => (Some(min), None),
         min => (None, min),

@@ -83,6 +83,7 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("name", v.name.clone()),
         ("id", v.id.to_string()),
         ("size", size_of(v)),
+        ("reservation", super::reservation::describe(v)),
         ("sector size", v.sector_size.to_string()),
         ("state", state(v)),
         ("health", health(v).into()),

@@ -1,11 +1,12 @@
 //! Chooses the target store of each move, and decides whether the move can begin now.
 
-use super::balance::RebalanceMove;
 use super::capacity::{Capacity, Need, no_capacity_for_clone, no_target};
 use super::clones::{clones_at, gathering_disk, split_clones, target_of_clones};
 use super::creation::{Substitute, has_failed, should_start_without, substitutes};
+use super::loads::RebalanceMove;
 use super::s3_replica::would_join_both_kinds;
 use super::split::Unplaced;
+use super::unwanted::{is_stale_and_full, replacements};
 use super::usage::UsageEstimator;
 use super::{Move, MoveReason, MoveStatus, PlanInput, is_moving, is_unwanted, misplaced};
 use crate::indexes::SliceKey;
@@ -100,7 +101,10 @@ impl<'a> Planner<'a> {
         let input = self.input;
         // A storaged does not open a detached volume while one of its in-sync stores is unreachable.
         let is_awaited = |s: &ReplicaId| {
-            input.avoid.contains(&s.real_id()) && !input.to_drain.contains(&s.real_id())
+            let store = s.real_id();
+            input.avoid.contains(&store)
+                && !input.filling.contains(&store)
+                && !input.to_drain.contains(&store)
         };
         let waits = volume.attachment.is_none() && volume.isr.iter().any(is_awaited);
         waits || input.stranded.contains(&id) || input.stalled.contains(&id)
@@ -113,9 +117,13 @@ impl<'a> Planner<'a> {
         }
         // Moves to a lost store do not count either: they would prevent each other from getting a new target.
         let (input, drained) = (self.input, self.drained);
-        for store in
-            joining_replicas(volume).filter(|to| input.can_still_join(to.real_id(), drained))
-        {
+        let off_full_stores = replacements(volume).filter(|(from, to)| {
+            is_stale_and_full(input, volume, *from) && !volume.isr.contains(to)
+        });
+        let mut targets: BTreeSet<ReplicaId> = off_full_stores.map(|(_, to)| to).collect();
+        targets.extend(joining_replicas(volume));
+        targets.retain(|to| input.can_still_join(to.real_id(), drained));
+        for store in targets {
             let at = volume
                 .map
                 .group_of_store(store)

@@ -119,6 +119,10 @@ pub struct PlanInput {
     pub usage: BTreeMap<StoreId, Usage>,
     /// Stores that have no space for their joining replicas, which move to another store if possible.
     pub full: BTreeSet<StoreId>,
+    /// Working stores that are in `avoid` only because they have reached the high-water mark or are full.
+    pub filling: BTreeSet<StoreId>,
+    /// Move replicas off the stores in `filling` even if there is no rebalance.
+    pub relieve: bool,
     /// Volumes whose host does not respond, and that therefore cannot be resilvered.
     pub stranded: BTreeSet<VolumeId>,
     /// Volumes whose moves make no progress, or are not expected to. They do not count against the limit of concurrent
@@ -144,6 +148,11 @@ impl PlanInput {
     /// Returns whether a rebalance is in progress, or is part of the dry run.
     pub(super) fn is_rebalancing(&self, state: &State) -> bool {
         self.rebalance || state.space_limits().even_out
+    }
+
+    /// Returns whether replicas should leave this store because it is running out of space.
+    pub(super) fn is_relieving(&self, state: &State, store: StoreId) -> bool {
+        self.filling.contains(&store) && (self.relieve || self.is_rebalancing(state))
     }
 
     /// Returns the failure domain to enforce for a volume, if its replication was changed after its creation.
@@ -178,7 +187,7 @@ impl PlanInput {
 #[derive(Clone, Debug, Default)]
 pub struct Usage {
     pub used: u64,
-    /// The space that is left below the high-water mark.
+    /// The space that is left below the high-water mark, and is not reserved.
     pub free: u64,
     /// The usage of individual slices, ordered by NSID. The average is assumed for slices that are not listed.
     pub held: Vec<(Nsid, u64)>,

@@ -7,8 +7,8 @@ use crate::query::successor;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
-/// Returns the stores that a volume must leave because of their failure domain or a rebalance. A clone follows its
-/// parent.
+/// Returns the stores that a volume must leave because of their failure domain, a rebalance or a lack of space. A
+/// clone follows its parent.
 pub(super) fn misplaced(
     state: &State,
     input: &PlanInput,
@@ -25,35 +25,51 @@ pub(super) fn misplaced(
     let domain = input.domain_of(state, id, volume);
     let misplaced = domain.map_or_else(Vec::new, |domain| volume.misplaced(state, &domain));
     match misplaced.is_empty() {
-        true => left_in_rebalance(state, input, id, volume),
+        true => left_for_space(state, input, id, volume),
         false => misplaced,
     }
 }
 
-/// Returns the stores that a volume with clones has begun to leave during a rebalance, as long as their replacements
-/// can take the clones. Without this reason to follow, the clones would stay and the new replica would be surplus.
-fn left_in_rebalance(
+/// Returns the stores that a volume has begun to leave to even out or free space, if its record alone does not keep that
+/// move going.
+///
+/// A volume with clones leaves as long as the replacement can take the clones. Without this reason to follow, the clones
+/// would stay and the new replica would be surplus.
+fn left_for_space(
     state: &State,
     input: &PlanInput,
     id: VolumeId,
     volume: &Volume,
 ) -> Vec<ReplicaId> {
-    if !input.is_rebalancing(state)
-        || volume.map.has_one_store_per_group()
-        || state.clones_of(id, None).next().is_none()
-    {
+    if volume.map.has_one_store_per_group() {
         return Vec::new();
     }
+    let has_clones = state.clones_of(id, None).next().is_some();
     let accepts_clones = |to: StoreId| {
         state.admin_state_of(&state.stores[&to]) == AdminState::Active
             && input.can_still_join(to, &input.to_drain)
     };
-    let left = volume.slices_by_slot().filter(|(_, from, older)| {
-        let to = successor(volume, *from).filter(|to| accepts_clones(to.real_id()));
-        let mut slices = volume.slices_by_slot();
-        slices.any(|(_, store, nsid)| Some(store) == to && nsid > *older)
+    let left = replacements(volume).filter(|(from, to)| {
+        let is_wanted = input.is_rebalancing(state) || input.is_relieving(state, from.real_id());
+        is_stale_and_full(input, volume, *from)
+            || has_clones && is_wanted && accepts_clones(to.real_id())
     });
-    left.map(|(_, from, _)| from).collect()
+    left.map(|(from, _)| from).collect()
+}
+
+/// Iterates over the replicas that have a newer one in their shard group, each with that replacement.
+pub(super) fn replacements(volume: &Volume) -> impl Iterator<Item = (ReplicaId, ReplicaId)> {
+    volume.slices_by_slot().filter_map(|(_, from, older)| {
+        let to = successor(volume, from)?;
+        let mut slices = volume.slices_by_slot();
+        let is_newer = slices.any(|(_, store, nsid)| store == to && nsid > older);
+        is_newer.then_some((from, to))
+    })
+}
+
+/// Returns whether a replica is out of sync, and cannot be resilvered because its store is full.
+pub(super) fn is_stale_and_full(input: &PlanInput, volume: &Volume, store: ReplicaId) -> bool {
+    !volume.isr.contains(&store) && input.full.contains(&store.real_id())
 }
 
 /// Returns whether a replica should leave this store, because the store is draining, lost or [`misplaced`].

@@ -48,9 +48,14 @@ impl<'a> UsageEstimator<'a> {
         }
     }
 
-    /// Estimates the usage of a new replica of a shard group, with `bytes` provisioned, from that of the existing
-    /// replicas.
+    /// Estimates the space that a new replica of a shard group, with `bytes` provisioned, allocates or reserves.
     pub(super) fn estimate(&self, volume: &Volume, shard_group: ShardGroup, bytes: u64) -> u64 {
+        let allocated = self.allocated(volume, shard_group, bytes);
+        allocated.max(volume.reserved_bytes(shard_group, bytes))
+    }
+
+    /// Estimates the usage of a new replica from that of the existing replicas.
+    fn allocated(&self, volume: &Volume, shard_group: ShardGroup, bytes: u64) -> u64 {
         let map = &volume.map;
         let same = |slot| {
             map.is_s3_slot(slot) == shard_group.replica_set.is_s3()
@@ -65,7 +70,8 @@ impl<'a> UsageEstimator<'a> {
         most.unwrap_or(0)
     }
 
-    /// Estimates the bytes that a slice will still receive, or has received since its store last reported.
+    /// Estimates the bytes that a slice will still receive, or has received since its store last reported, beyond its
+    /// reservation.
     pub(super) fn remaining_bytes(
         &self,
         volume: &Volume,
@@ -77,7 +83,10 @@ impl<'a> UsageEstimator<'a> {
         let has = self.reported(store, nsid).or_else(|| self.rest(store));
         has.map_or(0, |has| {
             let wanted = self.estimate(volume, shard_group, bytes);
-            wanted.saturating_sub(has.scale(bytes))
+            wanted.saturating_sub(
+                has.scale(bytes)
+                    .max(volume.reserved_bytes(shard_group, bytes)),
+            )
         })
     }
 

@@ -176,6 +176,7 @@ impl StateBuilder {
             sector_size: SectorSize::default(),
             s3_replica: String::new(),
             keep_slow_replicas: false,
+            reservation: control_state::Reservation::None,
         }))?;
         let made = &self.state.volumes[&volume];
         let size_blocks = made.map.size_blocks;

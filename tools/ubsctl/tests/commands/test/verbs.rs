@@ -14,6 +14,7 @@ mod messages;
 mod moves;
 mod names;
 mod refusals;
+mod reservations;
 mod rollbacks;
 mod s3_replicas;
 mod schedules;

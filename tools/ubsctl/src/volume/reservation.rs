@@ -1,0 +1,122 @@
+//! Parses, sets and describes the reservation of a volume, for `volume create`, `set`, `show` and `explain`.
+
+use super::or_still_running;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::lookup::not_deleted;
+use crate::output::{print_success, size};
+use control_api::VolumeView;
+use control_state::{Reservation, VolumeChange};
+use shardmap::units::VolumeId;
+
+/// Parses the value of `--reserve`: a size, `full`, or 0 for no reservation.
+pub(super) fn parse(text: &str) -> Result<Reservation, String> {
+    if text == "full" {
+        return Ok(Reservation::Full);
+    }
+    match input::size::parse(text) {
+        Ok(0) => Ok(Reservation::None),
+        Ok(bytes) => Ok(Reservation::Bytes(bytes)),
+        Err(reason) => Err(format!(
+            "{reason}; `full` reserves the size of the volume, and 0 nothing"
+        )),
+    }
+}
+
+/// Formats the reservation as `volume show` prints it.
+pub(super) fn describe(v: &VolumeView) -> String {
+    let bytes = size(v.reserved_bytes());
+    match v.reservation {
+        Reservation::None => "-".into(),
+        Reservation::Bytes(_) => format!("{bytes} for each replica"),
+        Reservation::Full => format!("full ({bytes} for each replica)"),
+    }
+}
+
+/// Names the stores that do not hold their share of the reservation yet, if there are any.
+pub(crate) fn pending(v: &VolumeView) -> Option<String> {
+    let stores: Vec<String> = v
+        .unreserved_stores
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    (!stores.is_empty()).then(|| {
+        format!(
+            "its reservation is not in effect yet on {}",
+            stores.join(", ")
+        )
+    })
+}
+
+pub(super) async fn set(
+    context: &Context,
+    volume: &VolumeView,
+    reservation: Reservation,
+    wait: bool,
+) -> Result<(), Failure> {
+    let (id, name) = (volume.id, &volume.name);
+    context
+        .client
+        .change_volume(id, VolumeChange::Reserve(reservation))
+        .await?;
+    if wait {
+        until_held(context, id, name, reservation).await?;
+    }
+    let reserved = match reservation {
+        Reservation::None => "no space".to_owned(),
+        Reservation::Bytes(bytes) => format!("{} for each replica", size(bytes)),
+        Reservation::Full => "its whole size for each replica".to_owned(),
+    };
+    print_success(
+        context.format,
+        &format!("volume {name} reserves {reserved}"),
+    );
+    Ok(())
+}
+
+/// Waits until all stores of the volume hold this reservation.
+pub(super) async fn until_held(
+    context: &Context,
+    id: VolumeId,
+    name: &str,
+    reservation: Reservation,
+) -> Result<(), Failure> {
+    let is_held = |v: Option<&VolumeView>| {
+        let v = not_deleted(v, name)?;
+        check_has(v, reservation)?;
+        Ok(v.unreserved_stores.is_empty().then_some(()))
+    };
+    or_still_running(
+        context.follow_volume(&id.to_string(), is_held).await?,
+        || {
+            format!(
+                "not all stores hold the reservation of volume {name} yet; see `ubsctl volume explain {name}`"
+            )
+        },
+    )
+}
+
+/// Fails unless the volume has the requested reservation.
+pub(super) fn check_has(v: &VolumeView, requested: Reservation) -> Result<(), Failure> {
+    if v.reservation == requested {
+        return Ok(());
+    }
+    Err(Failure::error(format!(
+        "volume {0} does not have the requested reservation; `ubsctl volume show {0}` shows the current one, and \
+         `ubsctl volume set {0} --reserve` changes it",
+        v.name
+    )))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_reservation_is_a_size_or_full_or_zero() {
+        assert_eq!(parse("full"), Ok(Reservation::Full));
+        assert_eq!(parse("0"), Ok(Reservation::None));
+        assert_eq!(parse("2GiB"), Ok(Reservation::Bytes(2 << 30)));
+        assert!(parse("all").unwrap_err().contains("`full`"));
+    }
+}
