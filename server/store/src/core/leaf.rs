@@ -9,20 +9,22 @@
 //! The cells of the other generations are kept in *cells pages*. Each page holds a range of them as an array of sixteen
 //! bytes per cell, both in memory and on disk.
 
+mod cells_pages;
+mod chunk;
 mod offloaded_cells;
+#[cfg(test)]
+mod test;
 
+use self::chunk::Chunk;
 use super::cell::{
     Cell, inherited, known_lanes, lanes, overlay, present_lanes, uniform, with_state,
 };
 use super::format::NO_EXTENT;
 use super::format::entry::ExtentChange;
-use super::format::page::{ABSENT, CellRecord, PAGE_CELLS, PRESENT, ZERO};
+use super::format::page::{ABSENT, CellRecord, PRESENT, ZERO};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use zerocopy::little_endian::U32;
-
-/// The number of cells by which the array of a cells page grows. It is small because there are many pages.
-const CELLS_SPARE: usize = 16;
 
 /// An entry with no physical extent in which all blocks are zero. Used only in memory.
 const ZEROED: u32 = NO_EXTENT - 1;
@@ -32,11 +34,6 @@ pub(super) type CellKey = (u16, u32);
 
 const fn key_of(record: &CellRecord) -> CellKey {
     (record.index, record.generation)
-}
-
-/// Converts a key to one number with the same ordering, which is faster to compare.
-const fn rank((index, generation): CellKey) -> u64 {
-    (index as u64) << 32 | generation as u64
 }
 
 fn cell_of(record: &CellRecord) -> Cell {
@@ -52,94 +49,6 @@ fn item_of(record: &CellRecord) -> (u32, Cell) {
 
 /// The page number and the cells of a cells page that was read.
 pub(super) type CellsPage = (u32, Vec<CellRecord>);
-
-/// A cells page and its cells, in order.
-#[derive(Debug)]
-struct Chunk {
-    page: u32,
-    cells: Vec<CellRecord>,
-}
-
-impl Chunk {
-    fn find(&self, key: CellKey) -> Result<usize, usize> {
-        let rank_of = |record: &CellRecord| rank(key_of(record));
-        self.cells.binary_search_by_key(&rank(key), rank_of)
-    }
-
-    /// Returns the cells with keys from `first` to `last`, inclusive.
-    fn between(&self, first: CellKey, last: CellKey) -> &[CellRecord] {
-        let upto = &self.cells[..self.count_upto(last)];
-        // An extent usually has few cells, so search backwards from the last one.
-        let after = |c: &CellRecord| rank(key_of(c)) >= rank(first);
-        &upto[upto.len() - count_from_end(upto, after)..]
-    }
-
-    /// Counts the cells with keys up to and including `last`. Neighbouring extents have similar numbers of cells, so
-    /// the search starts at an interpolated position. It touches two or three cache lines, instead of one per step of a
-    /// binary search.
-    fn count_upto(&self, last: CellKey) -> usize {
-        let ends = self.cells.first().zip(self.cells.last());
-        let Some((lowest, highest)) = ends.map(|(a, b)| (a.index, b.index)) else {
-            return 0;
-        };
-        let extents = usize::from(highest - lowest) + 1;
-        let passed = usize::from(last.0.saturating_add(1).saturating_sub(lowest)).min(extents);
-        let (before, after) = self.cells.split_at(self.cells.len() * passed / extents);
-        let is_later = |c: &CellRecord| rank(key_of(c)) > rank(last);
-        match count_from_end(before, is_later) {
-            0 => before.len() + count_from_start(after, |c| !is_later(c)),
-            later => before.len() - later,
-        }
-    }
-
-    fn set(&mut self, key: CellKey, cell: Cell) {
-        let record = CellRecord {
-            index: key.0,
-            generation: key.1,
-            physical: cell.physical.unwrap_or(NO_EXTENT),
-            states: cell.states,
-        };
-        match self.find(key) {
-            Ok(at) if cell.is_empty() => {
-                self.cells.remove(at);
-            }
-            Ok(at) => self.cells[at] = record,
-            Err(_) if cell.is_empty() => {}
-            Err(at) => {
-                assert!(
-                    self.cells.len() < PAGE_CELLS,
-                    "the caller did not make space for the cell"
-                );
-                if self.cells.len() == self.cells.capacity() {
-                    self.cells.reserve_exact(CELLS_SPARE);
-                }
-                self.cells.insert(at, record);
-            }
-        }
-    }
-}
-
-/// Counts the cells at the end that satisfy `wanted`, which must hold for a suffix of `cells`. The search is
-/// exponential, so it is fastest when the count is small.
-fn count_from_end(cells: &[CellRecord], wanted: impl Fn(&CellRecord) -> bool) -> usize {
-    let len = cells.len();
-    let mut step = 1;
-    while step <= len && wanted(&cells[len - step]) {
-        step *= 2;
-    }
-    let (from, upto) = (len - step.min(len), len - step / 2);
-    len - from - cells[from..upto].partition_point(|c| !wanted(c))
-}
-
-/// Like `count_from_end`, but counts the cells at the start.
-fn count_from_start(cells: &[CellRecord], wanted: impl Fn(&CellRecord) -> bool) -> usize {
-    let mut step = 1;
-    while step <= cells.len() && wanted(&cells[step - 1]) {
-        step *= 2;
-    }
-    let (from, upto) = (step / 2, step.min(cells.len()));
-    from + cells[from..upto].partition_point(wanted)
-}
 
 /// An iterator over the cells of an extent, newest first. Every read uses it and may visit a thousand cells. It
 /// therefore walks arrays directly, because a chain of iterator adapters takes eight times as long.
@@ -441,88 +350,6 @@ impl Leaf {
         }
     }
 
-    /// Returns whether `cells` new cells fit at a key without adding a page.
-    pub(super) fn has_space(&self, key: CellKey, cells: usize) -> bool {
-        let chunk = self.chunks.range(..=key).next_back();
-        key.1 == self.base || chunk.is_some_and(|(_, c)| c.cells.len() + cells <= PAGE_CELLS)
-    }
-
-    /// Returns the minimum number of additional pages needed for `cells` new cells outside the base generation.
-    pub(super) fn pages_needed(&self, cells: usize) -> usize {
-        let existing: usize = self.chunks.values().map(|chunk| chunk.cells.len()).sum();
-        let needed = (existing + cells).div_ceil(PAGE_CELLS);
-        needed.saturating_sub(self.chunks.len())
-    }
-
-    /// Adds a cells page to make space at `key`, and moves half of the cells of the full page into it. Returns the page
-    /// that was split, if there was one.
-    pub(super) fn add_page(&mut self, key: CellKey, page: u32) -> Option<u32> {
-        let Some((_, full)) = self.chunks.range_mut(..=key).next_back() else {
-            let cells = Vec::new();
-            self.chunks.insert((0, 0), Chunk { page, cells });
-            return None;
-        };
-        let split = full.page;
-        let cells = full.cells.split_off(full.cells.len().div_ceil(2));
-        full.cells.shrink_to_fit();
-        let middle = cells.first().expect("half of the cells of a full page");
-        self.chunks.insert(key_of(middle), Chunk { page, cells });
-        Some(split)
-    }
-
-    /// Joins neighbouring cells pages that together fill at most half a page, and removes empty pages. Returns
-    /// `(freed page, page that grew)` for each.
-    pub(super) fn join_pages(&mut self) -> Vec<(u32, Option<u32>)> {
-        let mut joined = Vec::new();
-        let mut kept: BTreeMap<CellKey, Chunk> = BTreeMap::new();
-        for (start, mut chunk) in std::mem::take(&mut self.chunks) {
-            let fit = |last: &Chunk| {
-                let (cells, more) = (last.cells.len(), chunk.cells.len());
-                cells == 0 || more == 0 || cells + more <= PAGE_CELLS / 2
-            };
-            match kept.last_entry() {
-                Some(mut last) if fit(last.get()) => {
-                    let grew = (!chunk.cells.is_empty()).then(|| last.get().page);
-                    last.get_mut().cells.append(&mut chunk.cells);
-                    joined.push((chunk.page, grew));
-                }
-                Some(_) | None => {
-                    kept.insert(start, chunk);
-                }
-            }
-        }
-        if kept.len() == 1 && kept.values().all(|c| c.cells.is_empty()) {
-            joined.extend(kept.pop_first().map(|(_, c)| (c.page, None)));
-        }
-        kept.values_mut().for_each(|c| c.cells.shrink_to_fit());
-        self.chunks = kept;
-        joined
-    }
-
-    /// Returns whether the cells would fit into fewer pages.
-    pub(super) fn has_spare_page(&self) -> bool {
-        let cells: usize = self.chunks.values().map(|chunk| chunk.cells.len()).sum();
-        cells.div_ceil(PAGE_CELLS) < self.chunks.len()
-    }
-
-    /// Fills the cells pages completely, and returns the pages that are no longer used. With `gap`, it leaves space for
-    /// a new cell at that key, which must fit into the existing pages.
-    pub(super) fn pack_pages(&mut self, gap: Option<CellKey>) -> Vec<u32> {
-        let old = std::mem::take(&mut self.chunks);
-        let records = || old.values().flat_map(|chunk| &chunk.cells);
-        let mut keys: Vec<CellKey> = records().map(key_of).chain(gap).collect();
-        keys.sort_unstable();
-        let (mut pages, mut records) = (old.values().map(|chunk| chunk.page), records());
-        for (nth, keys) in keys.chunks(PAGE_CELLS).enumerate() {
-            let count = keys.iter().filter(|key| Some(**key) != gap).count();
-            let cells = records.by_ref().take(count).copied().collect();
-            let page = pages.next().expect("the cells fit");
-            let start = if nth == 0 { (0, 0) } else { keys[0] };
-            self.chunks.insert(start, Chunk { page, cells });
-        }
-        pages.collect()
-    }
-
     pub(super) fn page_of(&self, key: CellKey) -> u32 {
         if key.1 == self.base {
             return self.page;
@@ -752,201 +579,5 @@ impl Leaf {
         let base = self.entries.iter().copied().filter(|e| *e < ZEROED);
         let others = self.chunks.values().flat_map(|c| &c.cells);
         base.chain(others.map(|c| c.physical).filter(|e| *e != NO_EXTENT))
-    }
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-    use proptest::prelude::*;
-
-    const PAGE: u32 = 1000;
-
-    /// Returns a leaf of 64 extents with base generation 5 and page numbers from 1000.
-    fn leaf() -> Leaf {
-        Leaf::new(PAGE, 64, 5)
-    }
-
-    fn set(leaf: &mut Leaf, key: CellKey, cell: Cell, next_page: &mut u32) {
-        if !leaf.has_space(key, 1) {
-            *next_page += 1;
-            leaf.add_page(key, *next_page);
-        }
-        leaf.set(key, cell);
-    }
-
-    fn cell() -> impl Strategy<Value = Cell> {
-        (any::<Option<u16>>(), any::<u16>(), any::<u16>()).prop_map(|(physical, present, zero)| {
-            let physical = physical.map(u32::from);
-            let mut states = with_state(0, zero, ZERO);
-            if physical.is_some() {
-                states = with_state(states, present, PRESENT);
-            }
-            Cell { physical, states }
-        })
-    }
-
-    proptest! {
-        #[test]
-        fn a_leaf_behaves_like_a_map_from_extent_and_generation_to_cell(
-            ops in prop::collection::vec((0u16..64, 1u32..30, cell(), any::<bool>()), 0..1500),
-            upto in 0u32..31, from in 1u32..31
-        ) {
-            let (mut leaf, mut model, mut next_page) = (leaf(), BTreeMap::new(), PAGE);
-            for (index, generation, cell, gone) in ops {
-                let cell = if gone { Cell::default() } else { cell };
-                set(&mut leaf, (index, generation), cell, &mut next_page);
-                model.insert((index, generation), cell);
-                if gone && index == 0 {
-                    leaf.join_pages();
-                }
-            }
-            model.retain(|_, cell| !cell.is_empty());
-            for index in 0..64 {
-                let want: Vec<_> = model
-                    .range((index, 0)..=(index, upto))
-                    .rev()
-                    .map(|((_, generation), cell)| (*generation, *cell))
-                    .collect();
-                prop_assert!(leaf.cells(index, upto).eq(want.iter().copied()));
-                let older = |(generation, _): &(u32, Cell)| *generation < from;
-                let found = want.iter().copied().find(older);
-                prop_assert_eq!(leaf.cells(index, upto).find(older), found);
-                let newest = want.first().filter(|(g, _)| *g >= from).copied();
-                prop_assert_eq!(leaf.newest(index, from..=upto), newest);
-                let others = want.iter().any(|(g, _)| *g >= from && *g != 5);
-                prop_assert_eq!(leaf.has_another((index, 5), from..=upto), others);
-                let seen = want.iter().filter(|(g, _)| *g >= from);
-                let states = seen.fold(0, |s, (_, cell)| overlay(s, cell.states));
-                prop_assert_eq!(leaf.states(index, &(from..=upto)), states);
-            }
-            let allocated = model.values().filter(|c| c.physical.is_some()).count();
-            prop_assert_eq!(leaf.allocated() as usize, allocated);
-            prop_assert_eq!(leaf.physical().count(), allocated);
-            let cells: usize = leaf.generation_counts().iter().map(|l| usize::from(l.cells)).sum();
-            prop_assert_eq!(cells, model.len());
-            prop_assert!(leaf.generation_counts().is_sorted_by_key(|l| l.generation));
-            // The leaf can be reloaded from its pages.
-            let base: Vec<_> = (0..64).map(|index| leaf.get((index, 5))).collect();
-            let words = |of: fn(&Cell) -> u32| -> Vec<U32> {
-                base.iter().map(|cell| of(cell).into()).collect()
-            };
-            let physical = words(|cell| cell.physical.unwrap_or(NO_EXTENT));
-            let states = words(|cell| cell.states);
-            let mut again = Leaf::load(PAGE, 5, &physical, &states);
-            let pages = leaf.cells_pages().map(|page| (page, leaf.cells_of(page).to_vec()));
-            let pages: Vec<_> = pages.filter(|(_, cells)| !cells.is_empty()).collect();
-            prop_assert!(pages.iter().all(|(_, cells)| cells.len() <= PAGE_CELLS));
-            prop_assert_eq!(again.load_cells(pages), Ok(()));
-            prop_assert_eq!(again.generation_counts(), leaf.generation_counts());
-            for index in 0..64 {
-                prop_assert!(again.cells(index, 99).eq(leaf.cells(index, 99)));
-            }
-        }
-
-        /// The search must work even if the cells are very unevenly distributed over the extents.
-        #[test]
-        fn between_finds_all_cells_in_a_key_range(
-            keys in prop::collection::btree_set((prop_oneof![Just(7u16), 0u16..9, any::<u16>()], 0u32..200), 0..PAGE_CELLS),
-            first in (prop_oneof![5u16..9, any::<u16>()], 0u32..200), upto in 0u32..200
-        ) {
-            let record = |&(index, generation): &CellKey| {
-                let (physical, states) = (1, uniform(PRESENT));
-                CellRecord { index, generation, physical, states }
-            };
-            let chunk = Chunk { page: PAGE, cells: keys.iter().map(record).collect() };
-            let last = (first.0, first.1.max(upto));
-            let found: Vec<_> = chunk.between(first, last).iter().map(key_of).collect();
-            prop_assert!(found.iter().eq(keys.range(first..=last)));
-        }
-
-        #[test]
-        fn absorbing_the_previous_generation_needs_no_new_page(
-            cells in prop::collection::btree_map((0u16..64, 1u32..14), cell(), 0..800), nth: prop::sample::Index
-        ) {
-            let (mut leaf, mut next_page) = (leaf(), PAGE);
-            let mut model = cells;
-            model.iter().for_each(|(key, cell)| set(&mut leaf, *key, *cell, &mut next_page));
-            model.retain(|_, cell| !cell.is_empty());
-            let pairs: Vec<_> = leaf.generation_counts().windows(2).map(|w| (w[0].generation, w[1].generation)).collect();
-            prop_assume!(!pairs.is_empty());
-            let (from, to) = *nth.get(&pairs);
-            for index in leaf.extents_of_both(from, to) {
-                let gone = if index % 2 == 0 { from } else { to };
-                leaf.set((index, gone), Cell::default());
-                model.remove(&(index, gone));
-            }
-            leaf.join_pages();
-            let pages: Vec<u32> = leaf.pages().collect();
-            leaf.absorb(from, to);
-            prop_assert_eq!(pages, leaf.pages().collect::<Vec<_>>());
-            let renamed = |(index, generation)| (index, if generation == from { to } else { generation });
-            let model: BTreeMap<CellKey, Cell> = model.into_iter().map(|(key, cell)| (renamed(key), cell)).collect();
-            for (key, cell) in &model {
-                prop_assert_eq!(leaf.get(*key), *cell);
-            }
-            let counted: usize = leaf.generation_counts().iter().map(|l| usize::from(l.cells)).sum();
-            prop_assert_eq!(counted, model.len());
-            prop_assert_eq!(leaf.find_counts(from).ok(), None);
-        }
-    }
-
-    #[test]
-    fn sparse_pages_are_joined_and_the_last_empty_page_is_freed() {
-        let (mut leaf, mut next_page) = (leaf(), PAGE);
-        let full = Cell {
-            physical: Some(1),
-            states: uniform(PRESENT),
-        };
-        for i in 0..1500u32 {
-            let key = (u16::try_from(i % 64).unwrap(), 6 + i / 64);
-            set(&mut leaf, key, full, &mut next_page);
-        }
-        assert!(leaf.cells_pages().count() >= 3);
-        for i in 0..1500u32 {
-            let key = (u16::try_from(i % 64).unwrap(), 6 + i / 64);
-            if i % 10 != 0 {
-                leaf.set(key, Cell::default());
-            }
-        }
-        assert_eq!(leaf.join_pages().len() + 1, (next_page - PAGE) as usize);
-        assert_eq!(leaf.cells_pages().count(), 1);
-        (0..1500u32).step_by(10).for_each(|i| {
-            leaf.set(
-                (u16::try_from(i % 64).unwrap(), 6 + i / 64),
-                Cell::default(),
-            );
-        });
-        assert_eq!(leaf.join_pages().len(), 1);
-        assert_eq!(leaf.pages().collect::<Vec<_>>(), [PAGE]);
-    }
-
-    #[test]
-    fn replaying_a_move_never_leaves_data_of_the_old_extent() {
-        let change = |physical, present, zero| ExtentChange {
-            nsid: 1,
-            generation: 5,
-            extent: 0,
-            physical,
-            present,
-            zero,
-        };
-        let mut leaf = leaf();
-        leaf.replay((3, 5), &change(7, 0b1000, 0));
-        leaf.replay((3, 5), &change(9, 0b0001, 0b1000));
-        let cell = |physical, states| Cell { physical, states };
-        let moved = cell(Some(9), with_state(PRESENT, 0b1000, ZERO));
-        assert_eq!(leaf.get((3, 5)), moved);
-        // An older record is replayed on a page that is newer than it.
-        leaf.replay((3, 5), &change(NO_EXTENT, 0, 0b1000));
-        assert_eq!(leaf.get((3, 5)), moved);
-        leaf.replay((3, 5), &change(NO_EXTENT, 0, 0b0001));
-        let gone = cell(None, with_state(ZERO, 0b1000, ZERO));
-        assert_eq!(leaf.get((3, 5)), gone);
-        // The page has a second use of extent 9. The records of the first use and of its discard are replayed on it.
-        leaf.set((3, 5), moved);
-        leaf.replay((3, 5), &change(9, 0b1000, 0));
-        leaf.replay((3, 5), &change(NO_EXTENT, 0, 0b1000));
-        assert_eq!(leaf.get((3, 5)), moved);
     }
 }
