@@ -1,5 +1,6 @@
 //! Executes discard and write-zeroes commands. The extent map records the blocks as zero instead of absent, so that
-//! they hide the data of older snapshots. A discard also frees extents that no longer hold data.
+//! they hide the data of older snapshots. A discard also frees extents that no longer hold data. A zero that must not
+//! deallocate *preallocates*: it gives every extent of its range a physical extent, so that later writes need no space.
 
 use super::cell::{Cell, lanes, present_lanes, with_state};
 use super::clones::{ParentChain, visible_states};
@@ -87,30 +88,79 @@ fn empty_allocated_pieces<'a>(
         })
 }
 
-/// Returns an upper bound on the metadata pages needed to zero the pieces of a range.
-fn pages_for(
-    (slice, generation): (&Slice, u32),
+/// What a zero does with the physical extents of its range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Extents {
+    Free,
+    Keep,
+    Allocate,
+}
+
+impl Extents {
+    /// A standard NVMe host expects no allocation, and an S3 slice loses its extents at the next offload.
+    const fn of(slice: &Slice, deallocate: bool) -> Self {
+        if deallocate {
+            Self::Free
+        } else if slice.spec.open_access || slice.spec.s3 {
+            Self::Keep
+        } else {
+            Self::Allocate
+        }
+    }
+}
+
+/// A leaf, the index of an extent in it, and the blocks to zero there.
+type Piece = (u32, u16, BlockRange);
+
+/// Returns the pieces of a range that a zero changes. It may change data only in the `marked` regions.
+fn pieces_of(
+    parent_chain: &ParentChain<'_>,
     range: BlockRange,
-    pieces: &[(u32, u16, BlockRange)],
-) -> usize {
-    let hides = |(leaf, index, _): &&(u32, u16, BlockRange)| {
-        // A clone without a leaf here gets a new one with this generation as its base, which needs no cells page.
-        slice.leaves.get(leaf).is_some_and(|leaf| {
-            let (key, cell) = slice.target(leaf, *index, generation);
-            cell.is_empty() && key.1 != leaf.base()
-        })
-    };
-    let mut new_leaves: Vec<u32> = pieces.iter().map(|(leaf, ..)| *leaf).collect();
-    new_leaves.dedup();
-    new_leaves.retain(|leaf| !slice.leaves.contains_key(leaf));
-    // Every existing page may be full, and has space for 256 more cells after a split.
-    let touched = range.split_at_multiples(slice.leaf_blocks());
-    let leaves = touched.filter_map(|part| slice.leaves.get(&slice.locate(part.start()).0));
-    let cells_pages = match pieces.iter().filter(hides).count() {
-        0 => 0,
-        cells => cells / 256 + leaves.map(|l| l.pages().count()).sum::<usize>(),
-    };
-    cells_pages + new_leaves.len()
+    extents: Extents,
+    marked: &[u32],
+) -> Vec<Piece> {
+    if extents == Extents::Allocate {
+        let locate = |piece: BlockRange| {
+            let (leaf, index) = parent_chain[0].0.locate(piece.start());
+            (leaf, index, piece)
+        };
+        return range
+            .split_at_multiples(EXTENT_BLOCKS)
+            .map(locate)
+            .collect();
+    }
+    // A block that became present while the write-intent bits were being written belongs to a concurrent command.
+    // Either order of the two commands is valid, so it need not be zeroed.
+    let mut pieces: Vec<_> = present_pieces(parent_chain, range)
+        .filter(|(_, _, piece)| marked.contains(&region_of(*piece)))
+        .collect();
+    if extents == Extents::Free {
+        pieces.extend(empty_allocated_pieces(parent_chain, range));
+    }
+    pieces
+}
+
+/// Returns the extents, and an upper bound on the metadata pages, that are needed to zero these pieces.
+fn space_for((slice, generation): (&Slice, u32), pieces: &[Piece], extents: Extents) -> Amount {
+    let mut needed = Amount::default();
+    for pieces in pieces.chunk_by(|a, b| a.0 == b.0) {
+        let Some(leaf) = slice.leaves.get(&pieces[0].0) else {
+            // The new leaf has this generation as its base, which needs no cells page.
+            needed.pages += 1;
+            needed.extents += pieces.len() as u64;
+            continue;
+        };
+        let targets = pieces
+            .iter()
+            .map(|(_, index, _)| slice.target(leaf, *index, generation));
+        let new = targets.clone().filter(|(_, cell)| cell.is_empty());
+        needed.pages += leaf.pages_for(new.map(|(key, _)| key)) as u64;
+        needed.extents += targets.filter(|(_, cell)| cell.physical.is_none()).count() as u64;
+    }
+    if extents != Extents::Allocate {
+        needed.extents = 0;
+    }
+    needed
 }
 
 impl Core {
@@ -127,9 +177,11 @@ impl Core {
         let slice = &self.slices[&nsid.0];
         slice.check_range(range, ZERO_BLOCKS_MAX)?;
         let generation = slice.check_writable(generation)?;
-        let marked: SmallVec<[u32; 2]> = if slice.incomplete && enabled(Mechanism::ZeroMark) {
-            // An incomplete slice may lack data that other replicas hold here. Even if nothing changes locally, it may
-            // now differ from replicas that have not zeroed the range yet. Model: `ResilverRecovery`, `FZeroMark`.
+        // An incomplete slice may lack data that other replicas hold here. Even if nothing changes locally, it may now
+        // differ from replicas that have not zeroed the range yet. Model: `ResilverRecovery`, `FZeroMark`.
+        let may_differ = slice.incomplete && enabled(Mechanism::ZeroMark);
+        let preallocates = Extents::of(slice, deallocate) == Extents::Allocate;
+        let marked: SmallVec<[u32; 2]> = if may_differ || preallocates {
             range.regions().map(|r| r.0).collect()
         } else {
             changed_regions(&self.parent_chain(nsid.0, generation), range)
@@ -172,28 +224,18 @@ impl Core {
             self.parked.push_back(id);
             return;
         }
-        let (pieces, needed) = {
-            let parent_chain = self.parent_chain(nsid, generation);
-            // A block that became present while the write-intent bits were being written belongs to a concurrent
-            // command. Either order of the two commands is valid, so it need not be zeroed.
-            let mut pieces: Vec<_> = present_pieces(&parent_chain, range)
-                .filter(|(_, _, piece)| marked.contains(&region_of(*piece)))
-                .collect();
-            if deallocate {
-                pieces.extend(empty_allocated_pieces(&parent_chain, range));
-            }
-            let needed = pages_for(parent_chain[0], range, &pieces);
-            (pieces, needed)
+        let extents = Extents::of(&self.slices[&nsid], deallocate);
+        let pieces = pieces_of(&self.parent_chain(nsid, generation), range, extents, marked);
+        let needed = space_for((&self.slices[&nsid], generation), &pieces, extents);
+        let purpose = match extents {
+            Extents::Free | Extents::Keep => Use::Host,
+            Extents::Allocate => self.use_of(id),
         };
-        let needed = Amount {
-            extents: 0,
-            pages: needed as u64,
-        };
-        if !self.obtain_space(id, needed, Use::Host, out) {
+        if !self.obtain_space(id, needed, purpose, out) {
             return;
         }
         for (leaf, index, piece) in pieces {
-            self.zero_extent(nsid, leaf, index, generation, mask_of(piece), deallocate);
+            self.zero_extent(nsid, leaf, index, generation, mask_of(piece), extents);
         }
         if fua {
             self.join_flush(id, out);
@@ -209,26 +251,30 @@ impl Core {
         index: u16,
         generation: u32,
         mask: u16,
-        deallocate: bool,
+        extents: Extents,
     ) {
         self.require_leaf(nsid, number, generation);
         let slice = &self.slices[&nsid];
-        let (key, cell) = slice.target(&slice.leaves[&number], index, generation);
+        let (key, mut cell) = slice.target(&slice.leaves[&number], index, generation);
         if cell.is_empty() {
             self.make_space(nsid, number, key);
+        }
+        if extents == Extents::Allocate && cell.physical.is_none() {
+            cell.physical = Some(self.map_new_extent(nsid, number, key, None));
         }
         let slice = self.slices.get_mut(&nsid).expect("admitted");
         let extent = (nsid, slice.extent_number(number, index), key.1);
         let leaf = slice.leaves.get_mut(&number).expect("just seen");
         let states = with_state(cell.states, mask, ZERO);
         let journaled = enabled(Mechanism::ZeroEntry);
-        let release = deallocate && present_lanes(states) == 0 && !leaf.is_pinned(key) && journaled;
+        let is_unused = present_lanes(states) == 0 && !leaf.is_pinned(key);
+        let release = extents == Extents::Free && is_unused && journaled;
         let physical = cell.physical.filter(|_| !release);
         leaf.set(key, Cell { physical, states });
         self.pages.touch(leaf.page_of(key));
         // If the extent has no data yet, let the write in flight journal it. Otherwise it would stay allocated but
         // unused after a crash.
-        let waits = present_lanes(states) == 0 && leaf.is_pinned(key);
+        let waits = present_lanes(states) == 0 && !is_unused && extents != Extents::Allocate;
         let named = physical.filter(|_| !waits).unwrap_or(NO_EXTENT);
         if journaled {
             self.flusher.record(extent, named, 0, mask);

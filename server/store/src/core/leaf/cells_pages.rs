@@ -19,6 +19,21 @@ impl Leaf {
         needed.saturating_sub(self.chunks.len())
     }
 
+    /// Returns an upper bound on the pages that are added when new cells with these keys are set, in any order.
+    pub(in crate::core) fn pages_for(&self, keys: impl Iterator<Item = CellKey>) -> usize {
+        let mut cells_by_page: BTreeMap<Option<CellKey>, usize> = BTreeMap::new();
+        for key in keys.filter(|key| key.1 != self.base) {
+            let chunk = self.chunks.range(..=key).next_back();
+            let existing = chunk.map_or(0, |(_, chunk)| chunk.cells.len());
+            let start = chunk.map(|(start, _)| *start);
+            *cells_by_page.entry(start).or_insert(existing) += 1;
+        }
+        // A split leaves both pages half full.
+        let splits = |cells: &usize| cells.saturating_sub(PAGE_CELLS).div_ceil(PAGE_CELLS / 2);
+        let first_page = usize::from(cells_by_page.contains_key(&None));
+        first_page + cells_by_page.values().map(splits).sum::<usize>()
+    }
+
     /// Adds a cells page to make space at `key`, and moves half of the cells of the full page into it. Returns the page
     /// that was split, if there was one.
     pub(in crate::core) fn add_page(&mut self, key: CellKey, page: u32) -> Option<u32> {

@@ -193,3 +193,21 @@ fn replaying_a_move_never_leaves_data_of_the_old_extent() {
     leaf.replay((3, 5), &change(NO_EXTENT, 0, 0b1000));
     assert_eq!(leaf.get((3, 5)), moved);
 }
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn new_cells_add_at_most_the_predicted_pages(
+        keys in prop::collection::btree_set((0u16..64, 1u32..60), 0..2000).prop_map(Vec::from_iter).prop_shuffle(),
+        nth: prop::sample::Index
+    ) {
+        let (mut leaf, mut next_page) = (leaf(), PAGE);
+        let zeroed = Cell { physical: None, states: uniform(ZERO) };
+        let (old, new) = keys.split_at(nth.index(keys.len() + 1));
+        old.iter().for_each(|key| set(&mut leaf, *key, zeroed, &mut next_page));
+        let most = leaf.pages().count() + leaf.pages_for(new.iter().copied());
+        new.iter().for_each(|key| set(&mut leaf, *key, zeroed, &mut next_page));
+        prop_assert!(leaf.pages().count() <= most);
+    }
+}

@@ -53,6 +53,15 @@ pub(super) fn zero(start: u64, blocks: u32, fua: bool) -> Command {
     }
 }
 
+pub(super) fn preallocate(start: u64, blocks: u32, fua: bool) -> Command {
+    Command::Zero {
+        range: range(start, blocks),
+        deallocate: false,
+        fua,
+        generation: Generation(0),
+    }
+}
+
 pub(super) fn read(start: u64, blocks: u32) -> Command {
     read_of(0, start, blocks)
 }

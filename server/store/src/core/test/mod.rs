@@ -25,6 +25,7 @@ mod offload;
 mod offload_histories;
 mod offload_trace;
 mod open_cost;
+mod preallocation;
 mod replay_pages;
 mod reservations;
 mod revert_detection;
