@@ -52,6 +52,19 @@ pub const RESERVE_DIVISOR: u32 = 40;
 /// S3 slices may allocate only while at most this share of the store's extents and metadata pages is used. During an
 /// outage of the bucket, the rest remains for the full replicas of other volumes.
 pub const HIGH_WATER_PERCENT: u32 = 90;
+/// One in this many fixed metadata pages is kept for slices and write-intent bits.
+pub const SLICE_PAGES_DIVISOR: usize = 32;
+/// One in this many is kept for discards, which need cells to hide the data of snapshots and parents.
+pub const DISCARD_PAGES_DIVISOR: usize = 8;
+/// One in this many is kept for overflow directories. They can then list half of the device, and pages for the most
+/// scattered writes take a third.
+pub const OVERFLOW_DIRECTORIES_DIVISOR: usize = 32;
+/// Unused overflow extents are kept while at most this many pages are free for writes, so that they do not come and go.
+pub const OVERFLOW_SPARE_PAGES: usize = 16;
+/// The number of further unused overflow extents for which the store starts a checkpoint, which frees them.
+pub const OVERFLOW_SURPLUS_EXTENTS: usize = 8;
+/// The maximum number of extents that one event adds to the reserve of pages.
+pub const OVERFLOW_REFILL_EXTENTS_MAX: u32 = 64;
 /// Freeing this many offloaded cells counts as one merge step, which bounds the time for which it delays other IO.
 pub const OFFLOADED_CELLS_PER_STEP: usize = 64;
 /// The maximum number of extents that a merge copies before it writes their checksums together. Writes to any of them

@@ -14,18 +14,16 @@
 
 use super::Core;
 use super::checksum_cache::Checksums;
-use super::format;
 use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PageCopy};
 use super::format::open_history::OPEN_HISTORY_OFFSETS;
-use super::format::page::{MARK_REGIONS, PageImage, PageKind};
 use super::format::parity::{Parity, parity_offset};
-use super::format::{mirror, segments};
+use super::format::{mirror, overflow, segments};
 use super::io::{Effect, IoKind, Outbox};
 use super::journal::Tail;
 use super::journal_feature::JournalFeature;
 use super::leaf::CellKey;
 use super::mirrored::{Mirrored, Role, stored_checksum};
-use super::pages::PageOf;
+use super::pages::{PageOf, Pages};
 use super::phase::{Phase, StopStage};
 use crate::limits::CHECKPOINT_WRITES_MAX;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -77,6 +75,8 @@ pub(super) struct Checkpoint {
     /// The checksum of each new version.
     new_checksums: Vec<(Mirrored, u32)>,
     pages: BTreeSet<u32>,
+    /// These pages are captured last, because they list the copies that the others have got.
+    overflow_directories: BTreeSet<u32>,
     /// Images of pages that had to be captured early, and structures to repair, with their byte offsets.
     ready: VecDeque<(u64, Vec<u8>)>,
     directory: VecDeque<u32>,
@@ -108,7 +108,8 @@ impl Core {
         let changes_feature = may_change && self.needs_s3_feature() != self.s3_feature.is_set();
         let changes_feature = changes_feature || self.journal_feature == JournalFeature::Ready;
         let is_filling = self.journal.is_filling() || self.checksum_log.needs_checkpoint();
-        !busy && (is_filling || changes_feature || !self.repairs.is_empty())
+        let has_work = !self.repairs.is_empty() || self.has_overflow_surplus();
+        !busy && (is_filling || changes_feature || has_work)
     }
 
     pub(super) fn start_checkpoint(&mut self, out: &mut Outbox) {
@@ -130,7 +131,8 @@ impl Core {
         let ready = rewritten.collect();
         self.checksum_log
             .on_checkpoint_started(self.sb.geometry.journal_bytes);
-        let pages = self.pages.dirty().into_iter().collect();
+        self.retire_overflow_extents();
+        let (pages, overflow_directories) = self.pages.dirty();
         self.checkpoint = Some(Checkpoint {
             stage: Stage::OldVersions,
             tail: self.journal.head(),
@@ -139,8 +141,9 @@ impl Core {
             parity: Parity::default(),
             needs_parity_write: has_mirrors,
             new_checksums: Vec::new(),
-            directory: directory_pages(&pages, &repairs),
+            directory: directory_pages(pages.iter().chain(&overflow_directories), &repairs),
             pages,
+            overflow_directories,
             ready,
             flips: Vec::new(),
             staged: BTreeMap::new(),
@@ -154,7 +157,11 @@ impl Core {
     /// Makes the checkpoint update the current parity.
     fn queue_old_versions(&mut self) {
         let checkpoint = self.checkpoint.as_mut().expect("running");
-        let pages = checkpoint.pages.iter().copied();
+        let pages = checkpoint
+            .pages
+            .iter()
+            .chain(&checkpoint.overflow_directories)
+            .copied();
         let pages = pages.filter(|page| self.pages.current_copy(*page) != PageCopy::Free);
         let directory = checkpoint
             .directory
@@ -346,7 +353,8 @@ impl Core {
             if let Some(ready) = checkpoint.ready.pop_front() {
                 return Some(ready);
             }
-            let page = checkpoint.pages.pop_first()?;
+            let page = checkpoint.pages.pop_first();
+            let page = page.or_else(|| checkpoint.overflow_directories.pop_first())?;
             let captured = self.capture(page);
             if captured.is_some() {
                 return captured;
@@ -366,11 +374,12 @@ impl Core {
                     PageCopy::At(current) => 1 - current,
                     PageCopy::Free => 0,
                 };
-                let offset = self.sb.geometry.page_offset(page, copy);
-                let bytes = self.image(page, of).finish();
+                let offset = self.page_offset(page, copy);
+                let bytes = self.image(page, of);
                 (PageCopy::At(copy), Some((offset, bytes)))
             }
         };
+        let spare_offset = self.page_offset(page, 1);
         let checkpoint = self.checkpoint.as_mut().expect("running");
         checkpoint.staged.insert(page, copy);
         if let Some((_, bytes)) = &captured {
@@ -381,8 +390,9 @@ impl Core {
             && self.pages.current_copy(page) == PageCopy::Free
             && (self.sb.checksum_journal || checkpoint.sets_journal_feature)
         {
-            let offset = self.sb.geometry.page_offset(page, 1);
-            checkpoint.ready.push_back((offset, mirror::convert(bytes)));
+            checkpoint
+                .ready
+                .push_back((spare_offset, mirror::convert(bytes)));
         }
         captured
     }
@@ -419,14 +429,8 @@ impl Core {
             let checkpoint = self.checkpoint.as_mut().expect("running");
             checkpoint.flips.push(index);
             let first = index * PAGES_PER_DIRECTORY_PAGE;
-            let end = (first + PAGES_PER_DIRECTORY_PAGE).min(self.pages.count());
-            let (staged, pages) = (&checkpoint.staged, &self.pages);
-            let copies = (first..end).map(|p| {
-                staged
-                    .get(&p)
-                    .copied()
-                    .unwrap_or_else(|| pages.current_copy(p))
-            });
+            let end = (first + PAGES_PER_DIRECTORY_PAGE).min(self.pages.fixed_count());
+            let copies = (first..end).map(|page| checkpoint.copy_of(page, &self.pages));
             let (store, number) = (self.sb.store, self.sb.checkpoint + 1);
             let bytes = directory::encode(store, index, number, copies);
             checkpoint.add_version(Mirrored::Directory(index), store, &bytes);
@@ -561,73 +565,36 @@ impl Core {
         self.counts.checkpoints += 1;
         self.merge.ready = true;
         self.finish_s3_feature_update(out);
+        self.free_overflow_extents(out);
         self.resume_removals(out);
         self.retry_parked(out);
     }
 
-    fn image(&self, page: u32, of: PageOf) -> PageImage {
-        let (store, number) = (self.sb.store, self.sb.checkpoint + 1);
-        let of_slice = match of {
-            PageOf::Slice(nsid)
-            | PageOf::Leaf(nsid, _)
-            | PageOf::Cells(nsid, _)
-            | PageOf::Marks(nsid, _) => nsid,
-        };
-        let slice = &self.slices[&of_slice];
+    fn image(&self, page: u32, of: PageOf) -> Vec<u8> {
+        let id = (self.sb.store, page, self.sb.checkpoint + 1);
         match of {
-            PageOf::Slice(_) => {
-                let generations = slice.generations_on_disk();
-                let mut head = slice.page_head(PageKind::Slice, generations.head(), (0, 0));
-                head.offloaded = generations.offloaded();
-                let mut image = PageImage::new(store, page, number, &head);
-                image.set_integrity_record(&self.integrity.record_of(of_slice));
-                if self.sb.checksum_journal {
-                    image.set_reserved_bytes(slice.reserved_bytes);
-                }
-                for (slot, (snapshot, pending)) in generations.snapshots().iter().enumerate() {
-                    image.set_snapshot(slot, *snapshot, *pending);
-                }
-                image
-            }
-            PageOf::Leaf(_, leaf_number) => {
-                let leaf = &slice.leaves[&leaf_number];
-                let part = slice.shard_and_part(leaf_number);
-                let head = slice.page_head(PageKind::Layer, leaf.base(), part);
-                let mut image = PageImage::new(store, page, number, &head);
-                for index in 0..leaf.extents() {
-                    let cell = leaf.get((index, leaf.base()));
-                    let physical = cell.physical.unwrap_or(format::NO_EXTENT);
-                    image.set_extent(usize::from(index), physical, cell.states);
-                }
-                image
-            }
-            PageOf::Cells(_, leaf_number) => {
-                let leaf = &slice.leaves[&leaf_number];
-                let part = slice.shard_and_part(leaf_number);
-                let head = slice.page_head(PageKind::Cells, 0, part);
-                let mut image = PageImage::new(store, page, number, &head);
-                for (slot, cell) in leaf.cells_of(page).iter().enumerate() {
-                    image.set_cell(slot, cell);
-                }
-                image
-            }
-            PageOf::Marks(_, window) => {
-                let generation = slice.generations.head();
-                let head = slice.page_head(PageKind::Marks, generation, (0, window));
-                let mut image = PageImage::new(store, page, number, &head);
-                let first = window * MARK_REGIONS;
-                let regions = first..=first + (MARK_REGIONS - 1);
-                let pending = slice.marking.range(regions.clone()).map(|(r, _)| *r);
-                for region in slice.marks.range(regions).chain(pending) {
-                    image.set_mark(region - first);
-                }
-                image
+            PageOf::Slice(nsid) => self.slice_image(id, nsid),
+            PageOf::Leaf(nsid, number) => self.slices[&nsid].layer_image(id, number),
+            PageOf::Cells(nsid, number) => self.slices[&nsid].cells_image(id, number),
+            PageOf::Marks(nsid, window) => self.slices[&nsid].marks_image(id, window),
+            PageOf::OverflowDirectory(index) => {
+                let checkpoint = self.checkpoint.as_ref().expect("running");
+                let copy_of = |page| checkpoint.copy_of(page, &self.pages);
+                let entries = self.pages.listed_in(index);
+                let entries = entries.map(|it| (it, overflow::pages_of(it.entry).map(copy_of)));
+                overflow::encode(id, index, entries)
             }
         }
     }
 }
 
 impl Checkpoint {
+    /// Returns the copy of a page that is current once the checkpoint is committed. It must have captured all others.
+    fn copy_of(&self, page: u32, pages: &Pages) -> PageCopy {
+        let staged = self.staged.get(&page).copied();
+        staged.unwrap_or_else(|| pages.current_copy(page))
+    }
+
     fn add_version(&mut self, structure: Mirrored, store: [u8; 16], bytes: &[u8]) {
         structure.add_to(&mut self.parity, store, bytes);
         self.new_checksums.push((structure, stored_checksum(bytes)));
@@ -644,8 +611,12 @@ impl Checkpoint {
 }
 
 /// Returns the directory pages that a checkpoint of these pages writes.
-fn directory_pages(pages: &BTreeSet<u32>, repairs: &BTreeSet<Repair>) -> VecDeque<u32> {
-    let mut indexes = BTreeSet::from_iter(pages.iter().map(|page| page / PAGES_PER_DIRECTORY_PAGE));
+fn directory_pages<'a>(
+    pages: impl Iterator<Item = &'a u32>,
+    repairs: &BTreeSet<Repair>,
+) -> VecDeque<u32> {
+    let fixed = pages.filter(|page| overflow::entry_of(**page).is_none());
+    let mut indexes = BTreeSet::from_iter(fixed.map(|page| page / PAGES_PER_DIRECTORY_PAGE));
     for repair in repairs {
         if let Repair::Directory(index) = repair {
             indexes.insert(*index);

@@ -75,7 +75,7 @@ impl Core {
             if self.slices.len() >= SLICES_MAX {
                 return Err(StoreFault::NoPages { pages });
             }
-            let page = self.pages.allocate(PageOf::Slice(nsid.0));
+            let page = self.pages.allocate_for_slice(PageOf::Slice(nsid.0));
             let page = page.ok_or(StoreFault::NoPages { pages })?;
             let mut slice = Slice::new(spec, page, self.first_tick);
             slice.incomplete = incomplete;
@@ -234,6 +234,7 @@ impl Core {
         // unstamped slice from the in-sync set.
         self.journal.append(&Entry::Incomplete(nsid, false));
         self.journal_stamp(id, nsid, stamp);
+        self.schedule_reclaim(nsid.0);
     }
 
     pub(super) fn set_incomplete(&mut self, id: CommandId, nsid: Nsid) -> Result<(), StoreFault> {

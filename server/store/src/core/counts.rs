@@ -16,6 +16,11 @@ pub struct CoreCounts {
     /// Allocated extents that came from the pool of extents recently freed by merges and deletions.
     pub extents_recycled: u64,
     pub extents_freed: u64,
+    /// Extents that were turned into metadata pages, and those that have returned to the data space.
+    pub overflow_extents_added: u64,
+    pub overflow_extents_freed: u64,
+    /// Leaves of the extent map that were dropped because they held no data.
+    pub leaves_dropped: u64,
     /// Extents that were merged into the next generation by changing only the map.
     pub cells_moved: u64,
     /// Extents that were merged by copying blocks from one physical extent to the other.

@@ -104,7 +104,8 @@ pub enum StoreFault {
         percent: u32,
     },
     #[error(
-        "the store has used all {pages} metadata pages; delete snapshots or volumes, or grow it"
+        "the store has used all {pages} metadata pages and cannot add more; delete snapshots or volumes, or enlarge its \
+         device and run `ubsctl store grow`"
     )]
     NoPages { pages: u32 },
     #[error("the device failed to {what} {lba} of {nsid}: errno {errno}")]

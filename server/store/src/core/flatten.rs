@@ -21,7 +21,7 @@ use super::errors::StoreFault;
 use super::flatten_cursor::{FlattenCursor, Inherited, Stage};
 use super::format::entry::Entry;
 use super::format::page::PRESENT;
-use super::free_space::Use;
+use super::free_space::{Amount, Use};
 use super::io::{CommandId, Effect, LocalResponse, Outbox, Response};
 use super::slice::Slice;
 use super::status::{BadBlock, FlattenProgress};
@@ -365,11 +365,16 @@ impl Core {
         let remaining = self.slices[&nsid].flatten.extents_needed;
         self.check_flatten_space(nsid, extents.max(remaining))?;
         // Each extent adds at most one cell, and so at most one page.
-        let pages = self.pages.count();
-        if self.available(self.slices.get(&nsid), Use::Copy).pages < batch.len() as u64 {
+        let pages = batch.len() as u64;
+        let needed = Amount { extents, pages };
+        if !self
+            .available(self.slices.get(&nsid), Use::Copy)
+            .covers(needed)
+        {
+            let pages = self.pages.count();
             return Err(StoreFault::NoPages { pages });
         }
-        if extents > self.space.free().into() {
+        if !self.prepare_space(nsid, needed, Use::Copy) {
             return Ok(false);
         }
         let cursor = self.flatten_cursor(nsid);
@@ -422,6 +427,7 @@ impl Core {
             self.pages.touch(slice.page);
             let (spec, incomplete) = (slice.spec, false);
             self.journal.append(&Entry::Slice { spec, incomplete });
+            self.schedule_reclaim(step.nsid);
         }
         let lost_bytes = self.lost_bytes(Nsid(step.nsid));
         let response = self.slices[&step.nsid].flatten_progress(lost_bytes);

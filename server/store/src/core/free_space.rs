@@ -2,6 +2,7 @@
 
 use super::Core;
 use super::errors::StoreFault;
+use super::format::overflow::EXTENT_PAGES;
 use super::io::{CommandId, Outbox};
 use super::reservation::Claim;
 use super::slice::Slice;
@@ -18,9 +19,29 @@ pub(super) struct Amount {
     pub(super) pages: u64,
 }
 
-impl Amount {
-    pub(super) const fn covers(self, needed: Self) -> bool {
-        needed.extents <= self.extents && needed.pages <= self.pages
+/// What a slice may allocate.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Available {
+    pub(super) extents: u64,
+    pages: u64,
+    /// How many extents can become overflow pages.
+    addable: u64,
+}
+
+/// Returns the overflow extents that must be added so that `free` pages become `needed`.
+const fn extents_for(needed: u64, free: u64) -> u64 {
+    needed.saturating_sub(free).div_ceil(EXTENT_PAGES as u64)
+}
+
+impl Available {
+    pub(super) const fn covers(self, needed: Amount) -> bool {
+        let added = extents_for(needed.pages, self.pages);
+        added <= self.addable && needed.extents + added <= self.extents
+    }
+
+    /// Returns the number of pages that the slice can get if it allocates nothing else.
+    pub(super) fn pages_max(self) -> u64 {
+        self.pages + self.addable.min(self.extents) * u64::from(EXTENT_PAGES)
     }
 }
 
@@ -29,6 +50,8 @@ impl Amount {
 pub(super) enum Use {
     /// The write of a host to a complete slice.
     Host,
+    /// A zero that allocates no extent. It may use the pages that are kept for it.
+    Discard,
     /// A resilver, restore or flatten, which must leave a reserve for the writes of hosts.
     Copy,
 }
@@ -49,26 +72,53 @@ impl Core {
         u64::from(self.space.free()) + self.not_yet_free()
     }
 
-    /// Returns what a slice may allocate. `None` stands for any ordinary slice without a reservation.
-    pub(super) fn available(&self, slice: Option<&Slice>, purpose: Use) -> Amount {
-        let own = slice.map_or(Claim::default(), |slice| slice.claim);
-        let mut reserve = match purpose {
-            Use::Host => Amount::default(),
-            Use::Copy => Amount {
-                extents: self.space.reserve().into(),
-                pages: (self.pages.count() / RESERVE_DIVISOR).into(),
-            },
+    /// Returns what this use must leave for others, besides their reservations.
+    fn reserve_for(&self, slice: Option<&Slice>, purpose: Use) -> Amount {
+        let (pages, is_s3) = (&self.pages, slice.is_some_and(|slice| slice.spec.s3));
+        let (extents, fixed_pages) = match purpose {
+            Use::Host | Use::Discard | Use::Copy if is_s3 => {
+                let kept = u64::from(pages.count() - pages.used()) - pages.free_for_leaves() as u64;
+                let high = above_high_water(pages.count()).saturating_sub(kept);
+                (above_high_water(self.sb.geometry.extents()), high)
+            }
+            Use::Host | Use::Discard => (0, 0),
+            Use::Copy => (
+                self.space.reserve().into(),
+                (pages.count() / RESERVE_DIVISOR).into(),
+            ),
         };
+        // While extents can become pages, the reserve of extents covers both.
+        let pages = fixed_pages * u64::from(pages.addable_extents() == 0);
+        Amount { extents, pages }
+    }
+
+    /// Returns the pages that are kept for this use. An S3 slice records every zero, and would take them all.
+    fn pages_kept_for(&self, slice: Option<&Slice>, purpose: Use) -> u64 {
+        let is_s3 = slice.is_some_and(|slice| slice.spec.s3);
+        let kept = self.pages.free_for_discards() - self.pages.free_for_leaves();
+        kept as u64 * u64::from(purpose == Use::Discard && !is_s3)
+    }
+
+    /// Returns what a slice may allocate. `None` stands for any ordinary slice without a reservation.
+    pub(super) fn available(&self, slice: Option<&Slice>, purpose: Use) -> Available {
+        let (own, claimed) = (slice.map_or(Claim::default(), |s| s.claim), self.claimed);
+        let reserve = self.reserve_for(slice, purpose);
         let free_pages = self.pages.free_for_leaves() as u64;
-        if slice.is_some_and(|slice| slice.spec.s3) {
-            let for_slices = u64::from(self.pages.count() - self.pages.used()) - free_pages;
-            reserve.extents = above_high_water(self.sb.geometry.extents());
-            reserve.pages = above_high_water(self.pages.count()).saturating_sub(for_slices);
-        }
-        let (free, claimed) = (self.free_extents(), self.claimed);
-        Amount {
-            extents: share(free, own.extents, claimed.extents, reserve.extents),
-            pages: share(free_pages, own.pages, claimed.pages, reserve.pages),
+        let pages = share(free_pages, own.pages, claimed.pages, reserve.pages);
+        // The claimed pages that do not exist yet are claimed as extents.
+        let addable = self.pages.addable_extents();
+        let for_pages = extents_for(claimed.pages, free_pages).min(addable);
+        let own_extents = own.extents + extents_for(own.pages, pages).min(for_pages);
+        let all_extents = claimed.extents + for_pages;
+        Available {
+            extents: share(
+                self.free_extents(),
+                own_extents,
+                all_extents,
+                reserve.extents,
+            ),
+            pages: pages + self.pages_kept_for(slice, purpose),
+            addable,
         }
     }
 
@@ -99,10 +149,21 @@ impl Core {
         match self.space_fault(&self.slices[&nsid], needed, purpose) {
             Some(fault @ StoreFault::ReserveReached { .. }) => self.finish(id, Err(fault), out),
             Some(fault) => self.wait_for_space_or_fail(id, fault, out),
-            None if needed.extents > self.space.free().into() => self.park_for_space(id),
-            None => return true,
+            None if self.prepare_space(nsid, needed, purpose) => return true,
+            None => self.park_for_space(id),
         }
         false
+    }
+
+    /// Adds the pages for an allocation that is allowed. Returns false if it must wait for extents that are being freed.
+    pub(super) fn prepare_space(&mut self, nsid: u32, needed: Amount, purpose: Use) -> bool {
+        let kept = self.pages_kept_for(self.slices.get(&nsid), purpose);
+        let added = extents_for(needed.pages, self.pages.free_for_leaves() as u64 + kept);
+        let is_free = needed.extents + added <= self.space.free().into();
+        if is_free {
+            (0..added).for_each(|_| self.add_overflow_extent());
+        }
+        is_free
     }
 
     /// Returns why a slice may not allocate this much, if there is a reason.
@@ -111,7 +172,8 @@ impl Core {
             return None;
         }
         let for_hosts = self.available(Some(slice), Use::Host);
-        let lacks_extents = needed.extents > for_hosts.extents;
+        let added = extents_for(needed.pages, for_hosts.pages);
+        let lacks_extents = added <= for_hosts.addable || needed.extents > for_hosts.extents;
         let small = |count: u64| u32::try_from(count).expect("at most the extents of a store");
         let free = small(for_hosts.extents);
         Some(if slice.spec.s3 {
@@ -127,7 +189,7 @@ impl Core {
         } else if for_hosts.covers(needed) {
             StoreFault::ReserveReached { free }
         } else if lacks_extents {
-            let needed = small(needed.extents);
+            let needed = small(needed.extents + added.min(for_hosts.addable));
             StoreFault::NoSpace { needed, free }
         } else {
             let pages = self.pages.count();

@@ -318,6 +318,7 @@ impl Core {
         self.pages.touch(slice.page);
         let ticket = self.journal.append(&Entry::Slice { spec, incomplete });
         self.wait_for(ticket, Waiter::Respond(id, Response::Done));
+        self.schedule_reclaim(nsid.0);
         Ok(())
     }
 

@@ -216,6 +216,11 @@ impl Journal {
         self.drafts.len() > 1
     }
 
+    /// Returns whether some entries are not part of a record yet.
+    pub(super) fn has_queued_entries(&self) -> bool {
+        !self.drafts.is_empty()
+    }
+
     /// Returns whether entries are queued, and no record is being written.
     pub(super) fn has_next_record(&self) -> bool {
         self.running.is_none() && !self.drafts.is_empty()

@@ -59,6 +59,8 @@ impl Core {
         self.sb.checksum_journal = true;
         self.on_checksum_journal_committed();
         self.journal_reservations();
+        self.pages.enable_overflow();
+        self.schedule_reclaim_of_all();
         self.journal_feature = JournalFeature::Unchanged;
         if self.journal.head().sequence > self.sb.tail_sequence {
             self.repairs.insert(Repair::Plain);

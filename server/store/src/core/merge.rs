@@ -196,6 +196,7 @@ impl Core {
         for nsid in offloaded.map(|(nsid, _)| *nsid).collect::<Vec<_>>() {
             self.schedule_freeing(nsid);
         }
+        self.schedule_reclaim_of_all();
         self.merge.ready = true;
     }
 
@@ -353,8 +354,7 @@ impl Core {
             let slice = &self.slices[&nsid];
             let leaf = &slice.leaves[&number];
             let Some((from, to)) = newest_merge_pair(slice.generations.inherited(), leaf) else {
-                self.compact_pages(nsid, number);
-                return Outcome::Done;
+                return self.finish_leaf(nsid, number, &mut round.steps);
             };
             let mut both = leaf.extents_of_both(from, to);
             let all = both.len();
@@ -387,6 +387,27 @@ impl Core {
                 return outcome;
             }
         }
+    }
+
+    /// Frees the pages that a leaf no longer needs, now that its cells are merged.
+    fn finish_leaf(&mut self, nsid: u32, number: u32, steps: &mut usize) -> Outcome {
+        if !self.may_drop_leaf(nsid, number) {
+            self.compact_pages(nsid, number);
+            return Outcome::Done;
+        }
+        // An entry for one of its cells must not follow the entry that drops the leaf.
+        if self
+            .flusher
+            .are_pending(nsid, self.slices[&nsid].extents_of(number))
+        {
+            return Outcome::Blocked;
+        }
+        if *steps == 0 {
+            return Outcome::Busy;
+        }
+        *steps -= 1;
+        self.drop_leaf(nsid, number);
+        Outcome::Done
     }
 
     /// Merges one extent for which both generations have a cell. Returns `Busy` if blocks must be copied forward first.

@@ -173,8 +173,10 @@ impl Core {
                 primary(Directory(index + 1))
             }
             Copy(Directory(_), _) => primary(Page(0)),
-            Copy(Page(page), _) if page + 1 < self.pages.count() => primary(Page(page + 1)),
-            Copy(Page(_), _) => Checksums(0),
+            Copy(Page(page), _) => {
+                let next = self.pages.numbers_from(page + 1).next();
+                next.map_or(Checksums(0), |page| primary(Page(page)))
+            }
             Checksums(block) if block + 1 < geometry.checksum_blocks() => Checksums(block + 1),
             Checksums(_) => return None,
         })

@@ -1,6 +1,7 @@
 //! Names the structures that have a mirror, their two copies, and the IO that maintains them.
 
 use super::format::directory;
+use super::format::overflow::entry_of;
 use super::format::page::PAGE_BYTES;
 use super::format::parity::Parity;
 use shardmap::units::BLOCK_BYTES;
@@ -39,6 +40,7 @@ impl Mirrored {
                 parity.directory.add(bytes);
                 parity.directory.remove(&directory::empty(store, index));
             }
+            Self::Page(page) if entry_of(page).is_some() => parity.overflow.add(bytes),
             Self::Page(_) => parity.pages.add(bytes),
         }
     }
@@ -50,6 +52,7 @@ impl Mirrored {
                 parity.directory.remove(bytes);
                 parity.directory.add(&directory::empty(store, index));
             }
+            Self::Page(page) if entry_of(page).is_some() => parity.overflow.remove(bytes),
             Self::Page(_) => parity.pages.remove(bytes),
         }
     }

@@ -8,7 +8,7 @@ use super::Core;
 use super::checkpoint::Repair;
 use super::format::directory::{self, PageCopy};
 use super::format::page::PageView;
-use super::format::{mirror, segments};
+use super::format::{mirror, overflow, segments};
 use super::io::{Effect, IoKind, Outbox};
 use super::mirrored::{MirrorIo, Mirrored, Role, stored_checksum};
 use super::phase::{Phase, StopStage};
@@ -135,9 +135,7 @@ impl Core {
                 Some(sb.geometry.directory_page_offset(index, copy))
             }
             Mirrored::Page(page) => match self.pages.current_copy(page) {
-                PageCopy::At(copy) => {
-                    Some(sb.geometry.page_offset(page, copy ^ u8::from(is_mirror)))
-                }
+                PageCopy::At(copy) => Some(self.page_offset(page, copy ^ u8::from(is_mirror))),
                 PageCopy::Free => None,
             },
         }
@@ -146,7 +144,7 @@ impl Core {
     /// Iterates over the structures that the last checkpoint has left on the device.
     pub(super) fn stored_structures(&self) -> impl Iterator<Item = Mirrored> + '_ {
         let directory = (0..self.sb.geometry.directory_pages()).map(Mirrored::Directory);
-        let pages = (0..self.pages.count()).map(Mirrored::Page);
+        let pages = self.pages.numbers_from(0).map(Mirrored::Page);
         let all = [Mirrored::Segments]
             .into_iter()
             .chain(directory)
@@ -170,6 +168,9 @@ impl Core {
             }
             Mirrored::Directory(index) => {
                 is_current && directory::decode(bytes, store, index).is_ok()
+            }
+            Mirrored::Page(page) if overflow::is_directory(bytes) => {
+                is_current && overflow::decode(bytes, store, page).is_ok()
             }
             Mirrored::Page(page) => is_current && PageView::open(bytes, store, page).is_ok(),
         }

@@ -41,6 +41,7 @@ mod control;
 mod corrupt_block_repair;
 mod counts;
 pub mod data_cursor;
+mod empty_leaves;
 mod failed_blocks;
 mod findings;
 mod flatten;
@@ -71,6 +72,8 @@ mod offload_reclaim;
 mod open;
 mod open_damage;
 mod open_progress;
+mod overflow_pages;
+mod page_images;
 mod pages;
 mod phase;
 mod read;
@@ -246,6 +249,7 @@ impl Core {
         self.append_guesses();
         self.sync_if_due();
         self.continue_releasing(out);
+        self.refill_page_reserve();
         self.continue_journal_feature();
         self.pump_checksums(out);
         self.pace_writes(out);
@@ -677,6 +681,7 @@ impl Core {
             free_bytes: self.free_extents() * u64::from(EXTENT_BYTES),
             reserved_free_bytes: self.claimed.extents * u64::from(EXTENT_BYTES),
             returning_bytes: self.not_yet_free() * u64::from(EXTENT_BYTES),
+            overflow_bytes: u64::from(self.pages.extent_count()) * u64::from(EXTENT_BYTES),
             pages: self.pages.count(),
             pages_used: self.pages.used(),
             journal_bytes: self.sb.geometry.journal_bytes,

@@ -65,9 +65,7 @@ impl Core {
         let extents = leaf.remove_upto(upto);
         slice.merging.offloaded.remove(&number);
         if leaf.generation_counts().is_empty() {
-            leaf.pages().for_each(|page| self.pages.release(page));
-            slice.leaves.remove(&number);
-            slice.merging.forget_leaf(number);
+            self.remove_leaf(nsid, number);
         } else {
             for (page, _) in leaf.join_pages() {
                 self.pages.release(page);

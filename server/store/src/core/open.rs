@@ -15,7 +15,7 @@ use super::format::page::{
 };
 use super::format::parity::{PARITY_BYTES, Parity, parity_offset};
 use super::format::superblock::{SUPERBLOCK_BYTES, Superblock};
-use super::format::{Corrupt, NO_EXTENT, VERSION, segments};
+use super::format::{Corrupt, NO_EXTENT, VERSION, overflow, segments};
 use super::generations::Generations;
 use super::io::{Effect, IoId, IoKind, IoTable, Outbox};
 use super::journal::{Journal, Tail};
@@ -228,7 +228,9 @@ impl Core {
                     self.queue_directory();
                     self.opening().stage = Stage::Directory;
                 }
-                Stage::Directory | Stage::Pages if !self.check_against_parity()? => {
+                Stage::Directory | Stage::Pages | Stage::OverflowPages
+                    if !self.check_against_parity()? =>
+                {
                     self.unload_pages();
                     self.opening().stage = Stage::Segments;
                 }
@@ -237,6 +239,10 @@ impl Core {
                     self.opening().stage = Stage::Pages;
                 }
                 Stage::Pages => {
+                    self.queue_pages();
+                    self.opening().stage = Stage::OverflowPages;
+                }
+                Stage::OverflowPages => {
                     self.repair_parity();
                     self.attach_pages()?;
                     let tail = Tail {
@@ -350,6 +356,9 @@ impl Core {
         let geometry = &self.sb.geometry;
         self.space = Allocator::new(geometry.extents());
         self.pages = Pages::new(geometry.pages());
+        if self.sb.checksum_journal {
+            self.pages.enable_overflow();
+        }
         self.checksums = checksums_of(geometry, self.config.checksum_cache_bytes);
         self.failed = super::failed_blocks::FailedBlocks::load(&self.sb.failed);
         for index in 0..geometry.directory_pages() {
@@ -399,15 +408,14 @@ impl Core {
         Ok(())
     }
 
-    /// Queues the reads of all metadata pages in use. Adjacent pages are read together.
+    /// Queues the reads of the metadata pages that the last stage has found in use. Adjacent pages are read together.
     fn queue_pages(&mut self) {
-        let geometry = self.sb.geometry.clone();
-        let opening = self.opening();
-        for (page, copy) in &opening.copies {
-            let PageCopy::At(copy) = *copy else {
+        for (page, copy) in std::mem::take(&mut self.opening().copies) {
+            let PageCopy::At(copy) = copy else {
                 continue;
             };
-            let offset_bytes = geometry.page_offset(*page, copy);
+            let offset_bytes = self.page_offset(page, copy);
+            let opening = self.opening();
             if let Some(last) = opening.queue.back_mut()
                 && last.offset_bytes + u64::from(last.len_bytes) == offset_bytes
                 && matches!(last.what, What::Pages { copy: p, .. } if p == copy)
@@ -416,7 +424,7 @@ impl Core {
                 last.len_bytes += PAGE_BYTES;
                 continue;
             }
-            let what = What::Pages { first: *page, copy };
+            let what = What::Pages { first: page, copy };
             opening.queue.push_back(MetaRead {
                 what,
                 offset_bytes,
@@ -433,6 +441,9 @@ impl Core {
     }
 
     pub(super) fn load_page(&mut self, page: u32, copy: u8, bytes: &[u8]) -> Result<(), Corrupt> {
+        if overflow::is_directory(bytes) {
+            return self.load_overflow_directory(page, copy, bytes);
+        }
         let view = PageView::open(bytes, self.sb.store, page)?;
         let head = &view.head;
         let nsid = head.spec.nsid.0;
@@ -656,16 +667,19 @@ impl Core {
         }
     }
 
-    /// Rebuilds the free-space bitmap. An extent is free if no cell refers to it, and two references mean corruption.
+    /// Rebuilds the free-space bitmap. An extent is free if nothing refers to it, and two references mean corruption.
     fn rebuild_space(&mut self) -> Result<(), OpenFault> {
         let leaves = self.slices.values().flat_map(|s| s.leaves.values());
         let mut twice = None;
         // No early exit, because checking for one would slow down every iteration.
-        leaves.flat_map(Leaf::physical).for_each(|extent| {
-            if !self.space.take(extent) {
-                twice = Some(extent);
-            }
-        });
+        leaves
+            .flat_map(Leaf::physical)
+            .chain(self.pages.extents())
+            .for_each(|extent| {
+                if !self.space.take(extent) {
+                    twice = Some(extent);
+                }
+            });
         match twice {
             None => Ok(()),
             Some(extent) => Err(OpenFault::MetadataCorrupt {

@@ -245,9 +245,11 @@ impl Core {
     /// Returns the stored parity minus the pages that this stage has loaded, or `None` without a valid parity.
     fn parity_remainder(&mut self) -> Option<PageSum> {
         let stored = self.stored_parity()?;
-        let (mut remainder, loaded) = match self.opening().stage == Stage::Directory {
-            true => (stored.directory, &self.parity.directory),
-            false => (stored.pages, &self.parity.pages),
+        let (mut remainder, loaded) = match self.opening().stage {
+            Stage::Directory => (stored.directory, &self.parity.directory),
+            Stage::Pages => (stored.pages, &self.parity.pages),
+            Stage::OverflowPages => (stored.overflow, &self.parity.overflow),
+            Stage::Superblocks | Stage::Segments | Stage::Journal => return None,
         };
         remainder.remove_all(loaded);
         Some(remainder)

@@ -51,6 +51,7 @@ pub(super) struct Opening {
     pub(super) parity: Vec<u8>,
     /// Open IDs that are known outside the store but missing from its history.
     pub(super) foreign: Vec<OpenId>,
+    /// The pages that the next stage reads.
     pub(super) copies: BTreeMap<u32, PageCopy>,
     /// Leaves, cells and write-intent bits are held here until all slices have been loaded.
     pub(super) leaves: BTreeMap<(u32, u32), Leaf>,
@@ -72,6 +73,7 @@ pub(super) enum Stage {
     Segments,
     Directory,
     Pages,
+    OverflowPages,
     Journal,
 }
 

@@ -8,6 +8,7 @@ use super::generations::Change;
 use super::leaf::{CellKey, Leaf};
 use super::pages::{PageOf, Pages};
 use super::slice::Slice;
+use super::status::SliceSpec;
 
 /// Packs the cells pages of a leaf (see [`Leaf::pack_pages`]), and frees those that it no longer uses.
 fn pack_pages(leaf: &mut Leaf, gap: Option<CellKey>, pages: &mut Pages) {
@@ -27,17 +28,7 @@ impl Core {
 
     fn replay(&mut self, entry: Entry) -> Result<(), Corrupt> {
         match entry {
-            Entry::Slice { spec, incomplete } => {
-                if let Some(slice) = self.slices.get_mut(&spec.nsid.0) {
-                    slice.spec = spec;
-                    self.pages.touch(slice.page);
-                } else {
-                    let page = self.replay_page(PageOf::Slice(spec.nsid.0))?;
-                    let mut slice = Slice::new(spec, page, 0);
-                    slice.incomplete = incomplete;
-                    self.slices.insert(spec.nsid.0, slice);
-                }
-            }
+            Entry::Slice { spec, incomplete } => self.replay_spec(spec, incomplete)?,
             Entry::SliceRemoved(nsid) => self.replay_removal(nsid.0),
             Entry::Epoch(nsid, epoch) => {
                 self.replay_slice(nsid.0, |slice| slice.epoch = epoch);
@@ -72,6 +63,8 @@ impl Core {
             Entry::Offloaded(nsid, offload) => {
                 self.replay_change(nsid.0, &Change::Offload(offload))
             }
+            Entry::LeafDropped(nsid, extent) => self.replay_leaf_dropped(nsid.0, extent)?,
+            Entry::PagesAdded(added) => self.replay_pages_added(added)?,
             Entry::LeafFreed(freed) => self.replay_leaf_freed(freed)?,
             Entry::WrittenSaved(nsid) => self.replay_written(nsid.0, None),
             Entry::WrittenChunk(nsid, chunk) => self.replay_written(nsid.0, Some(chunk)),
@@ -86,6 +79,19 @@ impl Core {
                 let regions = runs.iter().flat_map(|r| r.start..r.start + r.count);
                 self.replay_marks(nsid.0, regions, false)?;
             }
+        }
+        Ok(())
+    }
+
+    fn replay_spec(&mut self, spec: SliceSpec, incomplete: bool) -> Result<(), Corrupt> {
+        if let Some(slice) = self.slices.get_mut(&spec.nsid.0) {
+            slice.spec = spec;
+            self.pages.touch(slice.page);
+        } else {
+            let page = self.replay_page(PageOf::Slice(spec.nsid.0))?;
+            let mut slice = Slice::new(spec, page, 0);
+            slice.incomplete = incomplete;
+            self.slices.insert(spec.nsid.0, slice);
         }
         Ok(())
     }
@@ -183,10 +189,10 @@ impl Core {
     /// frees those pages only when it needs one. It also adds cells in a different order, which can leave pages less
     /// full than they were, so as a last resort it packs them.
     fn find_page(&mut self) -> Result<(), Corrupt> {
-        if self.pages.next_free().is_none() {
+        if self.pages.free_for_slices() == 0 {
             self.compact_all_pages();
         }
-        if self.pages.next_free().is_none() {
+        if self.pages.free_for_slices() == 0 {
             let leaves = self.slices.values_mut().flat_map(|s| s.leaves.values_mut());
             for leaf in leaves.filter(|leaf| leaf.has_spare_page()) {
                 pack_pages(leaf, None, &mut self.pages);

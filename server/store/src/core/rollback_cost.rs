@@ -51,7 +51,7 @@ impl Core {
         let available = self.available(Some(slice), Use::Host);
         let mut cost = RollbackCost {
             free_bytes: available.extents * u64::from(EXTENT_BYTES),
-            free_pages: available.pages,
+            free_pages: available.pages_max(),
             ..RollbackCost::default()
         };
         let mut visited = 0;

@@ -22,6 +22,7 @@ use shardmap::units::{BlockRange, Epoch, Generation, Incarnation, OpenId, ShardI
 use shardmap::units::{EXTENT_BLOCKS, Lba};
 use slice::{Members, StoreSpace};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 /// An association's right to do IO.
 #[derive(Clone, Copy, Debug)]
@@ -148,6 +149,12 @@ impl Slice {
     /// Converts a leaf and an index in it to the extent's number in the volume.
     pub(super) fn extent_number(&self, leaf: u32, index: u16) -> u64 {
         u64::from(leaf) * u64::from(self.leaf_extents()) + u64::from(index)
+    }
+
+    /// Returns the extents of the volume that a leaf describes.
+    pub(super) fn extents_of(&self, leaf: u32) -> RangeInclusive<u64> {
+        let first = self.extent_number(leaf, 0);
+        first..=first + u64::from(self.leaf_extents()) - 1
     }
 
     pub(super) fn shard_and_part(&self, leaf: u32) -> (u32, u32) {

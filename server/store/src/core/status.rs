@@ -283,7 +283,10 @@ pub struct StoreUsage {
     pub returning_bytes: u64,
     /// The space that slices have reserved and not allocated. It exceeds `free_bytes` if the store cannot cover it.
     pub reserved_free_bytes: u64,
-    /// Metadata pages, and how many are in use.
+    /// The data space that holds metadata pages. It is not free, and belongs to no slice.
+    pub overflow_bytes: u64,
+    /// Metadata pages, and how many are in use. A store with the checksum journal adds pages as it needs them, so only
+    /// `space` tells whether it can allocate.
     pub pages: u32,
     pub pages_used: u32,
     pub journal_bytes: u64,

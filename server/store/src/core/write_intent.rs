@@ -91,7 +91,7 @@ impl Core {
             match slice.mark_pages.entry(window) {
                 btree_map::Entry::Occupied(page) => self.pages.touch(*page.get()),
                 btree_map::Entry::Vacant(entry) => {
-                    let page = self.pages.allocate(PageOf::Marks(nsid, window));
+                    let page = self.pages.allocate_for_slice(PageOf::Marks(nsid, window));
                     let pages = self.pages.count();
                     entry.insert(page.ok_or(StoreFault::NoPages { pages })?);
                 }
@@ -225,6 +225,7 @@ impl Core {
         let mut ticket = None;
         let head = Generation(slice.generations.head());
         self.end_unchecked_regions(nsid.0, &regions, out);
+        self.schedule_drops_in(nsid.0, regions.iter());
         for runs in runs_of(regions) {
             ticket = Some(self.journal.append(&Entry::Unmarked(nsid, head, runs)));
         }

@@ -228,15 +228,17 @@ impl Core {
         let pieces = pieces_of(&self.parent_chain(nsid, generation), range, extents, marked);
         let needed = space_for((&self.slices[&nsid], generation), &pieces, extents);
         let purpose = match extents {
-            Extents::Free | Extents::Keep => Use::Host,
+            Extents::Free | Extents::Keep => Use::Discard,
             Extents::Allocate => self.use_of(id),
         };
         if !self.obtain_space(id, needed, purpose, out) {
             return;
         }
-        for (leaf, index, piece) in pieces {
+        for &(leaf, index, piece) in &pieces {
             self.zero_extent(nsid, leaf, index, generation, mask_of(piece), extents);
         }
+        // Freeing a preallocated extent needs no write-intent bit, whose clearing would do this.
+        self.schedule_drops(nsid, pieces.iter().map(|(leaf, ..)| *leaf).collect());
         if fua {
             self.join_flush(id, out);
         } else {

@@ -21,7 +21,15 @@ pub enum PageCopy {
 }
 
 impl PageCopy {
-    const fn bits(self) -> u8 {
+    pub(super) const fn from_bits(bits: u8) -> Result<Self, Corrupt> {
+        match bits {
+            0 => Ok(Self::Free),
+            1 | 2 => Ok(Self::At(bits - 1)),
+            _ => Err(Corrupt::Value),
+        }
+    }
+
+    pub(super) const fn bits(self) -> u8 {
         match self {
             Self::Free => 0,
             Self::At(copy) => copy + 1,
@@ -99,12 +107,7 @@ pub fn decode(bytes: &[u8], store: [u8; 16], index: u32) -> Result<Vec<PageCopy>
         return Err(Corrupt::Misplaced);
     }
     (0..PAGES_PER_DIRECTORY_PAGE as usize)
-        .map(|i| match (raw.states[i / 4] >> (i % 4 * 2)) & 3 {
-            0 => Ok(PageCopy::Free),
-            1 => Ok(PageCopy::At(0)),
-            2 => Ok(PageCopy::At(1)),
-            _ => Err(Corrupt::Value),
-        })
+        .map(|i| PageCopy::from_bits((raw.states[i / 4] >> (i % 4 * 2)) & 3))
         .collect()
 }
 

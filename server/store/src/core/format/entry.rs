@@ -4,6 +4,7 @@ use super::Corrupt;
 use super::checksum_changes::ChecksumChanges;
 use super::integrity_record::IntegrityRecord;
 use super::offload::{LeafFreed, Offload, RawOffloaded};
+use super::overflow::OverflowExtent;
 use super::written::SavedChunk;
 use crate::core::status::{Offloaded, Parent, SliceSpec, Stamp};
 use shardmap::map::{Layout, SLOTS_MAX, Shape};
@@ -231,6 +232,10 @@ pub enum Entry {
     Integrity(Nsid, IntegrityRecord),
     /// The slice has a reservation of this many bytes.
     Reserved(Nsid, u64),
+    /// The leaf that begins at this extent of the volume held no data, and was removed.
+    LeafDropped(Nsid, u64),
+    /// The extent holds overflow pages.
+    PagesAdded(OverflowExtent),
     /// The store is stopping cleanly, and the chunks that follow are all recent and changed blocks of the slice.
     WrittenSaved(Nsid),
     WrittenChunk(Nsid, SavedChunk),
@@ -256,6 +261,8 @@ mod tag {
     pub(super) const CHECKSUMS: u8 = 24;
     pub(super) const INTEGRITY: u8 = 25;
     pub(super) const RESERVED: u8 = 26;
+    pub(super) const LEAF_DROPPED: u8 = 27;
+    pub(super) const PAGES_ADDED: u8 = 28;
     pub(super) const WRITTEN_SAVED: u8 = 30;
     pub(super) const WRITTEN_CHUNK: u8 = 31;
 }
@@ -367,9 +374,9 @@ impl Entry {
             }
             Self::SliceRemoved(_) | Self::WrittenSaved(_) => {}
             Self::WrittenChunk(_, chunk) => chunk.encode(out),
-            Self::Epoch(_, Epoch(number)) | Self::Reserved(_, number) => {
-                out.extend_from_slice(&number.to_le_bytes())
-            }
+            Self::Epoch(_, Epoch(number))
+            | Self::Reserved(_, number)
+            | Self::LeafDropped(_, number) => out.extend_from_slice(&number.to_le_bytes()),
             Self::Stamp(_, stamp) => RawStamp::encode(stamp, out),
             Self::Incomplete(_, on) => out.extend_from_slice(&u32::from(*on).to_le_bytes()),
             Self::Extent(c) => out.extend_from_slice(
@@ -406,6 +413,7 @@ impl Entry {
             Self::Merged(merge) => out.extend_from_slice(RawMerge::from(merge).as_bytes()),
             Self::Offloaded(_, offload) => offload.encode(out),
             Self::LeafFreed(freed) => freed.encode(out),
+            Self::PagesAdded(added) => added.encode(out),
             Self::Checksums(changes) => changes.encode(out),
             Self::Integrity(_, record) => record.encode(out),
         }
@@ -434,6 +442,8 @@ impl Entry {
             Self::LeafFreed(freed) => (tag::LEAF_FREED, freed.nsid),
             Self::Checksums(_) => (tag::CHECKSUMS, 0),
             Self::Reserved(nsid, _) => (tag::RESERVED, nsid.0),
+            Self::LeafDropped(nsid, _) => (tag::LEAF_DROPPED, nsid.0),
+            Self::PagesAdded(_) => (tag::PAGES_ADDED, 0),
             Self::Integrity(nsid, _) => (tag::INTEGRITY, nsid.0),
         }
     }
@@ -453,6 +463,7 @@ impl Entry {
 
     fn decode_body(tag: u8, nsid: Nsid, body: &[u8]) -> Result<Self, Corrupt> {
         let length = |_| Corrupt::Length;
+        let number = || body.try_into().map(u64::from_le_bytes).map_err(length);
         Ok(match tag {
             tag::SLICE => {
                 let record = SliceRecord::read_from_bytes(body).map_err(|_| Corrupt::Length)?;
@@ -462,13 +473,10 @@ impl Entry {
                 }
             }
             tag::SLICE_REMOVED if body.is_empty() => Self::SliceRemoved(nsid),
-            tag::EPOCH => Self::Epoch(
-                nsid,
-                Epoch(u64::from_le_bytes(body.try_into().map_err(length)?)),
-            ),
-            tag::RESERVED => {
-                Self::Reserved(nsid, u64::from_le_bytes(body.try_into().map_err(length)?))
-            }
+            tag::EPOCH => Self::Epoch(nsid, Epoch(number()?)),
+            tag::RESERVED => Self::Reserved(nsid, number()?),
+            tag::LEAF_DROPPED => Self::LeafDropped(nsid, number()?),
+            tag::PAGES_ADDED => Self::PagesAdded(OverflowExtent::decode(body)?),
             tag::STAMP => Self::Stamp(nsid, RawStamp::decode(body)?),
             tag::INCOMPLETE => match u32::from_le_bytes(body.try_into().map_err(length)?) {
                 0 => Self::Incomplete(nsid, false),
@@ -716,6 +724,9 @@ pub(crate) mod test {
                 }
             }),
             offload_entry(),
+            any::<u64>().prop_map(|extent| Entry::LeafDropped(Nsid(2), extent)),
+            any::<(u32, u32)>()
+                .prop_map(|(entry, extent)| Entry::PagesAdded(OverflowExtent { entry, extent })),
             any::<u64>().prop_map(|bytes| Entry::Reserved(Nsid(2), bytes)),
             any::<(u32, u32, u64, u32)>().prop_map(|(from, to, extent, count)| {
                 let nsid = 7;

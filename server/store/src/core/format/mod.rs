@@ -6,7 +6,7 @@
 //! 96 KiB   spare superblock (4 KiB)
 //! 128 KiB  segment table, if the store has grown (4 KiB); its other copy is at 192 KiB, and mirrors are 32 KiB further
 //! 256 KiB  open history (4 KiB); its other copies are at 320 KiB and 384 KiB
-//! 448 KiB  parity of even checkpoints (20 KiB); that of odd ones is at 512 KiB
+//! 448 KiB  parity of even checkpoints (32 KiB); that of odd ones is at 512 KiB
 //! 1 MiB    journal ring
 //! …        directory: copy A of every directory page, then copy B
 //! …        metadata pages: copy A of every page, then copy B
@@ -29,6 +29,7 @@ pub mod journal;
 pub mod mirror;
 pub mod offload;
 pub mod open_history;
+pub mod overflow;
 pub mod page;
 pub mod parity;
 pub mod segments;

@@ -1,5 +1,6 @@
-//! The format of the *parity* (J4): the XOR of the current versions of all metadata pages, and that of all directory
-//! pages. A checkpoint overwrites mirrors, so an open may need the parity to reconstruct a damaged page.
+//! The format of the *parity* (J4): the XOR of the current versions of all directory pages, that of all fixed metadata
+//! pages, and that of all overflow pages. A checkpoint overwrites mirrors, so an open may need the parity to reconstruct
+//! a damaged page. Each kind has its own XOR, because an open finds its pages through those of the previous kind.
 //!
 //! CRCs are linear, so the XOR of any three valid pages has a valid checksum. Each XOR therefore comes with the sum of
 //! a nonlinear hash of its pages, which verifies a reconstruction.
@@ -12,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-pub const PARITY_BYTES: u32 = 5 * BLOCK_BYTES;
+pub const PARITY_BYTES: u32 = 8 * BLOCK_BYTES;
 /// The byte offsets of the parity of even and of odd checkpoints.
 pub const PARITY_OFFSETS: [u64; 2] = [448 << 10, 512 << 10];
 
@@ -29,10 +30,11 @@ struct Raw {
     checkpoint: U64, // the checkpoint whose pages it covers
     directory_hash_sum: U64,
     pages_hash_sum: U64,
-    reserved_b: [u8; 8],
+    overflow_hash_sum: U64,
     directory: [u8; BLOCK_BYTES as usize],
     pages: [u8; PAGE_BYTES as usize],
-    reserved_c: [u8; 4032],
+    overflow: [u8; PAGE_BYTES as usize],
+    reserved_b: [u8; 4032],
 }
 
 const _: () = assert!(size_of::<Raw>() == PARITY_BYTES as usize);
@@ -96,6 +98,7 @@ pub struct Parity {
     /// The directory pages minus the empty pages of the same indexes, so that a growth does not change the parity.
     pub directory: PageSum,
     pub pages: PageSum,
+    pub overflow: PageSum,
 }
 
 impl Default for Parity {
@@ -103,6 +106,7 @@ impl Default for Parity {
         Self {
             directory: PageSum::new(&[0; BLOCK_BYTES as usize], 0),
             pages: PageSum::new(&[0; PAGE_BYTES as usize], 0),
+            overflow: PageSum::new(&[0; PAGE_BYTES as usize], 0),
         }
     }
 }
@@ -116,6 +120,8 @@ impl Parity {
         raw.directory_hash_sum = self.directory.hash_sum.into();
         raw.pages.copy_from_slice(&self.pages.xor);
         raw.pages_hash_sum = self.pages.hash_sum.into();
+        raw.overflow.copy_from_slice(&self.overflow.xor);
+        raw.overflow_hash_sum = self.overflow.hash_sum.into();
         let mut bytes = raw.as_bytes().to_vec();
         write_checksum(&mut bytes);
         bytes
@@ -133,6 +139,7 @@ impl Parity {
         (raw.checkpoint.get() == checkpoint).then(|| Self {
             directory: PageSum::new(&raw.directory, raw.directory_hash_sum.get()),
             pages: PageSum::new(&raw.pages, raw.pages_hash_sum.get()),
+            overflow: PageSum::new(&raw.overflow, raw.overflow_hash_sum.get()),
         })
     }
 }
@@ -152,6 +159,7 @@ mod test {
     fn only_the_parity_of_the_same_store_and_checkpoint_is_accepted() {
         let mut parity = Parity::default();
         parity.pages.add(&[7; PAGE_BYTES as usize]);
+        parity.overflow.add(&[8; PAGE_BYTES as usize]);
         let bytes = parity.encode([1; 16], 4);
         assert_eq!(Parity::decode(&bytes, [1; 16], 4), Some(parity));
         assert_eq!(Parity::decode(&bytes, [1; 16], 6), None);

@@ -740,7 +740,7 @@ fn a_full_store_can_delete_snapshots_and_then_accepts_writes() {
 /// Writes until no metadata page is free, and returns the block whose write was refused. Each shard takes one page for
 /// its leaf, and a cells page once a later generation writes to a new extent in it.
 fn without_a_free_page(shards: u64) -> (World, u64) {
-    let mut world = World::with(64 << 20, 2 * shards * SHARD_BLOCKS, Some(2));
+    let mut world = World::without_journal(64 << 20, 2 * shards * SHARD_BLOCKS, Some(2));
     world.ok(2, write(40, 1));
     for head in 1..4 {
         for shard in 0..shards {

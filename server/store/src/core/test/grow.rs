@@ -283,7 +283,7 @@ fn the_number_of_growths_is_limited() {
 #[test]
 fn metadata_pages_grow_with_the_device() {
     let shards = 300;
-    let mut world = World::with(DEVICE, 64, Some(2));
+    let mut world = World::without_journal(DEVICE, 64, Some(2));
     world.ok(9, create(spec(9, shards * 1024)));
     world.open_session(9);
     let mut first_refused = None;
@@ -298,6 +298,7 @@ fn metadata_pages_grow_with_the_device() {
         }
     }
     let first = first_refused.expect("the pages are not enough");
+    world.enable_checksum_journal();
     // Grow beyond what one directory page covers.
     grow(&mut world, 150 << 30).expect("it grows");
     assert!(world.core.usage().pages > 16_128);

@@ -465,10 +465,7 @@ fn an_s3_slice_stops_at_the_high_water_mark_until_its_next_offload() {
 fn an_offload_succeeds_on_a_store_without_free_extents_and_pages() {
     let mut world = gateway();
     world.ok(S3, write(0, 1, false));
-    assert_eq!(
-        fill(&mut world, |nth| zero(nth * 1024, 1, false)),
-        "metadata pages"
-    );
+    assert_eq!(fill(&mut world, |nth| zero(nth * 1024, 1, false)), "space");
     let refused = (0..512).find_map(|nth| world.run(1, write(nth * 16, 1, false)).err());
     assert!(matches!(refused, Some(StoreFault::NoSpace { .. })));
     let refused = (10..99).find_map(|nsid| world.run(nsid, create(spec(nsid, 16))).err());

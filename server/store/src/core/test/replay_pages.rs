@@ -1,6 +1,6 @@
 //! Tests of the metadata pages that journal replay needs. A store must open even if no page was free before the crash.
 
-use super::checksums::{snapshot, world};
+use super::checksums::{old_world, snapshot, world};
 use super::world::{Pending, World, create, spec, write, zero};
 use crate::core::cell::Cell;
 use crate::core::checkpoint::Repair;
@@ -12,8 +12,7 @@ use shardmap::units::{BLOCK_BYTES, Nsid};
 /// The number of extents in a leaf of the test volumes.
 const LEAF_EXTENTS: u64 = 64;
 
-fn with_full_leaf() -> World {
-    let mut world = world();
+fn with_full_leaf(mut world: World) -> World {
     for start in (0..LEAF_EXTENTS * 16).step_by(32) {
         world.ok(1, write(start, 32, false));
     }
@@ -43,7 +42,7 @@ fn use_pages(world: &mut World, free: u32) {
 
 #[test]
 fn replay_does_not_split_a_full_page_to_change_an_existing_cell() {
-    let mut world = with_full_leaf();
+    let mut world = with_full_leaf(world());
     add_generations(&mut world, 8);
     world.ok(1, zero(15, 1, true));
     let used = world.core.usage().pages_used;
@@ -55,7 +54,7 @@ fn replay_does_not_split_a_full_page_to_change_an_existing_cell() {
 /// order they need three.
 #[test]
 fn a_store_without_free_pages_opens_although_replay_splits_pages_differently() {
-    let mut world = with_full_leaf();
+    let mut world = with_full_leaf(old_world());
     world.ok(2, write(40, 1, true));
     use_pages(&mut world, 24);
     while !world.has_journal_for(80) {
@@ -78,7 +77,7 @@ fn a_store_without_free_pages_opens_although_replay_splits_pages_differently() {
 
 /// Requests the removal of a slice with snapshots during a checkpoint of only its leaf.
 fn with_removal_during_checkpoint() -> World {
-    let mut world = with_full_leaf();
+    let mut world = with_full_leaf(world());
     add_generations(&mut world, 1);
     world.core.repairs.insert(Repair::Plain);
     world.step(Event::Timer);

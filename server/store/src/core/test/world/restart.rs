@@ -207,7 +207,10 @@ impl World {
     pub(in crate::core::test) fn check_space(&self) {
         let usage = self.core.usage();
         let used: u64 = self.core.slices().map(|s| s.used_blocks * BLOCK).sum();
-        assert_eq!(usage.free_bytes + used, usage.capacity_bytes);
+        assert_eq!(
+            usage.free_bytes + usage.overflow_bytes + used,
+            usage.capacity_bytes
+        );
         let mut claimed = 0;
         for slice in self.core.slices.values() {
             assert_eq!(slice.allocated, slice.count_extents());
