@@ -19,11 +19,26 @@ use std::ops::RangeInclusive;
 pub(super) type ExtentKey = (u32, u64, u32);
 
 /// What changed in an extent since its last journal entry.
-#[derive(Clone, Copy, Debug)]
-struct Change {
-    physical: u32,
-    present: u16,
-    zero: u16,
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Change {
+    pub(super) physical: u32,
+    pub(super) present: u16,
+    /// The blocks that were zeroed, even if they are present again. Replay skips the present blocks if the page has a
+    /// later extent, and must still undo what older entries have mapped.
+    pub(super) zero: u16,
+}
+
+impl Change {
+    pub(super) fn add(&mut self, physical: u32, present: u16, zero: u16) {
+        assert!(present & zero == 0 && (present == 0 || physical != NO_EXTENT));
+        self.physical = physical;
+        self.present = (self.present & !zero) | present;
+        self.zero |= zero;
+        assert!(
+            physical != NO_EXTENT || self.present == 0,
+            "present blocks lost their extent"
+        );
+    }
 }
 
 type Changes = BTreeMap<ExtentKey, Change>;
@@ -88,19 +103,8 @@ impl Flusher {
 
     /// Records a change of the extent map. The data of the `present` blocks has already been written.
     pub(super) fn record(&mut self, key: ExtentKey, physical: u32, present: u16, zero: u16) {
-        assert!(present & zero == 0 && (present == 0 || physical != NO_EXTENT));
-        let change = self.open.entry(key).or_insert(Change {
-            physical,
-            present: 0,
-            zero: 0,
-        });
-        change.physical = physical;
-        change.present = (change.present & !zero) | present;
-        change.zero = (change.zero & !present) | zero;
-        assert!(
-            physical != NO_EXTENT || change.present == 0,
-            "present blocks lost their extent"
-        );
+        let change = self.open.entry(key).or_default();
+        change.add(physical, present, zero);
     }
 
     /// Returns whether the extent has a map change that is not yet durable in the journal.
@@ -147,7 +151,7 @@ impl Flusher {
         let keys = (nsid, extent, 0)..=(nsid, extent, u32::MAX);
         let zeroed = |changes: &Changes| {
             let mut changes = changes.range(keys.clone());
-            changes.any(|(_, change)| change.zero >> block & 1 == 1)
+            changes.any(|(_, change)| (change.zero & !change.present) >> block & 1 == 1)
         };
         zeroed(&self.open) || self.run.as_ref().is_some_and(|r| zeroed(&r.changes))
     }

@@ -164,7 +164,7 @@ pub struct ExtentChange {
     pub physical: u32,
     /// Blocks that become present.
     pub present: u16,
-    /// Blocks that become zero.
+    /// Blocks that become zero, unless they are also in `present`.
     pub zero: u16,
 }
 
