@@ -664,6 +664,15 @@ pub(crate) mod test {
         ]
     }
 
+    fn space_entry() -> impl Strategy<Value = Entry> {
+        prop_oneof![
+            any::<u64>().prop_map(|extent| Entry::LeafDropped(Nsid(2), extent)),
+            any::<(u32, u32)>()
+                .prop_map(|(entry, extent)| Entry::PagesAdded(OverflowExtent { entry, extent })),
+            any::<u64>().prop_map(|bytes| Entry::Reserved(Nsid(2), bytes)),
+        ]
+    }
+
     fn entry() -> impl Strategy<Value = Entry> {
         let runs = || {
             prop::collection::vec((0u32..1 << 30, 1u32..1 << 30), 1..9).prop_map(|v| {
@@ -724,10 +733,7 @@ pub(crate) mod test {
                 }
             }),
             offload_entry(),
-            any::<u64>().prop_map(|extent| Entry::LeafDropped(Nsid(2), extent)),
-            any::<(u32, u32)>()
-                .prop_map(|(entry, extent)| Entry::PagesAdded(OverflowExtent { entry, extent })),
-            any::<u64>().prop_map(|bytes| Entry::Reserved(Nsid(2), bytes)),
+            space_entry(),
             any::<(u32, u32, u64, u32)>().prop_map(|(from, to, extent, count)| {
                 let nsid = 7;
                 Entry::Merged(Merge {
