@@ -19,11 +19,26 @@ use std::ops::RangeInclusive;
 pub(super) type ExtentKey = (u32, u64, u32);
 
 /// What changed in an extent since its last journal entry.
-#[derive(Clone, Copy, Debug)]
-struct Change {
-    physical: u32,
-    present: u16,
-    zero: u16,
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Change {
+    pub(super) physical: u32,
+    pub(super) present: u16,
+    /// The blocks that were zeroed, even if they are present again. Replay skips the present blocks if the page has a
+    /// later extent, and must still undo what older entries have mapped.
+    pub(super) zero: u16,
+}
+
+impl Change {
+    pub(super) fn add(&mut self, physical: u32, present: u16, zero: u16) {
+        assert!(present & zero == 0 && (present == 0 || physical != NO_EXTENT));
+        self.physical = physical;
+        self.present = (self.present & !zero) | present;
+        self.zero |= zero;
+        assert!(
+            physical != NO_EXTENT || self.present == 0,
+            "present blocks lost their extent"
+        );
+    }
 }
 
 type Changes = BTreeMap<ExtentKey, Change>;
@@ -32,7 +47,7 @@ type Changes = BTreeMap<ExtentKey, Change>;
 struct Run {
     waiters: Vec<CommandId>,
     changes: Changes,
-    freed: Vec<u32>,
+    freed: Vec<(u32, Destination)>,
     /// The number of writes that had completed when the run began.
     covers: u64,
     /// The end of the checksum log when the run began, or zero if the run leaves writes in the device's cache.
@@ -47,7 +62,7 @@ pub(super) struct Flusher {
     /// Map changes whose data may not be durable yet.
     open: Changes,
     /// Extents that these changes free.
-    pub(super) freed: Vec<u32>,
+    pub(super) freed: Vec<(u32, Destination)>,
     /// The number of completed device writes that needed a flush to become durable.
     completed: u64,
     /// How many of those writes a flush has covered.
@@ -88,24 +103,22 @@ impl Flusher {
 
     /// Records a change of the extent map. The data of the `present` blocks has already been written.
     pub(super) fn record(&mut self, key: ExtentKey, physical: u32, present: u16, zero: u16) {
-        assert!(present & zero == 0 && (present == 0 || physical != NO_EXTENT));
-        let change = self.open.entry(key).or_insert(Change {
-            physical,
-            present: 0,
-            zero: 0,
-        });
-        change.physical = physical;
-        change.present = (change.present & !zero) | present;
-        change.zero = (change.zero & !present) | zero;
-        assert!(
-            physical != NO_EXTENT || change.present == 0,
-            "present blocks lost their extent"
-        );
+        let change = self.open.entry(key).or_default();
+        change.add(physical, present, zero);
     }
 
     /// Returns whether the extent has a map change that is not yet durable in the journal.
     pub(super) fn is_pending(&self, nsid: u32, extent: u64) -> bool {
         self.are_pending(nsid, extent..=extent)
+    }
+
+    /// Like `is_pending`, but for one cell.
+    pub(super) fn is_changing(&self, key: ExtentKey) -> bool {
+        let in_run = self
+            .run
+            .as_ref()
+            .is_some_and(|r| r.changes.contains_key(&key));
+        in_run || self.open.contains_key(&key)
     }
 
     /// Returns whether any of these extents, in any generation, has a map change that is not yet durable.
@@ -147,7 +160,7 @@ impl Flusher {
         let keys = (nsid, extent, 0)..=(nsid, extent, u32::MAX);
         let zeroed = |changes: &Changes| {
             let mut changes = changes.range(keys.clone());
-            changes.any(|(_, change)| change.zero >> block & 1 == 1)
+            changes.any(|(_, change)| (change.zero & !change.present) >> block & 1 == 1)
         };
         zeroed(&self.open) || self.run.as_ref().is_some_and(|r| zeroed(&r.changes))
     }
@@ -312,7 +325,11 @@ impl Core {
         for id in run.waiters {
             self.finish(id, Ok(Response::Done), out);
         }
-        self.quarantine(run.freed.into(), Destination::Device, out);
+        for destination in [Destination::Device, Destination::Pool] {
+            let freed = run.freed.iter().filter(|(_, to)| *to == destination);
+            let freed: Vec<u32> = freed.map(|(extent, _)| *extent).collect();
+            self.quarantine(freed.into(), destination, out);
+        }
         self.merge.ready = true;
         self.retry_parked(out);
     }
