@@ -19,6 +19,7 @@ tests:
       - {series: 'ubs_metad_server_online{server="s2"}', values: 0x130}
       - {series: 'ubs_metad_server_maintenance{server="s2"}', values: 1x130}
       - {series: 'ubs_metad_store_faulted{store="store-1"}', values: 0x130}
+      - {series: 'ubs_metad_store_space{store="store-1"}', values: 1x130}
       - {series: 'ubs_metad_store_slow_hosts{store="store-2"}', values: 0x130}
       - {series: 'ubs_metad_store_slow_evacuated{store="store-2"}', values: 0x130}
       - {series: 'ubs_metad_moves{kind="running"}', values: 2x130}
@@ -49,6 +50,7 @@ tests:
       - {series: 'ubs_metad_server_online{server="s1"}', values: 0x90}
       - {series: 'ubs_metad_server_maintenance{server="s1"}', values: 0x90}
       - {series: 'ubs_metad_store_faulted{store="store-1"}', values: 1x90}
+      - {series: 'ubs_metad_store_space{store="store-2"}', values: 2x90}
       - {series: 'ubs_metad_store_slow_hosts{store="store-2"}', values: 1x90}
       - {series: 'ubs_metad_store_slow_evacuated{store="store-2"}', values: 1x90}
       - {series: 'ubs_metad_moves{kind="stuck"}', values: 1x90}
@@ -74,6 +76,7 @@ tests:
           - {labels: '{alertname="UblkstorMetadBucketLag"}', value: 1}
           - {labels: '{alertname="UblkstorVolumeFailing"}', value: 1}
           - {labels: '{alertname="UblkstorStoreFull"}', value: 1}
+          - {labels: '{alertname="UblkstorStoreOutOfSpace"}', value: 1}
           - {labels: '{alertname="UblkstorDiskRots"}', value: 1}
           - {labels: '{alertname="UblkstorProtocolBreached"}', value: 1}
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
@@ -96,6 +99,7 @@ tests:
           - {labels: '{alertname="UblkstorVolumeDegraded"}', value: 1}
           - {labels: '{alertname="UblkstorStoreFilling"}', value: 1}
           - {labels: '{alertname="UblkstorStoreFull"}', value: 1}
+          - {labels: '{alertname="UblkstorStoreOutOfSpace"}', value: 1}
           - {labels: '{alertname="UblkstorStoreSpoiled"}', value: 1}
           - {labels: '{alertname="UblkstorScrubOverdue"}', value: 1}
           - {labels: '{alertname="UblkstorDiskRots"}', value: 1}
