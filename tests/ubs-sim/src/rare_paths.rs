@@ -169,6 +169,10 @@ rare! {
     LateDisk = "disk slow until the faults end", true;
     FoundSlow = "store found to be slow", true;
     FastAgain = "store no longer slow", true;
+    MemberFull = "member refused a write for lack of space", false;
+    MemberHasSpace = "full member has space again", false;
+    CellsPacked = "cells of snapshots moved by packing", true;
+    ExtentsUnpacked = "packed cell given its own extent", false;
     /// Stores of a server were served by its second reactor.
     SecondReactor = "served by a second reactor", true;
     /// A storaged returned at another address.

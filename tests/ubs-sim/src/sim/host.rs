@@ -712,6 +712,8 @@ impl Sim {
             TraceEvent::Suspect { .. } => rare.note(Rare::Suspect),
             TraceEvent::Slow { .. } => rare.note(Rare::FoundSlow),
             TraceEvent::NoLongerSlow { .. } => rare.note(Rare::FastAgain),
+            TraceEvent::Full { .. } => rare.note(Rare::MemberFull),
+            TraceEvent::NoLongerFull { .. } => rare.note(Rare::MemberHasSpace),
             TraceEvent::Join { .. } => rare.note(Rare::Joined),
             TraceEvent::Establish { regions } => {
                 host.reconciling = regions > 0;

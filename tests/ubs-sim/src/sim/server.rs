@@ -280,6 +280,9 @@ impl Sim {
         if let Some(counts) = counts {
             let merged = counts.cells_moved + counts.cells_copied;
             self.rare.add(Rare::Merged, merged);
+            self.rare.add(Rare::CellsPacked, counts.cells_relocated);
+            self.rare
+                .add(Rare::ExtentsUnpacked, counts.extents_unpacked);
             self.rare
                 .add(Rare::MergedBackward, counts.cells_copied_backward);
             if counts.blocks_corrupt > 0 && !self.has_had_damage(bay) {

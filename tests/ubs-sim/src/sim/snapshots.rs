@@ -536,7 +536,8 @@ impl Sim {
     fn used_extents(&self, store: ReplicaId) -> Option<usize> {
         let used = |it: &store::Store| {
             let usage = it.usage();
-            (usage.capacity_bytes - usage.free_bytes) / u64::from(EXTENT_BYTES)
+            (usage.capacity_bytes - usage.free_bytes - usage.overflow_bytes)
+                / u64::from(EXTENT_BYTES)
         };
         let used = self.with_store(store.real_id(), used)?;
         Some(usize::try_from(used).expect("a small store"))
