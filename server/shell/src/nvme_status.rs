@@ -47,7 +47,7 @@ pub(crate) fn status_of(fault: &StoreFault) -> Status {
         StoreFault::NotRestoredYet { .. } | StoreFault::NotOffloadedYet { .. } => {
             Status::BLOCK_NOT_RESTORED
         }
-        StoreFault::Medium { .. } => Status::WRITE_FAULT,
+        StoreFault::Medium { .. } | StoreFault::CannotUnpack { .. } => Status::WRITE_FAULT,
         // The reply to a growth request carries the details of this error.
         StoreFault::Growth(_) => Status::INVALID_FIELD,
         StoreFault::Busy { .. } | StoreFault::NoBuffer => Status::COMMAND_INTERRUPTED,

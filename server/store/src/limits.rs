@@ -73,6 +73,20 @@ pub const MERGE_COPIES_MAX: usize = 8;
 /// The number of runs of consecutive blocks at which a batch of backward merges is full. A batch costs two journal
 /// records and a flush, which this many copies outweigh. Writes to its extents wait for the whole batch.
 pub const MERGE_BACKWARD_RUNS_MAX: u32 = 32;
+/// Cells share an extent only within an aligned window of this many extents of the volume (16 MiB). A larger window
+/// packs more densely, and takes longer to examine.
+pub const PACK_WINDOW_EXTENTS: u16 = 256;
+/// How long the store waits before it starts packing, so that a series of snapshots or deletions is handled together.
+pub const PACK_DELAY_MS: u64 = 800;
+/// The pause between two steps of packing. It limits packing to 6 400 copies per second.
+pub const PACK_PAUSE_MS: u64 = 10;
+/// The maximum number of windows that one step examines.
+pub const PACK_STEP_WINDOWS_MAX: u32 = 4;
+/// The number of runs of consecutive blocks at which a batch of packing is full.
+pub const PACK_RUNS_MAX: u32 = 64;
+/// A step tries to empty at most this many extents of a window, into at most [`PACK_EXTENTS_MAX`] others.
+pub const PACK_SOURCES_MAX: usize = 256;
+pub const PACK_EXTENTS_MAX: usize = 1024;
 /// The maximum number of extents that one step of a flatten examines. This blocks the data path for under a millisecond.
 pub const FLATTEN_STEP_EXTENTS_MAX: u32 = 4096;
 /// The maximum number of batches that one step of a flatten copies (16 MiB). Merges get their turn between steps.

@@ -92,7 +92,7 @@ pub struct Store {
     pub(crate) hash_rest: Option<BufMut>,
     pub(crate) scrub: Scrub,
     inspections: Inspections,
-    core_timer: Option<TimerId>,
+    core_timer: Option<(TimerId, shardmap::units::Moment)>,
     effects: Vec<Effect>,
     opened: bool,
     stop_wanted: bool,

@@ -397,6 +397,17 @@ impl Core {
         captured
     }
 
+    /// Captures a page now if the running checkpoint has yet to do so, because it must not see the next change.
+    pub(super) fn capture_early(&mut self, page: u32) {
+        let listed = |c: &mut Checkpoint| c.pages.remove(&page);
+        if self.checkpoint.as_mut().is_some_and(listed)
+            && let Some(captured) = self.capture(page)
+        {
+            let checkpoint = self.checkpoint.as_mut().expect("running");
+            checkpoint.ready.push_back(captured);
+        }
+    }
+
     /// Adds a cells page if the cell does not fit. That moves cells between pages, and a running checkpoint must not
     /// see them in both pages or in neither, so the affected pages are captured first.
     pub(super) fn make_space(&mut self, nsid: u32, number: u32, key: CellKey) {
@@ -406,15 +417,9 @@ impl Core {
         }
         let page = self.pages.next_free().expect("counted before");
         let affected: Vec<u32> = leaf.pages().chain([page]).collect();
-        for page in affected {
-            let listed = |c: &mut Checkpoint| c.pages.remove(&page);
-            if self.checkpoint.as_mut().is_some_and(listed)
-                && let Some(captured) = self.capture(page)
-            {
-                let checkpoint = self.checkpoint.as_mut().expect("running");
-                checkpoint.ready.push_back(captured);
-            }
-        }
+        affected
+            .into_iter()
+            .for_each(|page| self.capture_early(page));
         let allocated = self.pages.allocate(PageOf::Cells(nsid, number));
         assert_eq!(allocated, Some(page));
         let slice = self.slices.get_mut(&nsid).expect("has the leaf");

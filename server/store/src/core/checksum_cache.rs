@@ -60,6 +60,12 @@ impl Span {
         }
     }
 
+    /// Returns whether the span begins at one of these blocks of an extent.
+    pub(super) fn begins_in(self, extent: u32, mask: u16) -> bool {
+        *self.extents().start() == extent
+            && mask >> (self.first % u64::from(EXTENT_BLOCKS)) & 1 == 1
+    }
+
     pub(super) fn numbers(self) -> std::ops::Range<u64> {
         self.first..self.first + u64::from(self.blocks)
     }

@@ -35,8 +35,14 @@ pub(super) struct ChecksumJournal {
 impl Core {
     /// Returns when the core needs [`Event::Timer`](super::io::Event::Timer). An idle store needs none.
     pub fn deadline(&self) -> Option<Moment> {
-        let deadline = self.checksum_journal.deadline;
-        deadline.filter(|_| matches!(self.phase, Phase::Serving))
+        let deadlines = self
+            .checksum_journal
+            .deadline
+            .into_iter()
+            .chain(self.packing.due);
+        deadlines
+            .min()
+            .filter(|_| matches!(self.phase, Phase::Serving))
     }
 
     /// Returns the point that stands for everything that has finished. It starts no IO, because the timer will.

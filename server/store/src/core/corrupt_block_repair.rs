@@ -14,7 +14,7 @@
 
 use super::active::{Healing, Purpose};
 use super::block_states::VerifiedBlock;
-use super::checksum_cache::{Check, Requester};
+use super::checksum_cache::{Check, Requester, Span};
 use super::errors::StoreFault;
 use super::format::checksums::UNKNOWN;
 use super::io::{CommandId, Effect, LocalResponse, Outbox, Response};
@@ -240,7 +240,8 @@ impl Core {
             let response = Response::Local(LocalResponse::Healed(refused));
             return self.finish(id, Ok(response), out);
         }
-        if self.healing.is_some() || self.is_merging(nsid.0, range) {
+        let is_moving = self.is_relocating_extent(*Span::of_block(block).extents().start());
+        if self.healing.is_some() || self.is_merging(nsid.0, range) || is_moving {
             // A merge that is reading the block could not tell which content it got.
             let max = crate::limits::HEALS_MAX;
             return self.finish(id, Err(StoreFault::Busy { max }), out);

@@ -27,6 +27,10 @@ pub struct CoreCounts {
     pub cells_copied: u64,
     /// How many of those were copied from the newer extent to the older.
     pub cells_copied_backward: u64,
+    /// Cells that packing or unpacking has moved to another extent.
+    pub cells_relocated: u64,
+    /// Extents that were allocated to separate a packed cell from the others.
+    pub extents_unpacked: u64,
     /// Blocks that were read and matched their checksum.
     pub blocks_verified: u64,
     /// Blocks that were read and had no known checksum, or were being written.

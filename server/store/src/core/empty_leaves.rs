@@ -56,6 +56,7 @@ impl Core {
     /// Schedules the work that a slice may have become eligible for, because its state or the store's has changed.
     pub(super) fn schedule_reclaim(&mut self, nsid: u32) {
         self.schedule_drops(nsid, self.slices[&nsid].leaves.keys().copied().collect());
+        self.schedule_packing(nsid, .., 1);
     }
 
     pub(super) fn schedule_reclaim_of_all(&mut self) {

@@ -35,6 +35,12 @@ pub enum StoreFault {
          blocks as lost, unless they are too many for the store"
     )]
     ParentUnreadable { nsid: Nsid, block: BadBlock },
+    /// A write needs an extent of its own for blocks that were packed with others, and both contain a bad block.
+    #[error(
+        "{nsid} cannot add blocks to the extent at {lba}, because it shares its space with other blocks and some of \
+         them are corrupt or unreadable; the write succeeds once the scrub has repaired them, or they are overwritten"
+    )]
+    CannotUnpack { nsid: Nsid, lba: Lba },
     #[error("{nsid}: invalid slice description: {reason}")]
     BadSpec { nsid: Nsid, reason: &'static str },
     #[error("{nsid}: {requested} is fenced, because {current} has opened the slice")]

@@ -25,6 +25,7 @@ use super::free_space::{Amount, Use};
 use super::io::{CommandId, Effect, LocalResponse, Outbox, Response};
 use super::slice::Slice;
 use super::status::{BadBlock, FlattenProgress};
+use super::unpacking::SliceCell;
 use super::{Core, Phase, Waiter};
 use crate::limits::{
     FLATTEN_FAILED_EXTENTS_MAX, FLATTEN_STEP_BATCHES_MAX, FLATTEN_STEP_EXTENTS_MAX,
@@ -289,6 +290,7 @@ impl Core {
             step.irreparable.clear(); // the store could not record them all
         }
         let (mut passed, mut batch, mut is_blocked) = (slice.flatten.next, Vec::new(), false);
+        let mut shared = None;
         while let Some(extent) = next_to_copy(&parent_chain, passed, failed_max)
             && step.extents_left > 0
             && step.batches_left > 0
@@ -302,7 +304,11 @@ impl Core {
                     .collect();
             }
             if !sources.is_empty() {
-                is_blocked = slice.is_being_written(extent);
+                shared = self
+                    .needs(nsid, sources[0].first_block(), slice.oldest_generation())
+                    .shared
+                    .pop();
+                is_blocked = slice.is_being_written(extent) || shared.is_some();
                 if is_blocked {
                     break;
                 }
@@ -314,10 +320,10 @@ impl Core {
         drop(parent_chain);
         if batch.is_empty() {
             self.flatten_cursor(nsid).advance_to(passed);
-            return if is_blocked {
-                Ok(Outcome::Waits)
-            } else {
-                self.end_pass_if_complete(nsid)
+            return match shared {
+                Some(cell) => self.unpack_for_flatten(nsid, cell),
+                None if is_blocked => Ok(Outcome::Waits),
+                None => self.end_pass_if_complete(nsid),
             };
         }
         if !self.check_batch_space(nsid, &batch)? {
@@ -328,6 +334,16 @@ impl Core {
         step.batches_left -= 1;
         self.start_flatten_batch(nsid, batch.into_iter().flatten(), out);
         Ok(Outcome::Waits)
+    }
+
+    /// Gives the next cell an extent of its own, because the copy adds blocks to it.
+    fn unpack_for_flatten(&mut self, nsid: u32, cell: SliceCell) -> Result<Outcome, StoreFault> {
+        self.check_flatten_space(nsid, 1)?;
+        if self.space.free() == 0 {
+            self.flusher.want();
+            return Ok(Outcome::Paused);
+        }
+        self.unpack(nsid, cell).map(|()| Outcome::Waits)
     }
 
     fn end_pass_if_complete(&mut self, nsid: u32) -> Result<Outcome, StoreFault> {

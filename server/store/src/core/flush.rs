@@ -47,7 +47,7 @@ type Changes = BTreeMap<ExtentKey, Change>;
 struct Run {
     waiters: Vec<CommandId>,
     changes: Changes,
-    freed: Vec<u32>,
+    freed: Vec<(u32, Destination)>,
     /// The number of writes that had completed when the run began.
     covers: u64,
     /// The end of the checksum log when the run began, or zero if the run leaves writes in the device's cache.
@@ -62,7 +62,7 @@ pub(super) struct Flusher {
     /// Map changes whose data may not be durable yet.
     open: Changes,
     /// Extents that these changes free.
-    pub(super) freed: Vec<u32>,
+    pub(super) freed: Vec<(u32, Destination)>,
     /// The number of completed device writes that needed a flush to become durable.
     completed: u64,
     /// How many of those writes a flush has covered.
@@ -110,6 +110,15 @@ impl Flusher {
     /// Returns whether the extent has a map change that is not yet durable in the journal.
     pub(super) fn is_pending(&self, nsid: u32, extent: u64) -> bool {
         self.are_pending(nsid, extent..=extent)
+    }
+
+    /// Like `is_pending`, but for one cell.
+    pub(super) fn is_changing(&self, key: ExtentKey) -> bool {
+        let in_run = self
+            .run
+            .as_ref()
+            .is_some_and(|r| r.changes.contains_key(&key));
+        in_run || self.open.contains_key(&key)
     }
 
     /// Returns whether any of these extents, in any generation, has a map change that is not yet durable.
@@ -316,7 +325,11 @@ impl Core {
         for id in run.waiters {
             self.finish(id, Ok(Response::Done), out);
         }
-        self.quarantine(run.freed.into(), Destination::Device, out);
+        for destination in [Destination::Device, Destination::Pool] {
+            let freed = run.freed.iter().filter(|(_, to)| *to == destination);
+            let freed: Vec<u32> = freed.map(|(extent, _)| *extent).collect();
+            self.quarantine(freed.into(), destination, out);
+        }
         self.merge.ready = true;
         self.retry_parked(out);
     }

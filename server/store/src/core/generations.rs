@@ -498,8 +498,10 @@ impl Core {
             Change::Begin(_) | Change::Complete(_) | Change::Drop(_) => false,
         };
         slice.changes.seal = None;
+        let was_packable = *slice.packable().end();
         slice.generations.apply(&change);
         slice.respond_to_change(&change, id, out);
+        self.schedule_packing(nsid, .., was_packable + 1);
         match change {
             Change::Drop(generation) => self.inherit(nsid, generation),
             // Without the mechanism, outdated cells also stay allocated, or they would be gone before the first read.

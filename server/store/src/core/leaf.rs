@@ -22,8 +22,9 @@ use super::cell::{
 use super::format::NO_EXTENT;
 use super::format::entry::ExtentChange;
 use super::format::page::{ABSENT, CellRecord, PRESENT, ZERO};
+use crate::limits::PACK_WINDOW_EXTENTS;
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use zerocopy::little_endian::U32;
 
 /// An entry with no physical extent in which all blocks are zero. Used only in memory.
@@ -148,6 +149,10 @@ pub(super) struct Leaf {
     pins: BTreeMap<CellKey, u16>,
     /// Generations that have cells here, ascending.
     generation_counts: Vec<GenerationCounts>,
+    /// The number of present blocks in all cells.
+    written_blocks: u32,
+    /// Some cells may share a physical extent.
+    pub(super) is_packed: bool,
 }
 
 impl Leaf {
@@ -160,6 +165,8 @@ impl Leaf {
             chunks: BTreeMap::new(),
             pins: BTreeMap::new(),
             generation_counts: Vec::new(),
+            written_blocks: 0,
+            is_packed: false,
         }
     }
 
@@ -171,6 +178,7 @@ impl Leaf {
         leaf.entries = physical.iter().map(|physical| physical.get()).collect();
         let (mut cells, mut allocated) = (0, 0);
         for (entry, states) in leaf.entries.iter().zip(states) {
+            leaf.written_blocks += present_lanes(states.get()).count_ones();
             allocated += u16::from(*entry != NO_EXTENT);
             cells += u16::from((*entry != NO_EXTENT) | (states.get() != uniform(ABSENT)));
         }
@@ -214,7 +222,27 @@ impl Leaf {
         &rest[..rest.partition_point(|l| l.generation <= *generations.end())]
     }
 
-    /// Returns the number of physical extents that the leaf uses, across all generations.
+    pub(super) const fn written_blocks(&self) -> u32 {
+        self.written_blocks
+    }
+
+    /// Returns the extents of the window that begins at `first`. Only cells of one window share a physical extent.
+    pub(super) fn window(&self, first: u16) -> Range<u16> {
+        first..self.extents().min(first + PACK_WINDOW_EXTENTS)
+    }
+
+    /// Returns the number of different physical extents that the leaf uses.
+    pub(super) fn count_extents(&self) -> u64 {
+        if !self.is_packed {
+            return self.allocated().into();
+        }
+        let mut extents: Vec<u32> = self.physical().collect();
+        extents.sort_unstable();
+        extents.dedup();
+        extents.len() as u64
+    }
+
+    /// Returns the number of cells that have a physical extent, across all generations.
     pub(super) fn allocated(&self) -> u32 {
         self.generation_counts
             .iter()
@@ -299,6 +327,8 @@ impl Leaf {
         );
         let before = self.get(key);
         self.count(key.1, before, cell);
+        self.written_blocks += present_lanes(states).count_ones();
+        self.written_blocks -= present_lanes(before.states).count_ones();
         if key.1 == self.base {
             self.set_base(key.0, cell);
         } else if let Some((_, chunk)) = self.chunks.range_mut(..=key).next_back() {
@@ -413,6 +443,9 @@ impl Leaf {
             let at = generation_counts.partition_point(|l| l.generation < cell.generation);
             generation_counts[at].allocated -= 1;
         }
+        self.written_blocks += records()
+            .map(|c| present_lanes(c.states).count_ones())
+            .sum::<u32>();
         generation_counts.append(&mut self.generation_counts);
         generation_counts.sort_unstable_by_key(|l| l.generation);
         generation_counts.shrink_to_fit();

@@ -7,6 +7,9 @@
 //! cell lacks, or backward, the blocks that it has (see `merge_backward`). No step changes what any generation reads,
 //! so a crash between any two steps is safe.
 //!
+//! A merge never copies into a shared extent. If neither cell has an extent of its own, the newer one is unpacked first.
+//! While the store has no space for that, the merge leaves these two cells and frees all others.
+//!
 //! Merge steps and checkpoints exclude each other. A checkpoint page never includes the effect of a step that replay
 //! would apply again, so replay sees exactly the cells that the step saw. Steps are appended only while the journal has
 //! space for them, so a checkpoint never waits for a step that is itself waiting for the checkpoint.
@@ -19,11 +22,12 @@ use super::io::{Effect, IoKind, Outbox};
 use super::leaf::{CellKey, Leaf};
 use super::merge_backward::{BackwardBatch, BackwardCopy, is_full_batch};
 use super::pages::Pages;
+use super::relocation::Relocation;
 use super::slice::Slice;
 use super::{Core, Phase, Waiter};
 use crate::limits::{MERGE_COPIES_MAX, MERGE_STEPS_MAX};
 use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Lba};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 /// A copy in progress of one extent's blocks from an older cell to a newer one.
@@ -57,9 +61,10 @@ pub(super) struct Merge {
     after: Option<u64>,
     /// Merge steps have been appended to the journal but are not durable yet.
     unsettled: bool,
-    /// The batch of forward copies in progress, or that of backward copies. At most one of them exists.
+    /// The batch of forward copies in progress, that of backward copies, or that of a relocation. At most one exists.
     copying: Option<Copying>,
     pub(super) backward: Option<BackwardBatch>,
+    pub(super) relocation: Option<Relocation>,
     /// Blocks that have become readable, with their slices. A copy that is in progress may still fail because of them.
     confirmed: BTreeSet<(u32, Lba)>,
 }
@@ -92,7 +97,7 @@ impl Merge {
 
     /// Returns whether blocks are being copied, or are not yet recorded in the map.
     pub(super) const fn is_copying(&self) -> bool {
-        self.copying.is_some() || self.backward.is_some()
+        self.copying.is_some() || self.backward.is_some() || self.relocation.is_some()
     }
 }
 
@@ -113,10 +118,12 @@ enum Outcome {
     Done,
     /// The merge must wait for changes that are not durable yet, or for writes in flight.
     Blocked,
-    /// Extents were added to the round's backward batch, which has space for more.
+    /// The round has steps or backward copies for the leaf, and has space for more. The next round continues.
     Planned,
     /// Work remains for a later round, because this round's limit is reached or blocks must be copied.
     Busy,
+    /// Only cells are left that cannot be unpacked now.
+    Stuck,
 }
 
 /// Returns the newest pair of generations in a leaf of which the newer has inherited the older. `inherited` is ordered
@@ -243,7 +250,7 @@ impl Core {
         }
     }
 
-    /// Returns the slice for which a merge or a flatten is copying.
+    /// Returns the slice for which a merge, a relocation or a flatten is copying.
     pub(super) fn copying_slice(&self) -> u32 {
         let forward = self.merge.copying.as_ref().map(|batch| batch.nsid);
         let backward = self.merge.backward.as_ref().map(|batch| batch.nsid);
@@ -251,12 +258,14 @@ impl Core {
         forward
             .or(backward)
             .or(flatten)
+            .or(self.merge.relocation.as_ref().map(|batch| batch.nsid))
             .expect("a copy is in flight")
     }
 
     pub(super) fn continue_merge(&mut self, out: &mut Outbox) {
         self.retry_confirmed();
-        let busy = self.merge.unsettled || self.merge.is_copying() || self.flatten_batch.is_some();
+        self.resume_starved_merges();
+        let busy = self.merge.unsettled || self.is_copying();
         if !self.merge.ready || busy || !self.may_append_merge_steps() {
             return;
         }
@@ -311,9 +320,10 @@ impl Core {
         };
         for number in slice.merging.leaves.clone() {
             match self.merge_leaf(nsid, number, round, out) {
-                Outcome::Done => {
+                Outcome::Done | Outcome::Stuck => {
                     let slice = self.slices.get_mut(&nsid).expect("just seen");
                     slice.merging.leaves.remove(&number);
+                    self.schedule_packing(nsid, number..=number, 1);
                 }
                 Outcome::Planned => {}
                 Outcome::Blocked => round.blocked = true,
@@ -363,30 +373,84 @@ impl Core {
             if both.is_empty() && all > 0 {
                 return Outcome::Done;
             }
-            let (mut outcome, mut to_copy) = (Outcome::Done, Vec::new());
-            for index in both.iter().copied() {
-                let full = to_copy.len() == MERGE_COPIES_MAX || is_full_batch(&round.backward);
-                if round.steps == 0 || full {
-                    outcome = Outcome::Busy;
-                    break;
-                }
-                match self.merge_extent(nsid, number, index, from, to, round) {
-                    Outcome::Done => round.steps -= 1,
-                    Outcome::Busy => to_copy.push(index),
-                    waits @ (Outcome::Blocked | Outcome::Planned) => outcome = waits,
-                }
-            }
-            if !to_copy.is_empty() {
-                self.start_copying(nsid, number, &to_copy, from, to, out);
-                return Outcome::Busy;
-            }
-            if both.is_empty() {
-                outcome = self.merge_rest(nsid, number, from, to, &mut round.steps);
-            }
-            if !matches!(outcome, Outcome::Done) {
-                return outcome;
+            let outcome = match both.is_empty() {
+                true => self.merge_rest(nsid, number, from, to, &mut round.steps),
+                false => self.merge_extents(nsid, number, &both, (from, to), round, out),
+            };
+            match outcome {
+                Outcome::Done => {}
+                Outcome::Stuck => return self.merge_around(nsid, number, round, out),
+                Outcome::Blocked | Outcome::Planned | Outcome::Busy => return outcome,
             }
         }
+    }
+
+    /// Merges the cells that two generations have for these extents.
+    fn merge_extents(
+        &mut self,
+        nsid: u32,
+        number: u32,
+        indexes: &[u16],
+        (from, to): (u32, u32),
+        round: &mut Round,
+        out: &mut Outbox,
+    ) -> Outcome {
+        let (mut outcome, mut to_copy) = (Outcome::Done, Vec::new());
+        for &index in indexes {
+            let full = to_copy.len() == MERGE_COPIES_MAX || is_full_batch(&round.backward);
+            if round.steps == 0 || full {
+                outcome = Outcome::Busy;
+                break;
+            }
+            match self.merge_extent(nsid, number, index, from, to, round) {
+                Outcome::Done => round.steps -= 1,
+                Outcome::Busy => to_copy.push(index),
+                Outcome::Stuck if !matches!(outcome, Outcome::Done) => {}
+                waits @ (Outcome::Blocked | Outcome::Planned | Outcome::Stuck) => outcome = waits,
+            }
+        }
+        if to_copy.is_empty() {
+            return outcome;
+        }
+        self.start_copying(nsid, number, &to_copy, from, to, out);
+        Outcome::Busy
+    }
+
+    /// Continues a leaf whose newest pair of generations is stuck. It merges any two successive cells of an extent that
+    /// have the same owner, so that the stuck cells hold back no other space.
+    fn merge_around(
+        &mut self,
+        nsid: u32,
+        number: u32,
+        round: &mut Round,
+        out: &mut Outbox,
+    ) -> Outcome {
+        let slice = &self.slices[&nsid];
+        let (leaf, generations) = (&slice.leaves[&number], &slice.generations);
+        let mut pairs: BTreeMap<(u32, u32), Vec<u16>> = BTreeMap::new();
+        for index in
+            (0..leaf.extents()).filter(|i| !slice.merging.failed.contains_key(&(number, *i)))
+        {
+            let written = || {
+                leaf.cells(index, u32::MAX)
+                    .map(|(generation, _)| generation)
+            };
+            for (from, to) in written().skip(1).zip(written()) {
+                if generations.owner_of(from) >= to {
+                    pairs.entry((from, to)).or_default().push(index);
+                }
+            }
+        }
+        let steps = round.steps;
+        for (pair, indexes) in pairs {
+            match self.merge_extents(nsid, number, &indexes, pair, round, out) {
+                Outcome::Stuck if round.steps == steps => {}
+                // The steps have changed which cells are successive.
+                Outcome::Done | Outcome::Stuck => return Outcome::Planned,
+                waits @ (Outcome::Blocked | Outcome::Planned | Outcome::Busy) => return waits,
+            }
+        }
+        Outcome::Stuck
     }
 
     /// Frees the pages that a leaf no longer needs, now that its cells are merged.
@@ -432,11 +496,16 @@ impl Core {
         }
         let (older, newer) = (leaf.get((index, from)), leaf.get((index, to)));
         if blocks_to_copy(older, newer) != 0 && newer.physical.is_some() {
-            let Some(copy) = self.plan_backward(nsid, number, index, from, to) else {
-                return Outcome::Busy;
+            return if let Some(copy) = self.plan_backward(nsid, number, index, from, to) {
+                round.backward.push(copy);
+                Outcome::Planned
+            } else if !self.is_shared(newer) {
+                Outcome::Busy
+            } else if self.unpack_for_merge(nsid, (number, (index, to))) {
+                Outcome::Blocked
+            } else {
+                Outcome::Stuck
             };
-            round.backward.push(copy);
-            return Outcome::Planned;
         }
         for generation in [from, to] {
             self.pages.touch(leaf.page_of((index, generation)));
@@ -444,7 +513,7 @@ impl Core {
         let named = leaf.merge(index, from, to);
         if let Some(freed) = named.expect("nothing is left to be copied") {
             round.freed.push(freed);
-            self.on_unmapped(nsid, 1);
+            self.unmap_extent(nsid, freed);
         }
         self.counts.cells_moved += 1;
         self.append_merge(nsid, extent, 1, from, to);
@@ -639,12 +708,15 @@ impl Core {
         if self.flatten_batch.is_some() {
             return self.on_flatten_copied(from, good, out);
         }
+        if self.merge.relocation.is_some() {
+            return self.on_relocated(from, good, out);
+        }
         let Some(copying) = &mut self.merge.copying else {
             return self.on_copied_backward(from, good, out);
         };
         copying.ios -= 1;
         let mut copies = copying.copies.iter_mut();
-        let copy = copies.find(|copy| from.extents().contains(&copy.source));
+        let copy = copies.find(|copy| from.begins_in(copy.source, copy.write.mask));
         copy.expect("one of them").failed |= !good;
         if copying.ios > 0 {
             return;

@@ -14,6 +14,10 @@ pub(super) struct Merging {
     pub(super) failed: BTreeMap<(u32, u16), (u32, u32)>,
     /// Extents, as (leaf, index), whose backward copy has failed, and which are therefore merged forward.
     pub(super) failed_backward: BTreeSet<(u32, u16)>,
+    /// Extents, as (leaf, index), with a cell whose relocation has failed.
+    pub(super) unmovable: BTreeSet<(u32, u16)>,
+    /// Leaves whose merge needs a free extent to unpack a cell.
+    pub(super) starved: BTreeSet<u32>,
 }
 
 impl Merging {
@@ -24,6 +28,8 @@ impl Merging {
     /// Forgets a leaf that no longer exists.
     pub(super) fn forget_leaf(&mut self, leaf: u32) {
         self.leaves.remove(&leaf);
+        self.starved.remove(&leaf);
+        self.unmovable.retain(|(number, _)| *number != leaf);
         self.failed.retain(|(number, _), _| *number != leaf);
         self.failed_backward.retain(|(number, _)| *number != leaf);
     }
@@ -32,12 +38,14 @@ impl Merging {
     pub(super) fn changed(&mut self, leaf: u32, index: u16) {
         self.leaves.insert(leaf);
         self.failed.remove(&(leaf, index));
+        self.unmovable.remove(&(leaf, index));
     }
 
     /// Schedules another attempt for an extent whose copy failed, because its blocks may have been repaired. Returns
     /// false if no copy had failed there.
     pub(super) fn retry_extent(&mut self, leaf: u32, index: u16) -> bool {
-        let failed = self.failed.remove(&(leaf, index)).is_some();
+        let failed =
+            self.failed.remove(&(leaf, index)).is_some() | self.unmovable.remove(&(leaf, index));
         self.failed_backward.remove(&(leaf, index));
         if failed {
             self.leaves.insert(leaf);
@@ -49,7 +57,8 @@ impl Merging {
     /// snapshot is deleted.
     pub(super) fn retry_all(&mut self) {
         self.failed_backward.clear();
-        let failed = std::mem::take(&mut self.failed);
-        self.leaves.extend(failed.into_keys().map(|(leaf, _)| leaf));
+        let failed = std::mem::take(&mut self.failed).into_keys();
+        let failed = failed.chain(std::mem::take(&mut self.unmovable));
+        self.leaves.extend(failed.map(|(leaf, _)| leaf));
     }
 }

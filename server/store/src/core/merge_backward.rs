@@ -150,7 +150,10 @@ impl Core {
         // make intact data count as lost. The same holds for a block that only the superblock still lists.
         let listed = self.failed.has(copy.older, copy.mask) || self.failed.is_unlisting();
         let has_failed = slice.merging.failed_backward.contains(&(number, index));
-        (is_backward_cheaper(older, newer) && !listed && !has_failed).then_some(copy)
+        // A merge never copies into a shared extent.
+        let is_better =
+            is_backward_cheaper(older, newer) || self.is_shared(newer) && copy.mask != 0;
+        (is_better && !self.is_shared(older) && !listed && !has_failed).then_some(copy)
     }
 
     /// Starts a batch, and returns whether that appended journal entries. The caller must then wait for them as for
@@ -219,7 +222,7 @@ impl Core {
     pub(super) fn on_copied_backward(&mut self, from: Span, good: bool, out: &mut Outbox) {
         let batch = self.merge.backward.as_mut().expect("the copy is in flight");
         let mut copies = batch.copies.iter_mut();
-        let copy = copies.find(|copy| from.extents().contains(&copy.newer));
+        let copy = copies.find(|copy| from.begins_in(copy.newer, copy.mask));
         copy.expect("one of them").failed |= !good;
         let Stage::Copying { ios } = &mut batch.stage else {
             unreachable!("a copy was in flight")
@@ -280,7 +283,7 @@ impl Core {
             } else if may_commit {
                 self.take_over_older_extent(nsid, &copy);
                 freed.push(copy.newer);
-                self.on_unmapped(nsid, 1);
+                self.unmap_extent(nsid, copy.newer);
             }
         }
         if freed.is_empty() {

@@ -73,11 +73,13 @@ mod open;
 mod open_damage;
 mod open_progress;
 mod overflow_pages;
+mod packing;
 mod page_images;
 mod pages;
 mod phase;
 mod read;
 mod reclaim;
+mod relocation;
 mod replay;
 mod replica_report;
 mod reservation;
@@ -88,11 +90,13 @@ mod s3_feature;
 mod scrub;
 mod session;
 mod settle;
+mod shared_extents;
 mod slice;
 pub mod slice_usage;
 mod space_accounting;
 mod stop;
 mod unchecked;
+mod unpacking;
 mod verify_checksums;
 mod write;
 mod write_history;
@@ -157,6 +161,9 @@ pub struct Core {
     space: Allocator,
     /// The free space that is kept for the reservations of all slices.
     claimed: reservation::Claim,
+    shared: shared_extents::SharedExtents,
+    packing: packing::Packing,
+    unpacking: unpacking::Unpacking,
     pages: Pages,
     journal: Journal,
     waiters: BTreeMap<(Ticket, u64), Waiter>,
@@ -254,6 +261,9 @@ impl Core {
         self.pump_checksums(out);
         self.pace_writes(out);
         self.continue_backward(out);
+        self.continue_unpacking(out);
+        self.continue_packing();
+        self.continue_relocation(out);
         self.continue_flatten(out);
         self.start_flush_run(out);
         self.continue_settles(out);

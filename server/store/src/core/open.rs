@@ -61,6 +61,9 @@ impl Core {
             slices: BTreeMap::new(),
             space: Allocator::new(nothing.extents()),
             claimed: super::reservation::Claim::default(),
+            shared: Default::default(),
+            packing: Default::default(),
+            unpacking: Default::default(),
             pages: Pages::new(nothing.pages()),
             journal: Journal::new(nothing.journal_bytes, tail, tail, 0),
             waiters: BTreeMap::new(),
@@ -667,28 +670,38 @@ impl Core {
         }
     }
 
-    /// Rebuilds the free-space bitmap. An extent is free if nothing refers to it, and two references mean corruption.
+    /// Rebuilds the free-space bitmap. An extent is free if nothing refers to it. Two references mean corruption, unless
+    /// they are packed cells.
     fn rebuild_space(&mut self) -> Result<(), OpenFault> {
-        let leaves = self.slices.values().flat_map(|s| s.leaves.values());
-        let mut twice = None;
-        // No early exit, because checking for one would slow down every iteration.
-        leaves
-            .flat_map(Leaf::physical)
-            .chain(self.pages.extents())
-            .for_each(|extent| {
+        let fault = |extent: u32| OpenFault::MetadataCorrupt {
+            path: self.config.path.clone(),
+            what: "extent",
+            index: extent.into(),
+            reason: "referenced twice or out of range",
+        };
+        if let Some(extent) = self
+            .pages
+            .extents()
+            .find(|extent| !self.space.take(*extent))
+        {
+            return Err(fault(extent));
+        }
+        for leaf in self.slices.values_mut().flat_map(|s| s.leaves.values_mut()) {
+            let mut taken = Vec::new();
+            leaf.physical().for_each(|extent| {
                 if !self.space.take(extent) {
-                    twice = Some(extent);
+                    taken.push(extent);
                 }
             });
-        match twice {
-            None => Ok(()),
-            Some(extent) => Err(OpenFault::MetadataCorrupt {
-                path: self.config.path.clone(),
-                what: "extent",
-                index: extent.into(),
-                reason: "referenced twice or out of range",
-            }),
+            match taken.first() {
+                None => {}
+                Some(_) if self.sb.checksum_journal => {
+                    self.shared.load(leaf, taken).map_err(fault)?
+                }
+                Some(extent) => return Err(fault(*extent)),
+            }
         }
+        Ok(())
     }
 
     /// Takes the store into use after all metadata has been validated. What was read may only be in the device's cache,

@@ -14,7 +14,7 @@ use std::collections::{BTreeSet, VecDeque};
 pub(super) enum Destination {
     /// A host discarded the extent, so it is trimmed on the device.
     Device,
-    /// A merge or a deletion freed the extent. It goes into the pool, because the next generation will need extents. If
+    /// A merge, a deletion or packing freed the extent. It goes into the pool, because the next generation will need extents. If
     /// the pool is full, it is trimmed.
     Pool,
 }
@@ -101,8 +101,14 @@ impl Core {
         released
     }
 
-    /// Puts one extent into the pool, the trim queue or the free bitmap. Returns whether it is now allocatable.
+    /// Puts one extent into the pool, the trim queue or the free bitmap. Returns whether it is now allocatable, or
+    /// is left to one cell.
     fn release_extent(&mut self, extent: u32, destination: Destination) -> bool {
+        if self.shared.release(extent) {
+            let is_exclusive = !self.shared.contains(extent);
+            self.merge.ready |= is_exclusive;
+            return is_exclusive;
+        }
         self.unlist_extent(extent, u16::MAX);
         self.retire_findings(Span::of_extent(extent), &[]);
         if destination == Destination::Pool && self.space.pool_has_space() {

@@ -112,6 +112,13 @@ impl Core {
         allocated.extent
     }
 
+    /// Records that a cell no longer refers to an extent. The caller passes it to `quarantine` when that is durable.
+    pub(super) fn unmap_extent(&mut self, nsid: u32, extent: u32) {
+        if self.shared.unmap(extent) {
+            self.on_unmapped(nsid, 1);
+        }
+    }
+
     /// Records that the map of a slice no longer refers to this many extents. The caller passes them to `quarantine`
     /// when that is durable.
     pub(super) fn on_unmapped(&mut self, nsid: u32, extents: u64) {

@@ -215,7 +215,7 @@ impl Slice {
     }
 
     pub(super) fn count_extents(&self) -> u64 {
-        self.leaves.values().map(|l| u64::from(l.allocated())).sum()
+        self.leaves.values().map(Leaf::count_extents).sum()
     }
 
     /// Returns the slice's status. `clean` is whether the store's previous stop was clean.
@@ -243,6 +243,11 @@ impl Slice {
             clean,
             open_id,
             used_blocks: self.allocated * u64::from(EXTENT_BLOCKS),
+            written_blocks: self
+                .leaves
+                .values()
+                .map(|l| u64::from(l.written_blocks()))
+                .sum(),
             reserved_bytes: self.reserved_bytes,
             offloaded: self.generations.offloaded(),
             changed: self.has_changed_since_offload(),

@@ -5,9 +5,11 @@
 //! The numbered rules are in `docs/internals/replication-integrity.md`.
 
 use super::Core;
+use super::cell::present_mask;
 use super::checksum_cache::Span;
 use super::format::checksums::UNKNOWN;
 use super::io::{Effect, Outbox};
+use super::shared_extents::SharedExtents;
 use super::slice::Slice;
 use super::status::BadBlock;
 use crate::limits::SUSPECTS_MAX;
@@ -31,14 +33,28 @@ pub(super) enum Suspicion {
     Unrepaired,
 }
 
+/// The physical blocks of some cells.
+#[derive(Debug, Default)]
+struct CellBlocks {
+    extents: RoaringBitmap,
+    /// The blocks of cells in shared extents, whose other blocks may never have been written since the packing.
+    packed: RoaringTreemap,
+}
+
+/// Iterates over the physical blocks that are present in a cell.
+fn present_blocks(extent: u32, states: u32) -> impl Iterator<Item = u64> {
+    let blocks = (0..).zip(Span::of_extent(extent).numbers());
+    blocks.filter_map(move |(nth, block)| (present_mask(states) >> nth & 1 == 1).then_some(block))
+}
+
 /// The state of an unchecked slice.
 #[derive(Debug, Default)]
 pub(super) struct Unchecked {
     /// The regions that have been marked ever since the crash.
     regions: RoaringBitmap,
-    /// Their physical extents, for each generation that was writable.
-    extents: BTreeMap<u32, RoaringBitmap>,
-    /// The blocks of those extents that were proven, confirmed or written.
+    /// Their physical blocks, for each generation that was writable.
+    blocks: BTreeMap<u32, CellBlocks>,
+    /// Those of them that were proven, confirmed or written.
     checked: RoaringTreemap,
     /// The blocks that were found to be doubtful.
     doubtful: RoaringTreemap,
@@ -54,7 +70,7 @@ pub(super) struct Unchecked {
 }
 
 impl Unchecked {
-    fn of(slice: &Slice, earlier_peers: Members) -> Self {
+    fn of(slice: &Slice, shared: &SharedExtents, earlier_peers: Members) -> Self {
         // A store can have 16 million marked extents per TiB, so the snapshots are not searched for each of them.
         let generations = &slice.generations;
         let owners = generations
@@ -64,24 +80,28 @@ impl Unchecked {
             .chain([generations.head()]);
         let mut writable: Vec<_> = owners
             .filter(|owner| slice.check_writable(Generation(*owner)).is_ok())
-            .map(|owner| (generations.owned_by(owner), RoaringBitmap::new()))
+            .map(|owner| (generations.owned_by(owner), CellBlocks::default()))
             .collect();
-        for (written_in, extent) in slice.marks.iter().flat_map(|region| slice.cells_of(region)) {
+        for (written_in, extent, states) in
+            slice.marks.iter().flat_map(|region| slice.cells_of(region))
+        {
             let nth = writable.partition_point(|(owned, _)| *owned.end() < written_in);
-            if let Some((owned, extents)) = writable.get_mut(nth)
+            if let Some((owned, blocks)) = writable.get_mut(nth)
                 && owned.contains(&written_in)
             {
-                extents.insert(extent);
+                if shared.contains(extent) {
+                    blocks.packed.extend(present_blocks(extent, states));
+                } else {
+                    blocks.extents.insert(extent);
+                }
             }
         }
         let used = writable
             .into_iter()
-            .filter(|(_, extents)| !extents.is_empty());
+            .filter(|(_, blocks)| !blocks.extents.is_empty() || !blocks.packed.is_empty());
         Self {
             regions: slice.marks.clone(),
-            extents: used
-                .map(|(owned, extents)| (*owned.end(), extents))
-                .collect(),
+            blocks: used.map(|(owned, blocks)| (*owned.end(), blocks)).collect(),
             epoch: slice.epoch,
             crash_peers: slice.stamp.isr,
             earlier_peers,
@@ -99,9 +119,9 @@ impl Unchecked {
 
     fn contains(&self, block: u64) -> bool {
         let extent = *Span::of_block(block).extents().start();
-        self.extents
+        self.blocks
             .values()
-            .any(|extents| extents.contains(extent))
+            .any(|it| it.extents.contains(extent) || it.packed.contains(block))
             && !self.checked.contains(block)
     }
 }
@@ -112,7 +132,8 @@ impl Core {
         for (nsid, slice) in &self.slices {
             let has_crashed = !self.was_clean || self.integrity.stopped_unchecked.contains(nsid);
             if has_crashed && !slice.marks.is_empty() {
-                let unchecked = Unchecked::of(slice, self.integrity.removed_peers_of(*nsid));
+                let unchecked =
+                    Unchecked::of(slice, &self.shared, self.integrity.removed_peers_of(*nsid));
                 self.unchecked.insert(*nsid, unchecked);
             }
         }
@@ -272,10 +293,15 @@ impl Core {
             .iter()
             .flat_map(|region| slice.physical_of(region))
             .collect();
-        unchecked
-            .extents
-            .values_mut()
-            .for_each(|extents| *extents -= &cleared);
+        for blocks in unchecked.blocks.values_mut() {
+            blocks.extents -= &cleared;
+            if !blocks.packed.is_empty() {
+                let cells = regions.iter().flat_map(|region| slice.cells_of(region));
+                for block in cells.flat_map(|(_, extent, states)| present_blocks(extent, states)) {
+                    blocks.packed.remove(block);
+                }
+            }
+        }
         self.report_checked_suspects(nsid, out);
     }
 
@@ -285,7 +311,7 @@ impl Core {
             return;
         };
         let slice = &self.slices[&nsid];
-        unchecked.extents.retain(|generation, _| {
+        unchecked.blocks.retain(|generation, _| {
             let owner = slice.generations.owner_of(*generation);
             slice.check_writable(Generation(owner)).is_ok()
         });

@@ -358,11 +358,11 @@ impl Core {
 impl super::slice::Slice {
     /// Iterates over the physical extents that any generation uses in a region.
     pub(super) fn physical_of(&self, region: u32) -> impl Iterator<Item = u32> + '_ {
-        self.cells_of(region).map(|(_, extent)| extent)
+        self.cells_of(region).map(|(_, extent, _)| extent)
     }
 
-    /// Like `physical_of`, but also yields the generation that wrote each extent.
-    pub(super) fn cells_of(&self, region: u32) -> impl Iterator<Item = (u32, u32)> + '_ {
+    /// Like `physical_of`, but also yields the generation that wrote each cell, and its block states.
+    pub(super) fn cells_of(&self, region: u32) -> impl Iterator<Item = (u32, u32, u32)> + '_ {
         let first = u64::from(region) * u64::from(REGION_BLOCKS);
         let end = (first + u64::from(REGION_BLOCKS)).min(self.spec.size_blocks);
         // A region lies in one leaf. An open after a crash may visit every region, so the leaf is looked up only once.
@@ -372,6 +372,6 @@ impl super::slice::Slice {
         let leaf = self.leaves.get(&number);
         std::iter::from_fn(move || Some(leaf?.cells(indexes.next()?, u32::MAX)))
             .flatten()
-            .filter_map(|(generation, cell)| Some((generation, cell.physical?)))
+            .filter_map(|(generation, cell)| Some((generation, cell.physical?, cell.states)))
     }
 }

@@ -19,7 +19,9 @@ use super::free_space::{Amount, Use};
 use super::io::{CommandId, Effect, Outbox, Response};
 use super::leaf::{CellKey, Leaf};
 use super::pages::PageOf;
+use super::reclaim::Destination;
 use super::slice::Slice;
+use super::unpacking::SliceCell;
 use super::{Core, Kind, Phase, Waiter};
 use crate::limits::SPACE_WAIT_MS;
 use shardmap::canary::{Mechanism, enabled};
@@ -39,6 +41,8 @@ pub(super) struct Needs {
     pub(super) extents: u32,
     /// An upper bound on the number of metadata pages.
     pages: usize,
+    /// The cells that must first be unpacked, because they get new blocks.
+    pub(super) shared: SmallVec<[SliceCell; 3]>,
     /// Some block becomes present.
     first: bool,
     /// Some extent has a change that is not durable.
@@ -102,23 +106,28 @@ impl Core {
         let mut missing_leaf = None;
         for piece in range.split_at_multiples(EXTENT_BLOCKS) {
             let (leaf, index) = slice.locate(piece.start());
-            let cell = match slice.leaves.get(&leaf) {
+            let (key, cell) = match slice.leaves.get(&leaf) {
                 Some(leaf) => {
                     let (key, cell) = slice.target(leaf, index, generation);
                     // A write has up to three pieces, and all may add a cell to the same page.
                     let new = cell.is_empty() && !leaf.has_space(key, 3);
                     needs.pages += usize::from(new);
-                    cell
+                    (key, cell)
                 }
                 None => {
                     needs.pages += usize::from(missing_leaf != Some(leaf));
                     missing_leaf = Some(leaf);
-                    Cell::default()
+                    ((index, generation), Cell::default())
                 }
             };
             let wanted = lanes(mask_of(piece));
-            needs.extents += u32::from(cell.physical.is_none());
-            needs.first |= present_lanes(cell.states) & wanted != wanted;
+            if present_lanes(cell.states) & wanted != wanted {
+                needs.first = true;
+                needs.extents += u32::from(self.needs_extent(cell));
+                needs
+                    .shared
+                    .extend(self.is_shared(cell).then_some((leaf, key)));
+            }
             needs.pending |= self
                 .flusher
                 .is_pending(nsid, slice.extent_number(leaf, index));
@@ -131,6 +140,18 @@ impl Core {
                 .is_some_and(|e| self.failed.has(e, mask_of(piece)));
         }
         needs
+    }
+
+    /// Returns whether a cell needs a new extent before it can get new blocks.
+    pub(super) fn needs_extent(&self, cell: Cell) -> bool {
+        cell.physical
+            .is_none_or(|extent| self.shared.cells(extent) > 1)
+    }
+
+    /// Returns whether a cell's other blocks may belong to other cells.
+    pub(super) fn is_shared(&self, cell: Cell) -> bool {
+        cell.physical
+            .is_some_and(|extent| self.shared.contains(extent))
     }
 
     /// Returns whether a write or zero belongs to a host, or to a resilver or restore.
@@ -157,6 +178,7 @@ impl Core {
             return self.finish(id, Err(fault), out);
         }
         if self.is_merging(nsid, range)
+            || self.is_relocating(nsid, range, generation)
             || self.is_healing(nsid, range)
             || self.checksum_log.is_overfull()
         {
@@ -191,7 +213,9 @@ impl Core {
             extents: needs.extents.into(),
             pages: needs.pages as u64,
         };
-        if !self.obtain_space(id, needed, self.use_of(id), out) {
+        if !self.obtain_space(id, needed, self.use_of(id), out)
+            || !self.obtain_unpacked(id, &needs.shared, out)
+        {
             return;
         }
         let overlaps = needs.spans.iter().any(|span| self.waits_for_overlap(*span));
@@ -450,8 +474,8 @@ impl Core {
             let physical = None;
             leaf.set(key, Cell { physical, states });
             self.flusher.record(extent, NO_EXTENT, 0, 0);
-            self.flusher.freed.push(named);
-            self.on_unmapped(nsid, 1);
+            self.flusher.freed.push((named, Destination::Device));
+            self.unmap_extent(nsid, named);
         }
         self.pages.touch(page);
     }

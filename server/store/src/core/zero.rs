@@ -9,7 +9,9 @@ use super::format::NO_EXTENT;
 use super::format::page::ZERO;
 use super::free_space::{Amount, Use};
 use super::io::{CommandId, Outbox, Response};
+use super::reclaim::Destination;
 use super::slice::Slice;
+use super::unpacking::SliceCell;
 use super::write::mask_of;
 use super::{Active, Core, Kind};
 use crate::limits::ZERO_BLOCKS_MAX;
@@ -140,30 +142,39 @@ fn pieces_of(
     pieces
 }
 
-/// Returns the extents, and an upper bound on the metadata pages, that are needed to zero these pieces.
-fn space_for((slice, generation): (&Slice, u32), pieces: &[Piece], extents: Extents) -> Amount {
-    let mut needed = Amount::default();
-    for pieces in pieces.chunk_by(|a, b| a.0 == b.0) {
-        let Some(leaf) = slice.leaves.get(&pieces[0].0) else {
-            // The new leaf has this generation as its base, which needs no cells page.
-            needed.pages += 1;
-            needed.extents += pieces.len() as u64;
-            continue;
-        };
-        let targets = pieces
-            .iter()
-            .map(|(_, index, _)| slice.target(leaf, *index, generation));
-        let new = targets.clone().filter(|(_, cell)| cell.is_empty());
-        needed.pages += leaf.pages_for(new.map(|(key, _)| key)) as u64;
-        needed.extents += targets.filter(|(_, cell)| cell.physical.is_none()).count() as u64;
-    }
-    if extents != Extents::Allocate {
-        needed.extents = 0;
-    }
-    needed
-}
-
 impl Core {
+    /// Returns the extents, and an upper bound on the metadata pages, that are needed to zero these pieces. Also returns
+    /// the cells that a preallocation must unpack.
+    fn space_for(
+        &self,
+        nsid: u32,
+        generation: u32,
+        pieces: &[Piece],
+        extents: Extents,
+    ) -> (Amount, Vec<SliceCell>) {
+        let (slice, allocates) = (&self.slices[&nsid], extents == Extents::Allocate);
+        let (mut needed, mut shared) = (Amount::default(), Vec::new());
+        for pieces in pieces.chunk_by(|a, b| a.0 == b.0) {
+            let number = pieces[0].0;
+            let Some(leaf) = slice.leaves.get(&number) else {
+                // The new leaf has this generation as its base, which needs no cells page.
+                needed.pages += 1;
+                needed.extents += pieces.len() as u64 * u64::from(allocates);
+                continue;
+            };
+            let targets = pieces
+                .iter()
+                .map(|(_, index, _)| slice.target(leaf, *index, generation));
+            let new = targets.clone().filter(|(_, cell)| cell.is_empty());
+            needed.pages += leaf.pages_for(new.map(|(key, _)| key)) as u64;
+            for (key, cell) in targets.take_while(|_| allocates) {
+                needed.extents += u64::from(self.needs_extent(cell));
+                shared.extend(self.is_shared(cell).then_some((number, key)));
+            }
+        }
+        (needed, shared)
+    }
+
     pub(super) fn admit_zero(
         &mut self,
         id: CommandId,
@@ -220,18 +231,18 @@ impl Core {
         if let Some(fault) = self.offloaded_meanwhile(nsid, generation) {
             return self.finish(id, Err(fault), out);
         }
-        if self.is_merging(nsid, range) {
+        if self.is_merging(nsid, range) || self.is_relocating(nsid, range, generation) {
             self.parked.push_back(id);
             return;
         }
         let extents = Extents::of(&self.slices[&nsid], deallocate);
         let pieces = pieces_of(&self.parent_chain(nsid, generation), range, extents, marked);
-        let needed = space_for((&self.slices[&nsid], generation), &pieces, extents);
+        let (needed, shared) = self.space_for(nsid, generation, &pieces, extents);
         let purpose = match extents {
             Extents::Free | Extents::Keep => Use::Discard,
             Extents::Allocate => self.use_of(id),
         };
-        if !self.obtain_space(id, needed, purpose, out) {
+        if !self.obtain_space(id, needed, purpose, out) || !self.obtain_unpacked(id, &shared, out) {
             return;
         }
         for &(leaf, index, piece) in &pieces {
@@ -284,8 +295,8 @@ impl Core {
         let repaired = cell.physical.filter(|_| journaled);
         self.merge.cell_changed(slice, number, key);
         if let Some(extent) = cell.physical.filter(|_| release) {
-            self.flusher.freed.push(extent);
-            self.on_unmapped(nsid, 1);
+            self.flusher.freed.push((extent, Destination::Device));
+            self.unmap_extent(nsid, extent);
         }
         if let Some(extent) = repaired {
             self.unlist_extent(extent, mask);

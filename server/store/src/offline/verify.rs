@@ -108,7 +108,7 @@ impl OfflineStore {
         let extents = self.status.capacity_bytes / u64::from(EXTENT_BYTES);
         let mut present = vec![0u16; usize::try_from(extents).expect("below 2^32")];
         for cell in self.data_cells() {
-            present[cell.physical as usize] = cell.present;
+            present[cell.physical as usize] |= cell.present;
         }
         let mut cache = ChecksumBlocks::default();
         let used = (0..).zip(present).filter(|(_, blocks)| *blocks != 0);

@@ -1,4 +1,4 @@
-//! The timer for the core's deadline. A deadline only moves forward, so an armed timer is left alone: if it expires
+//! The timer for the core's deadline. An armed timer is left alone unless the deadline has moved before it: if it expires
 //! early, it is armed again. A busy store therefore touches it about once a second.
 
 use super::Store;
@@ -11,20 +11,24 @@ pub(super) const CORE_TIMER: u64 = u64::MAX - 2;
 
 impl Store {
     pub(super) fn arm_core_timer(&mut self, io: &mut dyn Driver) {
-        if self.core_timer.is_none()
-            && let Some(deadline) = self.core.deadline()
+        if let Some(deadline) = self.core.deadline()
+            && self
+                .core_timer
+                .as_ref()
+                .is_none_or(|(_, armed)| deadline < *armed)
         {
+            self.disarm_core_timer(io);
             let token = Token {
                 owner: self.token_owner,
                 index: self.index,
                 value: CORE_TIMER,
             };
-            self.core_timer = Some(io.arm(token, deadline.0));
+            self.core_timer = Some((io.arm(token, deadline.0), deadline));
         }
     }
 
     pub(super) fn disarm_core_timer(&mut self, io: &mut dyn Driver) {
-        if let Some(timer) = self.core_timer.take() {
+        if let Some((timer, _)) = self.core_timer.take() {
             io.disarm(timer);
         }
     }

@@ -1,6 +1,7 @@
 //! Removes the cells of offloaded generations from a leaf of the extent map.
 
 use super::{Leaf, ZEROED};
+use crate::core::cell::present_lanes;
 use crate::core::format::NO_EXTENT;
 
 impl Leaf {
@@ -19,17 +20,18 @@ impl Leaf {
     pub(in crate::core) fn remove_upto(&mut self, upto: u32) -> Vec<u32> {
         let mut freed = Vec::new();
         for chunk in self.chunks.values_mut() {
-            let removed = chunk.cells.extract_if(.., |cell| cell.generation <= upto);
-            freed.extend(
-                removed
-                    .map(|cell| cell.physical)
-                    .filter(|e| *e != NO_EXTENT),
-            );
+            for cell in chunk.cells.extract_if(.., |cell| cell.generation <= upto) {
+                self.written_blocks -= present_lanes(cell.states).count_ones();
+                freed.extend(Some(cell.physical).filter(|e| *e != NO_EXTENT));
+            }
         }
         self.generation_counts
             .retain(|counts| counts.generation > upto);
         if self.base <= upto {
             freed.extend(self.entries.iter().filter(|entry| **entry < ZEROED));
+            for index in 0..self.extents() {
+                self.written_blocks -= present_lanes(self.base_cell(index).states).count_ones();
+            }
             self.entries.fill(NO_EXTENT);
             self.mixed.clear();
             if let Some(oldest) = self.generation_counts.first() {

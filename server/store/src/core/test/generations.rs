@@ -37,13 +37,14 @@ pub(super) enum Op {
     Clean { nsid: u32 },
     Crash { kill: bool, seed: u64 },
     Stop,
+    Timer,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct At {
-    nsid: u32,
-    start: u64,
-    blocks: u32,
+    pub(super) nsid: u32,
+    pub(super) start: u64,
+    pub(super) blocks: u32,
 }
 
 fn at() -> impl Strategy<Value = At> {
@@ -71,6 +72,7 @@ pub(super) fn op(crashes: bool) -> impl Strategy<Value = Op> {
         2 => (0u32..9, any::<usize>()).prop_map(|(nsid, nth)| Op::Clone { nsid, nth }),
         1 => (0u32..9).prop_map(|nsid| Op::Remove { nsid }),
         1 => (0u32..9).prop_map(|nsid| Op::Clean { nsid }),
+        2 => Just(Op::Timer),
         1 => (any::<bool>(), any::<u64>()).prop_map(move |(kill, seed)| {
             if crashes { Op::Crash { kill, seed } } else { Op::Flush { nsid: 1 } }
         }),
@@ -115,6 +117,7 @@ pub(super) fn apply(world: &mut World, op: Op) {
         }
         Op::Crash { kill, seed } => world.crash(kill, seed),
         Op::Stop => stop_and_start(world),
+        Op::Timer => world.expire_timer(),
         Op::Flush { nsid }
         | Op::Begin { nsid }
         | Op::EndPending { nsid }
@@ -176,6 +179,7 @@ fn apply_to(world: &mut World, op: Op, nsid: u32) {
         | Op::Read { .. }
         | Op::Complete { .. }
         | Op::Crash { .. }
+        | Op::Timer
         | Op::Stop => unreachable!("the operation does not address a whole slice"),
     }
 }
@@ -212,6 +216,7 @@ fn apply_at(world: &mut World, op: Op) {
         | Op::Remove { .. }
         | Op::Clean { .. }
         | Op::Crash { .. }
+        | Op::Timer
         | Op::Stop => unreachable!("the operation does not address blocks"),
     };
     world.submit_if_free(at.nsid, command);
@@ -287,7 +292,10 @@ pub(super) fn delete_all(world: &mut World, order: u64, crashes: bool) {
             break;
         };
         let before = used_bytes(world);
-        let predicted = if let Command::Local(Local::DropGeneration(generation)) = command {
+        // The blocks that a packed cell frees return only with their whole extent.
+        let predicted = if let Command::Local(Local::DropGeneration(generation)) = command
+            && !world.has_shared_extents(nsid)
+        {
             Some(before - exclusive(world, nsid, generation))
         } else {
             None

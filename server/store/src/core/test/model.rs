@@ -426,6 +426,16 @@ impl Model {
         extents.len() as u64
     }
 
+    /// Counts the blocks in which the generations of a slice have their own data.
+    pub(super) fn blocks_written(&self, nsid: u32) -> u64 {
+        let blocks = self
+            .of(nsid)
+            .flat_map(|(_, generated)| generated.layer.values());
+        let data = blocks
+            .filter(|history| matches!(history.current().what, What::Data | What::Copied(..)));
+        data.count() as u64
+    }
+
     /// Counts the physical extents that a slice needs: one per generation and extent in which that generation has data.
     pub(super) fn extents_needed(&self, nsid: u32) -> u64 {
         let layers = self.of(nsid).map(|(_, generated)| {

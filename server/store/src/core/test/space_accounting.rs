@@ -32,7 +32,8 @@ pub(super) fn check_sums(world: &World) {
     for slice in world.core.slices() {
         let space = sum(&world.core.space_in_parts(slice.spec.nsid.0, 7));
         let all = space.live_bytes + space.snapshots_bytes + space.reclaimable_bytes;
-        assert_eq!(all, slice.used_blocks * BLOCK, "{space:?}");
+        let unmapped = world.unpacking_extents(slice.spec.nsid.0) * u64::from(EXTENT_BYTES);
+        assert_eq!(all + unmapped, slice.used_blocks * BLOCK, "{space:?}");
         let free = |(_, bytes): &(Generation, u64)| *bytes <= space.snapshots_bytes;
         assert!(space.exclusive.iter().all(free), "{space:?}");
     }

@@ -203,6 +203,17 @@ impl World {
         }
     }
 
+    /// Returns the extents that a slice has allocated for cells that are still being copied.
+    pub(in crate::core::test) fn unpacking_extents(&self, nsid: u32) -> u64 {
+        let batch = self
+            .core
+            .merge
+            .relocation
+            .as_ref()
+            .filter(|it| it.nsid == nsid);
+        batch.map_or(0, |batch| batch.new_extents.len() as u64)
+    }
+
     /// Checks that every extent is either free or used by a slice.
     pub(in crate::core::test) fn check_space(&self) {
         let usage = self.core.usage();
@@ -213,11 +224,21 @@ impl World {
         );
         let mut claimed = 0;
         for slice in self.core.slices.values() {
-            assert_eq!(slice.allocated, slice.count_extents());
+            let unmapped = self.unpacking_extents(slice.spec.nsid.0);
+            assert_eq!(slice.allocated, slice.count_extents() + unmapped);
             let reserved = slice.reserved_bytes.next_multiple_of(16 * BLOCK);
             claimed += reserved.saturating_sub(slice.allocated * 16 * BLOCK);
         }
         assert_eq!(usage.reserved_free_bytes, claimed);
+    }
+
+    fn cells_with_extent(&self, nsid: u32) -> u64 {
+        let leaves = self.core.slices[&nsid].leaves.values();
+        leaves.map(|leaf| u64::from(leaf.allocated())).sum()
+    }
+
+    pub(in crate::core::test) fn has_shared_extents(&self, nsid: u32) -> bool {
+        self.core.slices[&nsid].count_extents() < self.cells_with_extent(nsid)
     }
 
     /// Checks that all merges have finished, so that each slice has exactly the extents that its generations need.
@@ -227,8 +248,14 @@ impl World {
             let nsid = slice.spec.nsid.0;
             assert!(self.core.is_merged(nsid), "nsid {nsid}");
             let extents = self.model.extents_needed(nsid);
-            assert_eq!(slice.used_blocks, extents * 16, "nsid {nsid}");
-            space_accounting::check(self, nsid);
+            assert_eq!(self.cells_with_extent(nsid), extents, "nsid {nsid}");
+            assert_eq!(slice.written_blocks, self.model.blocks_written(nsid));
+            if self.has_shared_extents(nsid) {
+                space_accounting::check_sums(self);
+            } else {
+                assert_eq!(slice.used_blocks, extents * 16, "nsid {nsid}");
+                space_accounting::check(self, nsid);
+            }
         }
         self.check_space();
     }

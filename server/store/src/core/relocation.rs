@@ -1,0 +1,207 @@
+//! Moves cells to other physical extents, for packing and unpacking (ADR 0062). Blocks keep their position in the
+//! extent.
+//!
+//! ```text
+//! Waiting ──earlier IO finished, earlier changes durable──► Copying ──all verified──► the cells move in memory
+//! ```
+//!
+//! A move is then an ordinary change of the map, like a discard and a rewrite in one entry: a flush run makes the copies
+//! and their checksums durable, journals the entry, and releases the old extent. A cell with a block that cannot be
+//! read or verified stays where it is.
+//!
+//! Replay cannot apply a cell's older entries to a page that has the move. Those entries are therefore durable before
+//! the cell moves, and a running checkpoint captures the page as it was before.
+//!
+//! Writes, zeroes and heals wait while they would change one of the batch's extents. Reads never wait. A store copies
+//! for only one relocation, merge or flatten at a time.
+
+use super::Core;
+use super::cell::{Cell, present_mask};
+use super::checksum_cache::Span;
+use super::io::Outbox;
+use super::leaf::CellKey;
+use super::reclaim::Destination;
+use shardmap::units::{BlockRange, EXTENT_BLOCKS};
+use std::collections::BTreeSet;
+
+/// The move of one cell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Move {
+    pub(super) leaf: u32,
+    pub(super) key: CellKey,
+    pub(super) from: u32,
+    pub(super) to: u32,
+    /// The cell's present blocks.
+    pub(super) mask: u16,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    /// The batch waits for the device operations of a drain interval, and perhaps for a flush run.
+    Waiting {
+        drain: u64,
+        run: Option<u64>,
+    },
+    Copying {
+        ios: u32,
+    },
+}
+
+#[derive(Debug)]
+pub(super) struct Relocation {
+    pub(super) nsid: u32,
+    /// The batch's interval in the slice's drain.
+    interval: u64,
+    /// Each move, and whether its copy has failed.
+    moves: Vec<(Move, bool)>,
+    /// The sources and targets of all moves.
+    extents: BTreeSet<u32>,
+    /// The targets that were allocated for the batch, and have no cell yet.
+    pub(super) new_extents: Vec<u32>,
+    stage: Stage,
+}
+
+impl Core {
+    /// Returns whether a relocation, a merge or a flatten is copying.
+    pub(super) const fn is_copying(&self) -> bool {
+        self.merge.is_copying() || self.flatten_batch.is_some()
+    }
+
+    /// Returns whether a relocation reads or writes this physical extent.
+    pub(super) fn is_relocating_extent(&self, extent: u32) -> bool {
+        let batch = self.merge.relocation.as_ref();
+        batch.is_some_and(|batch| batch.extents.contains(&extent))
+    }
+
+    /// Returns whether a write or zero would change a cell in such an extent.
+    pub(super) fn is_relocating(&self, nsid: u32, range: BlockRange, generation: u32) -> bool {
+        let Some(batch) = self.merge.relocation.as_ref().filter(|it| it.nsid == nsid) else {
+            return false;
+        };
+        let slice = &self.slices[&nsid];
+        let mut extents = range.split_at_multiples(EXTENT_BLOCKS).filter_map(|piece| {
+            let (leaf, index) = slice.locate(piece.start());
+            slice
+                .target(slice.leaves.get(&leaf)?, index, generation)
+                .1
+                .physical
+        });
+        extents.any(|extent| batch.extents.contains(&extent))
+    }
+
+    /// Starts a batch. If `is_pending`, it first makes the current changes of the map durable. That must be so if one of
+    /// the cells has such a change.
+    pub(super) fn start_relocation(
+        &mut self,
+        nsid: u32,
+        moves: Vec<Move>,
+        new_extents: Vec<u32>,
+        is_pending: bool,
+    ) {
+        let run = self.flusher.covering_run().filter(|_| is_pending);
+        if is_pending {
+            self.flusher.want_new_work();
+        }
+        assert!(!self.is_copying() && !moves.is_empty());
+        let slice = self.slices.get_mut(&nsid).expect("has the cells");
+        let drain = self.data.next_interval();
+        self.merge.relocation = Some(Relocation {
+            nsid,
+            interval: slice.drain.enter(),
+            extents: moves.iter().flat_map(|it| [it.from, it.to]).collect(),
+            moves: moves.into_iter().map(|it| (it, false)).collect(),
+            new_extents,
+            stage: Stage::Waiting { drain, run },
+        });
+    }
+
+    /// Starts the copies of the batch if it no longer has to wait.
+    pub(super) fn continue_relocation(&mut self, out: &mut Outbox) {
+        let Some(batch) = &self.merge.relocation else {
+            return;
+        };
+        let Stage::Waiting { drain, run } = batch.stage else {
+            return;
+        };
+        if !self.data.is_drained(drain) || run.is_some_and(|run| !self.flusher.has_ended(run)) {
+            return;
+        }
+        let moves = batch.moves.clone().into_iter();
+        let ios = moves.map(|(it, _)| self.copy_blocks(it.from, it.to, it.mask, out));
+        let ios = ios.sum();
+        self.merge.relocation.as_mut().expect("just seen").stage = Stage::Copying { ios };
+        if ios == 0 {
+            self.finish_relocation(out);
+            self.pump_again = true;
+        }
+    }
+
+    /// Handles a finished and verified copy.
+    pub(super) fn on_relocated(&mut self, from: Span, good: bool, out: &mut Outbox) {
+        let batch = self
+            .merge
+            .relocation
+            .as_mut()
+            .expect("the copy is in flight");
+        let mut moves = batch.moves.iter_mut();
+        let found = moves.find(|(it, _)| from.begins_in(it.from, it.mask));
+        found.expect("one of them").1 |= !good;
+        let Stage::Copying { ios } = &mut batch.stage else {
+            unreachable!("a copy was in flight")
+        };
+        *ios -= 1;
+        if *ios == 0 {
+            self.finish_relocation(out);
+        }
+    }
+
+    fn finish_relocation(&mut self, out: &mut Outbox) {
+        let mut batch = self.merge.relocation.take().expect("a batch is running");
+        let nsid = batch.nsid;
+        if self.config.volatile_cache {
+            self.flusher.note_write();
+        }
+        for (it, has_failed) in batch.moves {
+            if has_failed {
+                let slice = self.slices.get_mut(&nsid).expect("waits for the batch");
+                slice.merging.unmovable.insert((it.leaf, it.key.0));
+                continue;
+            }
+            match batch.new_extents.iter().position(|new| *new == it.to) {
+                Some(at) => {
+                    batch.new_extents.swap_remove(at);
+                }
+                None => self.shared.add_cell(it.to),
+            }
+            self.move_cell(nsid, it);
+        }
+        self.on_unmapped(nsid, batch.new_extents.len() as u64);
+        self.quarantine(batch.new_extents.into(), Destination::Pool, out);
+        self.end_copy_batch(nsid, batch.interval, out);
+    }
+
+    fn move_cell(&mut self, nsid: u32, it: Move) {
+        let page = self.slices[&nsid].leaves[&it.leaf].page_of(it.key);
+        self.capture_early(page);
+        let slice = self.slices.get_mut(&nsid).expect("waits for the batch");
+        let changed = (nsid, slice.extent_number(it.leaf, it.key.0), it.key.1);
+        let leaf = slice.leaves.get_mut(&it.leaf).expect("has the cell");
+        let Cell { physical, states } = leaf.get(it.key);
+        assert!(
+            physical == Some(it.from) && present_mask(states) == it.mask,
+            "the cell changed during its copy"
+        );
+        let physical = Some(it.to);
+        leaf.set(it.key, Cell { physical, states });
+        leaf.is_packed = true;
+        assert!(
+            !self.flusher.is_changing(changed),
+            "an older entry of the cell is not durable"
+        );
+        self.pages.touch(page);
+        self.flusher.record(changed, it.to, it.mask, 0);
+        self.flusher.freed.push((it.from, Destination::Pool));
+        self.unmap_extent(nsid, it.from);
+        self.counts.cells_relocated += 1;
+    }
+}

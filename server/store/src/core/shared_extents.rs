@@ -1,0 +1,114 @@
+//! Counts the cells that share a physical extent because they were packed (ADR 0062).
+//!
+//! Such cells belong to one leaf, describe different extents of the volume, and have no present block in common. A
+//! block that is not present in one of them may be another's, so only packing makes blocks of a shared extent present.
+//!
+//! Each cell gives up its reference as if it freed the extent. The extent stays shared until that is durable and no
+//! device operation can reach the cell's blocks.
+
+use super::cell::present_mask;
+use super::leaf::Leaf;
+use std::collections::BTreeMap;
+
+#[derive(Clone, Copy, Debug)]
+struct References {
+    /// The cells that refer to the extent in memory.
+    mapped: u16,
+    /// Those cells, and the former ones whose references are still being released. At least two.
+    held: u16,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct SharedExtents(BTreeMap<u32, References>);
+
+impl SharedExtents {
+    pub(super) fn contains(&self, extent: u32) -> bool {
+        self.0.contains_key(&extent)
+    }
+
+    /// Returns the number of cells that refer to an extent of some cell.
+    pub(super) fn cells(&self, extent: u32) -> usize {
+        self.0.get(&extent).map_or(1, |it| it.mapped.into())
+    }
+
+    /// Adds a cell to an extent that already has one.
+    pub(super) fn add_cell(&mut self, extent: u32) {
+        let first = References { mapped: 1, held: 1 };
+        let references = self.0.entry(extent).or_insert(first);
+        references.mapped += 1;
+        references.held += 1;
+    }
+
+    /// Records that a cell no longer refers to an extent. Returns whether it was the last.
+    pub(super) fn unmap(&mut self, extent: u32) -> bool {
+        self.0.get_mut(&extent).is_none_or(|references| {
+            references.mapped -= 1;
+            references.mapped == 0
+        })
+    }
+
+    /// Releases the reference of a former cell. Returns whether others remain, so that the extent is not free.
+    pub(super) fn release(&mut self, extent: u32) -> bool {
+        let Some(references) = self.0.get_mut(&extent) else {
+            return false;
+        };
+        references.held -= 1;
+        if references.held == 1 {
+            self.0.remove(&extent);
+        }
+        true
+    }
+
+    /// Registers the references of a leaf to extents that were already taken when the open reached them. Fails with an
+    /// extent that belongs to something else, or whose cells may not share it.
+    pub(super) fn load(&mut self, leaf: &mut Leaf, mut taken: Vec<u32>) -> Result<(), u32> {
+        taken.sort_unstable();
+        let mut cells = Vec::new();
+        for index in 0..leaf.extents() {
+            cells.extend(leaf.cells(index, u32::MAX).filter_map(|(_, cell)| {
+                let extent = cell.physical.filter(|e| taken.binary_search(e).is_ok())?;
+                Some((extent, index, present_mask(cell.states)))
+            }));
+        }
+        cells.sort_unstable();
+        let by_extent = cells.chunk_by(|a, b| a.0 == b.0);
+        for (again, cells) in taken.chunk_by(|a, b| a == b).zip(by_extent) {
+            let disjoint =
+                |all: u16, &(.., mask): &(u32, u16, u16)| (all & mask == 0).then_some(all | mask);
+            let is_valid = cells.len() == again.len() + 1
+                && cells.is_sorted_by(|a, b| a.1 < b.1)
+                && cells.iter().try_fold(0, disjoint).is_some();
+            if !is_valid {
+                return Err(again[0]);
+            }
+        }
+        taken.into_iter().for_each(|extent| self.add_cell(extent));
+        leaf.is_packed = true;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::super::cell::{Cell, lanes};
+    use super::*;
+
+    /// Loads cells of physical extent 7, each given by its index, generation and present blocks.
+    fn load(cells: &[(u16, u32, u16)], taken: usize) -> Result<(), u32> {
+        let mut leaf = Leaf::new(0, 64, 1);
+        leaf.add_page((0, 2), 1);
+        for &(index, generation, mask) in cells {
+            let (physical, states) = (Some(7), lanes(mask));
+            leaf.set((index, generation), Cell { physical, states });
+        }
+        SharedExtents::default().load(&mut leaf, vec![7; taken])
+    }
+
+    #[test]
+    fn only_disjoint_cells_of_different_extents_in_one_leaf_may_share() {
+        assert_eq!(load(&[(0, 1, 1), (1, 2, 2), (2, 2, 0)], 2), Ok(()));
+        assert_eq!(load(&[(0, 1, 3), (1, 2, 2)], 1), Err(7));
+        assert_eq!(load(&[(0, 1, 1), (0, 2, 2)], 1), Err(7));
+        assert_eq!(load(&[(0, 1, 1), (1, 2, 2)], 2), Err(7));
+    }
+}

@@ -1,0 +1,193 @@
+//! Gives a packed cell an extent of its own, before a write, a merge or a flatten adds blocks to it (ADR 0062).
+//!
+//! The cell moves to a new extent. If one of its blocks is bad, the other cells of the shared extent move instead. A bad
+//! block therefore keeps its place, and with it everything that the store has recorded about it.
+
+use super::cell::present_mask;
+use super::errors::StoreFault;
+use super::free_space::Use;
+use super::io::{CommandId, Outbox};
+use super::leaf::CellKey;
+use super::relocation::Move;
+use super::slice::Slice;
+use super::{Core, Phase};
+use crate::limits::{MERGE_COPIES_MAX, PACK_WINDOW_EXTENTS};
+use shardmap::units::{EXTENT_BLOCKS, Lba};
+use std::collections::BTreeSet;
+
+/// A cell of a slice, by its leaf and its key there.
+pub(super) type SliceCell = (u32, CellKey);
+
+#[derive(Debug, Default)]
+pub(super) struct Unpacking {
+    /// The cells that need an extent of their own, by slice.
+    wanted: BTreeSet<(u32, SliceCell)>,
+    /// The slices whose merges wait for a free extent.
+    starved: BTreeSet<u32>,
+    /// The free and the claimed extents when those slices were last examined.
+    examined_at: (u32, u64),
+}
+
+impl Slice {
+    /// Returns the cells that must leave the extent of a cell which others share. Returns `None` if neither it nor they
+    /// can be copied.
+    fn cells_to_move(&self, (number, key): SliceCell) -> Option<Vec<CellKey>> {
+        let is_movable = |key: &CellKey| !self.merging.unmovable.contains(&(number, key.0));
+        if is_movable(&key) {
+            return Some(vec![key]);
+        }
+        let leaf = &self.leaves[&number];
+        let extent = leaf.get(key).physical;
+        let window = leaf.window(key.0 - key.0 % PACK_WINDOW_EXTENTS);
+        let others = window.filter(|index| *index != key.0).filter_map(|index| {
+            let (generation, _) = leaf
+                .cells(index, u32::MAX)
+                .find(|(_, c)| c.physical == extent)?;
+            Some((index, generation))
+        });
+        let others: Vec<CellKey> = others.collect();
+        others.iter().all(is_movable).then_some(others)
+    }
+}
+
+impl Core {
+    /// Returns the extent of a cell if other cells refer to it too.
+    fn extent_with_others(&self, nsid: u32, (number, key): SliceCell) -> Option<u32> {
+        let slice = self.slices.get(&nsid).filter(|s| s.removing.is_none())?;
+        let extent = slice.leaves.get(&number)?.get(key).physical;
+        extent.filter(|extent| self.shared.cells(*extent) > 1)
+    }
+
+    fn can_allocate(&self, nsid: u32, purpose: Use) -> bool {
+        self.space.free() > 0 && self.available(self.slices.get(&nsid), purpose).extents > 0
+    }
+
+    /// Requests the unpacking of a cell in a shared extent. Returns false if that is impossible because of bad blocks.
+    fn request_unpack(&mut self, nsid: u32, cell: SliceCell) -> bool {
+        if self.extent_with_others(nsid, cell).is_none() {
+            // The other cells have left, but that is not durable yet.
+            self.pump_again |= self.flusher.want_new_work();
+            return true;
+        }
+        let is_possible = self.slices[&nsid].cells_to_move(cell).is_some();
+        self.pump_again |= is_possible && self.unpacking.wanted.insert((nsid, cell));
+        is_possible
+    }
+
+    /// Requests the unpacking of a cell for a command or a flatten, which has checked that an extent is free.
+    pub(super) fn unpack(&mut self, nsid: u32, cell: SliceCell) -> Result<(), StoreFault> {
+        let slice = &self.slices[&nsid];
+        let (number, (index, _)) = cell;
+        let lba = Lba(slice.extent_number(number, index) * u64::from(EXTENT_BLOCKS));
+        let nsid = slice.spec.nsid;
+        if !matches!(self.phase, Phase::Serving) {
+            return Err(StoreFault::Stopping);
+        }
+        if slice.removing.is_some() {
+            return Err(StoreFault::UnknownSlice { nsid });
+        }
+        if self.request_unpack(nsid.0, cell) {
+            return Ok(());
+        }
+        // The errors may have been transient, so the next command tries again.
+        let slice = self.slices.get_mut(&nsid.0).expect("just seen");
+        slice.merging.unmovable.retain(|(leaf, _)| *leaf != number);
+        slice.merging.leaves.insert(number);
+        self.merge.add(nsid.0);
+        Err(StoreFault::CannotUnpack { nsid, lba })
+    }
+
+    /// Returns whether a command may proceed, because `shared` is empty. Otherwise it has been parked until these cells
+    /// are unpacked, or has failed.
+    pub(super) fn obtain_unpacked(
+        &mut self,
+        id: CommandId,
+        shared: &[SliceCell],
+        out: &mut Outbox,
+    ) -> bool {
+        if shared.is_empty() {
+            return true;
+        }
+        let nsid = self.active_mut(id).nsid;
+        match shared.iter().try_for_each(|cell| self.unpack(nsid, *cell)) {
+            Ok(()) => self.parked.push_back(id),
+            Err(fault) => self.finish(id, Err(fault), out),
+        }
+        false
+    }
+
+    /// Requests the unpacking of a cell for a merge. Returns false if the merge must leave the cell for now.
+    pub(super) fn unpack_for_merge(&mut self, nsid: u32, cell: SliceCell) -> bool {
+        if self.extent_with_others(nsid, cell).is_none() || self.can_allocate(nsid, Use::Copy) {
+            return self.request_unpack(nsid, cell);
+        }
+        let slice = self.slices.get_mut(&nsid).expect("being merged");
+        slice.merging.starved.insert(cell.0);
+        self.unpacking.starved.insert(nsid);
+        false
+    }
+
+    /// Resumes the merges that have waited for a free extent.
+    pub(super) fn resume_starved_merges(&mut self) {
+        let space = (self.space.free(), self.claimed.extents);
+        if std::mem::replace(&mut self.unpacking.examined_at, space) == space {
+            return;
+        }
+        let starved = self.unpacking.starved.iter().copied();
+        for nsid in Vec::from_iter(starved.filter(|nsid| self.can_allocate(*nsid, Use::Copy))) {
+            self.unpacking.starved.remove(&nsid);
+            if let Some(slice) = self.slices.get_mut(&nsid) {
+                slice.merging.leaves.append(&mut slice.merging.starved);
+                self.merge.add(nsid);
+                self.merge.ready = true;
+            }
+        }
+    }
+
+    /// Starts a batch for the wanted cells of one slice. A request that is obsolete or lacks space is dropped, and the
+    /// command or merge that made it decides again.
+    pub(super) fn continue_unpacking(&mut self, out: &mut Outbox) {
+        let Some(&(nsid, _)) = self.unpacking.wanted.first().filter(|_| !self.is_copying()) else {
+            return;
+        };
+        let (mut moves, mut new_extents) = (Vec::<Move>::new(), Vec::new());
+        while new_extents.len() < MERGE_COPIES_MAX
+            && self
+                .unpacking
+                .wanted
+                .first()
+                .is_some_and(|(of, _)| *of == nsid)
+            && let Some((_, cell)) = self.unpacking.wanted.pop_first()
+        {
+            let may_start =
+                matches!(self.phase, Phase::Serving) && self.can_allocate(nsid, Use::Host);
+            let is_untouched = |from: &u32| may_start && moves.iter().all(|it| it.from != *from);
+            if let Some(from) = self.extent_with_others(nsid, cell).filter(is_untouched)
+                && let Some(keys) = self.slices[&nsid].cells_to_move(cell)
+            {
+                let (leaf, to) = (cell.0, self.allocate_extent(nsid, None));
+                new_extents.push(to);
+                self.counts.extents_unpacked += 1;
+                moves.extend(keys.into_iter().map(|key| {
+                    let mask = present_mask(self.slices[&nsid].leaves[&leaf].get(key).states);
+                    Move {
+                        leaf,
+                        key,
+                        from,
+                        to,
+                        mask,
+                    }
+                }));
+            }
+        }
+        if moves.is_empty() {
+            (self.merge.ready, self.pump_again) = (true, true);
+            self.retry_parked(out);
+        } else {
+            let slice = &self.slices[&nsid];
+            let cell_of = |it: &Move| (nsid, slice.extent_number(it.leaf, it.key.0), it.key.1);
+            let is_pending = moves.iter().any(|it| self.flusher.is_changing(cell_of(it)));
+            self.start_relocation(nsid, moves, new_extents, is_pending);
+        }
+    }
+}
