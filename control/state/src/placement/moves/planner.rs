@@ -4,7 +4,7 @@ use super::capacity::{Capacity, Need, no_capacity_for_clone, no_target};
 use super::clones::{clones_at, gathering_disk, split_clones, target_of_clones};
 use super::creation::{Substitute, has_failed, should_start_without, substitutes};
 use super::loads::RebalanceMove;
-use super::s3_replica::would_join_both_kinds;
+use super::s3_replica::{kept_replicas, would_join_both_kinds};
 use super::split::Unplaced;
 use super::unwanted::{is_stale_and_full, replacements};
 use super::usage::UsageEstimator;
@@ -56,8 +56,9 @@ impl<'a> Planner<'a> {
         let provisioned = state.provisioned_bytes();
         let is_target = |id: &StoreId| !input.avoid.contains(id) && !drained.contains(id);
         let stores = state.stores.iter();
-        let active =
-            stores.filter(|(id, s)| is_target(id) && state.admin_state_of(s) == AdminState::Active);
+        let active = stores.filter(|(id, s)| {
+            is_target(id) && input.admin_state_of(state, **id, s) == AdminState::Active
+        });
         let target = |(id, store): (&StoreId, &Store)| {
             let provisioned = provisioned.get(id).copied().unwrap_or(0);
             Capacity::new(state, input, *id, store, provisioned)
@@ -398,7 +399,8 @@ impl<'a> Planner<'a> {
         let volume = &state.volumes[&id];
         let yielding = self.yielding.get(&id).map_or(&[][..], Vec::as_slice);
         let is_readable = volume.isr.contains(&from) && !self.input.lost.contains(&from.real_id());
-        if is_readable && would_join_both_kinds(state, volume, from, to, yielding) {
+        let kept = kept_replicas(state, self.input, self.drained, id, volume);
+        if is_readable && would_join_both_kinds(state, volume, from, to, yielding, &kept) {
             return MoveStatus::Waits;
         }
         // A volume's clones must leave a store before it does.
@@ -633,7 +635,14 @@ impl<'a> Planner<'a> {
             .yielding
             .get(&id)
             .filter(|_| shard_group.replica_set.is_s3());
+        let mut kept = kept_replicas(self.state, self.input, self.drained, id, volume);
+        kept.retain(|store| {
+            let at = volume.map.group_of_store(*store);
+            shard_group.replica_set.is_s3()
+                && at.is_some_and(|at| volume.map.need_distinct_domains(shard_group, at))
+        });
         let others = conflicting_stores(volume, shard_group, gone)
+            .chain(kept)
             .filter(|s| yielding.is_none_or(|yielding| !yielding.contains(s)))
             .filter_map(|s| domains.get(&s.real_id()).copied());
         let placed = self.placed.get(&id).into_iter().flatten();

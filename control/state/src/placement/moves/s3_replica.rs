@@ -4,11 +4,12 @@
 //! clone. The numbered rules are in `docs/internals/replication-moves.md`.
 
 use super::surplus::Surplus;
-use super::{MoveReason, is_unwanted};
+use super::{MoveReason, PlanInput, is_unwanted, misplaced};
 use crate::model::{State, Volume};
-use crate::query::{domain_of, is_beside_s3_slice, is_replaced, shares_domain};
+use crate::query::{domain_of, is_beside_s3_slice, is_replaced, shares_domain, successor};
 use shardmap::map::FREE_SLOT;
-use shardmap::units::{ReplicaId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
+use std::collections::BTreeSet;
 
 #[derive(Default)]
 pub(super) struct S3Plan {
@@ -66,7 +67,8 @@ impl S3Plan {
                 .filter(|store| !volume.leaving.contains(store))
         };
         let is_readable = |store: &ReplicaId| volume.isr.contains(store) && answers(*store);
-        let misplaced = slices().filter(|s3| is_misplaced(state, volume, *s3, &yielding));
+        let kept = kept_replicas(state, input, spare.drained, id, volume);
+        let misplaced = slices().filter(|s3| is_misplaced(state, volume, *s3, &yielding, &kept));
         let mut misplaced: Vec<ReplicaId> = misplaced.collect();
         let is_apart = misplaced.is_empty();
         // While a surplus replica is briefly out of sync or offline, another one may be chosen instead when it returns.
@@ -113,6 +115,29 @@ impl S3Plan {
     }
 }
 
+/// Returns the full replicas that stay although a newer one is in sync, because that one must leave its store.
+pub(super) fn kept_replicas(
+    state: &State,
+    input: &PlanInput,
+    drained: &BTreeSet<StoreId>,
+    id: VolumeId,
+    volume: &Volume,
+) -> Vec<ReplicaId> {
+    if volume.wanted_s3_replica().is_none() || volume.map.has_one_store_per_group() {
+        return Vec::new();
+    }
+    let misplaced = misplaced(state, input, id, volume);
+    let is_unwanted = |store| is_unwanted(input, drained, &misplaced, store);
+    let is_kept = |store: &ReplicaId| {
+        is_replaced(volume, *store)
+            && !volume.leaving.contains(store)
+            && !is_unwanted(*store)
+            && successor(volume, *store).is_some_and(is_unwanted)
+    };
+    let full = volume.map.full_slots().map(|(_, store)| store);
+    full.filter(is_kept).collect()
+}
+
 /// Returns whether finishing a move would leave a full replica and an S3 slice in one failure domain, as happens when a
 /// clone follows its parent to its own gateway. The move then waits until the S3 slice has gone elsewhere.
 pub(super) fn would_join_both_kinds(
@@ -121,18 +146,26 @@ pub(super) fn would_join_both_kinds(
     from: ReplicaId,
     to: ReplicaId,
     yielding: &[ReplicaId],
+    kept: &[ReplicaId],
 ) -> bool {
     let conflicts = |store| match volume.map.is_s3_store(store) {
-        true => is_misplaced(state, volume, store, yielding),
+        true => is_misplaced(state, volume, store, yielding, kept),
         false => is_beside_s3_slice(state, volume, store),
     };
     volume.wanted_s3_replica().is_some() && conflicts(to) && !conflicts(from)
 }
 
 /// Returns whether an S3 slice has no failure domain, or shares it with a full replica that stays.
-fn is_misplaced(state: &State, volume: &Volume, s3: ReplicaId, yielding: &[ReplicaId]) -> bool {
+fn is_misplaced(
+    state: &State,
+    volume: &Volume,
+    s3: ReplicaId,
+    yielding: &[ReplicaId],
+    kept: &[ReplicaId],
+) -> bool {
     let stays = |full: &ReplicaId| {
-        !yielding.contains(full) && !volume.leaving.contains(full) && !is_replaced(volume, *full)
+        let gives_way = is_replaced(volume, *full) && !kept.contains(full);
+        !yielding.contains(full) && !volume.leaving.contains(full) && !gives_way
     };
     let mut full = volume
         .map

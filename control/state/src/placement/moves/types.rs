@@ -2,7 +2,7 @@
 //! and usage (`PlanInput`), and the planned moves with their status (`Move`).
 
 use crate::command::{Replication, VolumeChange};
-use crate::model::{Domain, State, Volume};
+use crate::model::{AdminState, Domain, State, Store, Volume};
 use crate::query::successor;
 use crate::refusal::Refusal;
 use shardmap::map::{FREE_SLOT, ShardGroup};
@@ -140,11 +140,20 @@ pub struct PlanInput {
     pub gateways: BTreeMap<String, BTreeSet<StoreId>>,
     /// For a dry run: plan as if this replication had been requested.
     pub replication: Option<Replication>,
+    /// For a dry run: plan as if this store were active.
+    pub uncordoned: Option<StoreId>,
     /// Also choose targets for moves that cannot begin yet, so that the operator learns which ones have no target.
     pub thorough: bool,
 }
 
 impl PlanInput {
+    pub(super) fn admin_state_of(&self, state: &State, id: StoreId, store: &Store) -> AdminState {
+        match self.uncordoned == Some(id) {
+            true => AdminState::Active,
+            false => state.admin_state_of(store),
+        }
+    }
+
     /// Returns whether a rebalance is in progress, or is part of the dry run.
     pub(super) fn is_rebalancing(&self, state: &State) -> bool {
         self.rebalance || state.space_limits().even_out

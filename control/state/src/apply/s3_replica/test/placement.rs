@@ -185,6 +185,36 @@ fn a_drain_keeps_both_kinds_apart() {
 }
 
 #[test]
+fn a_reversed_move_ends_after_the_s3_slice_has_left_the_old_server() {
+    let mut it = TestCluster::awaiting_backup(2);
+    it.back_up(VOL);
+    let (from, to) = (ReplicaId(1), ReplicaId(2));
+    assert_eq!(
+        it.run(change(VOL, VolumeChange::Move { from, to })),
+        Reply::Done
+    );
+    it.confirm_all();
+    it.run_offline_resilver(VOL, |isr| isr.insert(to));
+    let shard_group = ShardGroup {
+        replica_set: ReplicaSet::S3,
+        position: 0,
+    };
+    let beside = VolumeChange::AddReplica {
+        shard_group,
+        to: from,
+    };
+    assert_eq!(it.run(change(VOL, beside)), Reply::Done);
+    it.confirm_all();
+    drain(&mut it, 2);
+    it.run(store(3, 1));
+    it.settle(&PlanInput::default()); // the other disk of that server is no target
+    it.run(server(3));
+    it.run(store(4, 3));
+    it.settle(&PlanInput::default());
+    assert_eq!(it.disks_of(VOL), (vec![1], vec![4]));
+}
+
+#[test]
 fn a_rebalance_moves_no_full_replica_to_its_gateway() {
     let mut it = TestCluster::with_servers(2);
     let admin_state = |admin_state| Command::SetServerAdminState {
