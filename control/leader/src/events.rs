@@ -21,6 +21,8 @@ pub(crate) enum Event {
     /// Hosts began to report a store as slow, and this is one of them.
     StoreSlow(StoreId, HostId),
     StoreNoLongerSlow(StoreId),
+    /// The leader ended the evacuation of a slow store, to replace lost replicas there.
+    SlowStoreNeeded(StoreId),
     /// A store became full, and these volumes take the most space on it.
     StoreFull(StoreId, Vec<VolumeOnStore>),
     StoreHasSpace(StoreId),
@@ -77,6 +79,13 @@ fn describe(state: &State, event: &Event) -> (Subject, String) {
         }
         Event::StoreNoLongerSlow(store) => {
             let text = format!("{} is no longer reported as slow", state.store_name(*store));
+            (Subject::Store(*store), text)
+        }
+        Event::SlowStoreNeeded(store) => {
+            let name = state.store_name(*store);
+            let text = format!(
+                "{name} was evacuated as slow, and is used again because no other store can replace a lost replica"
+            );
             (Subject::Store(*store), text)
         }
         Event::StoreFull(store, largest) => describe_full_store(state, *store, largest),

@@ -127,6 +127,7 @@ impl LeaderView<'_> {
             avoid: &self.stores_to_avoid() | &self.slow_stores_to_avoid(),
             rebalance: false,
             replication: None,
+            uncordoned: None,
             thorough: false,
             to_drain: replaced,
             full: self.full_stores(),

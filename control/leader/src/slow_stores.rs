@@ -3,16 +3,18 @@
 //! The operator sees every report at once. An evacuation needs more evidence, because a host cannot distinguish a slow
 //! disk from a fault of its own network. The leader counts the time in memory and restarts with each term, so it may
 //! wait longer than configured but never less. The evacuation itself is replicated: the reports end when the attached
-//! volumes have left the store, and the store must not receive new replicas then.
+//! volumes have left the store, and the store must not receive new replicas then. The leader ends it only
+//! if no other store can replace a lost replica.
 
 use crate::LeaderView;
 use crate::events::Event;
 use crate::health_reports::HealthReports;
 use crate::slow_time::Observation;
 use control_api::{Liveness, SlowStoreView};
-use control_state::placement::moves::{MoveStatus, moves};
+use control_state::placement::moves::{Move, MoveStatus, PlanInput, moves};
 use control_state::{AdminState, Command, HostId, SliceKey, State, Volume, VolumeKey};
 use shardmap::level::Level;
+use shardmap::map::FREE_SLOT;
 use shardmap::units::{Moment, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +29,7 @@ const HOST_NAMES_MAX: usize = 5;
 /// The hosts that report each slow store.
 pub(crate) type SlowReports = BTreeMap<StoreId, BTreeSet<HostId>>;
 
-/// Records which stores are slow. Returns the command that evacuates one of them, if that is due.
+/// Records which stores are slow. Returns the command that evacuates one of them or ends an evacuation, if that is due.
 pub(crate) fn track_slow_stores(
     health: &mut HealthReports,
     state: &State,
@@ -38,7 +40,13 @@ pub(crate) fn track_slow_stores(
     let reports = view.slow_reports();
     events.extend(view.slow_store_events(&reports));
     let observations = view.observe_slow_stores(&reports);
+    let needed = view.needed_slow_store();
     health.slow_time.observe(state, now, observations);
+    if let Some(store) = needed {
+        events.push(Event::SlowStoreNeeded(store));
+        let admin_state = AdminState::Active;
+        return Some(Command::SetStoreAdminState { store, admin_state });
+    }
     let store = health.slow_time.next_to_evacuate(state, now)?;
     match (LeaderView { state, health, now }).check_targets(store, &reports) {
         Ok(()) => {
@@ -121,16 +129,53 @@ impl LeaderView<'_> {
     pub(crate) fn slow_stores_to_avoid(&self) -> BTreeSet<StoreId> {
         let mut stores = self.state.stores.iter();
         let is_evacuating = stores.any(|(id, s)| s.evacuated_as_slow && self.has_replicas(*id));
-        let is_replacing = || {
-            self.stores_to_replace()
-                .iter()
-                .any(|id| self.has_replicas(*id))
-        };
-        if is_evacuating && !is_replacing() {
+        if is_evacuating && !self.is_replacing() {
             self.slow_reports().into_keys().collect()
         } else {
             BTreeSet::new()
         }
+    }
+
+    fn is_replacing(&self) -> bool {
+        let lost = self.stores_to_replace();
+        lost.iter().any(|id| self.has_replicas(*id))
+    }
+
+    /// Returns a store that the leader has evacuated, and that alone can take a replica of a lost store.
+    fn needed_slow_store(&self) -> Option<StoreId> {
+        let stores = self.state.stores.iter();
+        let mut evacuated = stores
+            .filter(|(id, store)| {
+                let server = self.state.servers.get(&store.server);
+                store.evacuated_as_slow
+                    && server.is_some_and(|server| server.admin_state() == AdminState::Active)
+                    && self.store_liveness(**id, store.server) < Liveness::Suspect
+            })
+            .map(|(id, _)| *id)
+            .peekable();
+        if evacuated.peek().is_none() || !self.is_replacing() {
+            return None;
+        }
+        let stuck_now = self.count_stuck_replacements(None);
+        evacuated.find(|id| stuck_now > 0 && self.count_stuck_replacements(Some(*id)) < stuck_now)
+    }
+
+    /// Counts the lost and the missing replicas that have no target.
+    fn count_stuck_replacements(&self, uncordoned: Option<StoreId>) -> usize {
+        let input = PlanInput {
+            uncordoned,
+            thorough: true,
+            ..self.plan_input()
+        };
+        let is_stuck = |planned: &Move| {
+            let is_gone =
+                planned.from == FREE_SLOT || input.to_drain.contains(&planned.from.real_id());
+            is_gone && matches!(planned.step, MoveStatus::Stuck(_))
+        };
+        moves(self.state, &input)
+            .into_iter()
+            .filter(is_stuck)
+            .count()
     }
 
     fn slow_store_events(&self, reports: &SlowReports) -> Vec<Event> {

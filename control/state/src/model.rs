@@ -184,7 +184,7 @@ pub struct Server {
 impl Server {
     /// Returns the effective admin state. A server in maintenance mode is at least cordoned, so it receives no new
     /// slices and its replicas are not replaced.
-    fn admin_state(&self) -> AdminState {
+    pub fn admin_state(&self) -> AdminState {
         let is_in_maintenance = self.maintenance_until_unix_ms > 0;
         let least = if is_in_maintenance {
             AdminState::Cordoned

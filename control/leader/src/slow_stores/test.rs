@@ -330,6 +330,28 @@ fn keeping_slow_replicas_reaches_the_host_and_prevents_the_evacuation() {
 }
 
 #[test]
+fn an_evacuated_store_is_used_again_only_if_no_other_can_replace_a_lost_one() {
+    for (servers, is_cordoned, is_used) in [(4, false, true), (4, true, false), (5, false, false)] {
+        let mut lab = Lab::new(servers);
+        lab.it.run(Command::EvacuateSlowStore { store: StoreId(4) });
+        lab.run(AFTER_S);
+        assert_eq!(lab.evacuated(), [4]);
+        if is_cordoned {
+            lab.set_admin_state(4, AdminState::Cordoned);
+        }
+        lab.offline_server = Some(1);
+        lab.run(3 * AFTER_S);
+        let mut stores = super::stores_of(&lab.it.state.volumes[&SECOND]);
+        assert_eq!(
+            stores.any(|store| store == StoreId(4)),
+            is_used,
+            "{servers} servers"
+        );
+        assert_eq!(lab.evacuated().is_empty(), servers == 4);
+    }
+}
+
+#[test]
 fn slow_targets_are_avoided_unless_a_lost_store_has_replicas() {
     for (lost, is_avoided) in [(20, true), (1, false)] {
         let mut lab = Lab::new(20);

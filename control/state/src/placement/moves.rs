@@ -40,7 +40,8 @@ const REPLANS_MAX: usize = 3;
 /// Returns all pending moves, each with its status.
 pub fn moves(state: &State, input: &PlanInput) -> Vec<Move> {
     let stores = state.stores.iter();
-    let drained = stores.filter(|(_, s)| state.admin_state_of(s) == AdminState::Draining);
+    let drained =
+        stores.filter(|(id, s)| input.admin_state_of(state, **id, s) == AdminState::Draining);
     let drained: BTreeSet<StoreId> = drained.map(|(id, _)| *id).collect();
     let drained = &drained | &input.to_drain;
     let mut unplaced = Unplaced::new();
