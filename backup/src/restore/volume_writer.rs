@@ -192,9 +192,7 @@ fn write_failed(reason: String) -> JobError {
 
 fn describe(fault: HostFault) -> String {
     if fault == HostFault::NoSpace {
-        let remedy =
-            "a store needs free space and free metadata pages; delete data, or add or grow stores";
-        return format!("{fault} ({remedy})");
+        return format!("{fault} (delete data, or add or grow stores)");
     }
     fault.to_string()
 }

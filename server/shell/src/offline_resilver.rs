@@ -11,8 +11,8 @@ use shardmap::dirty::BlockSet;
 use shardmap::generations::{SnapshotReport, VolumeGenerations};
 use shardmap::grant::MembershipRequest;
 use shardmap::level::Level;
-use shardmap::units::{Epoch, VolumeId};
-use std::collections::BTreeMap;
+use shardmap::units::{Epoch, ReplicaId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
 use storaged_core::access::AccessUpdate;
 use storaged_core::offline_resilver::{AttachmentEnd, RETRIED_AT_A_TIME, SNAPSHOTS_AT_A_TIME};
 use storaged_core::rollback::RollbackProgress;
@@ -346,21 +346,7 @@ impl OfflineVolumes {
                 stores_needed,
             } => {
                 self.rollback_runner.end(io, &mut self.volumes, volume);
-                let how = match reason {
-                    AttachFault::Fenced => AttachmentEnd::Fenced,
-                    AttachFault::Detached => AttachmentEnd::Detached,
-                    AttachFault::StoresNeeded(_)
-                    | AttachFault::UnknownStores(_)
-                    | AttachFault::MembersOffline(_)
-                    | AttachFault::Membership
-                    | AttachFault::MetadBehind
-                    | AttachFault::Grown(_)
-                    | AttachFault::Unfinished
-                    | AttachFault::DataLost => {
-                        AttachmentEnd::Failed(explain_attach(volume, reason, &stores_needed))
-                    }
-                };
-                self.ended(volume, how);
+                self.ended(volume, end_of_attach(volume, reason, &stores_needed));
             }
             VolumeEvent::Failed { volume, reason } => {
                 let how = match reason {
@@ -393,6 +379,27 @@ impl OfflineVolumes {
                 self.outbox.push(OfflineResilverEvent::Snapshot(report))
             }
             VolumeEvent::AskMetad(ask) => self.outbox.push(OfflineResilverEvent::AskMetad(ask)),
+        }
+    }
+}
+
+fn end_of_attach(
+    volume: VolumeId,
+    reason: AttachFault,
+    stores_needed: &BTreeSet<ReplicaId>,
+) -> AttachmentEnd {
+    match reason {
+        AttachFault::Fenced => AttachmentEnd::Fenced,
+        AttachFault::Detached => AttachmentEnd::Detached,
+        AttachFault::StoresNeeded(_)
+        | AttachFault::UnknownStores(_)
+        | AttachFault::MembersOffline(_)
+        | AttachFault::Membership
+        | AttachFault::MetadBehind
+        | AttachFault::Grown(_)
+        | AttachFault::Unfinished
+        | AttachFault::DataLost => {
+            AttachmentEnd::Failed(explain_attach(volume, reason, stores_needed))
         }
     }
 }

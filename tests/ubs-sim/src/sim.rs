@@ -292,8 +292,7 @@ impl Sim {
         let mut snapshots = Snapshots::new(Prng::new(seed ^ USER_SALT));
         plan.snapshot_every_ms = snapshots.draw_pause_ms();
         let neighbours = neighbours_of(seed, &mut plan);
-        let (control_prng, load_prng, fault_prng) =
-            (world.fork_prng(), world.fork_prng(), world.fork_prng());
+        let [control_prng, load_prng, fault_prng] = std::array::from_fn(|_| world.fork_prng());
         let servers = servers_of(&mut world, &disk_layout);
         let hosts = hosts_of(&mut world, &plan, seed);
         let scripts = Scripts::draw(Prng::new(seed ^ SCRIPT_SALT));

@@ -664,8 +664,11 @@ pub(crate) mod test {
         ]
     }
 
+    /// Returns the entries that free or reserve space.
     fn space_entry() -> impl Strategy<Value = Entry> {
         prop_oneof![
+            offload_entry(),
+            any::<u32>().prop_map(|n| Entry::SliceRemoved(Nsid(n))),
             any::<u64>().prop_map(|extent| Entry::LeafDropped(Nsid(2), extent)),
             any::<(u32, u32)>()
                 .prop_map(|(entry, extent)| Entry::PagesAdded(OverflowExtent { entry, extent })),
@@ -687,7 +690,6 @@ pub(crate) mod test {
                 spec: spec(n),
                 incomplete
             }),
-            any::<u32>().prop_map(|n| Entry::SliceRemoved(Nsid(n))),
             (1u32..99, any::<u64>()).prop_map(|(n, e)| Entry::Epoch(Nsid(n), Epoch(e))),
             (any::<u64>(), any::<u64>(), any::<u64>()).prop_map(|(s, isr, members)| {
                 Entry::Stamp(
@@ -732,7 +734,6 @@ pub(crate) mod test {
                     _ => Entry::GenerationDropped(nsid, generation),
                 }
             }),
-            offload_entry(),
             space_entry(),
             any::<(u32, u32, u64, u32)>().prop_map(|(from, to, extent, count)| {
                 let nsid = 7;

@@ -162,7 +162,7 @@ fn full_stores_fail_the_import_and_get_their_space_back() {
     expect(
         &cluster.run_with_input(line, &pattern(1, 160 * MIB)),
         1,
-        "store is full",
+        "the store of a replica is full",
     );
     cluster.assert_only(&[]);
     std::fs::write(cluster.path("in.raw"), pattern(2, 8 * MIB)).unwrap();
