@@ -94,7 +94,7 @@ trim() {
     fstrim "$work/ext4"
 }
 delete_snapshot() {
-    advises 'ubsctl snapshot rm'
+    advises 'delete a snapshot (.ubsctl volume space logs'
     ubsctl snapshot rm logs@old --yes
 }
 add_server() {
