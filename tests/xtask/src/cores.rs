@@ -17,6 +17,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
         Some(&[
             "query",
             "model",
+            "reservation",
             "s3_replica",
             "schedule",
             "security",

@@ -76,6 +76,13 @@ pub(super) enum Eviction {
     Full,
 }
 
+/// The first and the last time at which a full member has refused a write.
+#[derive(Clone, Copy, Debug)]
+struct Refusals {
+    first: Moment,
+    last: Moment,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Replica {
     pub(super) store: ReplicaId,
@@ -101,7 +108,7 @@ pub(super) struct Replica {
     /// one.
     no_space: Option<(Generation, Moment)>,
     /// Set while the store is a member that has refused a write, and has not had space since.
-    refusals: Option<full_members::Refusals>,
+    refusals: Option<Refusals>,
     /// The last successful command of the current session (`answered`), and the last ping (`pinged`).
     answered: Option<CommandId>,
     pinged: Option<CommandId>,

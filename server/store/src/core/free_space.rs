@@ -4,8 +4,7 @@ use super::Core;
 use super::errors::StoreFault;
 use super::format::overflow::EXTENT_PAGES;
 use super::io::{CommandId, Outbox};
-use super::reservation::Claim;
-use super::slice::Slice;
+use super::slice::{Claim, Slice};
 use crate::limits::{HIGH_WATER_PERCENT, RESERVE_DIVISOR};
 use slice::StoreSpace;
 

@@ -127,7 +127,7 @@ use self::journal_feature::JournalFeature;
 use self::pages::Pages;
 use self::phase::{Phase, StopStage};
 use self::reclaim::{Destination, Reclaim};
-use self::slice::Slice;
+use self::slice::{Claim, Slice};
 use self::status::{SliceState, StoreUsage};
 use crate::limits::COMMANDS_MAX;
 use shardmap::units::{EXTENT_BYTES, Lba, Moment, Nsid, OpenId};
@@ -160,7 +160,7 @@ pub struct Core {
     slices: BTreeMap<u32, Slice>,
     space: Allocator,
     /// The free space that is kept for the reservations of all slices.
-    claimed: reservation::Claim,
+    claimed: Claim,
     shared: shared_extents::SharedExtents,
     packing: packing::Packing,
     unpacking: unpacking::Unpacking,

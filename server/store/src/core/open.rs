@@ -28,7 +28,7 @@ use super::open_progress::{MetaRead, Opening, Stage, What};
 use super::pages::{PageOf, Pages};
 use super::revert_detection::NoPages;
 use super::s3_feature::S3Feature;
-use super::slice::Slice;
+use super::slice::{Claim, Slice};
 use super::status::OpenStatus;
 use super::verify_checksums::checksums_of;
 use super::{Core, CoreConfig, CoreCounts, Drain, Flusher, Phase, Reclaim, Waiter};
@@ -60,7 +60,7 @@ impl Core {
             reverted: None,
             slices: BTreeMap::new(),
             space: Allocator::new(nothing.extents()),
-            claimed: super::reservation::Claim::default(),
+            claimed: Claim::default(),
             shared: Default::default(),
             packing: Default::default(),
             unpacking: Default::default(),

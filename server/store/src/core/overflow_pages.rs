@@ -6,8 +6,8 @@
 
 use super::format::Corrupt;
 use super::format::directory::PageCopy;
-use super::format::entry::Entry;
-use super::format::overflow::{self, OverflowExtent};
+use super::format::entry::{Entry, OverflowExtent};
+use super::format::overflow;
 use super::free_space::Use;
 use super::io::Outbox;
 use super::pages::PageOf;

@@ -7,16 +7,9 @@ use super::errors::StoreFault;
 use super::format::entry::Entry;
 use super::format::page::PAGE_CELLS;
 use super::io::{CommandId, Effect, Outbox, Response};
-use super::slice::Slice;
+use super::slice::{Claim, Slice};
 use super::{Core, Waiter};
 use shardmap::units::{EXTENT_BYTES, Nsid};
-
-/// Free extents and metadata pages that are kept for reservations.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Claim {
-    pub(super) extents: u64,
-    pub(super) pages: u64,
-}
 
 impl Claim {
     /// Updates the claim of a slice, and this total of all claims, after the slice has changed.

@@ -3,7 +3,7 @@
 //! Such cells belong to one leaf, describe different extents of the volume, and have no present block in common. A
 //! block that is not present in one of them may be another's, so only packing makes blocks of a shared extent present.
 //!
-//! Each cell gives up its reference as if it freed the extent. The extent stays shared until that is durable and no
+//! Each cell releases its reference as if it freed the extent. The extent stays shared until that is durable and no
 //! device operation can reach the cell's blocks.
 
 use super::cell::present_mask;

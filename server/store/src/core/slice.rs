@@ -11,7 +11,6 @@ use super::io::{CommandId, Drain};
 use super::journal::Ticket;
 use super::leaf::Leaf;
 use super::merge_backlog::Merging;
-use super::reservation::Claim;
 use super::restore_progress::{self, RestoreProgress};
 use super::status::{SliceSpec, SliceState, Stamp};
 use super::write_history::WriteHistory;
@@ -39,6 +38,13 @@ pub(super) struct Opening {
     pub(super) association: u64,
     pub(super) interval: u64,
     pub(super) ticket: Option<Ticket>,
+}
+
+/// Free extents and metadata pages that are kept for reservations.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Claim {
+    pub(super) extents: u64,
+    pub(super) pages: u64,
 }
 
 #[derive(Debug)]

@@ -3,9 +3,8 @@
 //!
 //! The numbered rules are in `docs/internals/replication-space.md`.
 
-use super::{Eviction, Replica, Replicas};
+use super::{Eviction, Refusals, Replica, Replicas};
 use crate::core::{Members, Position, Replicator, Step, Timer, TraceEvent};
-use shardmap::units::Moment;
 use slice::StoreSpace;
 
 /// How often the members are asked for their space while one of them is full.
@@ -13,13 +12,6 @@ const PROBE_MS: u64 = 1_000;
 /// A store stays full for this long after a refusal, whatever it reports. Release 0.3 always reports ample space, and
 /// a large preallocation can be refused by a store that has space for a write.
 const RECENT_MS: u64 = 2_000;
-
-/// The first and the last time at which a full member has refused a write.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Refusals {
-    first: Moment,
-    last: Moment,
-}
 
 impl Replicas {
     /// Returns those of the `due` stores that get a write now. Full stores get it one by one, beginning with the one

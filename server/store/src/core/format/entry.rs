@@ -4,7 +4,6 @@ use super::Corrupt;
 use super::checksum_changes::ChecksumChanges;
 use super::integrity_record::IntegrityRecord;
 use super::offload::{LeafFreed, Offload, RawOffloaded};
-use super::overflow::OverflowExtent;
 use super::written::SavedChunk;
 use crate::core::status::{Offloaded, Parent, SliceSpec, Stamp};
 use shardmap::map::{Layout, SLOTS_MAX, Shape};
@@ -187,6 +186,25 @@ pub struct RegionRun {
     pub start: u32,
     /// The number of regions, at least one.
     pub count: u32,
+}
+
+/// An extent that holds overflow pages, and the number of its entry, counted across all overflow directories.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OverflowExtent {
+    pub entry: u32,
+    pub extent: u32,
+}
+
+impl OverflowExtent {
+    fn encode(self, out: &mut Vec<u8>) {
+        out.extend_from_slice([self.entry, self.extent].map(U32::new).as_bytes());
+    }
+
+    fn decode(body: &[u8]) -> Result<Self, Corrupt> {
+        let words = <[U32; 2]>::read_from_bytes(body).map_err(|_| Corrupt::Length)?;
+        let [entry, extent] = words.map(U32::get);
+        Ok(Self { entry, extent })
+    }
 }
 
 /// One state change in the journal.

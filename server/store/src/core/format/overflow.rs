@@ -4,6 +4,7 @@
 //! two overflow pages, and records which copy of each is current.
 
 use super::directory::PageCopy;
+use super::entry::OverflowExtent;
 use super::page::PAGE_BYTES;
 use super::{Corrupt, NO_EXTENT, VERSION, check, write_checksum};
 use shardmap::units::EXTENT_BYTES;
@@ -39,25 +40,6 @@ struct Raw {
 const _: () = assert!(size_of::<Raw>() == PAGE_BYTES as usize);
 const _: () = assert!(offset_of!(Raw, states) == 2048 && offset_of!(Raw, extents) == 4096);
 const _: () = assert!(EXTENT_PAGES * PAGE_BYTES <= EXTENT_BYTES / 2);
-
-/// An extent that holds overflow pages, and the number of its entry, counted across all overflow directories.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OverflowExtent {
-    pub entry: u32,
-    pub extent: u32,
-}
-
-impl OverflowExtent {
-    pub(super) fn encode(self, out: &mut Vec<u8>) {
-        out.extend_from_slice([self.entry, self.extent].map(U32::new).as_bytes());
-    }
-
-    pub(super) fn decode(body: &[u8]) -> Result<Self, Corrupt> {
-        let words = <[U32; 2]>::read_from_bytes(body).map_err(|_| Corrupt::Length)?;
-        let [entry, extent] = words.map(U32::get);
-        Ok(Self { entry, extent })
-    }
-}
 
 /// An entry with the current copies of its pages.
 pub type OverflowEntry = (OverflowExtent, [PageCopy; 2]);

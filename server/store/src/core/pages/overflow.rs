@@ -2,8 +2,9 @@
 
 use super::{PageOf, Pages, Slot};
 use crate::core::format::directory::PageCopy;
+use crate::core::format::entry::OverflowExtent;
 use crate::core::format::overflow::{
-    DIRECTORY_ENTRIES, ENTRIES_MAX, EXTENT_PAGES, OverflowExtent, entry_of, pages_of,
+    DIRECTORY_ENTRIES, ENTRIES_MAX, EXTENT_PAGES, entry_of, pages_of,
 };
 use crate::limits::{OVERFLOW_DIRECTORIES_DIVISOR, OVERFLOW_SPARE_PAGES};
 use std::collections::{BTreeMap, BTreeSet};
