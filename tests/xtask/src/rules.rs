@@ -6,7 +6,15 @@ use std::collections::BTreeSet;
 use std::fs;
 
 /// The pages `docs/internals/replication-TOPIC.md` that define the rules.
-const TOPICS: [&str; 6] = ["io", "failures", "integrity", "snapshots", "moves", "s3"];
+const TOPICS: [&str; 7] = [
+    "io",
+    "failures",
+    "space",
+    "integrity",
+    "snapshots",
+    "moves",
+    "s3",
+];
 
 /// Returns the words that have the form of a rule name: a capital letter and a number.
 fn names(text: &str) -> impl Iterator<Item = &str> {
