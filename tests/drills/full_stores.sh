@@ -98,8 +98,9 @@ delete_snapshot() {
     ubsctl snapshot rm logs@old --yes
 }
 add_server() {
-    advises 'server'
-    ubsctl dev up --dir "$dir" --metads 1 --storageds 5 --store-bytes 2GiB --timeout 300 > /dev/null
+    advises 'add a server with a store of at least [0-9.]* MiB'
+    _mib=$(sed -n 's/.*a store of at least \([0-9]*\).*/\1/p' "$work/advice" | sort -n | tail -1)
+    ubsctl dev up --dir "$dir" --metads 1 --storageds 5 --store-bytes "$((_mib + 1))MiB" --timeout 300 > /dev/null
 }
 grow_store() {
     advises 'ubsctl store grow'
