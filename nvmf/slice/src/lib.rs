@@ -249,6 +249,8 @@ pub struct SliceSpace {
     pub snapshots_bytes: u64,
     /// The space of deleted snapshots that merges have yet to free.
     pub reclaimable_bytes: u64,
+    /// The blocks of the allocated space that hold data. Release 0.3 and earlier do not report them.
+    pub written_bytes: Option<u64>,
     /// For each snapshot, in ascending order, the space that deleting only that snapshot would free. Snapshots that
     /// would free nothing are omitted.
     pub exclusive: Vec<(Generation, u64)>,

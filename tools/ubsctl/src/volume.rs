@@ -83,8 +83,8 @@ pub(crate) enum Verb {
     #[command(
         after_help = "LIVE is the space that would remain if all snapshots were deleted, SNAPSHOTS is the space \
         that this would free, and RECLAIMABLE is being freed in the background. ALLOCATED is their \
-        sum, over all full replicas. For a single volume, the command also shows how much the deletion \
-        of each snapshot would free."
+        sum, over all full replicas, and WRITTEN is the part of it that holds data. For a single volume, \
+        the command also shows how much the deletion of each snapshot would free."
     )]
     Space {
         /// Name or UUID of the volume [default: all volumes]

@@ -234,7 +234,7 @@ impl Field for VolumeGenerations {
 impl Field for SliceSpace {
     fn put(&self, to: &mut Vec<u8>) {
         let count = u32::try_from(self.exclusive.len()).expect("at most one per snapshot");
-        header(0, count).put(to);
+        header(self.written_bytes.is_some().into(), count).put(to);
         self.live_bytes.put(to);
         self.snapshots_bytes.put(to);
         self.reclaimable_bytes.put(to);
@@ -242,10 +242,13 @@ impl Field for SliceSpace {
             u64::from(snapshot.0).put(to);
             bytes.put(to);
         }
+        if let Some(bytes) = self.written_bytes {
+            bytes.put(to);
+        }
     }
 
     fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
-        let (version, _, count) = take_header(from)?;
+        let (version, flags, count) = take_header(from)?;
         if version != PROTOCOL_VERSION {
             return Err(Malformed::Version);
         }
@@ -258,6 +261,9 @@ impl Field for SliceSpace {
         for _ in 0..count {
             let (snapshot, _) = (Field::take(from)?, u32::take(from)?);
             space.exclusive.push((snapshot, Field::take(from)?));
+        }
+        if flags & 1 != 0 {
+            space.written_bytes = Some(Field::take(from)?);
         }
         Ok(space)
     }

@@ -396,6 +396,7 @@ fn responses_encode_to_the_expected_bytes() {
         live_bytes: 1,
         snapshots_bytes: 2,
         reclaimable_bytes: 3,
+        written_bytes: None,
         exclusive: vec![(Generation(4), 65536), (Generation(5), 131_072)],
         next: Some(77 << 32),
     };
@@ -480,6 +481,16 @@ fn responses_encode_to_the_expected_bytes() {
             Response::Generations(generations),
             0,
             "020000000000000003000000010000000400000000000000",
+        ),
+        (
+            Command::ReadSpace { from: 0 },
+            Response::Space(SliceSpace {
+                written_bytes: Some(6),
+                ..space.clone()
+            }),
+            77 << 32,
+            "0200010002000000010000000000000002000000000000000300000000000000\
+             04000000000000000000010000000000050000000000000000000200000000000600000000000000",
         ),
         (
             Command::ReadSpace { from: 0 },

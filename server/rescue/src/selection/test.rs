@@ -55,7 +55,6 @@ fn replica(slot: u16, (stride, replicas): (u16, u8), (seq, isr): (u64, u64)) -> 
         lost_at: Incarnation(0),
         clean: true,
         open_id: OpenId(0),
-        written_blocks: 0,
         reserved_bytes: 0,
         used_blocks: 0,
         offloaded: None,

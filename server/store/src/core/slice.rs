@@ -249,11 +249,6 @@ impl Slice {
             clean,
             open_id,
             used_blocks: self.allocated * u64::from(EXTENT_BLOCKS),
-            written_blocks: self
-                .leaves
-                .values()
-                .map(|l| u64::from(l.written_blocks()))
-                .sum(),
             reserved_bytes: self.reserved_bytes,
             offloaded: self.generations.offloaded(),
             changed: self.has_changed_since_offload(),

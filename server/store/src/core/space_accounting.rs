@@ -30,6 +30,7 @@ struct Totals {
     live: u64,
     snapshots: u64,
     reclaimable: u64,
+    written: u64,
     /// For each snapshot, the blocks that only this snapshot needs.
     exclusive: BTreeMap<u32, u64>,
 }
@@ -150,6 +151,7 @@ impl Totals {
             live_bytes: bytes(self.live),
             snapshots_bytes: bytes(self.snapshots),
             reclaimable_bytes: bytes(self.reclaimable),
+            written_bytes: Some(bytes(self.written)),
             exclusive: exclusive
                 .map(|(generation, blocks)| (Generation(generation), bytes(blocks)))
                 .collect(),
@@ -172,6 +174,9 @@ impl Slice {
             let skipped = u16::try_from(from.saturating_sub(start)).expect("in the leaf");
             if visited >= cells_max {
                 return totals.into_report(Some(start));
+            }
+            if skipped == 0 {
+                totals.written += u64::from(leaf.written_blocks());
             }
             let has_offloaded = leaf.has_generations_upto(self.generations.offloaded_upto());
             if leaf.generation_counts().len() < 2

@@ -74,8 +74,6 @@ pub struct SliceState {
     pub open_id: OpenId,
     /// The space allocated to the slice, in blocks. Always a whole number of extents.
     pub used_blocks: u64,
-    /// The blocks in that space that hold data, in all generations.
-    pub written_blocks: u64,
     /// The space that the store guarantees to the slice for all its generations, or zero.
     pub reserved_bytes: u64,
     /// Set for an S3 slice from its first offload on.

@@ -20,13 +20,24 @@ use std::collections::BTreeMap;
 use transfer::storaged_pool::locate;
 
 /// Space usage, in bytes. The first three fields add up to the allocated space.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Space {
     live_bytes: u64,
     snapshots_bytes: u64,
     reclaimable_bytes: u64,
+    /// The part of the allocated space that holds data. Unknown if a store of release 0.3 or earlier is counted.
+    written_bytes: Option<u64>,
     /// For each snapshot, the space that only this snapshot uses.
     exclusive: BTreeMap<Generation, u64>,
+}
+
+impl Default for Space {
+    fn default() -> Self {
+        Self {
+            written_bytes: Some(0),
+            ..SliceSpace::default().into()
+        }
+    }
 }
 
 impl From<SliceSpace> for Space {
@@ -35,6 +46,7 @@ impl From<SliceSpace> for Space {
             live_bytes: part.live_bytes,
             snapshots_bytes: part.snapshots_bytes,
             reclaimable_bytes: part.reclaimable_bytes,
+            written_bytes: part.written_bytes,
             exclusive: part.exclusive.into_iter().collect(),
         }
     }
@@ -45,6 +57,7 @@ impl Space {
         self.live_bytes += other.live_bytes;
         self.snapshots_bytes += other.snapshots_bytes;
         self.reclaimable_bytes += other.reclaimable_bytes;
+        self.written_bytes = [self.written_bytes, other.written_bytes].into_iter().sum();
         for (generation, bytes) in &other.exclusive {
             *self.exclusive.entry(*generation).or_default() += bytes;
         }
@@ -57,18 +70,20 @@ impl Space {
     fn json(&self) -> Value {
         json!({
             "allocatedBytes": self.allocated_bytes(),
+            "writtenBytes": self.written_bytes,
             "liveBytes": self.live_bytes,
             "snapshotsBytes": self.snapshots_bytes,
             "reclaimableBytes": self.reclaimable_bytes,
         })
     }
 
-    fn cells(&self) -> [String; 4] {
+    fn cells(&self) -> [String; 5] {
         [
             size(self.live_bytes),
             size(self.snapshots_bytes),
             size(self.reclaimable_bytes),
             size(self.allocated_bytes()),
+            self.written_bytes.map_or("-".into(), size),
         ]
     }
 }
@@ -189,6 +204,7 @@ pub(crate) async fn volumes(context: &Context, name: Option<&str>) -> Result<(),
         "SNAPSHOTS",
         "RECLAIMABLE",
         "ALLOCATED",
+        "WRITTEN",
         "REPLICAS",
         "MISSING",
     ];
@@ -240,11 +256,8 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
     let (sum, s3_bytes, missing) = usages.of_volume(volume.id);
     let replicas = u64::from(volume.map.replicas());
     let both = |bytes: u64| {
-        format!(
-            "{} × {replicas} replicas = {}",
-            size(bytes / replicas),
-            size(bytes)
-        )
+        let (one, all) = (size(bytes / replicas), size(bytes));
+        format!("{one} × {replicas} replicas = {all}")
     };
     let mut pairs = vec![
         ("volume", volume.name.clone()),
@@ -254,6 +267,7 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
         ("snapshots", both(sum.snapshots_bytes)),
         ("reclaimable", both(sum.reclaimable_bytes)),
         ("allocated", both(sum.allocated_bytes())),
+        ("written", sum.written_bytes.map_or("-".into(), both)),
         ("missing slices", missing.to_string()),
     ];
     pairs.extend(
@@ -326,6 +340,7 @@ pub(crate) async fn stores(context: &Context, name: Option<&str>) -> Result<(), 
         "SNAPSHOTS",
         "RECLAIMABLE",
         "ALLOCATED",
+        "WRITTEN",
         "PROVISIONED",
         "MISSING",
     ];

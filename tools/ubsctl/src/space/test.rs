@@ -34,6 +34,7 @@ impl Slices {
             live_bytes: *live,
             snapshots_bytes: *snapshots,
             reclaimable_bytes: *reclaimable,
+            written_bytes: (nsid != 4).then_some(live * 4),
             exclusive: exclusive.into_iter().collect(),
             next: Some(*next).filter(|next| *next > 0),
         };
@@ -182,10 +183,12 @@ fn parts_are_summed_and_errors_are_reported_for_each_slice() {
         live_bytes: 11,
         snapshots_bytes: 22,
         reclaimable_bytes: 33,
+        written_bytes: Some(44),
         exclusive: [(Generation(4), 22)].into(),
     };
     assert_eq!(whole, &Ok(expected));
     assert_eq!(last.as_ref().unwrap().allocated_bytes(), 9);
+    assert_eq!(last.as_ref().unwrap().written_bytes, None);
     assert!(
         refused.as_ref().unwrap_err().contains("status"),
         "{refused:?}"

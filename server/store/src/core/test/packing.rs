@@ -72,7 +72,7 @@ fn snapshots_of_a_database_take_less_than_twice_the_changed_data() {
         let (cost, counts) = ((extents(&world, 3) - 1024) * 16, world.core.counts());
         println!("{cost} blocks for {changed} changed ones: {counts:?}");
         assert!(cost < 2 * changed && world.now < start.plus_ms(5000));
-        let written = world.core.slice(Nsid(3)).unwrap().written_blocks - 16_384;
+        let written = super::space_accounting::written_blocks(&world.core, 3) - 16_384;
         assert!(
             (changed * 99 / 100..=changed).contains(&written),
             "{written}"

@@ -21,9 +21,14 @@ fn sum(parts: &[SliceSpace]) -> SliceSpace {
         live_bytes: of(|part| part.live_bytes),
         snapshots_bytes: of(|part| part.snapshots_bytes),
         reclaimable_bytes: of(|part| part.reclaimable_bytes),
+        written_bytes: parts.iter().map(|part| part.written_bytes).sum(),
         exclusive: exclusive.into_iter().collect(),
         next: None,
     }
+}
+
+pub(super) fn written_blocks(core: &Core, nsid: u32) -> u64 {
+    sum(&core.space_in_parts(nsid, 7)).written_bytes.unwrap() / BLOCK
 }
 
 /// Checks that every extent of every slice is counted exactly once, even while operations are in flight.
@@ -86,6 +91,7 @@ pub(super) fn check(world: &mut World, nsid: u32) {
         live_bytes,
         snapshots_bytes: all - live_bytes,
         reclaimable_bytes: 0,
+        written_bytes: Some(world.model.blocks_written(nsid) * BLOCK),
         exclusive,
         next: None,
     };

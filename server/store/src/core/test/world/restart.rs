@@ -249,7 +249,8 @@ impl World {
             assert!(self.core.is_merged(nsid), "nsid {nsid}");
             let extents = self.model.extents_needed(nsid);
             assert_eq!(self.cells_with_extent(nsid), extents, "nsid {nsid}");
-            assert_eq!(slice.written_blocks, self.model.blocks_written(nsid));
+            let written = space_accounting::written_blocks(&self.core, nsid);
+            assert_eq!(written, self.model.blocks_written(nsid));
             if self.has_shared_extents(nsid) {
                 space_accounting::check_sums(self);
             } else {
