@@ -145,7 +145,7 @@ fn reserve(volume: &VolumeView) -> Option<Next<Command, VolumeView>> {
     let mut in_sync = volume.slices.iter().filter(|s| s.in_sync);
     let awaited = in_sync.find(|s| volume.unreserved_stores.contains(&s.store.real_id()))?;
     Some(Next::Wait(format!(
-        "volume {} waits for its reservation on {}; check that storaged is running there",
+        "volume {} waits for its reservation on {}; check that storaged is running there, and that the store has space",
         volume.name, awaited.server_name
     )))
 }

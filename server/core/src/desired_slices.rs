@@ -42,7 +42,7 @@ pub(crate) struct DesiredSlices {
     outdated: BTreeSet<Nsid>,
     /// Slices of clones that cannot be created until their parent is complete on the store.
     waiting: BTreeMap<Nsid, DesiredSlice>,
-    /// Slices that a store refused to create or remove, with the reason. They are retried periodically.
+    /// Slices that a store refused to create, reserve or remove, with the reason. They are retried periodically.
     refused: BTreeMap<Nsid, (StoreId, String)>,
     /// The generations that metad listed for each slice when it was last checked.
     generations: BTreeMap<Nsid, VolumeGenerations>,

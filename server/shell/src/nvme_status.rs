@@ -31,6 +31,7 @@ pub(crate) fn status_of(fault: &StoreFault) -> Status {
         StoreFault::NoSpace { .. }
         | StoreFault::ReserveReached { .. }
         | StoreFault::NoSpaceToFlatten { .. }
+        | StoreFault::NoSpaceToReserve { .. }
         | StoreFault::HighWaterMark { .. }
         | StoreFault::NoPages { .. }
         | StoreFault::TooManyLost { .. }

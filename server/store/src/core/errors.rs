@@ -28,6 +28,12 @@ pub enum StoreFault {
         needed_mib: u64,
         free_mib: u64,
     },
+    #[error(
+        "the reservation of volume {volume} needs {needed_mib} MiB that are neither used nor reserved for other \
+         volumes; lower a reservation, delete volumes or snapshots on the store, or enlarge its device and run \
+         `ubsctl store grow`"
+    )]
+    NoSpaceToReserve { volume: VolumeId, needed_mib: u64 },
     /// A flatten could not copy a block of a parent: it is corrupt or lost, or the device failed to read or write it.
     #[error(
         "{nsid} cannot be flattened, because {block} is corrupt or could not be copied; the flatten continues when \

@@ -34,8 +34,12 @@ const fn extents_for(needed: u64, free: u64) -> u64 {
 
 impl Available {
     pub(super) const fn covers(self, needed: Amount) -> bool {
-        let added = extents_for(needed.pages, self.pages);
-        added <= self.addable && needed.extents + added <= self.extents
+        extents_for(needed.pages, self.pages) <= self.addable && self.cost(needed) <= self.extents
+    }
+
+    /// Returns the extents that an allocation takes, including those that become pages.
+    pub(super) const fn cost(self, needed: Amount) -> u64 {
+        needed.extents + extents_for(needed.pages, self.pages)
     }
 
     /// Returns the number of pages that the slice can get if it allocates nothing else.

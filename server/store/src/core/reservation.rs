@@ -6,6 +6,7 @@
 use super::errors::StoreFault;
 use super::format::entry::Entry;
 use super::format::page::PAGE_CELLS;
+use super::free_space::{Amount, Use};
 use super::io::{CommandId, Effect, Outbox, Response};
 use super::slice::{Claim, Slice};
 use super::{Core, Waiter};
@@ -14,7 +15,7 @@ use shardmap::units::{EXTENT_BYTES, Nsid};
 impl Claim {
     /// Updates the claim of a slice, and this total of all claims, after the slice has changed.
     pub(super) fn update(&mut self, slice: &mut Slice) {
-        let claim = slice.current_claim();
+        let claim = slice.claim_for(slice.reserved_bytes);
         self.extents = self.extents - slice.claim.extents + claim.extents;
         self.pages = self.pages - slice.claim.pages + claim.pages;
         slice.claim = claim;
@@ -22,9 +23,9 @@ impl Claim {
 }
 
 impl Slice {
-    fn current_claim(&self) -> Claim {
+    fn claim_for(&self, reserved_bytes: u64) -> Claim {
         // No store has more extents, and the limit keeps the total from overflowing.
-        let reserved = self.reserved_bytes.div_ceil(EXTENT_BYTES.into());
+        let reserved = reserved_bytes.div_ceil(EXTENT_BYTES.into());
         let reserved = reserved.min(u32::MAX.into());
         let extents = reserved.saturating_sub(self.allocated);
         if extents == 0 {
@@ -53,9 +54,8 @@ impl Core {
         bytes: u64,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
-        let slice = self.slices.get_mut(&nsid.0);
-        let slice = slice.filter(|slice| slice.removing.is_none());
-        let slice = slice.ok_or(StoreFault::UnknownSlice { nsid })?;
+        self.check_reservation(nsid, bytes)?;
+        let slice = self.slices.get_mut(&nsid.0).expect("just checked");
         if std::mem::replace(&mut slice.reserved_bytes, bytes) != bytes {
             self.claimed.update(slice);
             self.journal_reservation(nsid.0);
@@ -67,6 +67,24 @@ impl Core {
         }
         self.retry_parked(out);
         Ok(())
+    }
+
+    /// Refuses to raise a reservation into space that is used, or that other slices have reserved.
+    fn check_reservation(&self, nsid: Nsid, bytes: u64) -> Result<(), StoreFault> {
+        let slice = self.slices.get(&nsid.0).filter(|s| s.removing.is_none());
+        let slice = slice.ok_or(StoreFault::UnknownSlice { nsid })?;
+        let Claim { extents, pages } = slice.claim_for(bytes);
+        let (needed, available) = (
+            Amount { extents, pages },
+            self.available(Some(slice), Use::Host),
+        );
+        if bytes <= slice.reserved_bytes || available.covers(needed) {
+            return Ok(());
+        }
+        Err(StoreFault::NoSpaceToReserve {
+            volume: slice.spec.volume,
+            needed_mib: (available.cost(needed) * u64::from(EXTENT_BYTES)).div_ceil(1 << 20),
+        })
     }
 
     fn journal_reservation(&mut self, nsid: u32) {

@@ -42,7 +42,7 @@ pub(crate) fn pending(v: &VolumeView) -> Option<String> {
         .collect();
     (!stores.is_empty()).then(|| {
         format!(
-            "its reservation is not in effect yet on {}",
+            "its reservation is not in effect yet on {}; if that lasts, `ubsctl doctor` gives the reason",
             stores.join(", ")
         )
     })

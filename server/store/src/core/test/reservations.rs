@@ -76,18 +76,31 @@ fn snapshots_count_towards_a_reservation_until_they_are_merged() {
 }
 
 #[test]
-fn a_reservation_survives_a_crash_and_a_stop_even_if_the_store_cannot_cover_it() {
+fn a_reservation_survives_a_crash_and_a_stop() {
     let mut world = World::new(32 << 20, BLOCKS);
-    world.ok(1, reserve(5000));
+    world.ok(1, reserve(50));
     world.crash(false, 1);
-    assert_eq!(claimed(&world), 5000);
+    assert_eq!(claimed(&world), 50);
     stop_and_start(&mut world);
-    assert_eq!(
-        world.core.slice(Nsid(1)).unwrap().reserved_bytes,
-        5000 << 16
-    );
-    assert_eq!(fill(&mut world, 2), 0);
-    assert_eq!(fill(&mut world, 1), capacity(&world));
+    assert_eq!(world.core.slice(Nsid(1)).unwrap().reserved_bytes, 50 << 16);
+    assert_eq!(fill(&mut world, 2), capacity(&world) - 50);
+    assert_eq!(fill(&mut world, 1), 50);
+}
+
+#[test]
+fn a_reservation_cannot_take_the_space_of_an_earlier_one() {
+    let mut world = World::new(32 << 20, BLOCKS);
+    let rest = capacity(&world) - 50;
+    world.ok(1, reserve(50));
+    world.ok(2, write(0, 32, true));
+    let refused = world.run(2, reserve(rest + 1));
+    assert!(matches!(refused, Err(StoreFault::NoSpaceToReserve { .. })));
+    assert_eq!(claimed(&world), 50);
+    world.ok(2, reserve(rest));
+    assert_eq!(fill(&mut world, 2), rest);
+    world.ok(1, reserve(49));
+    world.ok(2, reserve(rest + 1));
+    assert_eq!(fill(&mut world, 1), 49);
 }
 
 #[test]
