@@ -14,5 +14,6 @@ pub mod level;
 pub mod map;
 pub mod placement;
 pub mod replica_set;
+pub mod store_reserve;
 pub mod unfinished;
 pub mod units;

@@ -5,15 +5,12 @@ use bucket::Bucket;
 use control_api::StoreView;
 use futures::stream::TryStreamExt as _;
 use shardmap::map::Shape;
+use shardmap::store_reserve::headroom_bytes;
 use shardmap::units::{
     BLOCK_BYTES, EXTENT_BLOCKS, EXTENT_BYTES, Lba, ShardIndex, StoreId, format_bytes,
 };
 use std::collections::BTreeMap;
 use std::pin::pin;
-
-/// A restore leaves this fraction of each store free. It is slightly more than the store itself reserves for the writes
-/// of hosts, so that an instant restore that passes the check does not pause just before its end.
-const RESERVE_SHARE: u64 = 39;
 
 /// Bytes by store.
 pub(super) type ByStore = BTreeMap<StoreId, u64>;
@@ -120,7 +117,7 @@ pub(super) fn shortage(needs: &ByStore, pending: &ByStore, stores: &[StoreView])
 }
 
 const fn available_bytes(size_bytes: u64, used_bytes: u64) -> u64 {
-    size_bytes.saturating_sub(used_bytes + size_bytes / RESERVE_SHARE)
+    size_bytes.saturating_sub(used_bytes + headroom_bytes(size_bytes))
 }
 
 /// The advice that is shown to the operator when space is short.

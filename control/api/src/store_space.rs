@@ -2,6 +2,7 @@
 
 use crate::StoreReport;
 use serde::Serialize;
+use shardmap::store_reserve::headroom_bytes;
 use shardmap::units::format_bytes;
 use std::fmt;
 use ubs_capnp::Wire;
@@ -38,8 +39,6 @@ impl StoreReport {
         const LARGEST_WRITE_BYTES: u64 = 1 << 20;
         /// They keep the last sixteenth of the metadata pages for new slices.
         const FULL_METADATA_PERCENT: u8 = 93;
-        /// They keep slightly less than this fraction for the writes of hosts.
-        const LOW_SHARE: u64 = 39;
         let free_bytes = self.size_bytes.saturating_sub(self.used_bytes);
         if self.space != FreeSpace::Unreported || self.size_bytes == 0 {
             self.space
@@ -47,7 +46,7 @@ impl StoreReport {
             || self.metadata_percent >= FULL_METADATA_PERCENT
         {
             FreeSpace::Full
-        } else if free_bytes < self.size_bytes / LOW_SHARE {
+        } else if free_bytes < headroom_bytes(self.size_bytes) {
             FreeSpace::Low
         } else {
             FreeSpace::Ample

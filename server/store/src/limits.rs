@@ -46,9 +46,6 @@ pub const MERGE_STEPS_MAX: usize = 256;
 /// How long a write to a full store waits for merges to free space. This is below the 3 s after which a client
 /// continues without a slow store (`slow_ms`).
 pub const SPACE_WAIT_MS: u64 = 2000;
-/// One in this many extents is reserved for complete slices, so that a resilver or restore cannot make writes to
-/// in-sync replicas fail. The alert `UblkstorStoreFull` fires before only the reserve is left.
-pub const RESERVE_DIVISOR: u32 = 40;
 /// S3 slices may allocate only while at most this share of the store's extents and metadata pages is used. During an
 /// outage of the bucket, the rest remains for the full replicas of other volumes.
 pub const HIGH_WATER_PERCENT: u32 = 90;

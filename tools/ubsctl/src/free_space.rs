@@ -4,9 +4,9 @@
 use crate::listings::ClusterContext;
 use crate::output::size;
 use crate::problem::Problem;
-use ::store::limits::RESERVE_DIVISOR;
 use control_api::health::refuses_writes;
 use control_api::{ResilverOutcome, SliceView, StoreReport, StoreView, VolumeOnStore, VolumeView};
+use shardmap::store_reserve::RESERVE_DIVISOR;
 
 /// Returns the clause that names the largest volumes on a store, or an empty string if they are not known.
 pub(crate) fn largest_volumes(store: &StoreView) -> String {

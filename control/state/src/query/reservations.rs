@@ -7,12 +7,9 @@ use crate::reservation::Reservation;
 use shardmap::level::Level;
 use shardmap::map::ShardGroup;
 use shardmap::placement::Choice;
+use shardmap::store_reserve::headroom_bytes;
 use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, format_bytes};
 use std::collections::BTreeMap;
-
-/// Reservations leave this fraction of each store free. It is slightly more than the store keeps for the writes of
-/// hosts, so that a store whose space is all reserved still accepts resilvers.
-const UNRESERVED_SHARE: u64 = 39;
 
 /// Reserved bytes by store.
 pub type ByStore = BTreeMap<StoreId, u64>;
@@ -117,7 +114,7 @@ impl State {
     pub fn reservable_bytes(&self, store: StoreId, taken: &ByStore) -> u64 {
         let size_bytes = self.store(store).map_or(0, |store| store.size_bytes);
         let taken = taken.get(&store).copied().unwrap_or(0);
-        (size_bytes - size_bytes / UNRESERVED_SHARE).saturating_sub(taken)
+        (size_bytes - headroom_bytes(size_bytes)).saturating_sub(taken)
     }
 
     /// Checks that each store can cover the bytes that it must reserve in addition to `taken`.

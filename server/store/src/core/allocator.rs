@@ -1,7 +1,8 @@
 //! The extent allocator. A bitmap of free extents is rebuilt from the extent maps when the store opens. Extents freed
 //! by merges and deletions also go into a pool, from which they are reused first, without a trim or a search.
 
-use crate::limits::{POOL_DIVISOR, POOL_EXTENTS_MAX, RESERVE_DIVISOR};
+use crate::limits::{POOL_DIVISOR, POOL_EXTENTS_MAX};
+use shardmap::store_reserve::RESERVE_DIVISOR;
 use std::collections::BTreeSet;
 use std::ops::Range;
 

@@ -5,7 +5,8 @@ use super::errors::StoreFault;
 use super::format::overflow::EXTENT_PAGES;
 use super::io::{CommandId, Outbox};
 use super::slice::{Claim, Slice};
-use crate::limits::{HIGH_WATER_PERCENT, RESERVE_DIVISOR};
+use crate::limits::HIGH_WATER_PERCENT;
+use shardmap::store_reserve::RESERVE_DIVISOR;
 use slice::StoreSpace;
 
 /// The number of extents that a write can touch. Each may also need a metadata page.
