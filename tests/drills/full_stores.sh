@@ -94,7 +94,7 @@ trim() {
     fstrim "$work/ext4"
 }
 delete_snapshot() {
-    advises 'delete a snapshot (.ubsctl volume space logs'
+    advises 'ubsctl snapshot rm'
     ubsctl snapshot rm logs@old --yes
 }
 add_server() {

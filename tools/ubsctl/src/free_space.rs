@@ -30,7 +30,8 @@ pub(crate) fn remedies(store: &StoreView) -> String {
         Some(volume) => (
             ", which frees no block that a snapshot has",
             format!(
-                "delete a snapshot (`ubsctl volume space {}` shows what each one frees) or a volume",
+                "delete a snapshot with `ubsctl snapshot rm` (`ubsctl volume space {}` shows what each one frees) or \
+                 a volume",
                 volume.name
             ),
         ),
@@ -246,7 +247,7 @@ pub(crate) mod test {
         let message = remedy(&v, store, &Resilvers::default());
         for way in [
             "`fstrim`",
-            "delete a snapshot (`ubsctl volume space db`",
+            "`ubsctl snapshot rm` (`ubsctl volume space db`",
             "lower a reservation",
             "add a server with a store of at least 1.5 GiB",
             "`ubsctl store grow store-3`",
