@@ -2,7 +2,7 @@
 //! they hide the data of older snapshots. A discard also frees extents that no longer hold data. A zero that must not
 //! deallocate *preallocates*: it gives every extent of its range a physical extent, so that later writes need no space.
 
-use super::cell::{Cell, lanes, present_lanes, with_state};
+use super::cell::{Cell, lanes, present_lanes, present_mask, with_state};
 use super::clones::{ParentChain, visible_states};
 use super::errors::StoreFault;
 use super::format::NO_EXTENT;
@@ -299,7 +299,13 @@ impl Core {
             self.unmap_extent(nsid, extent);
         }
         if let Some(extent) = repaired {
-            self.unlist_extent(extent, mask);
+            // In a shared extent, the blocks that were not present may be those of other cells.
+            let own = if self.is_shared(cell) {
+                present_mask(cell.states)
+            } else {
+                u16::MAX
+            };
+            self.unlist_extent(extent, mask & own);
         }
     }
 }

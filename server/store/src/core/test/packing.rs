@@ -4,6 +4,7 @@ use super::checksums::{corrupt_block, scrub_pass, snapshot, unmark, until_copyin
 use super::commands::{preallocate, reserve};
 use super::crash::stop_and_start;
 use super::device::Coin;
+use super::failed_blocks::tear;
 use super::generations::{At, BLOCKS, Op, apply, complete_and_flush_all, delete_all, read_all};
 use super::reservations::fill;
 use super::space_accounting::check_sums;
@@ -418,6 +419,26 @@ fn a_stop_or_a_removal_completes_at_any_point_of_packing_and_unpacking() {
                 world.core.usage().capacity_bytes
             );
         }
+    }
+}
+
+#[test]
+fn a_discard_keeps_the_failed_blocks_of_the_other_cells_in_its_extent() {
+    for checksums in [None, Some(64)] {
+        let mut world = before_packing(World::with(32 << 20, 4096, checksums));
+        world.run_timers();
+        world.ok(1, delete(1));
+        world.ok(1, delete(2));
+        world.ok(1, write(18, 1, true)); // sets the write-intent bit
+        tear(&mut world, 18, 1);
+        world.ok(1, zero(0, 16, true));
+        let (nsid, lba) = (Nsid(1), Lba(18));
+        assert_eq!(
+            world.run(1, read(18, 1)),
+            Err(StoreFault::Lost { nsid, lba })
+        );
+        world.ok(1, zero(16, 16, true));
+        assert!(world.core.failed.is_empty());
     }
 }
 
