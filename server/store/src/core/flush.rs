@@ -128,6 +128,17 @@ impl Flusher {
         some(&self.open) || self.run.as_ref().is_some_and(|r| some(&r.changes))
     }
 
+    /// Returns the run that makes the pending changes of these extents durable, and requests it if it has not begun.
+    /// The deletion of another slice cannot leave that run without work.
+    pub(super) fn want_extents(&mut self, nsid: u32, extents: RangeInclusive<u64>) -> Option<u64> {
+        let keys = (nsid, *extents.start(), 0)..=(nsid, *extents.end(), u32::MAX);
+        if self.open.range(keys).next().is_some() {
+            self.want();
+            return Some(self.next_run());
+        }
+        self.are_pending(nsid, extents).then_some(self.runs)
+    }
+
     /// Like `are_pending`, but only for the generations up to `upto`.
     pub(super) fn are_pending_upto(
         &self,

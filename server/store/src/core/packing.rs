@@ -157,8 +157,8 @@ impl Core {
         }
         self.packing.backlog.insert((nsid, number), first);
         // A power cut must not bring back a cell whose blocks the copies have replaced.
-        let is_pending = self.flusher.are_pending(nsid, slice.extents_of(number));
-        self.start_relocation(nsid, moves, Vec::new(), is_pending);
+        let run = self.flusher.want_extents(nsid, slice.extents_of(number));
+        self.start_relocation(nsid, moves, Vec::new(), run);
     }
 
     /// Returns the extents of a window that have unused blocks, and all of whose cells may be packed.

@@ -89,19 +89,14 @@ impl Core {
         extents.any(|extent| batch.extents.contains(&extent))
     }
 
-    /// Starts a batch. If `is_pending`, it first makes the current changes of the map durable. That must be so if one of
-    /// the cells has such a change.
+    /// Starts a batch, which first waits for the flush run `run`. That run must cover all pending changes of the cells.
     pub(super) fn start_relocation(
         &mut self,
         nsid: u32,
         moves: Vec<Move>,
         new_extents: Vec<u32>,
-        is_pending: bool,
+        run: Option<u64>,
     ) {
-        let run = self.flusher.covering_run().filter(|_| is_pending);
-        if is_pending {
-            self.flusher.want_new_work();
-        }
         assert!(!self.is_copying() && !moves.is_empty());
         let slice = self.slices.get_mut(&nsid).expect("has the cells");
         let drain = self.data.next_interval();

@@ -185,9 +185,13 @@ impl Core {
             self.retry_parked(out);
         } else {
             let slice = &self.slices[&nsid];
-            let cell_of = |it: &Move| (nsid, slice.extent_number(it.leaf, it.key.0), it.key.1);
-            let is_pending = moves.iter().any(|it| self.flusher.is_changing(cell_of(it)));
-            self.start_relocation(nsid, moves, new_extents, is_pending);
+            let extents = moves
+                .iter()
+                .map(|it| slice.extent_number(it.leaf, it.key.0));
+            let run = extents
+                .filter_map(|it| self.flusher.want_extents(nsid, it..=it))
+                .max();
+            self.start_relocation(nsid, moves, new_extents, run);
         }
     }
 }

@@ -442,6 +442,26 @@ fn a_discard_keeps_the_failed_blocks_of_the_other_cells_in_its_extent() {
     }
 }
 
+/// The running flush has the cell's change. The only work for a further flush belongs to the deleted slice.
+#[test]
+fn a_cell_is_unpacked_although_another_slice_is_deleted_meanwhile() {
+    let mut world = world();
+    world.ok(1, write(20, 2, true));
+    world.ok(2, write(0, 2, true));
+    let mut world = before_packing(world);
+    world.run_timers();
+    world.ok(1, delete(1));
+    world.ok(1, delete(2));
+    world.ok(1, zero(20, 1, false));
+    world.submit(1, Command::Flush);
+    world.submit(2, zero(0, 1, false));
+    world.submit(1, write(19, 1, false));
+    world.submit(2, Command::Local(Local::Remove));
+    world.run_timers();
+    assert_eq!(world.core.counts().extents_unpacked, 1);
+    read_extents(&mut world);
+}
+
 fn random_op(coin: &mut Coin) -> Op {
     let mut below = |limit: u64| (coin.next() >> 24) % limit;
     let small = |number: u64| u32::try_from(number).unwrap();
