@@ -318,7 +318,8 @@ impl Core {
             self.merge.slices.remove(&nsid);
             return;
         };
-        for number in slice.merging.leaves.clone() {
+        let mut leaves = slice.merging.leaves.clone().into_iter();
+        while let Some(number) = leaves.next().or_else(|| self.resume_starved_leaf(nsid)) {
             match self.merge_leaf(nsid, number, round, out) {
                 Outcome::Done | Outcome::Stuck => {
                     let slice = self.slices.get_mut(&nsid).expect("just seen");
@@ -398,7 +399,7 @@ impl Core {
         let (mut outcome, mut to_copy) = (Outcome::Done, Vec::new());
         for &index in indexes {
             let full = to_copy.len() == MERGE_COPIES_MAX || is_full_batch(&round.backward);
-            if round.steps == 0 || full {
+            if round.steps == 0 || full || self.unpacking.has_full_batch() {
                 outcome = Outcome::Busy;
                 break;
             }

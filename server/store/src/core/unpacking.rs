@@ -18,14 +18,29 @@ use std::collections::BTreeSet;
 /// A cell of a slice, by its leaf and its key there.
 pub(super) type SliceCell = (u32, CellKey);
 
+/// What waits for a cell to be unpacked, in the order in which the store serves them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Requester {
+    /// A write, a preallocation or a flatten, which has checked its own limit of space.
+    Command,
+    Merge,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Unpacking {
-    /// The cells that need an extent of their own, by slice.
-    wanted: BTreeSet<(u32, SliceCell)>,
+    /// The cells that need an extent of their own, by requester and slice.
+    wanted: BTreeSet<(Requester, u32, SliceCell)>,
     /// The slices whose merges wait for a free extent.
     starved: BTreeSet<u32>,
     /// The free and the claimed extents when those slices were last examined.
     examined_at: (u32, u64),
+}
+
+impl Unpacking {
+    /// Returns whether a merge must let a batch run before it requests more.
+    pub(super) fn has_full_batch(&self) -> bool {
+        self.wanted.len() >= MERGE_COPIES_MAX
+    }
 }
 
 impl Slice {
@@ -63,14 +78,14 @@ impl Core {
     }
 
     /// Requests the unpacking of a cell in a shared extent. Returns false if that is impossible because of bad blocks.
-    fn request_unpack(&mut self, nsid: u32, cell: SliceCell) -> bool {
+    fn request_unpack(&mut self, requester: Requester, nsid: u32, cell: SliceCell) -> bool {
         if self.extent_with_others(nsid, cell).is_none() {
             // The other cells have left, but that is not durable yet.
             self.pump_again |= self.flusher.want_new_work();
             return true;
         }
         let is_possible = self.slices[&nsid].cells_to_move(cell).is_some();
-        self.pump_again |= is_possible && self.unpacking.wanted.insert((nsid, cell));
+        self.pump_again |= is_possible && self.unpacking.wanted.insert((requester, nsid, cell));
         is_possible
     }
 
@@ -86,7 +101,7 @@ impl Core {
         if slice.removing.is_some() {
             return Err(StoreFault::UnknownSlice { nsid });
         }
-        if self.request_unpack(nsid.0, cell) {
+        if self.request_unpack(Requester::Command, nsid.0, cell) {
             return Ok(());
         }
         // The errors may have been transient, so the next command tries again.
@@ -119,7 +134,7 @@ impl Core {
     /// Requests the unpacking of a cell for a merge. Returns false if the merge must leave the cell for now.
     pub(super) fn unpack_for_merge(&mut self, nsid: u32, cell: SliceCell) -> bool {
         if self.extent_with_others(nsid, cell).is_none() || self.can_allocate(nsid, Use::Copy) {
-            return self.request_unpack(nsid, cell);
+            return self.request_unpack(Requester::Merge, nsid, cell);
         }
         let slice = self.slices.get_mut(&nsid).expect("being merged");
         slice.merging.starved.insert(cell.0);
@@ -136,19 +151,36 @@ impl Core {
         let starved = self.unpacking.starved.iter().copied();
         for nsid in Vec::from_iter(starved.filter(|nsid| self.can_allocate(*nsid, Use::Copy))) {
             self.unpacking.starved.remove(&nsid);
-            if let Some(slice) = self.slices.get_mut(&nsid) {
-                slice.merging.leaves.append(&mut slice.merging.starved);
-                self.merge.add(nsid);
-                self.merge.ready = true;
-            }
+            self.merge.add(nsid);
+            self.merge.ready = true;
         }
+    }
+
+    /// Adds one leaf that has waited for a free extent to the slice's merge, if an extent is available, and returns it.
+    /// A store that is nearly full would otherwise examine all such leaves for each extent that becomes free.
+    pub(super) fn resume_starved_leaf(&mut self, nsid: u32) -> Option<u32> {
+        if self.slices[&nsid].merging.starved.is_empty() {
+            return None;
+        }
+        if !self.can_allocate(nsid, Use::Copy) {
+            self.unpacking.starved.insert(nsid);
+            return None;
+        }
+        let merging = &mut self.slices.get_mut(&nsid).expect("being merged").merging;
+        std::iter::from_fn(|| merging.starved.pop_first()).find(|leaf| merging.leaves.insert(*leaf))
     }
 
     /// Starts a batch for the wanted cells of one slice. A request that is obsolete or lacks space is dropped, and the
     /// command or merge that made it decides again.
     pub(super) fn continue_unpacking(&mut self, out: &mut Outbox) {
-        let Some(&(nsid, _)) = self.unpacking.wanted.first().filter(|_| !self.is_copying()) else {
+        let Some(&(requester, nsid, _)) =
+            self.unpacking.wanted.first().filter(|_| !self.is_copying())
+        else {
             return;
+        };
+        let purpose = match requester {
+            Requester::Command => Use::Host,
+            Requester::Merge => Use::Copy,
         };
         let (mut moves, mut new_extents) = (Vec::<Move>::new(), Vec::new());
         while new_extents.len() < MERGE_COPIES_MAX
@@ -156,11 +188,11 @@ impl Core {
                 .unpacking
                 .wanted
                 .first()
-                .is_some_and(|(of, _)| *of == nsid)
-            && let Some((_, cell)) = self.unpacking.wanted.pop_first()
+                .is_some_and(|&(by, of, _)| (by, of) == (requester, nsid))
+            && let Some((.., cell)) = self.unpacking.wanted.pop_first()
         {
             let may_start =
-                matches!(self.phase, Phase::Serving) && self.can_allocate(nsid, Use::Host);
+                matches!(self.phase, Phase::Serving) && self.can_allocate(nsid, purpose);
             let is_untouched = |from: &u32| may_start && moves.iter().all(|it| it.from != *from);
             if let Some(from) = self.extent_with_others(nsid, cell).filter(is_untouched)
                 && let Some(keys) = self.slices[&nsid].cells_to_move(cell)

@@ -462,6 +462,73 @@ fn a_cell_is_unpacked_although_another_slice_is_deleted_meanwhile() {
     read_extents(&mut world);
 }
 
+/// Snapshots 1 and 2 have packed cells for 16 extents in each of 8 leaves, and a merge must unpack each pair. Only
+/// snapshot 1 has packed cells in the next leaf.
+fn with_packed_pairs() -> World {
+    let mut world = world();
+    world.ok(1, write(8192 + 1, 1, false));
+    world.ok(1, write(8192 + 18, 1, false));
+    for head in [2, 3] {
+        for nth in 0..128 {
+            let extent = nth / 16 * 64 + nth % 16;
+            world.ok(1, write(extent * 16 + (nth + head) % 16, 1, false));
+        }
+        take_snapshot(&mut world, 1);
+    }
+    take_snapshot(&mut world, 1);
+    world.run_timers();
+    world
+}
+
+/// Returns the reservation of slice 2 that leaves this many extents for the merges of slice 1.
+fn leaving_for_merges(world: &World, extents: u64) -> Command {
+    reserve(u64::from(world.core.space.free_above_reserve()) - extents)
+}
+
+#[test]
+fn a_merge_that_unpacks_leaves_the_reserve_to_the_hosts() {
+    let mut world = with_packed_pairs();
+    let most = extents(&world, 1) + 3;
+    world.ok(2, leaving_for_merges(&world, 3));
+    world.submit(1, delete(1));
+    while world.complete(0) {
+        assert!(world.core.slices[&1].allocated <= most);
+    }
+    world.ok(2, reserve(0));
+    world.check_merged();
+}
+
+#[test]
+fn a_write_waits_for_only_one_batch_of_a_merge_that_unpacks() {
+    let mut world = with_packed_pairs();
+    world.ok(1, delete(3));
+    world.ok(1, delete(2));
+    world.submit(1, delete(1));
+    until_copying(&mut world);
+    let before = world.core.counts().extents_unpacked;
+    world.submit(1, write(8192 + 2, 1, false));
+    while !world.core.parked.is_empty() {
+        assert!(world.complete(0));
+    }
+    // The merge's next batch starts together with the write.
+    let most = before + 1 + crate::limits::MERGE_COPIES_MAX as u64;
+    assert!((before + 1..=most).contains(&world.core.counts().extents_unpacked));
+    world.check_merged();
+}
+
+#[test]
+fn one_free_extent_resumes_only_one_leaf_of_a_merge_that_unpacks() {
+    let mut world = with_packed_pairs();
+    world.ok(2, leaving_for_merges(&world, 0));
+    world.ok(1, delete(1));
+    assert_eq!(world.core.slices[&1].merging.starved.len(), 8);
+    world.submit(2, leaving_for_merges(&world, 1));
+    assert_eq!(world.core.slices[&1].merging.starved.len(), 7);
+    world.settle();
+    world.ok(2, reserve(0));
+    world.check_merged();
+}
+
 fn random_op(coin: &mut Coin) -> Op {
     let mut below = |limit: u64| (coin.next() >> 24) % limit;
     let small = |number: u64| u32::try_from(number).unwrap();
