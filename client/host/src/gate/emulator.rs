@@ -11,7 +11,7 @@ use crate::core::block_locks::BlockLocks;
 use crate::core::sectors::{Span, split};
 use reactor::{Buf, BufMut, Driver};
 use shardmap::device::SectorSize;
-use shardmap::units::{BLOCK_BYTES, VolumeId};
+use shardmap::units::{BLOCK_BYTES, BlockRange, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
 use volume::{HostBuffer, HostFault, HostOp, HostRequest, RejectReason, VolumeEvent, Volumes};
 
@@ -24,7 +24,10 @@ enum Partial {
     CopyTo(BufMut),
     /// Replace the sectors by these bytes, or by zeroes, and write the block back.
     Modify {
-        data: Option<Buf>,
+        /// A copy. A slice would keep the request's whole buffer in the arena while an earlier write waits for space.
+        data: Option<Box<[u8]>>,
+        /// The block needs no space if only zeroes remain in it.
+        may_unmap: bool,
         fua: bool,
     },
 }
@@ -151,7 +154,7 @@ impl Emulator {
 
     fn take_scratch(&mut self, io: &dyn Driver) -> Option<BufMut> {
         io.arena().take_unreserved(BLOCK_BYTES).or_else(|| {
-            // A send to a replica that was removed may still hold the spare buffer.
+            // A write-back, or a send to a replica that was removed, may still hold the spare buffer.
             let unshared = self.spare.take()?.try_unfreeze();
             unshared.map_err(|shared| self.spare = Some(shared)).ok()
         })
@@ -172,17 +175,24 @@ impl Emulator {
                 HostBuffer::None
             }
             (Part::Whole(None), buffer) => buffer,
-            (Part::Reading(span, Partial::Modify { data, fua }), HostBuffer::Read(mut block))
-                if result.is_ok() =>
-            {
+            (
+                Part::Reading(
+                    span,
+                    Partial::Modify {
+                        data,
+                        may_unmap,
+                        fua,
+                    },
+                ),
+                HostBuffer::Read(mut block),
+            ) if result.is_ok() => {
                 let sectors = &mut block.bytes_mut()[span.in_block()];
                 match data {
-                    Some(data) => sectors.copy_from_slice(data.bytes()),
+                    Some(data) => sectors.copy_from_slice(&data),
                     None => sectors.fill(0),
                 }
-                let (range, data) = (span.blocks, block.freeze());
-                self.ready
-                    .push_back((part_id, HostOp::Write { range, data, fua }));
+                let op = self.write_back(span.blocks, block.freeze(), may_unmap, fua);
+                self.ready.push_back((part_id, op));
                 return None;
             }
             (Part::Reading(span, Partial::CopyTo(mut into)), HostBuffer::Read(block)) => {
@@ -203,6 +213,21 @@ impl Emulator {
         };
         *part = Part::Done(share);
         self.end_part(part_id, result)
+    }
+
+    /// Returns the operation that stores a modified block.
+    fn write_back(&mut self, range: BlockRange, data: Buf, may_unmap: bool, fua: bool) -> HostOp {
+        // The volume does not return the buffer of a write that waits for space.
+        self.spare.get_or_insert_with(|| data.clone());
+        if may_unmap && volume::is_zero(data.bytes()) {
+            HostOp::Zero {
+                range,
+                no_unmap: false,
+                fua,
+            }
+        } else {
+            HostOp::Write { range, data, fua }
+        }
     }
 
     fn end_part(&mut self, part_id: u64, result: Result<(), HostFault>) -> Option<VolumeEvent> {
@@ -273,7 +298,16 @@ fn part_mut(requests: &mut BTreeMap<u64, Request>, part_id: u64) -> &mut Part {
 /// Builds the next part of a request. A read gives the part the front of its buffer.
 fn part_of(op: &mut DeviceOp, span: Span) -> Part {
     let (range, is_partial) = (span.blocks, span.is_partial());
-    let modify = |data, fua| Part::Reading(span, Partial::Modify { data, fua });
+    let modify = |data, may_unmap, fua| {
+        Part::Reading(
+            span,
+            Partial::Modify {
+                data,
+                may_unmap,
+                fua,
+            },
+        )
+    };
     let whole = |op| Part::Whole(Some(op));
     match *op {
         DeviceOp::Read { ref mut into, .. } => match into.split_to(span.len_bytes) {
@@ -282,11 +316,11 @@ fn part_of(op: &mut DeviceOp, span: Span) -> Part {
         },
         DeviceOp::Write { ref data, fua, .. } => {
             match data.slice(span.request_offset, span.len_bytes) {
-                data if is_partial => modify(Some(data), fua),
+                data if is_partial => modify(Some(data.bytes().into()), false, fua),
                 data => whole(HostOp::Write { range, data, fua }),
             }
         }
-        DeviceOp::Zero { fua, .. } if is_partial => modify(None, fua),
+        DeviceOp::Zero { no_unmap, fua, .. } if is_partial => modify(None, !no_unmap, fua),
         DeviceOp::Zero { no_unmap, fua, .. } => whole(HostOp::Zero {
             range,
             no_unmap,
@@ -305,5 +339,73 @@ fn join(so_far: HostBuffer, part: Part) -> HostBuffer {
         }
         (HostBuffer::None, Part::Done(share)) => share,
         (so_far, _) => so_far,
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use reactor::{Arena, ArenaConfig};
+
+    /// Returns an emulator whose spare buffer is in use, and an arena with one buffer of each size.
+    fn without_spare() -> (Emulator, Arena) {
+        let emulator = Emulator {
+            volume: VolumeId([7; 16]),
+            requests: BTreeMap::new(),
+            next_request: 0,
+            locks: BlockLocks::default(),
+            unread: VecDeque::new(),
+            ready: VecDeque::new(),
+            spare: None,
+        };
+        (emulator, Arena::new(&ArenaConfig::of([1, 1, 1])).unwrap())
+    }
+
+    /// Zeroes the first sector of a block whose other bytes are `rest`. Returns the write-back.
+    fn zero_sector(emulator: &mut Emulator, arena: &Arena, no_unmap: bool, rest: u8) -> HostOp {
+        let op = DeviceOp::Zero {
+            offset_bytes: 0,
+            len_bytes: 512,
+            no_unmap,
+            fua: true,
+        };
+        emulator.accept(1, op).unwrap();
+        let part = emulator.unread.pop_front().unwrap();
+        let mut block = arena.take(BLOCK_BYTES).unwrap();
+        block.bytes_mut().fill(rest);
+        block.bytes_mut()[0] = 1;
+        emulator.on_done(part, Ok(()), HostBuffer::Read(block));
+        emulator.ready.pop_front().unwrap().1
+    }
+
+    #[test]
+    fn a_partial_block_does_not_hold_the_buffer_of_a_write_that_waits_for_space() {
+        let (mut emulator, arena) = without_spare();
+        let op = DeviceOp::Write {
+            offset_bytes: 512,
+            data: arena.take(128 << 10).unwrap().freeze(),
+            fua: false,
+        };
+        emulator.accept(1, op).unwrap();
+        emulator.ready.clear(); // the volume moves the whole blocks to the heap
+        assert_eq!(arena.in_use_bytes(), 0);
+    }
+
+    #[test]
+    fn the_spare_buffer_is_kept_when_its_write_waits_for_space() {
+        let (mut emulator, arena) = without_spare();
+        drop(zero_sector(&mut emulator, &arena, false, 7));
+        assert!(emulator.spare.is_some_and(|it| it.try_unfreeze().is_ok()));
+    }
+
+    #[test]
+    fn a_partial_discard_that_leaves_only_zeroes_needs_no_space() {
+        for (no_unmap, rest, expected) in [(false, 0, true), (false, 7, false), (true, 0, false)] {
+            let (mut emulator, arena) = without_spare();
+            let op = zero_sector(&mut emulator, &arena, no_unmap, rest);
+            let is_discard = matches!(op, HostOp::Zero { no_unmap, fua, .. } if fua && !no_unmap);
+            assert_eq!(is_discard, expected, "{op:?}");
+            assert!(emulator.on_done(0, Ok(()), HostBuffer::None).is_some());
+        }
     }
 }
