@@ -157,8 +157,8 @@ impl Server {
         self.activate(id.connection());
     }
 
-    /// Records that a write waits for space at the backend, which has released its buffer. The backend repeats this call
-    /// at intervals. Each call makes the server check whether the client is still there.
+    /// Records that a write waits for space at the backend, which has released its buffer. Until the write ends, each
+    /// [`Self::on_iteration_end`] checks that the client is still there, so the backend must retry only after that call.
     pub fn on_waiting(&mut self, id: PieceId) {
         let connection = self.connections.get_mut(&id.connection());
         let connection = connection.expect("a connection outlives its pieces");

@@ -265,8 +265,8 @@ impl Connection {
         }
     }
 
-    /// Processes input and sends replies as far as possible. Returns whether the connection has reached a limit and
-    /// must be driven again.
+    /// Processes input and sends replies as far as possible. Returns whether the connection must be driven in the next
+    /// iteration too, because it has reached a limit, or because the backend may then retry a write that waits for space.
     pub(crate) fn drive(&mut self, io: &mut dyn Driver, shared: &mut Shared<'_>) -> bool {
         // Send replies first, because that frees capacity for requests. Send again afterwards, for the requests that
         // failed immediately.
@@ -300,7 +300,7 @@ impl Connection {
             return false;
         }
         self.submit_io(io);
-        pause == Some(Pause::Limit)
+        pause == Some(Pause::Limit) || self.session().is_some_and(Session::has_waiting)
     }
 
     /// Returns whether the client has closed this connection while the export has others. It may have repeated its

@@ -78,3 +78,19 @@ fn a_request_to_disconnect_cancels_the_waiting_writes() {
     assert!(rig.is_closed(socket));
     rig.finish();
 }
+
+#[test]
+fn waiting_writes_are_cancelled_before_a_receive_reports_the_close() {
+    for pieces in [1, 256] {
+        let mut rig = Rig::new();
+        let socket = rig.open("disk", true);
+        rig.send(socket, &write(1, 0, &vec![1; pieces * PIECE]));
+        let_writes_wait(&mut rig);
+        rig.io.sockets[socket].client_closed = true;
+        // The backend retries its writes directly after this call.
+        rig.server.on_iteration_end(&mut rig.io, &mut rig.memory);
+        assert_eq!(rig.memory.cancelled.len(), pieces.min(128));
+        fail_pending(&mut rig);
+        rig.finish();
+    }
+}

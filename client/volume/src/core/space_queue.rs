@@ -70,6 +70,8 @@ impl SpaceQueue {
             return false;
         }
         self.deadlines.insert(op, Some(deadline));
+        // Unused retries would submit this write again before its front end can cancel it.
+        self.retries = self.retries.min(self.waiting.len());
         self.waiting.push_back(op);
         self.due.get_or_insert(now.plus_ms(RETRY_MS));
         true
@@ -170,6 +172,17 @@ mod test {
     fn other_requests_release_no_retry() {
         let mut queue = with_waiting(1);
         queue.on_ended(OpId(7));
+        assert_eq!(queue.next_retry(), None);
+    }
+
+    #[test]
+    fn unused_retries_do_not_carry_over_to_a_new_write() {
+        let mut queue = with_waiting(2);
+        queue.on_timer(at(250));
+        assert!(queue.cancel(OpId(1)));
+        assert_eq!(retry_all(&mut queue), [0]);
+        queue.on_ended(OpId(0));
+        assert!(queue.on_refused(OpId(2), at(9_000)));
         assert_eq!(queue.next_retry(), None);
     }
 
