@@ -229,6 +229,13 @@ impl HostIo {
         }
     }
 
+    /// Discards a store's answers to all writes, including those that only wait for a stamp.
+    pub(super) fn forget_completed(&mut self, at: Position) {
+        let writes = self.requests.values_mut().filter(|r| !r.is_read());
+        let pieces = writes.flat_map(|r| &mut r.pieces);
+        pieces.for_each(|piece| piece.done.remove(at));
+    }
+
     /// Recomputes the replicas of outstanding requests after a layout change, so that a new store also receives the
     /// in-flight writes once it is in the write set.
     pub(super) fn recompute_replicas(&mut self, layout: &Layout) {

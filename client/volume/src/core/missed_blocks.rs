@@ -85,6 +85,9 @@ pub(super) struct Missed {
     pub(super) todo: Todo,
     /// The part of `todo` about which the resilver is asking the stores. Blocks that neither holds are dropped.
     pub(super) undecided: Todo,
+    /// The host's writes for which the store had no space during the running resilver. They return to `todo` when that
+    /// attempt ends, which it does without a join (rule Y6).
+    pub(super) refused: BlockSet,
     /// Whether `todo` is complete, because this client saw the store leave or has planned its resilver.
     pub(super) is_known: bool,
     /// `todo` was filled from the stores' records, so blocks leave it when the store turns out to have them.

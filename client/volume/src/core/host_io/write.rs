@@ -200,6 +200,16 @@ impl Replicator {
         }
     }
 
+    /// Lets a write continue without a resilver target that has no space for it (rule Y6). The running attempt treats
+    /// the write as delivered, so that no discard waits for its lock.
+    fn on_target_refused(&mut self, id: PieceId, at: Position, step: &mut Step) {
+        let Some(range) = self.written_piece(id).map(|piece| piece.range) else {
+            return;
+        };
+        self.replicas[at].missed.refused.insert(range);
+        self.on_write_done(id, at, false, step);
+    }
+
     pub(in crate::core) fn on_write_fault(
         &mut self,
         id: PieceId,
@@ -207,6 +217,9 @@ impl Replicator {
         fault: Fault,
         step: &mut Step,
     ) {
+        if fault == Fault::NoSpace && self.may_free_space_on(at) {
+            return self.on_target_refused(id, at, step);
+        }
         if !self.membership.ack_set().has(at) {
             return self.fail_store(at, step);
         }

@@ -23,6 +23,7 @@ use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::generations::SnapshotState;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Moment, RegionIndex};
+use slice::StoreSpace;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ResilverPhase {
@@ -107,6 +108,21 @@ impl Replicator {
     /// Returns whether metad was asked to add the target to the in-sync set.
     pub(in crate::core) fn is_joining(&self) -> bool {
         self.resilver_phase() == Some(ResilverPhase::Joining)
+    }
+
+    /// Returns whether this store is the target, and may still get discards that free space on it. An S3 slice waits for
+    /// its next offload instead (rule X9).
+    pub(in crate::core) fn may_free_space_on(&self, at: Position) -> bool {
+        let may_discard = |rs: &Resilver| match rs.phase {
+            ResilverPhase::Marks | ResilverPhase::Presence => true,
+            ResilverPhase::Copying => !self.todo().discarded.is_empty(),
+            ResilverPhase::Flushing
+            | ResilverPhase::Inheriting
+            | ResilverPhase::Completing
+            | ResilverPhase::Joining => false,
+        };
+        self.target().minus(self.layout.s3()).has(at)
+            && self.resilver.as_ref().is_some_and(may_discard)
     }
 
     pub(in crate::core) fn advance_resilver(&mut self, step: &mut Step) {
@@ -270,7 +286,10 @@ impl Replicator {
         let rs = self.resilver.as_mut().expect("a resilver is running");
         let target = &self.replicas[rs.target];
         let blank = target.is_blank(self.membership.seq());
-        let is_exact = !blank && target.missed.todo.to_compare.is_empty();
+        // The stores' records do not say which of the changed blocks were discarded.
+        let needs_discards =
+            target.missed.is_from_bits && target.status().space != StoreSpace::Ample;
+        let is_exact = !blank && !needs_discards && target.missed.todo.to_compare.is_empty();
         if is_exact && self.snapshots.newest_complete() == Generation(0) {
             return self.planned(step);
         }
@@ -413,8 +432,12 @@ impl Replicator {
     fn copy_more(&mut self, step: &mut Step) {
         self.drop_obsolete_copies(step);
         let at = self.resilver_mut().target;
+        let has_refused = !self.replicas[at].missed.refused.is_empty();
+        if has_refused && !self.may_free_space_on(at) {
+            return self.abort_resilver(step);
+        }
         let copied = self.transfer_more(CopyFor::Resilver, at, self.snapshots.tag(), step);
-        if !copied || self.membership.pending().is_some() {
+        if !copied || has_refused || self.membership.pending().is_some() {
             return;
         }
         self.resilver_mut().phase = ResilverPhase::Flushing;
@@ -547,6 +570,11 @@ impl Replicator {
             self.resilver_mut().phase = ResilverPhase::Copying;
             return;
         }
+        let refused = &self.replicas[target].missed.refused;
+        assert!(
+            refused.is_empty(),
+            "a target joins without a write that it refused"
+        );
         self.resilver_mut().phase = ResilverPhase::Joining;
         let store = self.replicas[target].store;
         let isr = self.membership.isr().with(target);
@@ -611,6 +639,13 @@ impl Replicator {
         let at = rs.target;
         let missed = &mut self.replicas[at].missed;
         missed.todo.merge(&std::mem::take(&mut missed.undecided));
+        if !missed.refused.is_empty() {
+            missed
+                .todo
+                .blocks
+                .merge(&std::mem::take(&mut missed.refused));
+            self.host.forget_completed(at);
+        }
         self.end_copies_for(CopyFor::Resilver, step);
         self.flushes.cancel(FlushFor::Resilver);
         self.drop_session(at, step);

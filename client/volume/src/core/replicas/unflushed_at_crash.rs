@@ -63,6 +63,7 @@ impl Replicator {
             blocks.merge(&replica.flushes.unflushed());
             blocks.merge(&replica.missed.todo.blocks);
             blocks.merge(&replica.missed.todo.to_compare);
+            blocks.merge(&replica.missed.refused);
         }
         blocks
     }

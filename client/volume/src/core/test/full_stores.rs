@@ -264,3 +264,64 @@ fn an_s3_slice_that_can_neither_take_a_write_nor_undo_it_is_removed() {
     let ended = script.fault(command_to(&held, 1, is_read), Fault::NotRestoredYet);
     assert_eq!(script.serve(ended), [ask(0, 0, &[0])]);
 }
+
+/// Returns a volume whose store 1 is full and has missed a discard, with the unanswered start of its resilver.
+fn with_full_target(min_in_sync: u8) -> (Script, Vec<Effect>) {
+    let mut script = Script::attached(2);
+    script.lose(1, (0, 1), &[0]);
+    script.run(1, discard(512, 512));
+    script.machine.membership.set_min_in_sync(min_in_sync);
+    script.stores[1].space = StoreSpace::Full;
+    script.now += 60_000 * MS;
+    script.sent.clear();
+    let opened = script.open(1);
+    (script, opened)
+}
+
+fn zeroed_on_target(script: &Script) -> u32 {
+    let blocks = |sent: &(usize, Command)| match sent {
+        (1, Command::Zero { range, .. }) => range.blocks().0,
+        _ => 0,
+    };
+    script.sent.iter().map(blocks).sum()
+}
+
+#[test]
+fn a_target_that_refuses_host_writes_gets_its_discards_and_joins_only_with_those_writes() {
+    let (mut script, opened) = with_full_target(1);
+    assert_eq!(write_to_full(&mut script, 2, &[1]), [done(2)]);
+    assert_eq!(script.serve(opened), [], "it must not join");
+    assert_eq!(zeroed_on_target(&script), 512);
+
+    script.step(Event::PathLost(Members::one(at(1))));
+    assert_eq!(resilver(&mut script), (vec![(false, 5, 1)], 1));
+}
+
+#[test]
+fn a_write_that_waits_for_a_full_target_does_not_block_its_discards() {
+    let (mut script, opened) = with_full_target(2);
+    let sent = script.host(2, write(600, false));
+    assert_eq!(serve_full(&mut script, sent, &[1]), []);
+    assert_eq!(script.serve(opened), []);
+    assert_eq!(zeroed_on_target(&script), 511);
+
+    script.step(Event::PathLost(Members::one(at(1))));
+    assert_eq!(resilver(&mut script), (vec![(false, 600, 1)], 0));
+}
+
+#[test]
+fn a_full_target_first_gets_the_scattered_discards_of_an_earlier_client() {
+    let mut script = Script::attached(2);
+    script.lose(1, (0, 1), &[0]);
+    let mut changed = shardmap::dirty::BlockSet::new();
+    changed.insert(range(5, 1));
+    changed.insert(range(512, 64));
+    let machine = &mut script.machine;
+    let missed = &mut machine.replicas[at(1)].missed;
+    missed.insert_changed(at(1), changed, &machine.layout);
+    script.stores[0].present = vec![range(5, 1)];
+    script.stores[1].present = vec![range(512, 64)];
+    script.stores[1].space = StoreSpace::Full;
+    let expected = vec![(true, 512, 64), (false, 5, 1)];
+    assert_eq!(resilver(&mut script), (expected, 1));
+}
