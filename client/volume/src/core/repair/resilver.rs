@@ -518,8 +518,8 @@ impl Replicator {
         self.snapshots.known().complete().find(pending)
     }
 
-    /// Returns to the copying phase if the target is dirty again, after a write that failed on every member. Returns
-    /// true in that case.
+    /// Returns to the copying phase if the target is dirty again, after a failed write or a vote. Returns true in that
+    /// case.
     fn back_to_copying(&mut self, step: &mut Step) -> bool {
         let rs = self.resilver.as_mut().expect("a resilver is running");
         let again = !self.replicas[rs.target].missed.todo.is_empty();
@@ -559,6 +559,9 @@ impl Replicator {
     fn join(&mut self, step: &mut Step) {
         let target = self.resilver_mut().target;
         self.replicas[target].complete();
+        if self.back_to_copying(step) {
+            return;
+        }
         let has_record = self
             .membership
             .has_current_record(self.replicas[target].status());

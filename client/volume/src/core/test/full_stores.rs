@@ -325,3 +325,23 @@ fn a_full_target_first_gets_the_scattered_discards_of_an_earlier_client() {
     let expected = vec![(true, 512, 64), (false, 5, 1)];
     assert_eq!(resilver(&mut script), (expected, 1));
 }
+
+#[test]
+fn a_target_does_not_join_without_the_blocks_of_a_vote_that_undoes_a_write() {
+    let mut script = attached(3, 1);
+    script.lose(2, (0, 1), &[0, 1]);
+    script.stores[1].differs = vec![0];
+    script.now += 60_000 * MS;
+    let mut effects = script.open(2);
+    let sent = script.host(1, write(5, false));
+    let sent = script.serve_except(sent, |to, _| to == 1);
+    let refused = script.fault(command_to(&sent, 1, is_write), Fault::NoSpace);
+    let is_complete = |what: &Command| matches!(what, Command::CompleteSlice(_));
+    effects = script.serve_except(effects, |_, what| is_complete(what));
+    let vote = script.serve_except(refused, |_, what| is_read(what));
+    let complete = command_to(&effects, 2, is_complete);
+    assert_eq!(script.answer(complete, Answer::Done), []);
+
+    assert!(script.serve(vote).contains(&ask(1, 1, &[0, 1, 2])));
+    script.committed(1, 2, &[0, 1, 2]);
+}
