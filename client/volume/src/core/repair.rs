@@ -79,7 +79,7 @@ struct Copy {
     reports: BTreeMap<Position, Option<BlockReport>>,
     /// The generation of the last inspection. It is an older one if the store inherits the block.
     inspected: Generation,
-    /// The sources in `unreadable` whose disk has answered, with corrupt data.
+    /// The sources in `unreadable` whose disk has answered, with data that is corrupt or has lost its checksum.
     corrupt: Members,
     content: Content,
 }

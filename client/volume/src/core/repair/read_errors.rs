@@ -189,7 +189,7 @@ impl Replicator {
         }
         let has = |state| reports.iter().any(|it| it.state == state);
         let replica = &self.replicas[at];
-        if has(BlockState::Corrupt) {
+        if has(BlockState::Corrupt) || has(BlockState::ChecksumLost) {
             copy.unreadable.insert(at);
             copy.corrupt.insert(at);
         } else if has(BlockState::Unwritten)

@@ -125,7 +125,11 @@ fn a_block_that_stays_corrupt_on_every_source_is_recorded_as_lost_after_a_wait()
 
 #[test]
 fn a_resilver_without_good_blocks_waits_for_minutes_only_if_a_disk_fails_the_read() {
-    for (state, seconds) in [(BlockState::Corrupt, 22), (BlockState::Unreadable, 371)] {
+    for (state, seconds) in [
+        (BlockState::Corrupt, 22),
+        (BlockState::ChecksumLost, 22),
+        (BlockState::Unreadable, 371),
+    ] {
         let mut script = degraded(3, 1);
         script.stores[2].bad_state = state;
         let fault = |_, _, _| Some(Fault::Medium);
@@ -191,7 +195,7 @@ fn a_lost_checksum_delays_the_resilver_of_a_complete_target_but_does_not_stop_it
     let mut script = super::repair_cost::attached_without_store_1(&[range(0, 40)]);
     script.stores[0].bad_state = BlockState::ChecksumLost;
     let on_source = |at, block, _| (at == 0 && block == 5).then_some(Fault::Medium);
-    assert_eq!(resilver_with(&mut script, on_source), Some(371));
+    assert_eq!(resilver_with(&mut script, on_source), Some(22));
     assert_eq!(recorded_lost(&script), [5]);
 }
 
