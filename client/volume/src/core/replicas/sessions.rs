@@ -104,9 +104,18 @@ impl Replicator {
             Fault::Refused | Fault::Incomplete | Fault::Medium | Fault::Lost | Fault::NoSpace => {
                 self.replicas[at].evict(Eviction::Refused);
             }
+            // The slice is blank (rule X11). It reports its status only after a backup, which may need this client.
+            Fault::NotRestoredYet if self.replicas[at].is_s3 => self.on_incomplete(at),
             Fault::Transient | Fault::NotOpen | Fault::NotRestoredYet => {}
         }
         self.replicas.retry_later(at, step.now);
+    }
+
+    /// Handles a slice that is blank or damaged. If it is a member, it has lost acknowledged writes.
+    fn on_incomplete(&mut self, at: Position) {
+        if self.membership.ack_set().has(at) && enabled(Mechanism::Incomplete) {
+            self.replicas[at].mark_suspect();
+        }
     }
 
     pub(in crate::core) fn on_opened(
@@ -167,10 +176,10 @@ impl Replicator {
         if !self.membership.may_be_member(at) && replica.waits_for_offload(step.now) {
             return self.end_session(at, step);
         }
-        let in_sync = self.membership.ack_set().has(at);
-        if in_sync && status.incomplete && enabled(Mechanism::Incomplete) {
-            replica.mark_suspect();
+        if status.incomplete {
+            self.on_incomplete(at);
         }
+        let replica = &mut self.replicas[at];
         replica.generations = VolumeGenerations {
             head: status.head,
             ..VolumeGenerations::default()

@@ -74,11 +74,7 @@ fn a_store_that_joined_stays_alone_if_the_older_member_has_lost_its_medium() {
 
 #[test]
 fn a_store_that_joined_stays_alone_if_the_older_member_is_a_blank_s3_slice() {
-    let needed = Effect::AttachFailed(AttachFault::StoresNeeded(members(&[1])));
-    for (refusal, outcome) in [
-        (Fault::NotRestoredYet, ask(0, 3, &[0])),
-        (Fault::Transient, needed),
-    ] {
+    let refused_with = |refusal| {
         let grant = Grant {
             seq: MembershipSeq(3),
             ..grant_with_s3(1, &[])
@@ -88,9 +84,17 @@ fn a_store_that_joined_stays_alone_if_the_older_member_is_a_blank_s3_slice() {
         script.step(Event::Start);
         let open = script.step(Event::PathUp(at(1)));
         script.fault(sends(&open)[0].0, refusal);
-        let effects = attach_with_only(0, &mut script);
-        assert!(effects.contains(&outcome), "{refusal:?}: {effects:?}");
-    }
+        script
+    };
+    let mut script = refused_with(Fault::NotRestoredYet);
+    let opened = script.open(0);
+    assert_eq!(stamped(&opened), [0], "no other store vouches");
+    assert_eq!(script.serve(opened), [ask(0, 3, &[0])]);
+
+    let mut script = refused_with(Fault::Transient);
+    let effects = attach_with_only(0, &mut script);
+    let needed = Effect::AttachFailed(AttachFault::StoresNeeded(members(&[1])));
+    assert!(effects.contains(&needed), "{effects:?}");
 }
 
 #[test]

@@ -6,6 +6,7 @@
 
 mod announced_stop;
 mod bad_blocks;
+mod blank_s3_slices;
 mod cluster;
 mod commits;
 mod degraded;
