@@ -17,6 +17,7 @@ fn plan(seed: u64) -> Plan {
         fault_ms: [20, 60, 250][(seed / 6 % 3) as usize],
         client_crashes: seed / 18 % 2 == 1,
         medium_errors: seed / 36 % 4 == 3,
+        often_full: seed % 13 < 4,
         disk_swaps: seed / 144 % 2 == 1,
         min_in_sync: if seed / 12 % 5 == 4 {
             u32::from(replicas).min(2)
@@ -338,6 +339,7 @@ fn no_seed_violates_a_guarantee() {
 /// * 949: an answer from an aborted pass over the write-intent bits counted for the next pass.
 /// * 550, with moves: the last store of one shard failed a write to another shard.
 /// * 400, with corruption: a held write kept a member unchecked, so it never healed a block that the resilver needed.
+/// * 260, with an S3 replica: IO waited for a blank S3 slice after the only full replica had lost its cache.
 #[test]
 fn seeds_that_once_found_something_stay_clean() {
     for seed in [22, 109, 199, 839, 1708, 1714, 57, 898, 949] {
@@ -345,6 +347,7 @@ fn seeds_that_once_found_something_stay_clean() {
     }
     run(plan_with_moves(550), false).unwrap_or_else(|e| panic!("a move, seed 550: {e}"));
     run(plan_with_corruption(400), false).unwrap_or_else(|e| panic!("corruption, seed 400: {e}"));
+    run(plan_with_s3_replica(260), false).unwrap_or_else(|e| panic!("S3, seed 260: {e}"));
 }
 
 /// Prints one-block runs for `cargo xtask trace`, which replays them in `tla/TraceResilver.tla`.

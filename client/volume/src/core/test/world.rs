@@ -55,6 +55,8 @@ pub(super) struct Plan {
     pub(super) fault_ms: u64,
     pub(super) client_crashes: bool,
     pub(super) medium_errors: bool,
+    /// With `medium_errors`, stores refuse one write in 20 for lack of space, instead of one in 400.
+    pub(super) often_full: bool,
     pub(super) disk_swaps: bool,
     pub(super) min_in_sync: u32,
     /// The client is killed and restarted while the application keeps running.

@@ -80,11 +80,16 @@ impl World {
         }
         let data = matches!(message.what, Command::Write { .. } | Command::Read { .. });
         let marked = store.marks.contains_key(&0);
+        let is_full = if self.plan.often_full {
+            (3..23).contains(&draw)
+        } else {
+            draw == 1
+        };
         let result = if others {
             Err(Fault::Refused)
         } else if errors && data && draw == 0 {
             Err(Fault::Medium)
-        } else if errors && matches!(message.what, Command::Write { .. }) && draw == 1 {
+        } else if errors && matches!(message.what, Command::Write { .. }) && is_full {
             Err(Fault::NoSpace)
         } else if errors && draw == 2 {
             Err(Fault::Transient)
