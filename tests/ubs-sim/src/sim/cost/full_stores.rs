@@ -79,11 +79,10 @@ impl Sim {
                 self.move_volume_to(1, true);
                 continue;
             }
+            self.require_wait_is_visible_and_bounded(host)?;
             if fault == FillFault::None {
-                self.require_wait_is_visible_and_bounded(host)?;
                 self.require_two_copies()?;
             }
-            self.wait_until("the writes end", has_ended)?;
             if !self.without_space.is_empty() {
                 return Some(tried);
             }
