@@ -357,6 +357,11 @@ impl Store {
         self.core.usage()
     }
 
+    /// Returns whether sparse extents of snapshots still await packing.
+    pub fn is_packing(&self) -> bool {
+        self.core.is_packing()
+    }
+
     /// Counts the allocated space per slice, starting at `from` and doing about `budget` units of work.
     pub fn slice_usage(&self, from: Cursor, budget: usize) -> SliceUsage {
         self.core.slice_usage(from, budget)

@@ -92,6 +92,10 @@ impl Slice {
 }
 
 impl Core {
+    pub const fn is_packing(&self) -> bool {
+        self.packing.due.is_some()
+    }
+
     /// Schedules the packing of those of these leaves that have packable cells from generation `since` on.
     pub(super) fn schedule_packing(
         &mut self,

@@ -224,6 +224,10 @@ impl StoreFixture {
         })
     }
 
+    pub(super) fn finish_packing(&mut self) -> Result<()> {
+        self.run_until(|shell| !shell.store.as_ref().is_some_and(Store::is_packing))
+    }
+
     /// Deletes a snapshot, and waits until its space is reclaimed.
     pub(super) fn drop_snapshot(&mut self, slice: u32, generation: u32) -> Result<()> {
         let drop = LocalOp::DropGeneration(Generation(generation));

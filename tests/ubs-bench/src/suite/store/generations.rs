@@ -21,7 +21,7 @@ enum LaterWrites {
     Generations,
     InPlace,
     /// Each batch goes into new extents of a larger slice with a single generation. The data then has the same layout
-    /// on the device as with `Generations`.
+    /// on the device as with `Generations` before packing.
     NewExtents,
 }
 
@@ -57,6 +57,7 @@ impl TestStore {
             }
             fixture.write(SLICE, some.into_iter(), 1)?;
         }
+        fixture.finish_packing()?;
         Ok(Self { fixture, newest })
     }
 

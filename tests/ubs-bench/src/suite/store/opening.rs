@@ -12,6 +12,8 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use rustix::fs::FallocateFlags;
 use serde::{Deserialize, Serialize};
+use shardmap::units::{EXTENT_BLOCKS, EXTENT_BYTES};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use store::{Stamp, StoreOp};
@@ -53,10 +55,10 @@ fn costs(dir: &Path, quick: bool) -> Result<Costs> {
 
     let device = size + size / 2 + GIB;
     fixture::prepare_with(&path, device, true, Some(JOURNAL_BYTES))?;
-    let base = fill(&path, size)?;
-    let full = OpenCost::new(&opened(&path)?, &blank, base)?;
+    fill(&path, size)?;
+    let full = OpenCost::new(&opened(&path)?, &blank, float(size))?;
     progress(&format!("opening the same after {snapshots} snapshots"));
-    let all = scatter(&path, size, snapshots)?;
+    let all = float(size + scatter(&path, size, snapshots)?);
     let many = OpenCost::new(&opened(&path)?, &blank, all)?;
     std::fs::remove_file(&path)?;
     Ok(Costs {
@@ -97,10 +99,10 @@ pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
         bound: Bound::AtMost,
         ..Row::new(name, aim, aim)
     };
-    let time = |found: &OpenCost| found.seconds / found.used_bytes * 1e13 + journal_s;
+    let time = |found: &OpenCost| found.seconds / found.mapped_bytes * 1e13 + journal_s;
     let after = format!("after {snapshots} snapshots");
     let later_bytes =
-        (many.map_bytes - full.map_bytes) / ((many.used_bytes - full.used_bytes) / 65_536.0);
+        (many.map_bytes - full.map_bytes) / ((many.mapped_bytes - full.mapped_bytes) / 65_536.0);
     Ok(Budget::of(
         "S4",
         "a full store",
@@ -132,15 +134,16 @@ pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
 struct OpenCost {
     seconds: f64,
     map_bytes: f64,
-    used_bytes: f64,
+    /// The size of the mapped extents. Packing does not change it, so the figures of all releases are for the same data.
+    mapped_bytes: f64,
 }
 
 impl OpenCost {
     fn mb_per_tb(&self) -> f64 {
-        self.map_bytes / self.used_bytes * 1e6
+        self.map_bytes / self.mapped_bytes * 1e6
     }
 
-    fn new(opened: &Opened, blank: &Opened, used_bytes: f64) -> Result<Self> {
+    fn new(opened: &Opened, blank: &Opened, mapped_bytes: f64) -> Result<Self> {
         let map_bytes = opened.resident_bytes.saturating_sub(blank.resident_bytes);
         ensure!(
             map_bytes > 0,
@@ -149,18 +152,16 @@ impl OpenCost {
         Ok(Self {
             seconds: (opened.seconds - blank.seconds).max(0.0),
             map_bytes: float(map_bytes),
-            used_bytes,
+            mapped_bytes,
         })
     }
 }
 
-/// Cycles the journal, so that the whole map is checkpointed and little remains to replay, and stops the store. Returns
-/// the bytes in allocated extents.
-fn finish(mut fixture: StoreFixture) -> Result<f64> {
+/// Cycles the journal, so that the whole map is checkpointed and little remains to replay, and stops the store.
+fn finish(mut fixture: StoreFixture) -> Result<()> {
+    fixture.finish_packing()?;
     write_journal(&mut fixture, JOURNAL_BYTES)?;
-    let usage = fixture.store().usage();
-    fixture.stop()?;
-    Ok(float(usage.capacity_bytes - usage.free_bytes))
+    fixture.stop()
 }
 
 /// Writes `bytes` of journal, using small records.
@@ -171,8 +172,8 @@ fn write_journal(fixture: &mut StoreFixture, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Writes a whole slice. Returns the bytes in allocated extents.
-fn fill(path: &Path, size: u64) -> Result<f64> {
+/// Writes a whole slice.
+fn fill(path: &Path, size: u64) -> Result<()> {
     let (mut fixture, _) = StoreFixture::open(path)?;
     fixture.create(SLICE, size / BLOCK)?;
     let capacity = fixture.store().usage().capacity_bytes;
@@ -188,18 +189,21 @@ fn fill(path: &Path, size: u64) -> Result<f64> {
     finish(fixture)
 }
 
-/// Takes snapshots, with scattered writes after each. Returns the bytes in allocated extents.
-fn scatter(path: &Path, size: u64, snapshots: u32) -> Result<f64> {
+/// Takes snapshots, with scattered writes after each. Returns the size of the extents that these writes have mapped.
+fn scatter(path: &Path, size: u64, snapshots: u32) -> Result<u64> {
     let (mut fixture, _) = StoreFixture::open(path)?;
-    let mut random_blocks = RandomBlocks(29);
+    let (mut random_blocks, mut extents) = (RandomBlocks(29), 0);
     for head in 2..snapshots + 2 {
         fixture.snapshot(SLICE, head)?;
         let some: Vec<u64> = (0..WRITES_BETWEEN)
             .map(|_| random_blocks.next(size / BLOCK))
             .collect();
+        let touched = some.iter().map(|block| block / u64::from(EXTENT_BLOCKS));
+        extents += BTreeSet::from_iter(touched).len() as u64;
         fixture.write(SLICE, some.into_iter(), 1)?;
     }
-    finish(fixture)
+    finish(fixture)?;
+    Ok(extents * u64::from(EXTENT_BYTES))
 }
 
 /// Estimates how long a large store takes to scan its journal, by extrapolating from a smaller journal.
