@@ -280,6 +280,7 @@ impl Sim {
         self.clear_unreadable_blocks();
         if self.plan.recovers_detached && self.main_volume().verified {
             self.check_recovery_while_detached();
+            self.clear_unreadable_blocks(); // the replaced disk may have had the last good copy of a block
         }
         self.check_becomes_healthy("the volume is healthy again");
         if self.check_moves_finish() {
