@@ -13,6 +13,7 @@ mod metrics;
 mod node_id;
 mod page;
 mod rebuild;
+mod recovery_key;
 mod restore;
 
 use clap::Parser as _;
@@ -95,8 +96,11 @@ fn main() -> ExitCode {
         return usage(&error);
     }
     // These would write a data directory with which the member cannot start.
-    if (rebuild.is_requested() || wanted.needs_existing_key()) && config.lacks_key() {
-        return missing_key(&config, &wanted);
+    if (rebuild.is_requested() || wanted.cluster().is_some())
+        && !wanted.new_key
+        && config.lacks_key()
+    {
+        return missing_key(&config);
     }
     let bucket = config.bucket.as_deref();
     let metadata_backups = bucket.map(|name| MetadataBackups::new(&cli.config, name));
@@ -128,7 +132,8 @@ fn main() -> ExitCode {
                 Ok(restore::run(&node, metadata_backups.as_ref(), &wanted, cluster).await?)
             }
             (None, None) if rebuild.is_requested() => {
-                Ok(rebuild::run(&config, metadata_backups.as_ref(), &rebuild).await?)
+                let bucket = metadata_backups.as_ref();
+                Ok(rebuild::run(&config, bucket, &rebuild, wanted.new_key).await?)
             }
             (None, None) => run(&config, metadata_backups.as_ref()).await,
         }
@@ -143,12 +148,12 @@ fn main() -> ExitCode {
     }
 }
 
-fn missing_key(config: &MetadConfig, wanted: &restore::RestoreOptions) -> ExitCode {
-    let mut message = format!("listen = {}: {}", config.listen, config::MISSING_KEY);
-    if wanted.needs_existing_key() {
-        message += "; if the key is lost, add --new-key, after which every machine and person has to join again";
-    }
-    usage(&message)
+fn missing_key(config: &MetadConfig) -> ExitCode {
+    usage(&format!(
+        "listen = {}: {}; if the key is lost, add --new-key, after which every machine and person has to join again",
+        config.listen,
+        config::MISSING_KEY
+    ))
 }
 
 fn usage(error: &dyn std::fmt::Display) -> ExitCode {
@@ -170,7 +175,7 @@ async fn recover_alone(
         old.display()
     );
     if config.cluster_key_path().exists() {
-        println!("{}", restore::REVOCATIONS_NOTICE);
+        println!("{}", recovery_key::REVOCATIONS_NOTICE);
     }
     Ok(())
 }

@@ -3,8 +3,9 @@
 
 use crate::config::MetadConfig;
 use crate::metadata_backups::MetadataBackups;
+use crate::recovery_key::RecoveryKey;
 use crate::restore;
-use control_api::key_files::{KeyFileError, read_key_ring};
+use control_api::key_files::KeyFileError;
 use control_api::wall_clock::unix_ms;
 use control_node::{MetadataBackup, Restore, RestoreError, SignatureError};
 use control_rebuild::inventory::BYTES_MAX;
@@ -19,7 +20,7 @@ pub(crate) struct RebuildOptions {
     /// Rebuild the cluster's metadata from these files of `ubs-rescue inventory`, one for each storage server, after
     /// all members and all metadata backups were lost. Fills this member's data directory and exits. The data
     /// directories of all members must be empty.
-    #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with_all = ["recover", "restore"])]
+    #[arg(long, value_name = "FILE", num_args = 1.., group = "total_loss", conflicts_with_all = ["recover", "restore"])]
     rebuild: Vec<PathBuf>,
     /// With --rebuild: only print which volumes would be recovered, and change nothing.
     #[arg(long, requires = "rebuild")]
@@ -65,6 +66,7 @@ pub(crate) async fn run(
     config: &MetadConfig,
     metadata_backups: Option<&MetadataBackups>,
     requested: &RebuildOptions,
+    new_key: bool,
 ) -> Result<(), Failure> {
     let files = requested.rebuild.iter().map(|path| read(path));
     let files: Vec<InventoryFile> = files.collect::<Result<_, _>>()?;
@@ -83,9 +85,10 @@ pub(crate) async fn run(
     let node = config.node();
     let mut image = MetadataBackup::of_rebuilt_state(state);
     // The stores do not record the security mode. With a key, the safe assumption is that TLS was required.
-    let ring = read_key_ring(&node.cluster_key_path())?;
-    if let Some(ring) = &ring {
-        image = image.with_new_key(ring)?;
+    let key = RecoveryKey::load(node.cluster_key_path(), new_key)?;
+    if let Some(ring) = &key.ring {
+        // Nor do they record whether a rotation has ended, so the older key may have been retired.
+        image = image.with_new_key(&ring.newest_only())?;
     }
     let restore = Restore::prepare(&node, image).await?;
     // A later restore takes the backup with the highest lineage, which must be one of the rebuilt cluster.
@@ -96,6 +99,7 @@ pub(crate) async fn run(
         }
         None => restore.lineage(0)?,
     };
+    key.save()?;
     restore.begin(lineage).await?;
     println!(
         "member {} is now the only member of cluster {}. Start it, then the other members with empty data \
@@ -104,8 +108,13 @@ pub(crate) async fn run(
          set VOLUME --sector-size 512 --yes`",
         node.id, config.cluster_name
     );
-    if ring.is_some() {
-        println!("{}", restore::REVOCATIONS_NOTICE);
+    key.print_next_steps();
+    if key.ring.is_some_and(|ring| ring.ids().len() > 1) {
+        println!(
+            "The key file has the two keys of a rotation, and only the newer one is valid now. A machine or person \
+             that had not renewed its identity must join again with `ubsctl token ROLE --for NAME` and `ubsctl join \
+             --again`"
+        );
     }
     Ok(())
 }

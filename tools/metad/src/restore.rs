@@ -1,13 +1,14 @@
 //! `metad --restore CLUSTER`: disaster recovery from a metadata backup (image) after all members were lost.
 
 use crate::metadata_backups::{MetadataBackups, Unusable};
+use crate::recovery_key::RecoveryKey;
 use bucket::Fault;
 use bucket::metadata_backups::core::{ChoiceError, MetadataBackupId, choose_for_restore};
 use bucket::metadata_backups::{
     ClusterBackups, last_lineage, read, record_lineage, rehearse_lineage,
 };
 use control_api::MemberAddress;
-use control_api::key_files::{KeyFileError, read_key_ring, write_key_ring};
+use control_api::key_files::KeyFileError;
 use control_api::wall_clock::unix_ms;
 use control_node::{
     MetadataBackup, Node, NodeConfig, Restore, RestoreError, SignatureError, StartError, cluster_in,
@@ -16,18 +17,20 @@ use daemon::service;
 use std::io;
 use std::net::SocketAddr;
 use tokio::net::TcpListener;
-use trust::{ClusterKey, KeyRing};
+use trust::KeyRing;
 use uuid::Uuid;
-
-pub(crate) const REVOCATIONS_NOTICE: &str = "The other members need the cluster key too. Revocations may have been \
-    lost: check `ubsctl security`, and revoke those identities again or rotate the key";
 
 /// The restore options.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreOptions {
     /// Restore this cluster (name or UUID) from its newest metadata backup in the bucket, after all members were lost.
     /// Fills this member's data directory and exits. The data directories of all members must be empty.
-    #[arg(long, value_name = "CLUSTER", conflicts_with = "recover")]
+    #[arg(
+        long,
+        value_name = "CLUSTER",
+        group = "total_loss",
+        conflicts_with = "recover"
+    )]
     restore: Option<String>,
     /// With --restore: use this metadata backup instead of the newest one. `ubsctl meta images` lists them.
     #[arg(long, requires = "restore", value_name = "IMAGE")]
@@ -36,10 +39,10 @@ pub(crate) struct RestoreOptions {
     /// can be repeated, for example by a Kubernetes Job.
     #[arg(long, requires = "restore", conflicts_with = "drill")]
     if_empty: bool,
-    /// With --restore: restore a cluster whose key was lost. The backup's signature is not verified, and every machine
-    /// and person must join again. The new key is taken from the key file, or generated if there is none.
-    #[arg(long, requires = "restore")]
-    new_key: bool,
+    /// With --restore or --rebuild: continue although the cluster key was lost. A backup's signature is not verified, and
+    /// every machine and person must join again. The new key is taken from the key file, or generated if there is none.
+    #[arg(long, requires = "total_loss", conflicts_with = "recover")]
+    pub(crate) new_key: bool,
     /// With --restore: only test the restore, by serving the restored metadata on this loopback address until
     /// interrupted. The test uses a different cluster identity, so stores and hosts do not accept it, and it leaves
     /// nothing behind.
@@ -89,11 +92,6 @@ pub(crate) enum Failure {
 }
 
 impl RestoreOptions {
-    /// Returns true if a restore is requested that does not create a cluster key.
-    pub(crate) const fn needs_existing_key(&self) -> bool {
-        self.restore.is_some() && !self.new_key
-    }
-
     /// Returns the cluster to restore, if `--restore` was given.
     pub(crate) fn cluster(&self) -> Option<&str> {
         self.restore.as_deref()
@@ -125,12 +123,8 @@ pub(crate) async fn run(
     let bucket = metadata_backups.open()?;
     let content = read(&*bucket, known.cluster, id).await.map_err(failed)?;
     let content = content.map_err(|e| damaged(&known, id, &e))?;
-    let key_path = config.cluster_key_path();
-    let stored = read_key_ring(&key_path)?;
-    let generate = || KeyRing::new(ClusterKey::generate());
-    let generated = (options.new_key && stored.is_none()).then(generate);
-    let ring = stored.as_ref().or(generated.as_ref());
-    let image = open(&content, ring, options.new_key).map_err(|source| {
+    let key = RecoveryKey::load(config.cluster_key_path(), options.new_key)?;
+    let image = open(&content, key.ring.as_ref(), options.new_key).map_err(|source| {
         if let SignatureError::Damaged(error) = &source {
             return damaged(&known, id, error);
         }
@@ -147,23 +141,14 @@ pub(crate) async fn run(
     let restore = Restore::prepare(config, image).await?;
     let how = format!("restored by member {} from {id}", config.id);
     let lineage = reserve_lineage(metadata_backups, &restore, known.cluster, &how).await?;
-    if let Some(ring) = &generated {
-        write_key_ring(&key_path, ring)?;
-    }
+    key.save()?;
     restore.begin(lineage).await?;
     println!(
         "member {} is now the only member of cluster {}: {what}. Start it, then start the other members with empty \
          data directories: they are admitted within minutes. Then detach every attached volume and attach it again",
         config.id, known.name
     );
-    if options.new_key {
-        println!(
-            "The cluster has a new key. Save it with `ubsctl security key`, and let every member, machine and person \
-             join again with `ubsctl token ROLE --for NAME` and `ubsctl join --again`"
-        );
-    } else if ring.is_some() {
-        println!("{REVOCATIONS_NOTICE}");
-    }
+    key.print_next_steps();
     Ok(())
 }
 

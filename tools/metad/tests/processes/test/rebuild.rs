@@ -1,5 +1,6 @@
 //! Tests `metad --rebuild` on a cluster of three members, with inventories that no real store has produced.
 
+use control_api::key_files::read_key_ring;
 use control_api::{Filter, MemberView};
 use control_state::{Command, SecurityMode};
 use serde_json::{Value, json};
@@ -71,6 +72,12 @@ fn a_dry_run_and_a_refused_rebuild_write_nothing() {
         ("s1.json s2.json --dry-run", 0, "volumes recovered: 1"),
         ("s1.json windows.json --dry-run", 0, "volumes recovered: 1"),
         ("s1.json --partial --accept-stale --dry-run", 0, "WARNING"),
+        (
+            "s1.json s2.json --new-key --dry-run",
+            0,
+            "nothing was changed",
+        ),
+        ("s1.json --new-key", 1, "has no inventory"),
         ("s1.json --dry-run", 1, "has no inventory"),
         ("s1.json --partial", 1, "use --accept-stale"),
         (
@@ -144,4 +151,28 @@ fn a_cluster_that_is_rebuilt_with_a_key_requires_tls() {
     cluster.start(0);
     let root = cluster.client_as(&ring.identity(Name::ROOT));
     assert_eq!(run(root.security()).unwrap().mode, SecurityMode::Required);
+}
+
+#[test]
+fn a_rebuild_generates_a_key_if_the_old_one_is_lost() {
+    let mut cluster = lay_out();
+    let printed = rebuild(&cluster, 0, "s1.json s2.json --new-key", 0);
+    assert!(printed.contains("has a new key"), "{printed}");
+    let ring = read_key_ring(&cluster.dir.path().join("member-1/cluster.key"));
+    cluster.start(0);
+    let root = cluster.client_as(&ring.unwrap().unwrap().identity(Name::ROOT));
+    assert_eq!(run(root.security()).unwrap().mode, SecurityMode::Required);
+}
+
+#[test]
+fn a_key_file_that_was_saved_during_a_rotation_does_not_revive_the_old_key() {
+    let (mut cluster, old) = (lay_out(), KeyRing::new(ClusterKey::generate()));
+    let saved = old.with_key(ClusterKey::generate()).unwrap();
+    cluster.write_key(0, &saved);
+    let printed = rebuild(&cluster, 0, "s1.json s2.json", 0);
+    assert!(printed.contains("only the newer one is valid"), "{printed}");
+    cluster.start(0);
+    let ask = |ring: &KeyRing| run(cluster.client_as(&ring.identity(Name::ROOT)).security());
+    assert_eq!(ask(&saved).unwrap().keys.len(), 1);
+    assert!(ask(&old).is_err());
 }

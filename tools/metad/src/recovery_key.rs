@@ -1,0 +1,46 @@
+//! The cluster key with which a restore or a rebuild continues.
+
+use control_api::key_files::{KeyFileError, read_key_ring, write_key_ring};
+use std::path::PathBuf;
+use trust::{ClusterKey, KeyRing};
+
+pub(crate) const REVOCATIONS_NOTICE: &str = "The other members need the cluster key too. Revocations may have been \
+    lost: check `ubsctl security`, and revoke those identities again or rotate the key";
+
+pub(crate) struct RecoveryKey {
+    /// `None` for a cluster without security.
+    pub(crate) ring: Option<KeyRing>,
+    is_new: bool,
+    /// The file for a key that was generated.
+    unsaved: Option<PathBuf>,
+}
+
+impl RecoveryKey {
+    /// Reads the key file. If there is none and the cluster gets a new key, generates one without writing it.
+    pub(crate) fn load(path: PathBuf, is_new: bool) -> Result<Self, KeyFileError> {
+        let stored = read_key_ring(&path)?;
+        let must_generate = is_new && stored.is_none();
+        Ok(Self {
+            ring: stored.or_else(|| must_generate.then(|| KeyRing::new(ClusterKey::generate()))),
+            is_new,
+            unsaved: must_generate.then_some(path),
+        })
+    }
+
+    /// Writes a generated key. It must be durable before the state that requires it.
+    pub(crate) fn save(&self) -> Result<(), KeyFileError> {
+        let unsaved = self.unsaved.as_ref().zip(self.ring.as_ref());
+        unsaved.map_or(Ok(()), |(path, ring)| write_key_ring(path, ring))
+    }
+
+    pub(crate) fn print_next_steps(&self) {
+        if self.is_new {
+            println!(
+                "The cluster has a new key. Save it with `ubsctl security key`, and let every member, machine and \
+                 person join again with `ubsctl token ROLE --for NAME` and `ubsctl join --again`"
+            );
+        } else if self.ring.is_some() {
+            println!("{REVOCATIONS_NOTICE}");
+        }
+    }
+}
