@@ -149,6 +149,7 @@ fn lines(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<String> {
     let problems = problems(v, cluster).into_iter().chain(guesses::problem(v));
     lines.extend(problems.map(|m| format!("{}; {}", m.description, m.remedy)));
     lines.extend(how_to_unblock_rollback(v, cluster));
+    lines.extend(crate::free_space::gateway_limit_of_rollback(v, cluster));
     if let Some(note) = v.report.as_ref().map(|r| &r.note).filter(|n| !n.is_empty()) {
         let who = if v.resilver_server.is_empty() {
             "its host"

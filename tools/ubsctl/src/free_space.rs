@@ -4,8 +4,10 @@
 use crate::listings::ClusterContext;
 use crate::output::size;
 use crate::problem::Problem;
+use ::store::limits::HIGH_WATER_PERCENT;
 use control_api::health::refuses_writes;
 use control_api::{ResilverOutcome, SliceView, StoreReport, StoreView, VolumeOnStore, VolumeView};
+use control_state::Phase;
 use shardmap::store_reserve::RESERVE_DIVISOR;
 
 /// Returns the clause that names the largest volumes on a store, or an empty string if they are not known.
@@ -110,6 +112,27 @@ pub(crate) fn lacks_space(
     ))
 }
 
+/// Returns advice if a rollback writes to a gateway whose store is near the limit for S3 slices.
+pub(crate) fn gateway_limit_of_rollback(
+    v: &VolumeView,
+    cluster: ClusterContext<'_>,
+) -> Option<String> {
+    let is_written = |s: &&SliceView| v.phase == Phase::RollingBack && s.in_sync && s.layer.is_s3();
+    let mut gateways = v
+        .slices
+        .iter()
+        .filter(is_written)
+        .filter_map(|s| store_of(s, cluster));
+    let is_near = |report: &StoreReport| report.is_filling(HIGH_WATER_PERCENT - 5);
+    let store = gateways.find(|store| store.report.as_ref().is_some_and(is_near))?;
+    Some(format!(
+        "the S3 replica can fill {0} only to {HIGH_WATER_PERCENT} %, and no backup frees space during a rollback; if \
+         the rollback pauses, enlarge the device and run `ubsctl store grow {0}`, or give up that copy with `ubsctl \
+         volume set {1} --no-s3-replica`",
+        store.id, v.name
+    ))
+}
+
 fn full(report: &StoreReport, free: u64, reserved: u64) -> String {
     format!(
         "is {} % full, with {} left of {} (the last {} are reserved for in-sync replicas)",
@@ -141,7 +164,6 @@ pub(crate) mod test {
     use crate::explain::{how_to_unblock_rollback, problems};
     use control_api::{Liveness, ResilverReport, ResilverView, Resilvers};
     use control_state::AdminState;
-    use control_state::Phase;
     use shardmap::units::{Generation, ReplicaId, ServerId, StoreId};
     use uuid::Uuid;
 
@@ -278,6 +300,22 @@ pub(crate) mod test {
             "{message}"
         );
         assert_eq!(way_out(50), None);
+    }
+
+    #[test]
+    fn a_rollback_that_fills_a_gateway_names_the_removal_of_the_s3_replica() {
+        let advice = |v: &VolumeView, used_percent| {
+            let cluster = ClusterContext {
+                stores: &[store(used_percent, 0)],
+                ..crate::explain::test::EMPTY_CLUSTER
+            };
+            gateway_limit_of_rollback(v, cluster)
+        };
+        let mut v = rolling_back([true; 3]);
+        assert_eq!(advice(&v, 89), None);
+        v.slices[2].layer = shardmap::replica_set::ReplicaSet::S3;
+        assert!(advice(&v, 89).unwrap().contains("set v --no-s3-replica"));
+        assert_eq!(advice(&v, 50), None);
     }
 
     #[test]

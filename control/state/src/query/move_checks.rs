@@ -14,11 +14,7 @@ pub(crate) fn may_move(state: &State, id: VolumeId) -> Result<(), Refusal> {
     let volume = &state.volumes[&id];
     let name = &volume.name;
     check_not_view(volume, "has no stores of its own")?;
-    // A rollback that lacks its minimum of in-sync replicas cannot finish until the lost stores have been replaced.
-    let needs_repair = volume.phase == Phase::RollingBack
-        && state.level() >= Level(13)
-        && volume.out_of_sync().next().is_some();
-    if volume.phase != Phase::Ready && !needs_repair {
+    if volume.phase != Phase::Ready && !rollback_may_await_move(state.level(), volume) {
         return Err(not_ready(volume));
     }
     let reason = if volume.open_access {
@@ -33,6 +29,14 @@ pub(crate) fn may_move(state: &State, id: VolumeId) -> Result<(), Refusal> {
         format!("volume {name} {reason}, and cannot move"),
         format!("`ubsctl volume explain {name}` says more"),
     ))
+}
+
+/// A rollback that lacks its minimum of in-sync replicas cannot finish until the lost stores have been replaced. One that
+/// has filled a gateway may need the removal of the S3 replica, because no backup can free that space before it ends.
+fn rollback_may_await_move(level: Level, volume: &Volume) -> bool {
+    let needs_repair = level >= Level(13) && volume.out_of_sync().next().is_some();
+    let removes_s3 = level >= Level(14) && volume.s3_replica.as_ref().is_some_and(|s3| s3.removing);
+    volume.phase == Phase::RollingBack && (needs_repair || removes_s3)
 }
 
 /// Returns the volume if it exists and [may move](may_move).

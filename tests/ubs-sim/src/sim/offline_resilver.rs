@@ -433,7 +433,10 @@ impl Sim {
                 }
             }
             AttachmentEnd::Fenced => self.on_resilver_fenced(index, volume),
-            AttachmentEnd::Failed(_) => self.rare.note(Rare::OfflineFailed),
+            AttachmentEnd::Failed(error) => {
+                self.rare.note(Rare::OfflineFailed);
+                self.apply_rollback_remedy(error);
+            }
         }
         let now = self.moment();
         let state = &mut self.servers[index].offline_resilver;

@@ -5,7 +5,6 @@
 //! simulated network (`snapshot_views.rs`). Every storage server can be a gateway (`gateways.rs`).
 
 mod backup_cluster;
-mod backup_remedies;
 mod backup_runner;
 mod bucket_client;
 mod executor;
@@ -13,6 +12,7 @@ mod faults;
 mod final_checks;
 mod gateways;
 mod offloaded_data;
+mod remedies;
 mod snapshot_views;
 
 use self::backup_runner::BackupRunner;

@@ -84,6 +84,24 @@ fn an_s3_slice_that_is_the_last_copy_is_not_removed_and_cannot_be_cloned() {
 }
 
 #[test]
+fn the_s3_replica_can_be_removed_during_a_rollback() {
+    let mut it = TestCluster::with_s3_replica(2);
+    let (volume, to, keep_as) = (VOL, it.back_up(VOL), "before".to_owned());
+    assert_eq!(
+        it.run(Command::RollBack {
+            volume,
+            to,
+            keep_as
+        }),
+        Reply::Done
+    );
+    assert_eq!(it.run(set_s3_replica(VOL, "")), Reply::Done);
+    it.settle(&PlanInput::default());
+    assert_eq!(it.disks_of(VOL), (vec![1], vec![]));
+    assert!(it.state.volumes[&VOL].rollback.is_some());
+}
+
+#[test]
 fn the_server_of_a_full_replica_runs_the_offline_resilver() {
     for id in [0, 1].map(|id| VolumeId([id; 16])) {
         let mut it = TestCluster::with_servers(2);

@@ -1,4 +1,4 @@
-//! Simulates an operator who reads the error of a failed backup, and deletes the data that it reports as unreadable.
+//! Simulates an operator who reads the error of a failed backup or rollback, and applies the remedy of the manual.
 //! The operator knows only that text and what metad lists.
 
 use super::backup_runner::BackupJob;
@@ -35,6 +35,15 @@ impl Sim {
                 self.delete_snapshot(generation);
                 self.s3_mut().runner.request(job);
             }
+        }
+    }
+
+    /// Removes the S3 replica if a rollback does not fit into the small store of its gateway. The volume has one full
+    /// replica, so only the operator may give up the second copy.
+    pub(crate) fn apply_rollback_remedy(&mut self, error: &str) {
+        let is_paused = error.contains("not rolled back") && error.contains("is full");
+        if is_paused && self.faults_ended && self.has_small_gateway() && self.wants_s3_replica() {
+            self.set_s3_replica(false);
         }
     }
 
