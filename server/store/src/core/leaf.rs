@@ -17,7 +17,7 @@ mod test;
 
 use self::chunk::Chunk;
 use super::cell::{
-    Cell, inherited, known_lanes, lanes, overlay, present_lanes, uniform, with_state,
+    Cell, inherited, known_lanes, lanes, overlay, present_lanes, present_mask, uniform, with_state,
 };
 use super::format::NO_EXTENT;
 use super::format::entry::ExtentChange;
@@ -229,17 +229,6 @@ impl Leaf {
     /// Returns the extents of the window that begins at `first`. Only cells of one window share a physical extent.
     pub(super) fn window(&self, first: u16) -> Range<u16> {
         first..self.extents().min(first + PACK_WINDOW_EXTENTS)
-    }
-
-    /// Returns the number of different physical extents that the leaf uses.
-    pub(super) fn count_extents(&self) -> u64 {
-        if !self.is_packed {
-            return self.allocated().into();
-        }
-        let mut extents: Vec<u32> = self.physical().collect();
-        extents.sort_unstable();
-        extents.dedup();
-        extents.len() as u64
     }
 
     /// Returns the number of cells that have a physical extent, across all generations.
@@ -606,6 +595,22 @@ impl Leaf {
 
     pub(super) fn has_pins(&self, generation: u32) -> bool {
         self.pins.keys().any(|(_, g)| *g == generation)
+    }
+
+    /// Lists the cells whose physical extent is selected, each as that extent, its index and its present blocks.
+    pub(super) fn cells_in(&self, is_selected: impl Fn(u32) -> bool) -> Vec<(u32, u16, u16)> {
+        let mut found = Vec::new();
+        for (index, &extent) in (0..).zip(&self.entries) {
+            if extent < ZEROED && is_selected(extent) {
+                found.push((extent, index, present_mask(self.base_cell(index).states)));
+            }
+        }
+        for cell in self.chunks.values().flat_map(|chunk| &chunk.cells) {
+            if cell.physical != NO_EXTENT && is_selected(cell.physical) {
+                found.push((cell.physical, cell.index, present_mask(cell.states)));
+            }
+        }
+        found
     }
 
     pub(super) fn physical(&self) -> impl Iterator<Item = u32> + '_ {

@@ -261,7 +261,6 @@ impl Core {
                 Stage::Journal => {
                     self.finish_replay()?;
                     self.rebuild_space()?;
-                    self.count_allocated();
                     self.unlist_unmapped();
                     self.distrust_marked();
                     self.mark_in_use(out);
@@ -670,8 +669,8 @@ impl Core {
         }
     }
 
-    /// Rebuilds the free-space bitmap. An extent is free if nothing refers to it. Two references mean corruption, unless
-    /// they are packed cells.
+    /// Rebuilds the free-space bitmap, and counts the extents of each slice. An extent is free if nothing refers to it.
+    /// Two references mean corruption, unless they are packed cells.
     fn rebuild_space(&mut self) -> Result<(), OpenFault> {
         let fault = |extent: u32| OpenFault::MetadataCorrupt {
             path: self.config.path.clone(),
@@ -686,20 +685,26 @@ impl Core {
         {
             return Err(fault(extent));
         }
-        for leaf in self.slices.values_mut().flat_map(|s| s.leaves.values_mut()) {
-            let mut taken = Vec::new();
-            leaf.physical().for_each(|extent| {
-                if !self.space.take(extent) {
-                    taken.push(extent);
+        let mut taken = Vec::new();
+        for slice in self.slices.values_mut() {
+            slice.allocated = 0;
+            for leaf in slice.leaves.values_mut() {
+                taken.clear();
+                leaf.physical().for_each(|extent| {
+                    if !self.space.take(extent) {
+                        taken.push(extent);
+                    }
+                });
+                match taken.first() {
+                    None => {}
+                    Some(_) if self.sb.checksum_journal => {
+                        self.shared.load(leaf, &mut taken).map_err(fault)?
+                    }
+                    Some(extent) => return Err(fault(*extent)),
                 }
-            });
-            match taken.first() {
-                None => {}
-                Some(_) if self.sb.checksum_journal => {
-                    self.shared.load(leaf, taken).map_err(fault)?
-                }
-                Some(extent) => return Err(fault(*extent)),
+                slice.allocated += u64::from(leaf.allocated()) - taken.len() as u64;
             }
+            self.claimed.update(slice);
         }
         Ok(())
     }

@@ -104,14 +104,6 @@ impl Core {
         }
     }
 
-    /// Counts the extents of all slices after the journal was replayed.
-    pub(super) fn count_allocated(&mut self) {
-        for slice in self.slices.values_mut() {
-            slice.allocated = slice.count_extents();
-            self.claimed.update(slice);
-        }
-    }
-
     /// Allocates an extent for a slice, if possible `wanted`. The caller has checked that one is available and free.
     pub(super) fn allocate_extent(&mut self, nsid: u32, wanted: Option<u32>) -> u32 {
         let allocated = self.space.allocate(wanted).expect("counted before");

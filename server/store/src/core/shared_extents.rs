@@ -6,9 +6,11 @@
 //! Each cell releases its reference as if it freed the extent. The extent stays shared until that is durable and no
 //! device operation can reach the cell's blocks.
 
-use super::cell::present_mask;
 use super::leaf::Leaf;
 use std::collections::BTreeMap;
+
+/// The size of the filter with which an open finds the cells of shared extents.
+const FILTER_SLOTS: usize = 8192;
 
 #[derive(Clone, Copy, Debug)]
 struct References {
@@ -61,28 +63,38 @@ impl SharedExtents {
 
     /// Registers the references of a leaf to extents that were already taken when the open reached them. Fails with an
     /// extent that belongs to something else, or whose cells may not share it.
-    pub(super) fn load(&mut self, leaf: &mut Leaf, mut taken: Vec<u32>) -> Result<(), u32> {
+    pub(super) fn load(&mut self, leaf: &mut Leaf, taken: &mut [u32]) -> Result<(), u32> {
         taken.sort_unstable();
-        let mut cells = Vec::new();
-        for index in 0..leaf.extents() {
-            cells.extend(leaf.cells(index, u32::MAX).filter_map(|(_, cell)| {
-                let extent = cell.physical.filter(|e| taken.binary_search(e).is_ok())?;
-                Some((extent, index, present_mask(cell.states)))
-            }));
-        }
-        cells.sort_unstable();
-        let by_extent = cells.chunk_by(|a, b| a.0 == b.0);
-        for (again, cells) in taken.chunk_by(|a, b| a == b).zip(by_extent) {
+        // Most cells share nothing, and a search for each would dominate the time of the open.
+        let mut may_be_taken = [false; FILTER_SLOTS];
+        let slot = |extent: u32| extent as usize % FILTER_SLOTS;
+        taken
+            .iter()
+            .for_each(|extent| may_be_taken[slot(*extent)] = true);
+        let mut cells = leaf.cells_in(|extent| may_be_taken[slot(extent)]);
+        cells
+            .sort_unstable_by_key(|&(extent, index, _)| u64::from(extent) << 16 | u64::from(index));
+        let mut by_extent = cells.chunk_by(|a, b| a.0 == b.0);
+        for again in taken.chunk_by(|a, b| a == b) {
+            let extent = again[0];
+            let cells = by_extent.find(|cells| cells[0].0 == extent).ok_or(extent)?;
             let disjoint =
                 |all: u16, &(.., mask): &(u32, u16, u16)| (all & mask == 0).then_some(all | mask);
             let is_valid = cells.len() == again.len() + 1
                 && cells.is_sorted_by(|a, b| a.1 < b.1)
                 && cells.iter().try_fold(0, disjoint).is_some();
             if !is_valid {
-                return Err(again[0]);
+                return Err(extent);
             }
+            let mapped = u16::try_from(cells.len()).expect("one for each extent of the leaf");
+            self.0.insert(
+                extent,
+                References {
+                    mapped,
+                    held: mapped,
+                },
+            );
         }
-        taken.into_iter().for_each(|extent| self.add_cell(extent));
         leaf.is_packed = true;
         Ok(())
     }
@@ -101,7 +113,7 @@ mod test {
             let (physical, states) = (Some(7), lanes(mask));
             leaf.set((index, generation), Cell { physical, states });
         }
-        SharedExtents::default().load(&mut leaf, vec![7; taken])
+        SharedExtents::default().load(&mut leaf, &mut vec![7; taken])
     }
 
     #[test]

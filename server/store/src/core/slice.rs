@@ -220,10 +220,6 @@ impl Slice {
         }
     }
 
-    pub(super) fn count_extents(&self) -> u64 {
-        self.leaves.values().map(Leaf::count_extents).sum()
-    }
-
     /// Returns the slice's status. `clean` is whether the store's previous stop was clean.
     /// Only an unchecked slice has `peers`: the crash peers of its last crash, and those of earlier ones.
     pub(super) fn state(

@@ -225,7 +225,10 @@ impl World {
         let mut claimed = 0;
         for slice in self.core.slices.values() {
             let unmapped = self.unpacking_extents(slice.spec.nsid.0);
-            assert_eq!(slice.allocated, slice.count_extents() + unmapped);
+            assert_eq!(
+                slice.allocated,
+                self.count_extents(slice.spec.nsid.0) + unmapped
+            );
             let reserved = slice.reserved_bytes.next_multiple_of(16 * BLOCK);
             claimed += reserved.saturating_sub(slice.allocated * 16 * BLOCK);
         }
@@ -237,8 +240,13 @@ impl World {
         leaves.map(|leaf| u64::from(leaf.allocated())).sum()
     }
 
+    fn count_extents(&self, nsid: u32) -> u64 {
+        let leaves = self.core.slices[&nsid].leaves.values();
+        BTreeSet::from_iter(leaves.flat_map(|leaf| leaf.physical())).len() as u64
+    }
+
     pub(in crate::core::test) fn has_shared_extents(&self, nsid: u32) -> bool {
-        self.core.slices[&nsid].count_extents() < self.cells_with_extent(nsid)
+        self.count_extents(nsid) < self.cells_with_extent(nsid)
     }
 
     /// Checks that all merges have finished, so that each slice has exactly the extents that its generations need.
