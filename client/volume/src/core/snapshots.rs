@@ -513,8 +513,8 @@ impl Replicator {
         }
     }
 
-    /// Reports the dropped snapshots that metad still lists, so that it recreates the replicas that lack them (rule
-    /// T16). The report waits while an in-sync store is offline or has lost data.
+    /// Reports the dropped snapshots that metad still lists, so that it ends their retention, or recreates the replicas
+    /// that lack them (rule T16). The report waits while an in-sync store is offline or has lost data.
     pub(super) fn on_dropped_timer(&mut self, step: &mut Step) {
         let isr = self.membership.isr();
         let may_report = self.serves_or_drains() && self.replicas.usable(isr) == isr;
@@ -523,6 +523,7 @@ impl Replicator {
             for snapshot in self.dropped_at(at) {
                 step.arm(Timer::Dropped, step.now.plus_ms(DROPPED_MS));
                 if may_report {
+                    step.push(Effect::Snapshot(snapshot, SnapshotStep::Deleted));
                     step.push(Effect::Snapshot(snapshot, missing));
                 }
             }

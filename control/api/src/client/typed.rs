@@ -160,7 +160,7 @@ impl MetadClient {
             SnapshotStep::Deleted => "deleted a snapshot again that had been deleted before",
             SnapshotStep::Missing(_) => "reported a snapshot that an out-of-sync store lacks",
         };
-        let holder_repeats = matches!(step, SnapshotStep::Missing(_));
+        let holder_repeats = matches!(step, SnapshotStep::Deleted | SnapshotStep::Missing(_));
         loop {
             match self.run::<bool>(command.clone()).await {
                 Err(error @ MetadError::Unreachable { .. }) if !holder_repeats => {

@@ -386,7 +386,8 @@ fn a_snapshot_that_only_an_out_of_sync_store_has_dropped_is_found_and_then_delet
     let missing = Effect::Snapshot(Generation(1), SnapshotStep::Missing(ReplicaId(2)));
     for _ in 0..2 {
         assert!(script.armed.remove(&Timer::Dropped).is_some());
-        assert!(script.timer(Timer::Dropped).contains(&missing));
+        let reports = script.timer(Timer::Dropped);
+        assert!(reports.contains(&missing) && reports.contains(&delete));
     }
     script.step(Event::Generations(VolumeGenerations::of(2, [])));
     assert!(!script.timer(Timer::Dropped).contains(&missing));
