@@ -77,6 +77,8 @@ pub const PACK_WINDOW_EXTENTS: u16 = 256;
 pub const PACK_DELAY_MS: u64 = 800;
 /// The pause between two steps of packing. It limits packing to 6 400 copies per second.
 pub const PACK_PAUSE_MS: u64 = 10;
+/// How long a write of a resilver waits for the packing of earlier snapshots. It is far below the timeouts of a client.
+pub const PACK_WAIT_MS: u64 = 500;
 /// The maximum number of windows that one step examines.
 pub const PACK_STEP_WINDOWS_MAX: u32 = 4;
 /// The number of runs of consecutive blocks at which a batch of packing is full.

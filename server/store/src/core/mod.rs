@@ -262,7 +262,7 @@ impl Core {
         self.pace_writes(out);
         self.continue_backward(out);
         self.continue_unpacking(out);
-        self.continue_packing();
+        self.continue_packing(out);
         self.continue_relocation(out);
         self.continue_flatten(out);
         self.start_flush_run(out);

@@ -5,13 +5,15 @@
 //! ones, and so needs no free space. A timer paces it, and runs only while some leaf awaits packing.
 
 use super::cell::present_mask;
+use super::free_space::Use;
+use super::io::{CommandId, Outbox};
 use super::leaf::CellKey;
 use super::relocation::Move;
 use super::slice::Slice;
 use super::{Core, Phase};
 use crate::limits::{
     PACK_DELAY_MS, PACK_EXTENTS_MAX, PACK_PAUSE_MS, PACK_RUNS_MAX, PACK_SOURCES_MAX,
-    PACK_STEP_WINDOWS_MAX, PACK_WINDOW_EXTENTS,
+    PACK_STEP_WINDOWS_MAX, PACK_WAIT_MS, PACK_WINDOW_EXTENTS,
 };
 use shardmap::units::{EXTENT_BLOCKS, Moment};
 use smallvec::SmallVec;
@@ -24,6 +26,23 @@ pub(super) struct Packing {
     backlog: BTreeMap<(u32, u32), u16>,
     /// The time of the next step.
     pub(super) due: Option<Moment>,
+    /// The slice whose resilver waits for that step.
+    awaited: Option<u32>,
+}
+
+impl Packing {
+    /// Returns the first leaf of a slice that awaits packing.
+    fn first_of(&self, nsid: u32) -> Option<(u32, u32)> {
+        let mut leaves = self.backlog.range((nsid, 0)..=(nsid, u32::MAX));
+        leaves.next().map(|(leaf, _)| *leaf)
+    }
+
+    fn pop(&mut self) -> Option<((u32, u32), u16)> {
+        match self.awaited.and_then(|nsid| self.first_of(nsid)) {
+            Some(leaf) => self.backlog.remove_entry(&leaf),
+            None => self.backlog.pop_first(),
+        }
+    }
 }
 
 /// A physical extent, and all cells that refer to it with their present blocks.
@@ -82,7 +101,7 @@ impl Slice {
     /// It omits the cells that are likely to be written, because a write must first unpack its cell: those of the newest
     /// complete snapshot, which the head inherits if it is deleted, and those into which a flatten copies.
     pub(super) fn packable(&self) -> RangeInclusive<u32> {
-        let is_stable = !self.incomplete && !self.spec.restoring && !self.spec.s3;
+        let is_stable = !self.spec.restoring && !self.spec.s3;
         let snapshots = self.generations.snapshots().iter();
         let complete = snapshots.take_while(|(_, pending)| is_stable && !**pending);
         let (last, _) = complete.fold((0, 0), |(_, newest), (next, _)| (newest, *next));
@@ -122,8 +141,33 @@ impl Core {
         }
     }
 
+    /// Returns whether a write that needs an extent must let the packing catch up. A new replica receives its snapshots
+    /// unpacked, and could otherwise fill a store on which it fits easily.
+    pub(super) fn waits_for_packing(&mut self, id: CommandId, nsid: u32, generation: u32) -> bool {
+        let (slice, now) = (&self.slices[&nsid], self.now);
+        let is_ahead = slice.incomplete
+            && generation != slice.generations.head()
+            && self.packing.first_of(nsid).is_some()
+            && self.available(Some(slice), Use::Copy).extents
+                < u64::from(self.sb.geometry.extents() / 2)
+            && matches!(self.phase, Phase::Serving);
+        if !is_ahead
+            || now
+                >= self
+                    .active_mut(id)
+                    .short_since
+                    .get_or_insert(now)
+                    .plus_ms(PACK_WAIT_MS)
+        {
+            return false;
+        }
+        self.packing.awaited = Some(nsid);
+        self.packing.due = self.packing.due.min(Some(now.plus_ms(PACK_PAUSE_MS)));
+        true
+    }
+
     /// Examines the next windows if the timer has expired, and starts a batch for the first that can be packed.
-    pub(super) fn continue_packing(&mut self) {
+    pub(super) fn continue_packing(&mut self, out: &mut Outbox) {
         if self.packing.due.is_none_or(|due| self.now < due)
             || !matches!(self.phase, Phase::Serving)
         {
@@ -138,10 +182,14 @@ impl Core {
         }
         let has_work = !self.packing.backlog.is_empty();
         self.packing.due = has_work.then(|| self.now.plus_ms(PACK_PAUSE_MS));
+        if self.packing.awaited.take().is_some() {
+            self.retry_parked(out);
+            self.pump_again = true;
+        }
     }
 
     fn pack_next_window(&mut self) {
-        let Some(((nsid, number), first)) = self.packing.backlog.pop_first() else {
+        let Some(((nsid, number), first)) = self.packing.pop() else {
             return;
         };
         // A leaf that is being merged is scheduled again afterwards.

@@ -209,6 +209,9 @@ impl Core {
     ) {
         let nsid = self.active_mut(id).nsid;
         let needs = self.needs(nsid, range, generation);
+        if needs.extents > 0 && self.waits_for_packing(id, nsid, generation) {
+            return self.parked.push_back(id);
+        }
         let needed = Amount {
             extents: needs.extents.into(),
             pages: needs.pages as u64,

@@ -81,6 +81,35 @@ fn snapshots_of_a_database_take_less_than_twice_the_changed_data() {
     }
 }
 
+/// Unpacked, the snapshots would take three times the store.
+#[test]
+fn a_resilver_of_packed_snapshots_does_not_outrun_their_packing() {
+    let (mut world, mut coin) = (world(), Coin(1));
+    let snapshots = u32::try_from(world.core.usage().capacity_bytes >> 16).unwrap() * 3 / 32;
+    world.ok(1, Command::SetIncomplete);
+    for head in 2..snapshots + 2 {
+        world.ok(1, Command::BeginGeneration(Generation(head)));
+    }
+    for generation in 1..=snapshots {
+        for extent in 0..32 {
+            let lba = extent * 16 + (coin.next() >> 40) % 16;
+            let id = world.submit(1, write_to(generation, lba, 1, false));
+            while !world.responses.contains_key(&id) {
+                if !world.complete(0) {
+                    world.expire_timer();
+                }
+            }
+            world.take_response(id).unwrap();
+            assert_eq!(world.core.usage().space, slice::StoreSpace::Ample);
+        }
+        world.ok(1, Command::Flush);
+        world.ok(1, Command::CompleteGeneration(Generation(generation)));
+    }
+    world.ok(1, Command::CompleteSlice(Stamp::default()));
+    world.crash(false, 1);
+    read_extents(&mut world);
+}
+
 /// Writes blocks 1, 18 and 35, which lie in three extents, and takes two snapshots.
 fn before_packing(mut world: World) -> World {
     for lba in [1, 18, 35] {
