@@ -90,6 +90,10 @@ impl Request {
         matches!(self.what, HostOpKind::Zero { .. })
     }
 
+    const fn preallocates(&self) -> bool {
+        matches!(self.what, HostOpKind::Zero { deallocate, .. } if !deallocate)
+    }
+
     fn is_started_write(&self) -> bool {
         !self.is_read() && self.start_no > 0
     }
@@ -179,8 +183,10 @@ impl HostIo {
     }
 
     /// Returns whether this store has refused an outstanding write for lack of space.
-    pub(super) fn has_write_refused_by(&self, at: Position) -> bool {
-        let running = self.started_writes().filter(|r| r.stage == Stage::Running);
+    pub(super) fn has_write_refused_by(&self, at: Position, with_preallocations: bool) -> bool {
+        let counts =
+            |r: &&Request| r.stage == Stage::Running && (with_preallocations || !r.preallocates());
+        let running = self.started_writes().filter(counts);
         running.flat_map(|r| &r.pieces).any(|p| p.full.has(at))
     }
 

@@ -95,10 +95,12 @@ impl Replicator {
         };
         let is_due = |it: Refusals| self.now >= it.first.plus_ms(grace_ms);
         let has_space = |r: &Replica| r.refusals.is_none() && r.status.space == StoreSpace::Ample;
+        // A preallocation that is too large for a store with ample space may fit on none of the others either.
+        let is_short = replica.status.space != StoreSpace::Ample;
         replica.refusals.is_some_and(is_due)
             && self.removes_optionally()
             && replica.is_usable()
-            && self.host.has_write_refused_by(at)
+            && self.host.has_write_refused_by(at, is_short)
             && self.can_spare(
                 at,
                 Eviction::Full,

@@ -22,8 +22,11 @@ fn attached(stores: u16, min_in_sync: u32) -> Script {
 
 /// Serves all commands, except that these stores refuse every write. Returns the other effects.
 fn serve_full(script: &mut Script, mut effects: Vec<Effect>, full: &[usize]) -> Vec<Effect> {
+    let allocates = |what: &Command| {
+        is_write(what) || matches!(what, Command::Zero { deallocate, .. } if !deallocate)
+    };
     for _ in 0..100 {
-        effects = script.serve_except(effects, |to, what| full.contains(&to) && is_write(what));
+        effects = script.serve_except(effects, |to, what| full.contains(&to) && allocates(what));
         let Some(&(command, ..)) = sends(&effects).first() else {
             return effects;
         };
@@ -89,6 +92,33 @@ fn a_full_store_is_removed_after_the_grace_period_if_two_with_space_remain() {
         1,
         "it has missed the block"
     );
+}
+
+#[test]
+fn a_large_preallocation_removes_no_store_that_has_ample_space() {
+    let mut script = attached(3, 1);
+    let preallocate = |script: &mut Script, op| {
+        let (range, deallocate, fua) = (range(0, 32), false, false);
+        let sent = script.host(
+            op,
+            HostOpKind::Zero {
+                range,
+                deallocate,
+                fua,
+            },
+        );
+        serve_full(script, sent, &[2])
+    };
+    for op in 1..10 {
+        assert_eq!(
+            preallocate(&mut script, op),
+            [failed(op, HostFault::NoSpace)]
+        );
+        probe_after(&mut script, 1_000);
+    }
+    script.stores[2].space = StoreSpace::Full;
+    probe_after(&mut script, 1_000);
+    assert_eq!(preallocate(&mut script, 10), [ask(0, 0, &[0, 1])]);
 }
 
 #[test]
