@@ -99,6 +99,7 @@ pub struct VolumeOnStore {
     pub name: String,
     /// The bytes that it has allocated or reserved, whichever is more. They include its snapshots.
     pub bytes: u64,
+    /// Includes the deleted snapshots that are retained, for example for clones.
     pub snapshots: u32,
     /// It is in the trash, or is kept for its snapshots.
     pub deleted: bool,

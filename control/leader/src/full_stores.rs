@@ -68,7 +68,8 @@ impl LeaderView<'_> {
         let views = kept.map(|(volume, bytes)| VolumeOnStore {
             name: volume.name.clone(),
             bytes,
-            snapshots: u32::try_from(volume.snapshots.len()).unwrap_or(u32::MAX),
+            snapshots: u32::try_from(volume.snapshots.len() + volume.retained.len())
+                .unwrap_or(u32::MAX),
             deleted: volume.is_deleted(),
         });
         views.take(VolumeOnStore::LISTED_MAX).collect()

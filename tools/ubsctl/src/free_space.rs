@@ -54,7 +54,7 @@ pub(crate) fn remedies(store: &StoreView) -> String {
         .map_or(store.size_bytes, |volume| volume.bytes);
     let new_size = size(store.size_bytes.max(largest_bytes.saturating_mul(2)));
     format!(
-        "do one of these: discard unused blocks (`fstrim`){kept}; {delete}; {lower}add a server with a store of at \
+        "choose one of these: discard unused blocks (`fstrim`){kept}; {delete}; {lower}add a server with a store of at \
          least {new_size} to take over replicas; or enlarge the device on {} and run `ubsctl store grow {}`",
         store.server_name, store.id
     )

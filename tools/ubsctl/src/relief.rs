@@ -53,7 +53,13 @@ impl Relief {
 
     /// Describes the first of these moves that can leave the store. Returns false if there is none.
     fn add(&mut self, store: StoreId, moves: &[MoveView], actor: &str, advice: &str) -> bool {
-        let can_leave = |m: &&MoveView| m.from == store && m.stage != MoveStage::Stuck;
+        // A move without a target may be that of a clone, which waits for its stuck parent.
+        let has_stuck = moves
+            .iter()
+            .any(|m| m.from == store && m.stage == MoveStage::Stuck);
+        let can_leave = |m: &&MoveView| {
+            m.from == store && m.stage != MoveStage::Stuck && (m.to.is_some() || !has_stuck)
+        };
         let Some(first) = moves
             .iter()
             .filter(can_leave)
@@ -106,6 +112,7 @@ mod test {
         };
         let moves = [
             planned(1, MoveStage::Stuck, None),
+            planned(1, MoveStage::Waits, None),
             planned(2, MoveStage::Waits, None),
             planned(2, MoveStage::Next, Some(4)),
             planned(9, MoveStage::Next, Some(4)),

@@ -168,7 +168,7 @@ fn a_full_store_is_named_although_its_replica_is_in_sync() {
         "{message:?}"
     );
     assert!(
-        message[1].starts_with("store-3 on s3 is full; do one of these: discard"),
+        message[1].starts_with("store-3 on s3 is full; choose one of these: discard"),
         "{message:?}"
     );
 }

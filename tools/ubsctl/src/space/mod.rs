@@ -19,6 +19,9 @@ use slice::SliceSpace;
 use std::collections::BTreeMap;
 use transfer::storaged_pool::locate;
 
+/// Stands for the name of a deleted snapshot.
+const DELETED: &str = "(deleted)";
+
 /// Space usage, in bytes. The first three fields add up to the allocated space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Space {
@@ -282,24 +285,33 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
         // A deleted snapshot still uses space if clones need it, or if its stores have not dropped it yet.
         snapshots
             .entry(*generation)
-            .or_insert_with(|| "(deleted)".into());
+            .or_insert_with(|| DELETED.into());
     }
     let frees = |generation| sum.exclusive.get(generation).copied().unwrap_or(0);
-    let rows: Vec<Vec<String>> = snapshots
-        .iter()
-        .map(|(g, name)| vec![name.clone(), size(frees(g) / replicas), size(frees(g))])
-        .collect();
     let mut body = volume_json(volume, &sum, s3_bytes, missing);
     body["snapshots"] = snapshots
         .iter()
         .map(|(g, name)| json!({ "name": name, "generation": g.0, "freesBytes": frees(g) }))
         .collect();
     print_detail(context.format, "VolumeSpace", &volume.name, &pairs, body);
-    if context.format == Format::Table && !rows.is_empty() {
-        let columns = ["SNAPSHOT", "FREES", "ON ALL REPLICAS"];
-        print_line(&format!("\n{}", table(&columns, rows.iter())));
+    if context.format == Format::Table && !snapshots.is_empty() {
+        print_snapshots(snapshots.iter().map(|(g, name)| (name, frees(g))), replicas);
     }
     usages.complete()
+}
+
+/// Prints the bytes that the deletion of each snapshot would free.
+fn print_snapshots<'a>(frees: impl Iterator<Item = (&'a String, u64)>, replicas: u64) {
+    let rows = Vec::from_iter(
+        frees.map(|(name, bytes)| vec![name.clone(), size(bytes / replicas), size(bytes)]),
+    );
+    let columns = ["SNAPSHOT", "FREES", "ON ALL REPLICAS"];
+    print_line(&format!("\n{}", table(&columns, rows.iter())));
+    if rows.iter().any(|row| row[0] == DELETED) {
+        print_line(
+            "\nA deleted snapshot keeps its space while it has clones, even if they are in the trash.",
+        );
+    }
 }
 
 /// Prints the space usage of one store or of all stores.
