@@ -399,7 +399,9 @@ impl Evidence {
             .any(|peer| peer.report().is_none() && !peer.is_blank())
         {
             Verdict::Wait(OFFLINE)
-        } else if in_sync().any(|peer| !self.is_current(peer, nth)) {
+        } else if in_sync().any(|peer| !self.is_current(peer, nth))
+            || is_lost && self.awaits_resilver(nth)
+        {
             Verdict::Wait(UNSETTLED)
         } else {
             // A block that never had a checksum has been served all along, so only a dispute is worth a report.
@@ -407,6 +409,21 @@ impl Evidence {
                 is_guess: is_lost && !self.peers.iter().any(agrees),
             })
         }
+    }
+
+    /// Returns whether an out-of-sync replica has other, proven content. A resilver may have copied that before the local
+    /// block was damaged, and would then let it join beside a different guess. If the content is outdated instead, the
+    /// resilver records it as lost (rule S7). An S3 slice is not awaited, because it may need a backup of this block.
+    fn awaits_resilver(&self, nth: usize) -> bool {
+        let contradicts = |peer: &Peer| {
+            !peer.replica.s3
+                && peer.has(nth, BlockState::Proven)
+                && peer.digest(nth) != Some(self.local.blocks[nth].content.digest)
+                && peer
+                    .report()
+                    .is_some_and(|it| it.generation <= self.local.generation)
+        };
+        self.is_local_in_sync() && self.peers.iter().any(contradicts)
     }
 
     /// Looks for a proven copy of a block whose checksum is lost. As in a vote, it outranks two equal copies, because

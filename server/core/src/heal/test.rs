@@ -535,6 +535,17 @@ fn a_lost_checksum_is_not_guessed_while_a_replica_is_offline() {
 }
 
 #[test]
+fn a_lost_checksum_is_not_guessed_while_a_resilver_may_have_copied_the_right_content() {
+    let blocks = [(ChecksumLost, 10), (Proven, 20), (Lost, 0)];
+    for (after_resilver, done) in [((Proven, 20), Copied(1, Current)), ((Lost, 0), Guessed)] {
+        let mut it = Rig::new(blocks).degraded(0b101);
+        assert_eq!(it.run(0), Nothing);
+        it.slices = [blocks[0], after_resilver, blocks[2]].map(report);
+        assert_eq!(it.run(60_000), done);
+    }
+}
+
+#[test]
 fn a_block_without_a_checksum_is_not_replaced_while_a_write_is_unsettled() {
     for state in [Proven, Unwritten] {
         let blocks = [(ChecksumLost, 10), (state, 20), (Lost, 0)];
