@@ -329,6 +329,9 @@ impl Core {
         if let (Some(batch), Some((_, nth))) = (&mut self.flatten_batch, bad) {
             batch.fail(from, nth);
         }
+        if bad.is_some() && self.merge.relocation.is_some() {
+            return self.on_damage_relocated(from, to, blocks, out);
+        }
         self.on_copied(from, bad.is_none(), out);
     }
 }

@@ -20,6 +20,7 @@ use super::checksum_cache::{AfterWrite, Check, Requester, Span};
 use super::format::entry::{Entry, Merge as MergeEntry};
 use super::io::{Effect, IoKind, Outbox};
 use super::leaf::{CellKey, Leaf};
+use super::merge_backlog::CopyFailure;
 use super::merge_backward::{BackwardBatch, BackwardCopy, is_full_batch};
 use super::pages::Pages;
 use super::relocation::Relocation;
@@ -710,7 +711,7 @@ impl Core {
             return self.on_flatten_copied(from, good, out);
         }
         if self.merge.relocation.is_some() {
-            return self.on_relocated(from, good, out);
+            return self.on_relocated(from, (!good).then_some(CopyFailure::Uncopyable), out);
         }
         let Some(copying) = &mut self.merge.copying else {
             return self.on_copied_backward(from, good, out);

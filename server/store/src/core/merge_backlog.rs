@@ -3,6 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Why a cell could not be moved, from the least to the most severe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum CopyFailure {
+    /// It has bad blocks, and their stored checksums would mark their copies as bad too.
+    Damaged,
+    /// The device has failed, or nothing would mark the copy of a bad block.
+    Uncopyable,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Merging {
     /// Leaves in which a generation may own more than one cell of an extent.
@@ -15,7 +24,7 @@ pub(super) struct Merging {
     /// Extents, as (leaf, index), whose backward copy has failed, and which are therefore merged forward.
     pub(super) failed_backward: BTreeSet<(u32, u16)>,
     /// Extents, as (leaf, index), with a cell whose relocation has failed.
-    pub(super) unmovable: BTreeSet<(u32, u16)>,
+    pub(super) unmovable: BTreeMap<(u32, u16), CopyFailure>,
     /// Leaves whose merge needs a free extent to unpack a cell.
     pub(super) starved: BTreeSet<u32>,
 }
@@ -29,7 +38,7 @@ impl Merging {
     pub(super) fn forget_leaf(&mut self, leaf: u32) {
         self.leaves.remove(&leaf);
         self.starved.remove(&leaf);
-        self.unmovable.retain(|(number, _)| *number != leaf);
+        self.unmovable.retain(|(number, _), _| *number != leaf);
         self.failed.retain(|(number, _), _| *number != leaf);
         self.failed_backward.retain(|(number, _)| *number != leaf);
     }
@@ -44,8 +53,8 @@ impl Merging {
     /// Schedules another attempt for an extent whose copy failed, because its blocks may have been repaired. Returns
     /// false if no copy had failed there.
     pub(super) fn retry_extent(&mut self, leaf: u32, index: u16) -> bool {
-        let failed =
-            self.failed.remove(&(leaf, index)).is_some() | self.unmovable.remove(&(leaf, index));
+        let failed = self.failed.remove(&(leaf, index)).is_some()
+            | self.unmovable.remove(&(leaf, index)).is_some();
         self.failed_backward.remove(&(leaf, index));
         if failed {
             self.leaves.insert(leaf);
@@ -58,7 +67,7 @@ impl Merging {
     pub(super) fn retry_all(&mut self) {
         self.failed_backward.clear();
         let failed = std::mem::take(&mut self.failed).into_keys();
-        let failed = failed.chain(std::mem::take(&mut self.unmovable));
+        let failed = failed.chain(std::mem::take(&mut self.unmovable).into_keys());
         self.leaves.extend(failed.map(|(leaf, _)| leaf));
     }
 }

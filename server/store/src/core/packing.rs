@@ -85,6 +85,7 @@ fn plan(leaf: u32, mut extents: Vec<Occupied>) -> Vec<Move> {
                 from,
                 to,
                 mask,
+                with_damage: false,
             });
             runs += (mask & !(mask << 1)).count_ones();
         }
@@ -219,7 +220,7 @@ impl Core {
         let mut cells = Vec::new();
         for index in leaf
             .window(first)
-            .filter(|i| !slice.merging.unmovable.contains(&(number, *i)))
+            .filter(|i| !slice.merging.unmovable.contains_key(&(number, *i)))
         {
             for (generation, cell) in leaf.cells(index, *generations.end()) {
                 let (key, mask) = ((index, generation), present_mask(cell.states));

@@ -7,7 +7,7 @@
 //!
 //! A move is then an ordinary change of the map, like a discard and a rewrite in one entry: a flush run makes the copies
 //! and their checksums durable, journals the entry, and releases the old extent. A cell with a block that cannot be
-//! read or verified stays where it is.
+//! read or verified stays where it is, unless a write could otherwise never proceed.
 //!
 //! Replay cannot apply a cell's older entries to a page that has the move. Those entries are therefore durable before
 //! the cell moves, and a running checkpoint captures the page as it was before.
@@ -16,12 +16,16 @@
 //! for only one relocation, merge or flatten at a time.
 
 use super::Core;
+use super::block_states::VerifiedBlock;
 use super::cell::{Cell, present_mask};
 use super::checksum_cache::Span;
+use super::format::checksums::UNKNOWN;
 use super::io::Outbox;
 use super::leaf::CellKey;
+use super::merge_backlog::CopyFailure;
 use super::reclaim::Destination;
 use shardmap::units::{BlockRange, EXTENT_BLOCKS};
+use slice::recovery::BlockState;
 use std::collections::BTreeSet;
 
 /// The move of one cell.
@@ -33,6 +37,8 @@ pub(super) struct Move {
     pub(super) to: u32,
     /// The cell's present blocks.
     pub(super) mask: u16,
+    /// Bad blocks move too, and stay bad.
+    pub(super) with_damage: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -52,8 +58,8 @@ pub(super) struct Relocation {
     pub(super) nsid: u32,
     /// The batch's interval in the slice's drain.
     interval: u64,
-    /// Each move, and whether its copy has failed.
-    moves: Vec<(Move, bool)>,
+    /// Each move, and how its copy has failed.
+    moves: Vec<(Move, Option<CopyFailure>)>,
     /// The sources and targets of all moves.
     extents: BTreeSet<u32>,
     /// The targets that were allocated for the batch, and have no cell yet.
@@ -104,7 +110,7 @@ impl Core {
             nsid,
             interval: slice.drain.enter(),
             extents: moves.iter().flat_map(|it| [it.from, it.to]).collect(),
-            moves: moves.into_iter().map(|it| (it, false)).collect(),
+            moves: moves.into_iter().map(|it| (it, None)).collect(),
             new_extents,
             stage: Stage::Waiting { drain, run },
         });
@@ -131,8 +137,64 @@ impl Core {
         }
     }
 
+    /// Returns whether the copy of a bad block stays bad if it gets the block's stored checksum. A doubtful block must
+    /// not become corrupt while a vote may confirm it.
+    fn stays_bad_in_copy(&self, nsid: u32, block: &VerifiedBlock) -> bool {
+        let awaits_vote = block.state == BlockState::Doubtful && !self.slices[&nsid].incomplete;
+        match block.stored {
+            None => false,
+            Some(UNKNOWN) => block.state == BlockState::ChecksumLost || self.is_filler(block.read),
+            Some(_) => !awaits_vote,
+        }
+    }
+
+    /// Handles a finished copy that contains bad blocks.
+    pub(super) fn on_damage_relocated(
+        &mut self,
+        from: Span,
+        to: Span,
+        blocks: &[VerifiedBlock],
+        out: &mut Outbox,
+    ) {
+        let batch = self
+            .merge
+            .relocation
+            .as_ref()
+            .expect("the copy is in flight");
+        let nsid = batch.nsid;
+        let bad = || {
+            blocks
+                .iter()
+                .zip(to.numbers())
+                .filter(|(block, _)| !block.is_readable())
+        };
+        if !bad().all(|(block, _)| self.stays_bad_in_copy(nsid, block)) {
+            return self.on_relocated(from, Some(CopyFailure::Uncopyable), out);
+        }
+        if !batch
+            .moves
+            .iter()
+            .any(|(it, _)| it.with_damage && from.begins_in(it.from, it.mask))
+        {
+            return self.on_relocated(from, Some(CopyFailure::Damaged), out);
+        }
+        for (block, copy) in bad() {
+            let stored = block.stored.expect("checked above");
+            self.set_checksum(copy, stored);
+            if stored != UNKNOWN {
+                self.note_corrupt(nsid, copy, block.read);
+            }
+        }
+        self.on_relocated(from, None, out);
+    }
+
     /// Handles a finished and verified copy.
-    pub(super) fn on_relocated(&mut self, from: Span, good: bool, out: &mut Outbox) {
+    pub(super) fn on_relocated(
+        &mut self,
+        from: Span,
+        failure: Option<CopyFailure>,
+        out: &mut Outbox,
+    ) {
         let batch = self
             .merge
             .relocation
@@ -140,7 +202,8 @@ impl Core {
             .expect("the copy is in flight");
         let mut moves = batch.moves.iter_mut();
         let found = moves.find(|(it, _)| from.begins_in(it.from, it.mask));
-        found.expect("one of them").1 |= !good;
+        let (_, worst) = found.expect("one of them");
+        *worst = failure.max(*worst);
         let Stage::Copying { ios } = &mut batch.stage else {
             unreachable!("a copy was in flight")
         };
@@ -156,10 +219,10 @@ impl Core {
         if self.config.volatile_cache {
             self.flusher.note_write();
         }
-        for (it, has_failed) in batch.moves {
-            if has_failed {
+        for (it, failure) in batch.moves {
+            if let Some(failure) = failure {
                 let slice = self.slices.get_mut(&nsid).expect("waits for the batch");
-                slice.merging.unmovable.insert((it.leaf, it.key.0));
+                slice.merging.unmovable.insert((it.leaf, it.key.0), failure);
                 continue;
             }
             match batch.new_extents.iter().position(|new| *new == it.to) {

@@ -8,6 +8,7 @@ use super::errors::StoreFault;
 use super::free_space::Use;
 use super::io::{CommandId, Outbox};
 use super::leaf::CellKey;
+use super::merge_backlog::CopyFailure;
 use super::relocation::Move;
 use super::slice::Slice;
 use super::{Core, Phase};
@@ -45,9 +46,13 @@ impl Unpacking {
 
 impl Slice {
     /// Returns the cells that must leave the extent of a cell which others share. Returns `None` if neither it nor they
-    /// can be copied.
-    fn cells_to_move(&self, (number, key): SliceCell) -> Option<Vec<CellKey>> {
-        let is_movable = |key: &CellKey| !self.merging.unmovable.contains(&(number, key.0));
+    /// can be copied. A merge can wait for repairs. A command cannot, so its cell moves with its damage if need be.
+    fn cells_to_move(
+        &self,
+        requester: Requester,
+        (number, key): SliceCell,
+    ) -> Option<Vec<CellKey>> {
+        let is_movable = |key: &CellKey| !self.merging.unmovable.contains_key(&(number, key.0));
         if is_movable(&key) {
             return Some(vec![key]);
         }
@@ -61,7 +66,11 @@ impl Slice {
             Some((index, generation))
         });
         let others: Vec<CellKey> = others.collect();
-        others.iter().all(is_movable).then_some(others)
+        if others.iter().all(is_movable) {
+            return Some(others);
+        }
+        let failure = self.merging.unmovable[&(number, key.0)];
+        (requester == Requester::Command && failure == CopyFailure::Damaged).then(|| vec![key])
     }
 }
 
@@ -84,7 +93,7 @@ impl Core {
             self.pump_again |= self.flusher.want_new_work();
             return true;
         }
-        let is_possible = self.slices[&nsid].cells_to_move(cell).is_some();
+        let is_possible = self.slices[&nsid].cells_to_move(requester, cell).is_some();
         self.pump_again |= is_possible && self.unpacking.wanted.insert((requester, nsid, cell));
         is_possible
     }
@@ -106,7 +115,10 @@ impl Core {
         }
         // The errors may have been transient, so the next command tries again.
         let slice = self.slices.get_mut(&nsid.0).expect("just seen");
-        slice.merging.unmovable.retain(|(leaf, _)| *leaf != number);
+        slice
+            .merging
+            .unmovable
+            .retain(|(leaf, _), _| *leaf != number);
         slice.merging.leaves.insert(number);
         self.merge.add(nsid.0);
         Err(StoreFault::CannotUnpack { nsid, lba })
@@ -195,19 +207,21 @@ impl Core {
                 matches!(self.phase, Phase::Serving) && self.can_allocate(nsid, purpose);
             let is_untouched = |from: &u32| may_start && moves.iter().all(|it| it.from != *from);
             if let Some(from) = self.extent_with_others(nsid, cell).filter(is_untouched)
-                && let Some(keys) = self.slices[&nsid].cells_to_move(cell)
+                && let Some(keys) = self.slices[&nsid].cells_to_move(requester, cell)
             {
                 let (leaf, to) = (cell.0, self.allocate_extent(nsid, None));
                 new_extents.push(to);
                 self.counts.extents_unpacked += 1;
                 moves.extend(keys.into_iter().map(|key| {
-                    let mask = present_mask(self.slices[&nsid].leaves[&leaf].get(key).states);
+                    let slice = &self.slices[&nsid];
+                    let mask = present_mask(slice.leaves[&leaf].get(key).states);
                     Move {
                         leaf,
                         key,
                         from,
                         to,
                         mask,
+                        with_damage: slice.merging.unmovable.contains_key(&(leaf, key.0)),
                     }
                 }));
             }

@@ -316,17 +316,30 @@ fn a_corrupt_block_is_neither_packed_nor_unpacked_and_stays_corrupt() {
 }
 
 #[test]
-fn a_write_fails_without_a_change_while_both_sides_of_a_shared_extent_are_bad() {
+fn a_corrupt_block_moves_and_stays_corrupt_if_both_sides_of_a_shared_extent_are_bad() {
     let mut world = with_packed_head();
     corrupt_block(&mut world, 1);
     corrupt_block(&mut world, 18);
+    let before = world.inspect(1, 0, 18, 1);
+    world.ok(1, write(17, 1, true));
+    assert!(is_corrupt(&mut world, 1) && is_corrupt(&mut world, 18));
+    assert_eq!(world.inspect(1, 0, 18, 1), before, "it can still be healed");
+    world.ok(1, write(18, 1, true));
+    world.ok(1, read(2, 32));
+    world.check_space();
+}
+
+#[test]
+fn a_write_fails_without_a_change_while_no_cell_of_a_shared_extent_can_be_copied() {
+    let mut world = with_packed_head();
+    let id = world.submit(1, write(17, 1, true));
+    while world.fail(|pending| matches!(pending, Pending::Copy { .. })) || world.complete(0) {}
     let (nsid, lba) = (Nsid(1), Lba(16));
     assert_eq!(
-        world.run(1, write(17, 1, true)),
+        world.take_response(id),
         Err(StoreFault::CannotUnpack { nsid, lba })
     );
-    assert!(is_corrupt(&mut world, 1) && is_corrupt(&mut world, 18));
-    world.ok(1, write(18, 1, true));
+    read_extents(&mut world);
     world.ok(1, write(17, 1, true));
     world.ok(1, read(2, 32));
     world.check_space();
