@@ -222,7 +222,7 @@ fn growth(v: &VolumeView) -> String {
         .collect();
     if waits.is_empty() {
         return format!(
-            "it grows to {to} as soon as each of its new shards has an in-sync replica"
+            "it grows to {to} as soon as each of its new shards has enough in-sync replicas"
         );
     }
     format!(

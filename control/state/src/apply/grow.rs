@@ -142,7 +142,10 @@ impl Step<'_> {
             size_blocks: to,
             ..volume.map.clone()
         };
-        if !volume.slices.iter().all(has) || shard_without(&grown, &volume.isr).is_some() {
+        if !volume.slices.iter().all(has)
+            || shard_without(&grown, &volume.isr).is_some()
+            || skips_stale && relies_on_one_store(&volume.map, &grown, &volume.isr)
+        {
             return;
         }
         let volume = self.state.volumes.get_mut(&id).expect("just read");
@@ -200,6 +203,16 @@ impl Step<'_> {
             isr: volume.isr.clone(),
         })
     }
+}
+
+/// Returns whether a growth would begin to use a combination of stores of which only one is in sync. Rule D2 did not
+/// apply to it when the others were removed, so that store may be dead, and the whole volume would then be unavailable.
+fn relies_on_one_store(old: &VolumeMap, grown: &VolumeMap, isr: &BTreeSet<ReplicaId>) -> bool {
+    let mut added = grown.existing_period().skip(old.existing_period().count());
+    added.any(|shard| {
+        let in_sync = grown.stores_of(shard).filter(|store| isr.contains(store));
+        grown.replicas() > 1 && in_sync.count() == 1 && grown.stores_of(shard).count() > 1
+    })
 }
 
 #[cfg(test)]

@@ -131,6 +131,38 @@ fn from_level_14_a_growth_does_not_wait_for_an_out_of_sync_store() {
 
 /// Store 3 has its old slice. Store 4 has created a new one, and its confirmation is late.
 #[test]
+fn a_growth_onto_unused_stores_waits_while_only_one_of_them_is_in_sync() {
+    let mut it = TestCluster::with_servers(3);
+    it.run(Command::CreateVolume(crate::NewVolume {
+        replicas: 2,
+        stride: Some(3),
+        size_bytes: 4 * MIB,
+        shard_bytes: 4 << 20,
+        ..crate::test::volume("v")
+    }));
+    it.confirm_all();
+    let grant = it.attach(1);
+    let volume = it.state.volumes[&VOL].clone();
+    it.run(grow(8 * MIB));
+    let without_second = &volume.isr - &BTreeSet::from([volume.map.stores[1]]);
+    it.run(requests::set_isr(
+        VOL,
+        grant.epoch,
+        grant.seq.0,
+        without_second,
+    ));
+    (1..=3).for_each(|store| confirm_on(&mut it, store, 2048));
+    assert_eq!(size_blocks(&it), 1024);
+    it.run(requests::set_isr(
+        VOL,
+        grant.epoch,
+        grant.seq.0 + 1,
+        volume.isr,
+    ));
+    assert_eq!(size_blocks(&it), 2048);
+}
+
+#[test]
 fn a_slice_that_missed_a_growth_joins_only_after_it_has_grown() {
     for late in [3, 4] {
         let mut it = waiting_for_store_3(Level::NEWEST);
