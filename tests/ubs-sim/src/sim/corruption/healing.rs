@@ -167,7 +167,8 @@ impl Sim {
             };
             let checksum = block_checksum(&bytes);
             self.guesses.has_block(block, &bytes)
-                && checksum_of(member) == Some(checksum)
+                && (checksum_of(member) == Some(checksum)
+                    || self.peek_offloaded(member, block, generation).is_some())
                 && checksum_of(bad).is_none_or(|expected| expected == checksum)
         })
     }
