@@ -2,7 +2,7 @@
 
 use shardmap::units::{BlockRange, Epoch, Lba, Nsid};
 use std::collections::BTreeMap;
-use store::{AcceptedBlock, StoreFault, StoreOp, StoreRequest};
+use store::{AcceptedBlock, MovedBadBlock, StoreFault, StoreOp, StoreRequest};
 
 /// A command that a store has executed, and whose reply is about to be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +27,7 @@ pub enum StoreAction {
     Settled,
     /// A block got a checksum without a write. The client, the healer or the store itself has decided that.
     Accepted(AcceptedBlock),
+    MovedBadBlock(MovedBadBlock),
     /// A command has failed, because this block is bad.
     FailedRead(Lba),
     /// A command has failed, because an instant restore has not fetched its blocks in time.

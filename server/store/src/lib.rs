@@ -37,7 +37,7 @@ mod sysfs_entry;
 #[cfg(test)]
 mod test;
 
-pub use crate::core::accepted_blocks::AcceptedBlock;
+pub use crate::core::block_decisions::{AcceptedBlock, BlockDecisions, MovedBadBlock};
 pub use crate::core::block_locations::BlockFault;
 pub use crate::core::data_cursor::Cursor;
 pub use crate::core::errors::{OffloadRefusal, OpenFault, StoreFault};

@@ -267,10 +267,10 @@ impl Store {
         self.core.geometry()
     }
 
-    /// Returns the blocks that got a checksum without a write since the previous call. For test checkers; a store keeps
+    /// Returns the accepted blocks and the moved bad blocks since the previous call. For test checkers; a store keeps
     /// no such list before the first call.
-    pub fn take_accepted_blocks(&mut self) -> Vec<crate::AcceptedBlock> {
-        self.core.take_accepted_blocks()
+    pub fn take_block_decisions(&mut self) -> crate::BlockDecisions {
+        self.core.take_block_decisions()
     }
 
     /// Returns whether the last write to a block of a generation failed at the device. For test checkers.

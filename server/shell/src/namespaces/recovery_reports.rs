@@ -11,7 +11,7 @@ impl Slices {
     /// Queues an event for each change that the control thread does not know yet. Returns whether any is queued.
     pub(crate) fn report_recovery(&mut self) -> bool {
         if self.trace.is_some() {
-            self.trace_accepted_blocks();
+            self.trace_block_decisions();
         }
         let known = &mut self.recovery_reports;
         let serving = |index: usize| self.stores[index].as_ref().filter(|s| s.is_serving());
@@ -39,14 +39,21 @@ impl Slices {
         !self.app_events.is_empty()
     }
 
-    fn trace_accepted_blocks(&mut self) {
+    fn trace_block_decisions(&mut self) {
         for store in self.stores.iter_mut().flatten() {
-            for block in store.take_accepted_blocks() {
+            let store::BlockDecisions { accepted, moved } = store.take_block_decisions();
+            let accepted = accepted
+                .into_iter()
+                .map(|it| (it.location.nsid, StoreAction::Accepted(it)));
+            let moved = moved
+                .into_iter()
+                .map(|it| (it.nsid, StoreAction::MovedBadBlock(it)));
+            for (nsid, action) in accepted.chain(moved) {
                 self.app_events
                     .push_back(AppEvent::Executed(ExecutedCommand {
-                        nsid: block.location.nsid,
+                        nsid,
                         association: 0,
-                        action: StoreAction::Accepted(block),
+                        action,
                     }));
             }
         }

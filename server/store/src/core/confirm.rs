@@ -3,7 +3,7 @@
 //!
 //! Each offered checksum is verified like that of a read, so a block that has been written meanwhile stays as it is.
 
-use super::accepted_blocks::AcceptedBlock;
+use super::block_decisions::AcceptedBlock;
 use super::block_states::VerifiedBlock;
 use super::checksum_cache::{AfterWrite, Check, Requester, Span};
 use super::errors::StoreFault;
@@ -114,8 +114,8 @@ impl Core {
         self.mark_checked(nsid, std::iter::once(block.number));
         if let Some(owner) = self.location_of_block(nsid, lba, block.number) {
             self.merge.on_confirmed(owner.nsid.0, lba);
-            if let Some(accepted) = &mut self.accepted {
-                accepted.push(AcceptedBlock {
+            if let Some(decisions) = &mut self.decisions {
+                decisions.accepted.push(AcceptedBlock {
                     location: owner,
                     checksum: block.read,
                     is_guess,

@@ -22,10 +22,10 @@ pub mod format;
 pub mod io;
 pub mod status;
 
-pub mod accepted_blocks;
 mod active;
 mod admit;
 mod allocator;
+pub mod block_decisions;
 pub mod block_locations;
 mod block_states;
 mod cell;
@@ -192,7 +192,7 @@ pub struct Core {
     unchecked: BTreeMap<u32, unchecked::Unchecked>,
     integrity: integrity_records::IntegrityRecords,
     guessing: guesses::Guessing,
-    accepted: Option<Vec<accepted_blocks::AcceptedBlock>>,
+    decisions: Option<block_decisions::BlockDecisions>,
     scrub_pass: scrub::ScrubPass,
     /// A late part of `pump` has created work for an earlier part.
     pump_again: bool,

@@ -89,7 +89,7 @@ impl Core {
             unchecked: BTreeMap::new(),
             integrity: super::integrity_records::IntegrityRecords::default(),
             guessing: super::guesses::Guessing::default(),
-            accepted: None,
+            decisions: None,
             scrub_pass: super::scrub::ScrubPass::default(),
             pump_again: false,
             failed: super::failed_blocks::FailedBlocks::default(),

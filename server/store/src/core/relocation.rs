@@ -24,7 +24,7 @@ use super::io::Outbox;
 use super::leaf::CellKey;
 use super::merge_backlog::CopyFailure;
 use super::reclaim::Destination;
-use shardmap::units::{BlockRange, EXTENT_BLOCKS};
+use shardmap::units::{BlockRange, EXTENT_BLOCKS, Nsid};
 use slice::recovery::BlockState;
 use std::collections::BTreeSet;
 
@@ -184,6 +184,7 @@ impl Core {
             if stored != UNKNOWN {
                 self.note_corrupt(nsid, copy, block.read);
             }
+            self.note_moved_bad_block(Nsid(nsid), block.number, copy);
         }
         self.on_relocated(from, None, out);
     }

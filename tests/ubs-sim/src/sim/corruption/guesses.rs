@@ -32,6 +32,7 @@ impl Sim {
             StoreAction::NotRestored => self.corruption.answers.on_not_restored(nsid, now_ns),
             StoreAction::Settled => settles.on_settled(now_ns),
             StoreAction::Accepted(block) => self.check_accepted(block),
+            StoreAction::MovedBadBlock(block) => self.follow_damage(bay, block),
             StoreAction::Wrote(_)
             | StoreAction::Flushed
             | StoreAction::Stamped

@@ -10,6 +10,7 @@ use reactor::sim::PageHistory;
 use shardmap::units::{Generation, Lba, Nsid, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use store::core::format::filler::FILLER_CHECKSUM;
 use store::core::format::geometry::Geometry;
 use store::hash::block_checksum;
 use volume::{StoreState, VolumeStatus};
@@ -65,6 +66,8 @@ pub(crate) struct DiskLedger {
     pub(super) was_corrupted: bool,
     /// The offsets and checksums of the damaged pages that the store has accepted.
     pub(super) accepted: BTreeSet<(u64, u32)>,
+    /// The offsets and write times of the pages that are copies of a block whose checksum may be lost.
+    moved_without_checksum: BTreeSet<(u64, u64)>,
 }
 
 impl DiskLedger {
@@ -110,6 +113,28 @@ impl Sim {
         self.medium(copy.bay).history(copy.offset_bytes)
     }
 
+    /// Gives the copy of a bad block the record of its original. The copy of a good block must stay readable.
+    pub(super) fn follow_damage(&mut self, bay: Bay, moved: store::MovedBadBlock) {
+        let [from, to] = [moved.from_bytes, moved.to_bytes].map(|offset_bytes| BlockCopy {
+            bay,
+            offset_bytes,
+            nsid: moved.nsid,
+            block: 0, // only the pages matter
+        });
+        let content = self.content(bay, to.offset_bytes);
+        let checksum = block_checksum(&content);
+        if self.is_damaged(from) || checksum == FILLER_CHECKSUM {
+            self.medium_mut(bay).damage(to.offset_bytes, &content);
+        }
+        if self.may_lack_checksum(from) {
+            let page = (to.offset_bytes, self.history_of(to).written_ns);
+            self.disk_mut(bay)
+                .ledger
+                .moved_without_checksum
+                .insert(page);
+        }
+    }
+
     /// Returns whether a disk has ever corrupted or torn anything.
     pub(crate) fn has_had_damage(&self, bay: Bay) -> bool {
         self.disk(bay).ledger.was_corrupted || self.medium(bay).counters().torn_writes > 0
@@ -149,6 +174,11 @@ impl Sim {
             let offset_bytes = copy.checksum_offset(geometry);
             let (medium, written_ns) = (self.medium(copy.bay), self.history_of(copy).written_ns);
             medium.history(offset_bytes).was_damaged_since(written_ns)
+                || self
+                    .disk(copy.bay)
+                    .ledger
+                    .moved_without_checksum
+                    .contains(&(copy.offset_bytes, written_ns))
                 || [offset_bytes, copy.offset_bytes]
                     .into_iter()
                     .any(|at| medium.read_failed_ns(at..at + 1) >= Some(written_ns))

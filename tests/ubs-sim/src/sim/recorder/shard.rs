@@ -382,6 +382,7 @@ impl Sim {
             StoreAction::Wrote(_)
             | StoreAction::Settled
             | StoreAction::Accepted(_)
+            | StoreAction::MovedBadBlock(_)
             | StoreAction::FailedRead(_)
             | StoreAction::NotRestored => {}
             StoreAction::Flushed => shard.flushed(to),
