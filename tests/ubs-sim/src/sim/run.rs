@@ -261,7 +261,7 @@ impl Sim {
                 && status
                     .stores
                     .values()
-                    .all(|s| s.state == StoreState::InSync)
+                    .all(|s| s.state == StoreState::InSync && !s.removal_requested)
         })
     }
 
