@@ -127,7 +127,7 @@ pub(crate) fn gateway_limit_of_rollback(
     let store = gateways.find(|store| store.report.as_ref().is_some_and(is_near))?;
     Some(format!(
         "the S3 replica can fill {0} only to {HIGH_WATER_PERCENT} %, and no backup frees space during a rollback; if \
-         the rollback pauses, enlarge the device and run `ubsctl store grow {0}`, or give up that copy with `ubsctl \
+         the rollback pauses, enlarge the device and run `ubsctl store grow {0}`, or remove that copy with `ubsctl \
          volume set {1} --no-s3-replica`",
         store.id, v.name
     ))

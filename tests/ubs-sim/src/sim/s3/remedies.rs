@@ -39,7 +39,7 @@ impl Sim {
     }
 
     /// Removes the S3 replica if a rollback does not fit into the small store of its gateway. The volume has one full
-    /// replica, so only the operator may give up the second copy.
+    /// replica, so only the operator may remove the second copy.
     pub(crate) fn apply_rollback_remedy(&mut self, error: &str) {
         let is_paused = error.contains("not rolled back") && error.contains("is full");
         if is_paused && self.faults_ended && self.has_small_gateway() && self.wants_s3_replica() {
