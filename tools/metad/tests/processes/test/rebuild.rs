@@ -1,5 +1,6 @@
 //! Tests `metad --rebuild` on a cluster of three members, with inventories that no real store has produced.
 
+use control_api::client::{ClientConfig, Credentials, MetadClient};
 use control_api::key_files::read_key_ring;
 use control_api::{Filter, MemberView};
 use control_state::{Command, SecurityMode};
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use testcluster::metad_processes::{Cluster, metad, note};
 use testcluster::run;
-use trust::{ClusterKey, KeyRing, Name};
+use trust::{ClusterKey, KeyRing, Name, tls};
 use uuid::Uuid;
 
 const CLUSTER: Uuid = Uuid::from_u128(0xc1);
@@ -172,7 +173,14 @@ fn a_key_file_that_was_saved_during_a_rotation_does_not_revive_the_old_key() {
     let printed = rebuild(&cluster, 0, "s1.json s2.json", 0);
     assert!(printed.contains("only the newer one is valid"), "{printed}");
     cluster.start(0);
-    let ask = |ring: &KeyRing| run(cluster.client_as(&ring.identity(Name::ROOT)).security());
-    assert_eq!(ask(&saved).unwrap().keys.len(), 1);
-    assert!(ask(&old).is_err());
+    let root = cluster.client_as(&saved.identity(Name::ROOT));
+    assert_eq!(run(root.security()).unwrap().keys.len(), 1);
+    let retired = MetadClient::new(ClientConfig {
+        deadline_ms: 3_000,
+        ..ClientConfig::new(cluster.addresses[..1].to_vec(), "test")
+    });
+    retired.set_credentials(Credentials::new(tls::client_config(
+        &old.identity(Name::ROOT),
+    )));
+    assert!(run(retired.security()).is_err());
 }
