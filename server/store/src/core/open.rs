@@ -550,7 +550,8 @@ impl Core {
         orphans.entry(nsid).or_default().push(page);
     }
 
-    /// Frees the pages of a slice that was removed while the checkpoint with these pages was being written.
+    /// Frees the pages of a slice that was created or removed while the checkpoint with these pages was being written.
+    /// The journal has every durable change of a slice that was created then.
     pub(super) fn release_orphans(&mut self, nsid: u32) {
         let orphans = self.opening().orphans.remove(&nsid);
         for page in orphans.into_iter().flatten() {

@@ -56,7 +56,7 @@ pub(super) struct Opening {
     /// Leaves, cells and write-intent bits are held here until all slices have been loaded.
     pub(super) leaves: BTreeMap<(u32, u32), Leaf>,
     pub(super) cells: BTreeMap<(u32, u32), Vec<CellsPage>>,
-    /// Pages whose slice or leaf is missing. The journal must contain the removal of that slice.
+    /// Pages whose slice or leaf is missing. The journal must contain the creation or the removal of that slice.
     pub(super) orphans: BTreeMap<u32, Vec<u32>>,
     pub(super) marks: Vec<(u32, u32, u32, RoaringBitmap)>,
     pub(super) pages_read: u64,

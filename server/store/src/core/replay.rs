@@ -88,6 +88,7 @@ impl Core {
             slice.spec = spec;
             self.pages.touch(slice.page);
         } else {
+            self.release_orphans(spec.nsid.0);
             let page = self.replay_page(PageOf::Slice(spec.nsid.0))?;
             let mut slice = Slice::new(spec, page, 0);
             slice.incomplete = incomplete;

@@ -122,6 +122,39 @@ fn a_store_opens_after_an_older_release_has_removed_a_slice_during_a_checkpoint(
 }
 
 #[test]
+fn a_store_opens_if_a_checkpoint_has_the_pages_of_a_new_slice_but_not_the_slice() {
+    let mut world = world();
+    let nsids = [(); 4].map(|()| world.new_nsid());
+    for nsid in &nsids[..3] {
+        world.ok(*nsid, create(spec(*nsid, 1024)));
+    }
+    // The first free page is clean, and the next two are part of the coming checkpoint.
+    world.ok(nsids[0], Command::Local(Local::Remove));
+    world.core.repairs.insert(Repair::Plain);
+    world.step(Event::Timer);
+    world.settle();
+    world.ok(nsids[1], Command::Local(Local::Remove));
+    world.ok(nsids[2], Command::Local(Local::Remove));
+    world.core.repairs.insert(Repair::Plain);
+    world.step(Event::Timer);
+    let mut delayed = std::mem::take(&mut world.order);
+
+    let new = nsids[3];
+    world.ok(new, create(spec(new, 1024)));
+    world.open_session(new);
+    world.ok(new, write(0, 1, true));
+    assert!(world.core.is_capturing_pages());
+    world.order.append(&mut delayed);
+    world.settle();
+    assert!(!world.core.in_checkpoint());
+
+    let pages_used = world.core.usage().pages_used;
+    world.cut(|| false);
+    assert_eq!(world.core.slices[&new].allocated, 1);
+    assert_eq!(world.core.usage().pages_used, pages_used);
+}
+
+#[test]
 fn packing_keeps_all_cells_and_leaves_space_for_a_new_one() {
     let cell = |index: u16| Cell {
         physical: Some(index.into()),
