@@ -19,7 +19,9 @@ use std::collections::BTreeMap;
 /// The canaries that only seeds with security can catch.
 const SECURITY_CANARIES: [&str; 3] = ["ticket", "proved-name", "revoked"];
 /// The canaries that cost seeds must catch.
-const COST_CANARIES: [&str; 11] = [
+const COST_CANARIES: [&str; 13] = [
+    "join-flush",
+    "reconcile-drain",
     "compare-first",
     "resilver-share",
     "remove-slow",

@@ -72,10 +72,12 @@ pub(crate) enum CrashScript {
     NewestRecord,
     OneReplica,
     StrayWrite { store_crashes: bool },
+    AfterJoin,
+    LostSource,
 }
 
 /// The scenarios, by the distance from the first cost seed modulo their number.
-const SCENARIOS: [Scenario; 30] = [
+const SCENARIOS: [Scenario; 32] = [
     Scenario::UniformOverload,
     Scenario::CopiedBytes(Attachment::Continues),
     Scenario::CopiedBytes(Attachment::Crashes),
@@ -114,6 +116,8 @@ const SCENARIOS: [Scenario; 30] = [
     Scenario::FullStores(FillFault::None),
     Scenario::FullStores(FillFault::Outages),
     Scenario::FullStores(FillFault::PowerCut),
+    Scenario::Crash(CrashScript::AfterJoin),
+    Scenario::Crash(CrashScript::LostSource),
 ];
 
 impl Scenario {
@@ -125,9 +129,17 @@ impl Scenario {
     }
 
     /// Returns the number of replicas, unless the seed may choose it. The removal of a slow replica needs two others.
-    pub(crate) fn replicas(self) -> Option<u8> {
-        let three = matches!(self, Self::SlowDisk | Self::UniformOverload).then_some(3);
-        three.or((self == Self::Crash(CrashScript::OneReplica)).then_some(1))
+    pub(crate) const fn replicas(self) -> Option<u8> {
+        if matches!(
+            self,
+            Self::SlowDisk | Self::UniformOverload | Self::Crash(CrashScript::LostSource)
+        ) {
+            Some(3)
+        } else if matches!(self, Self::Crash(CrashScript::OneReplica)) {
+            Some(1)
+        } else {
+            None
+        }
     }
 
     pub(crate) const fn size_bytes(self) -> u64 {

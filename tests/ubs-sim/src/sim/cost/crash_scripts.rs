@@ -46,6 +46,8 @@ impl Sim {
             CrashScript::StrayWrite { store_crashes } => {
                 self.write_to_one_member(bay, block, store_crashes)
             }
+            CrashScript::AfterJoin => self.crash_after_join(bay, block),
+            CrashScript::LostSource => self.lose_each_source(block),
         }
     }
 
@@ -230,6 +232,70 @@ impl Sim {
         }
         self.move_volume_to(1, true);
         self.require_recovery(0)
+    }
+
+    /// The power fails just after a store has joined, and that store returns alone.
+    fn crash_after_join(&mut self, bay: Bay, block: u64) -> Option<()> {
+        self.log_fault(format_args!("server {bay}: kill -9"));
+        self.crash_server(bay.server);
+        self.fill(block..block + 8)?;
+        self.fill(WORKING_SET_BLOCKS..WORKING_SET_BLOCKS + 8)?;
+        self.run_for(SETTLED_S);
+        self.boot_server(bay.server);
+        self.wait_until("the store has joined", |sim| sim.is_in_sync(bay))?;
+        // The store may serve alone only once it has the new stamp (rule T4).
+        self.run_until_ns(self.world.now_ns() + 30 * MS, |_| false);
+        self.cut_all_power();
+        self.boot_server(bay.server);
+        self.boot_host(0);
+        self.wait_for_holder()?;
+        for start in [block, WORKING_SET_BLOCKS] {
+            self.must_start(0, Kind::Read, (start, start + 8))?;
+        }
+        self.run_for(10);
+        self.boot_all_servers()?;
+        self.wait_until("the reads end", |sim| sim.hosts[0].ops.is_empty())?;
+        self.require_recovery(0)
+    }
+
+    fn lose_each_source(&mut self, first: u64) -> Option<()> {
+        let mut block = first;
+        for target in self.disks_in_sync() {
+            for source in self.other_members(target) {
+                self.lose_source(source, target, block)?;
+                block += 1;
+            }
+        }
+        self.require_recovery(0)
+    }
+
+    /// A member has missed a write. While its disk delays the copy, another member dies, and the vote is repeated.
+    fn lose_source(&mut self, source: Bay, target: Bay, block: u64) -> Option<()> {
+        let (node, path) = self.device(target);
+        // While the copy waits for its write-intent bit, the target still offers the old block as a source.
+        self.wait_until("the write-intent bits are cleared", |sim| !sim.has_marks())?;
+        self.log_fault(format_args!(
+            "host 0: power cut during a write that misses server {target}"
+        ));
+        self.crash_server(target.server);
+        self.must_start(0, Kind::Write { fua: true }, (block, block + 1))?;
+        self.run_until_ns(self.world.now_ns() + 10 * MS, |_| false);
+        self.crash_host(0, true);
+        self.boot_all_servers()?;
+        self.boot_host(0);
+        self.wait_for_holder()?;
+        self.world
+            .set_slow_writes(node, path, Some((400 * MS, 1_200 * MS)));
+        self.run_until_ns(self.world.now_ns() + 50 * MS, |_| false);
+        self.log_fault(format_args!("server {source}: kill -9"));
+        self.crash_server(source.server);
+        self.run_for(SETTLED_S);
+        self.world.set_slow_writes(node, path, None);
+        self.boot_all_servers()?;
+        self.wait_until_in_sync()?;
+        self.run_for(SETTLED_S);
+        self.check_replicas_equal();
+        self.finding.is_none().then_some(())
     }
 
     /// Corrupts one block for each member, on all the other members.
