@@ -433,6 +433,7 @@ impl Replicator {
             if !zeroes {
                 let took_ns = step.now.since_ns(copy.began);
                 self.transfer.window.on_copied(range, took_ns);
+                self.transfer.throttle.on_copied(step.now);
             }
         }
         if copy.content == Content::Lost {

@@ -13,7 +13,7 @@ use shardmap::units::Moment;
 
 const MS: u64 = 1_000_000;
 const OWED_BEFORE_PAUSE_NS: u64 = 50 * MS;
-/// The longest pause. It also ends a pause in which a copy is stuck.
+/// The longest pause after the last copy has ended. It also ends a pause in which a copy is stuck.
 const PAUSE_MS_MAX: u64 = 500;
 /// The minimum interval at which the end of a pause is checked.
 const CHECK_NS_MIN: u64 = 2 * MS;
@@ -102,6 +102,13 @@ impl Throttle {
         Some(Moment(now.0.saturating_add(at_best_ns)).min(latest))
     }
 
+    /// Restarts the limit of a pause. On a slow disk, the copies in flight would otherwise use most of it.
+    pub(super) const fn on_copied(&mut self, now: Moment) {
+        if let Some(paused_at) = &mut self.paused_at {
+            *paused_at = now;
+        }
+    }
+
     /// Counts bytes towards the rate limit.
     pub(super) fn charge(&mut self, now: Moment, bytes: u64) {
         let cost_ns = bytes.saturating_mul(1_000_000_000);
@@ -180,6 +187,27 @@ mod test {
         let paused = Moment(1_000 * MS);
         assert!(throttle.delayed_until(paused).is_some());
         assert_eq!(throttle.delayed_until(paused.plus_ms(PAUSE_MS_MAX)), None);
+    }
+
+    #[test]
+    fn copies_that_end_late_do_not_shorten_a_pause() {
+        let mut throttle = Throttle::new(Moment(0), 0);
+        throttle.set_share(30);
+        let activity = |resilver| Activity {
+            host: true,
+            resilver,
+        };
+        throttle.observe(Moment(0), activity(true));
+        assert!(throttle.delayed_until(Moment(30 * MS)).is_some());
+        let ended = Moment(400 * MS);
+        throttle.on_copied(ended);
+        throttle.observe(ended, activity(false));
+        assert!(
+            throttle
+                .delayed_until(ended.plus_ms(PAUSE_MS_MAX - 1))
+                .is_some()
+        );
+        assert_eq!(throttle.delayed_until(ended.plus_ms(PAUSE_MS_MAX)), None);
     }
 
     #[test]
