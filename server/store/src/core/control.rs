@@ -16,6 +16,7 @@ use super::status::{SliceSpec, Stamp};
 use super::{Core, Kind, Waiter};
 use crate::limits::{MARKS_PER_CALL_MAX, PRESENCE_REGIONS_MAX, SLICES_MAX};
 use roaring::RoaringBitmap;
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::RegionSet;
 use shardmap::unfinished::Unfinished;
 use shardmap::units::{
@@ -221,7 +222,10 @@ impl Core {
     ) -> Result<(), StoreFault> {
         self.activate(id, nsid.0, Kind::Entry(Response::Done));
         self.end_unchecked(nsid.0, out);
-        if !self.wait_for_checksums(Waiter::CompleteSlice(id, stamp)) {
+        // Journaling them also flushes the copies, which would hide the canary of the client's flush.
+        if !enabled(Mechanism::JoinFlush)
+            || !self.wait_for_checksums(Waiter::CompleteSlice(id, stamp))
+        {
             self.complete_slice(id, stamp);
         }
         Ok(())
