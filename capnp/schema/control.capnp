@@ -255,6 +255,7 @@ struct VolumeChange {
     rolledBackWithLoss :group { epoch @70 :UInt64; to @71 :UInt32; before @72 :UInt32; lostBytes @73 :UInt64; }  # level 14
     sliceFlattenedWithLoss :group { nsid @74 :UInt32; lostBytes @75 :UInt64; }  # level 14
     reserve @76 :Reservation;          # level 14
+    s3Checked :group { bucket @77 :Text; outcome @78 :Faults.S3Check; }  # level 14
   }
 }
 

@@ -42,3 +42,11 @@ struct SlowStoreView {
   evacuatedInS @4 :UInt64;
   obstacle @5 :Text;         # why metad does not evacuate it; empty: nothing prevents that
 }
+
+struct S3Check {             # what a scheduler or `backup verify` found in the bucket of an S3 replica
+  union {
+    reachable @0 :Void;
+    unreachable @1 :Text;    # the error
+    damaged @2 :Text;        # the lost or corrupt object
+  }
+}

@@ -39,6 +39,13 @@ struct StoreReport @0xe3a789858999be47 {
   space @18 :FreeSpace;
   reservedFreeBytes @19 :UInt64;      # reserved by its slices, and not allocated yet
   reservations @20 :List(HeldSlice);  # the reserved bytes of each slice that has any
+  corruptSlices @21 :List(CorruptSlice);
+}
+
+struct CorruptSlice {
+  nsid @0 :UInt32;
+  corruptBlocks @1 :UInt32;  # another replica may have them
+  lostBlocks @2 :UInt32;     # no replica has them
 }
 
 struct S3SliceReport @0x84f60eeeb703b771 {
@@ -50,6 +57,7 @@ struct S3SliceReport @0x84f60eeeb703b771 {
   problem @5 :Text;          # "cause; remedy", or empty
   problemSinceUnixMs @6 :UInt64;
   damaged @7 :Bool;          # an object of a backup is lost or corrupt
+  unproved @8 :Bool;         # the gateway has not read its backup recently
 }
 
 struct HeldSlice @0xb2be0ece294e4212 {

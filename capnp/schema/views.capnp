@@ -46,6 +46,8 @@ struct MemberStatus @0xe6b6d2bc25853bb1 {
   lastIndex @17 :UInt64;
   doubt @18 :MemberFacts.Doubt;
   bootId @19 :Uuid;          # identifies the machine until it reboots; nil: not reported
+  makesMetadataBackups @20 :Bool;
+  metadataBackupLagS @21 :UInt64;
 }
 
 struct MemberView @0xaad4ca96b710f24d {
@@ -157,6 +159,8 @@ struct SliceView @0x8b9cddf669373a47 {
   full @13 :Bool;            # its store cannot take writes that need space
   restoreBlocked @14 :Bool;  # it lacks data of an instant restore, and cannot fetch it
   recreationObstacle @15 :Text;  # why a divergent replica is not recreated yet; empty for any other
+  corruptBlocks @16 :UInt32; # see CorruptSlice
+  lostBlocks @17 :UInt32;
 }
 
 struct VolumeView @0xa8eff2e62e038c3d {
@@ -230,6 +234,9 @@ struct S3ReplicaView @0xb9a5d32c461f1b26 {
   damaged @10 :Bool;
   problem @11 :Text;         # "cause; remedy", or empty
   retained @12 :List(SnapshotView);  # deleted snapshots that the stores still have
+  unproved @13 :Bool;        # a gateway has not read its backup recently
+  bucketFailure @14 :Text;   # why a scheduler cannot use the bucket, or empty
+  awaitsFullBackup @15 :Bool;  # a check has found damage, and no backup has repaired it
 }
 
 struct RunRecord @0x9c1494b9316a1387 {

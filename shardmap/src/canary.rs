@@ -168,6 +168,10 @@ mechanisms! {
     FailureDomains = "failure-domains";
     /// Hazard: a detached volume is reported as healthy although the server of an in-sync replica is down.
     ReplicaLiveness = "replica-liveness";
+    /// Hazard: a server may stop because of a replica that cannot be read, and a volume becomes unavailable.
+    StopCheck = "stop-check";
+    /// Hazard: an idle volume is reported as healthy although its gateway cannot read the bucket.
+    OffloadProbe = "offload-probe";
     /// Hazard: an S3 slice offloads a deleted snapshot, whose extents the head has since overwritten in place.
     /// Model: `FDeleted`.
     OffloadDeleted = "offload-deleted";

@@ -81,7 +81,7 @@ class Dashboard:
         return all(text in shown for text in texts)
 
     def listed_volumes(self) -> int:
-        return int(self.browser.evaluate("[...document.links].filter((a) => a.hash.startsWith('#volume/')).length"))
+        return int(self.browser.evaluate("document.querySelectorAll('td a[href^=\"#volume/\"]').length"))
 
     def click(self, text: str) -> None:
         self.browser.evaluate(f"[...document.links].find((a) => a.textContent === {json.dumps(text)}).click()")
@@ -108,6 +108,7 @@ def healthy(page: Dashboard) -> None:
     page.wait("three polls", lambda: page.has("#view") and fetches(page, "overview.json") >= 3)
     assert fetches(page, "volumes.json") + fetches(page, "status.json") == 0, page.browser.requests
     assert 0 < page.listed_volumes() < VOLUMES
+    page.expect_view(f"0 of {VOLUMES} volumes have one", "Metadata backups: off", "Without a backup: database, web-01")
     page.screenshot("healthy")
 
     page.click(f"Show all {VOLUMES} volumes")
@@ -147,6 +148,10 @@ def s3_replica(page: Dashboard, cluster: Cluster) -> None:
     page.expect_banner("green")
     assert not page.has("#view", "none yet")
     page.screenshot("s3-replica")
+    page.click("Overview")
+    page.expect_view(f"1 of {VOLUMES + 1} volumes have one", " ago")
+    page.screenshot("backups")
+    page.click("archive")
 
     bucket_file.unlink()
     page.expect_view("S3 problem", "buckets/site.toml")
@@ -162,7 +167,7 @@ def s3_replica(page: Dashboard, cluster: Cluster) -> None:
 
 def degraded(page: Dashboard, cluster: Cluster) -> None:
     cluster.dev("kill storaged2")
-    page.expect_banner("amber", "storaged2", f"{VOLUMES} volumes are degraded")
+    page.expect_banner("amber", "storaged2", f"degraded volumes: {VOLUMES}")
     page.expect_view("degraded", "2 of 3")
     assert cluster.ubsctl("status -o name") == "attention\n"
     page.screenshot("volume-degraded")
@@ -178,7 +183,7 @@ def degraded(page: Dashboard, cluster: Cluster) -> None:
 def servers_down(page: Dashboard, cluster: Cluster) -> None:
     cluster.dev("kill storaged1")
     cluster.dev("kill storaged3")
-    page.expect_banner("red", f"{VOLUMES} volumes are unavailable", "3 servers")
+    page.expect_banner("red", f"unavailable volumes: {VOLUMES}", "server storaged1", "server storaged3")
     assert cluster.ubsctl("status -o name") == "critical\n"
     page.screenshot("servers-down")
     for number in (1, 2, 3):

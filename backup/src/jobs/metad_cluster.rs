@@ -263,13 +263,10 @@ impl TryFrom<&VolumeView> for VolumeInfo {
 
 impl From<&S3ReplicaView> for S3ReplicaInfo {
     fn from(view: &S3ReplicaView) -> Self {
-        // A gateway reports damage until it has offloaded to the backup that repairs it. That report must not cause
-        // another full upload.
-        let is_outdated = view.offloaded.0 > 0 && view.offloaded < view.generation;
         Self {
             bucket: view.bucket.clone(),
             generation: view.generation.0,
-            damaged: view.damaged && !is_outdated,
+            damaged: view.needs_full_backup(),
         }
     }
 }

@@ -28,6 +28,7 @@ pub fn slice_reports(
             problem: problem.map_or(String::new(), |(message, _)| shortened(message)),
             problem_since_unix_ms: problem.map_or(0, |(_, at)| origin_unix_ms + at.0 / 1_000_000),
             damaged: status.damaged,
+            unproved: !status.is_proved,
         }
     };
     statuses.into_iter().map(report).collect()

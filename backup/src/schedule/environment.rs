@@ -5,16 +5,10 @@ use super::core::{Job, Policy, RunResult, Task};
 use crate::jobs::BackupCheck;
 use control_api::SnapshotView;
 use control_api::client::MetadError;
+use control_health::schedules::Observation;
 use control_state::Command;
 use shardmap::units::VolumeId;
 use std::time::Duration;
-
-/// The tasks of a cluster or of one volume, at a time of the leader's clock.
-#[derive(Clone, Debug, Default)]
-pub struct Observation {
-    pub tasks: Vec<Task>,
-    pub leader_unix_ms: u64,
-}
 
 /// Why a step of a run did not succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -13,8 +13,8 @@ mod runner;
 #[cfg(test)]
 mod test;
 
-pub use environment::{Environment, Event, Observation, RunError};
+pub use control_health::schedules::Observation;
+pub use environment::{Environment, Event, RunError};
 pub use prune::kept_backups;
 pub use real_environment::{Listener, RealEnvironment, find_zone, observe};
-pub use run::failure_note_prefix;
 pub use runner::{Runner, Summary};

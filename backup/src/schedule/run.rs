@@ -5,8 +5,9 @@ use super::core::{Job, Policy, RunResult, Task, TaskKey};
 use super::{Environment, Event, RunError};
 use crate::jobs::BackupCheck;
 use control_api::client::MetadError;
+use control_health::schedules::overdue::failure_note_prefix;
 use control_state::{
-    Command, RefusalCode, RunOutcome, SnapshotOwner, Subject, VolumeChange, limits,
+    Command, RefusalCode, RunOutcome, S3Check, SnapshotOwner, Subject, VolumeChange, limits,
 };
 use futures::future::{Either, select};
 use std::cell::RefCell;
@@ -15,12 +16,6 @@ use std::pin::pin;
 use std::time::Duration;
 
 const RENEW_EVERY: Duration = Duration::from_millis(limits::RUN_LEASE_MS / 4);
-
-/// Returns the prefix of the event that records a failed backup below level 13. The machine name and a colon follow it.
-/// Release 0.2 reads and writes the same text.
-pub fn failure_note_prefix(bucket: &str) -> String {
-    format!("no backup to bucket {bucket} from ")
-}
 
 /// The versions of the runs that this scheduler holds.
 #[derive(Debug, Default)]
@@ -97,6 +92,9 @@ impl<E: Environment> Run<'_, E> {
             self.record_event(&format!("{prefix}{machine}: {reason}"))
                 .await;
         }
+        if let (Err(error), None) = (&output, &self.job.obstacle) {
+            self.record_failure(error).await;
+        }
         let ended = self.leases.end(self.env, task.key(), outcome).await;
         let output = output?;
         ended.map_err(|reason| {
@@ -116,7 +114,17 @@ impl<E: Environment> Run<'_, E> {
     /// Checks the backups of an S3 replica, and reports a lost object. It takes no lease, because it changes nothing.
     pub(super) async fn check(&self) -> Result<BackupCheck, RunError> {
         let task = &self.job.task;
-        let result = self.env.check_s3_backups(task).await?;
+        let result = self.env.check_s3_backups(task).await;
+        match &result {
+            Ok(BackupCheck::Damaged(loss)) => {
+                self.record_check(S3Check::Damaged(truncate_note(loss)))
+                    .await
+            }
+            Ok(BackupCheck::Current) => self.record_check(S3Check::Reachable).await,
+            Ok(BackupCheck::Outdated) => {} // the backup that follows shows whether the bucket works
+            Err(error) => self.record_failure(error).await,
+        }
+        let result = result?;
         if let BackupCheck::Damaged(loss) = &result {
             let text = format!(
                 "a backup of the S3 replica of volume {} is damaged, and the next backup will be full: {loss}; check \
@@ -127,6 +135,39 @@ impl<E: Environment> Run<'_, E> {
             self.record_event(&text).await;
         }
         Ok(result)
+    }
+
+    /// Tells metad about a failure that puts the volume's S3 replica in doubt.
+    async fn record_failure(&self, error: &RunError) {
+        let text = truncate_note(&error.message);
+        match error.run_result {
+            RunResult::BucketFailed => self.record_check(S3Check::Unreachable(text)).await,
+            RunResult::Corrupt => self.record_check(S3Check::Damaged(text)).await,
+            RunResult::Succeeded | RunResult::Skipped | RunResult::Failed => {}
+        }
+    }
+
+    /// Sends the result of a check to metad, unless metad knows it already.
+    async fn record_check(&self, outcome: S3Check) {
+        let task = &self.job.task;
+        let Some((s3, bucket)) = task.s3_replica.zip(task.bucket()) else {
+            return;
+        };
+        let is_new = match outcome {
+            S3Check::Reachable => s3.has_bucket_failure,
+            S3Check::Unreachable(_) => !s3.has_bucket_failure,
+            S3Check::Damaged(_) => true,
+        };
+        let bucket = bucket.to_owned();
+        if is_new
+            && s3.records_checks
+            && let Err(reason) = self
+                .change(VolumeChange::S3Checked { bucket, outcome })
+                .await
+        {
+            let text = format!("cannot record the check of {task}: {reason}");
+            self.env.report(Event::Warning(&text));
+        }
     }
 
     async fn change(&self, change: VolumeChange) -> Result<(), MetadError> {

@@ -76,23 +76,6 @@ pub struct RunNames {
     prefix: String,
 }
 
-/// Returns whether this is the name of the temporary host of an import.
-pub fn is_import_host(name: &str) -> bool {
-    is_host_of("import-", name)
-}
-
-/// Returns whether this is the name of the temporary host of a restore.
-pub fn is_restore_host(name: &str) -> bool {
-    is_host_of("restore-", name)
-}
-
-fn is_host_of(prefix: &str, name: &str) -> bool {
-    let parts = name
-        .strip_prefix(prefix)
-        .and_then(|rest| rest.split_once('-'));
-    parts.is_some_and(|(checksum, run)| checksum.len() == 8 && Uuid::try_parse(run).is_ok())
-}
-
 /// Whether a run of a command is still alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunState {

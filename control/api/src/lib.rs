@@ -9,7 +9,7 @@ pub mod connection_errors;
 mod credentials;
 mod flatten;
 mod guesses;
-pub mod health;
+mod health_summary;
 pub mod host;
 pub mod identity_file;
 pub mod incremental_updates;
@@ -28,6 +28,7 @@ mod wire;
 
 pub use flatten::{FlattenReport, FlattenView};
 pub use guesses::GuessesView;
+pub use health_summary::HealthSummary;
 pub use question::{
     Answer, Filter, HostDesiredState, Listing, PlannedCommand, Question, Resilvers,
     ServerDesiredState, Versioned,
@@ -158,6 +159,12 @@ pub struct MemberStatus {
     /// The [boot ID](machine::boot_id) of its machine. Releases up to 0.3 report nil.
     #[serde(skip)]
     pub boot_id: Uuid,
+    /// Whether it has a bucket for metadata backups. Releases up to 0.3 report false.
+    #[serde(skip)]
+    pub makes_metadata_backups: bool,
+    /// On the leader, the age of the oldest change that is in no metadata backup.
+    #[serde(skip)]
+    pub metadata_backup_lag_s: u64,
 }
 
 /// A member of metad as the leader sees it.
@@ -268,6 +275,19 @@ pub struct StoreReport {
     /// The reserved bytes of each slice that has any.
     #[serde(skip)]
     pub reservations: Vec<HeldSlice>,
+    /// The slices in which a read or the scrub has found blocks that are not repaired yet.
+    #[serde(skip)]
+    pub corrupt_slices: Vec<CorruptSlice>,
+}
+
+/// The blocks of a slice that cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
+pub struct CorruptSlice {
+    pub nsid: Nsid,
+    /// The number of blocks that another replica may have.
+    pub corrupt_blocks: u32,
+    /// The number of blocks that no replica has.
+    pub lost_blocks: u32,
 }
 
 /// The space that one slice uses or reserves on its store.
@@ -507,6 +527,9 @@ pub struct SliceView {
     /// For a [divergent](control_state::Volume::divergent) replica, why it is not recreated yet, and the remedy. Its
     /// address is then unreachable. Empty for any other replica.
     pub recreation_obstacle: String,
+    /// See [`CorruptSlice`].
+    pub corrupt_blocks: u32,
+    pub lost_blocks: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]

@@ -5,7 +5,7 @@ use super::{
     ResilverView, SchedulesView, ServerView, SnapshotView, StoreView, UpgradeView, VolumeView,
     wire,
 };
-use crate::health::HealthSummary;
+use crate::health_summary::HealthSummary;
 use crate::security::{HostSecrets, Issued, NewToken, Secret, SecurityView};
 use control_state::{
     ClientId, Command, DataPathPolicy, DesiredAttachment, DesiredOfflineResilver, DesiredSlice,

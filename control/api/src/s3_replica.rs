@@ -21,6 +21,8 @@ pub struct S3SliceReport {
     pub problem_since_unix_ms: u64,
     /// An object of a backup that the slice reads from is lost or corrupt.
     pub damaged: bool,
+    /// The gateway has not read its backup recently. Releases up to 0.3 report false.
+    pub unproved: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Wire)]
@@ -66,4 +68,20 @@ pub struct S3ReplicaView {
     pub problem: String,
     /// The volume's deleted snapshots that the stores still have, oldest first. They need backups too.
     pub retained: Vec<SnapshotView>,
+    /// The online gateway of an in-sync slice has not read its backup recently.
+    pub unproved: bool,
+    /// Why a scheduler cannot use the bucket, or empty. The gateways may still be able to.
+    pub bucket_failure: String,
+    /// A check has found damage that no backup has repaired yet.
+    pub awaits_full_backup: bool,
+}
+
+impl S3ReplicaView {
+    /// Returns whether the next backup must upload all data again.
+    pub fn needs_full_backup(&self) -> bool {
+        // A gateway reports damage until it has offloaded to the backup that repairs it. That report must not cause
+        // another full upload.
+        let is_outdated = self.offloaded.0 > 0 && self.offloaded < self.generation;
+        self.awaits_full_backup || self.damaged && !is_outdated
+    }
 }

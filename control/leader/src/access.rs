@@ -337,6 +337,7 @@ impl<'a> Rules<'a> {
             }
             VolumeChange::BackedUp { .. }
             | VolumeChange::S3BackedUp { .. }
+            | VolumeChange::S3Checked { .. }
             | VolumeChange::BeginRun { .. }
             | VolumeChange::RenewRun { .. }
             | VolumeChange::EndRun { .. } => self.has(Role::Backup),

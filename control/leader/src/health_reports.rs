@@ -265,6 +265,7 @@ impl HealthReports {
                     .max(s.buckets.len())
                     .max(s.flattens.len())
                     .max(s.unchecked_slices.len())
+                    .max(s.corrupt_slices.len())
             })
             .max();
         let items = items
@@ -503,11 +504,12 @@ impl HealthReports {
         store: StoreId,
     ) -> Option<StoreReport> {
         if let Some(reported) = self.reported_store(server, store) {
-            // Only the leader uses these three.
+            // Only the leader uses these lists.
             return Some(StoreReport {
                 held: Vec::new(),
                 reservations: Vec::new(),
                 unchecked_slices: BTreeSet::new(),
+                corrupt_slices: Vec::new(),
                 ..reported.clone()
             });
         }

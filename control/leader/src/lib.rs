@@ -189,3 +189,6 @@ impl Leader {
         &mut self.members
     }
 }
+
+#[cfg(test)]
+mod test;

@@ -1,20 +1,21 @@
 //! Answers the queries that list servers, stores, hosts, volumes and other objects. Each answer combines the replicated
 //! state with the daemons' latest health reports.
 
+use crate::LeaderView;
+use crate::Page;
 use crate::full_stores::is_full_for;
-use crate::{LeaderView, Page};
-use control_api::health::{Assessment, HealthSummary, assess};
 use control_api::{
-    BackupView, GuessesView, HostView, Liveness, MoveView, PlanView, Reporter, ResilverReport,
-    ResilverView, ServerView, SliceView, SnapshotView, StoreReport, StoreView, VolumeView,
+    BackupView, GuessesView, HealthSummary, HostView, Liveness, MoveView, PlanView, Reporter,
+    ResilverReport, ResilverView, ServerView, SliceView, SnapshotView, StoreReport, StoreView,
+    VolumeView,
 };
+use control_health::assessment::{Assessment, assess, summarize};
 use control_state::apply::plan_volume;
 use control_state::desired_state::{UNREACHABLE_ADDRESS, slices_read};
-use control_state::limits;
 use control_state::query::joining_replicas;
 use control_state::{
     Backups, Host, HostId, NewVolume, Refusal, RefusalCode, Server, Slice, SliceKey, Snapshot,
-    Store, Volume, VolumeKey,
+    Store, Volume, VolumeKey, limits,
 };
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::SnapshotState;
@@ -241,7 +242,7 @@ impl LeaderView<'_> {
         found
     }
 
-    fn volume(&self, id: VolumeId, volume: &Volume) -> VolumeView {
+    pub(crate) fn volume(&self, id: VolumeId, volume: &Volume) -> VolumeView {
         let host = |id| self.state.host_name(id);
         let snapshot = |origin| self.state.snapshot_name(origin);
         let holder = volume.attachment.map(|a| a.host);
@@ -346,6 +347,10 @@ impl LeaderView<'_> {
             let slice = self.state.slices.get(nsid)?;
             let store = self.state.store(slice.store.real_id())?;
             let server = self.state.servers.get(&store.server)?;
+            let report = self
+                .health
+                .reported_store(store.server, slice.store.real_id());
+            let corrupt = report.and_then(|r| r.corrupt_slices.iter().find(|c| c.nsid == *nsid));
             let is_divergent = self.state.is_divergent(slice);
             let obstacle =
                 || control_state::recreation_obstacle(self.state, slice.volume, slice.store);
@@ -369,12 +374,11 @@ impl LeaderView<'_> {
                     true => self.replica_liveness(slice.store.real_id(), store.server),
                     false => Liveness::Online,
                 },
-                full: self
-                    .health
-                    .reported_store(store.server, slice.store.real_id())
-                    .is_some_and(|report| is_full_for(report, *nsid)),
+                full: report.is_some_and(|report| is_full_for(report, *nsid)),
                 restore_blocked: self.is_restore_blocked(slice, store.server),
                 recreation_obstacle: is_divergent.then(obstacle).flatten().unwrap_or_default(),
+                corrupt_blocks: corrupt.map_or(0, |c| c.corrupt_blocks),
+                lost_blocks: corrupt.map_or(0, |c| c.lost_blocks),
             })
         });
         slices.collect()
@@ -382,7 +386,7 @@ impl LeaderView<'_> {
 
     /// Returns whether a slice still lacks data of an instant restore, and its storaged cannot fetch it from the
     /// bucket.
-    pub(crate) fn is_restore_blocked(&self, slice: &Slice, server: ServerId) -> bool {
+    fn is_restore_blocked(&self, slice: &Slice, server: ServerId) -> bool {
         let report = self.health.reported_store(server, slice.store.real_id());
         report.is_some_and(|r| {
             r.not_restored
@@ -393,7 +397,7 @@ impl LeaderView<'_> {
 
     pub fn health_summary(&self, unix_ms: u64) -> HealthSummary {
         let schedules: Vec<_> = self.state.schedules().cloned().collect();
-        HealthSummary::of(self.live_volumes(), &schedules, unix_ms)
+        summarize(self.live_volumes(), &schedules, unix_ms)
     }
 
     pub fn cluster_health(&self) -> Option<ClusterHealth> {

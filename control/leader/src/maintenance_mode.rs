@@ -3,6 +3,7 @@
 
 use crate::LeaderView;
 use control_api::Liveness;
+use control_health::copies::is_usable;
 use control_state::{Command, SliceKey};
 use shardmap::level::Level;
 use shardmap::units::{Nsid, ServerId};
@@ -47,9 +48,8 @@ impl LeaderView<'_> {
         (servers, BTreeSet::new())
     }
 
-    /// Returns the slices of a server's volumes that cannot be read although their own server is online: the store is
-    /// faulted, or an instant restore cannot reach its bucket. Empty below level 13, where the command cannot carry
-    /// them.
+    /// Returns the slices of a server's volumes that are not usable, although they are in sync and their own server is
+    /// online. Empty below level 13, where the command cannot carry them.
     fn unreadable_peer_slices(&self, server: ServerId) -> BTreeSet<Nsid> {
         let state = self.state;
         if state.level() < Level(13) {
@@ -60,16 +60,17 @@ impl LeaderView<'_> {
             .iter()
             .filter(|(_, store)| store.server == server);
         let slices = stores.flat_map(|(id, _)| state.slices.by_key(SliceKey::Store(*id)));
-        let peers = slices.flat_map(|(_, slice)| &state.volumes[&slice.volume].slices);
-        let is_unreadable = |nsid: &Nsid| {
-            let slice = &state.slices[nsid];
-            state.store(slice.store.real_id()).is_some_and(|store| {
-                self.health
-                    .is_faulted(self.now, store.server, slice.store.real_id())
-                    || self.is_restore_blocked(slice, store.server)
-            })
-        };
-        peers.copied().filter(is_unreadable).collect()
+        let volumes: BTreeSet<_> = slices.map(|(_, slice)| slice.volume).collect();
+        let mut unusable = BTreeSet::new();
+        for id in volumes {
+            let view = self.volume(id, &state.volumes[&id]);
+            let counted = view
+                .slices
+                .iter()
+                .filter(|s| s.in_sync && self.server_liveness(s.server) == Liveness::Online);
+            unusable.extend(counted.filter(|s| !is_usable(&view, s)).map(|s| s.nsid));
+        }
+        unusable
     }
 
     /// Returns the servers that are suspect or offline, or have not reported to this leader yet.

@@ -3,6 +3,7 @@
 use crate::LeaderView;
 use crate::health_reports::HealthReports;
 use control_api::{Liveness, MoveStage, MoveView, Reporter, ResilverReport, StoreReport};
+use control_health::guards::discard::removal_objection;
 use control_state::limits::HELD_SLICES_MAX;
 use control_state::placement::moves::{
     Move, MoveStatus, PlanInput, Usage, is_moving, joining_replicas_on, moves,
@@ -14,7 +15,7 @@ use control_state::{
 use shardmap::level::Level;
 use shardmap::map::FREE_SLOT;
 use shardmap::units::{Moment, ReplicaId, StoreId, VolumeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of moves that one round starts or finishes.
 const CHANGES_PER_ROUND: usize = 64;
@@ -52,11 +53,33 @@ impl LeaderView<'_> {
         if all.is_empty() && self.is_rebalance_done() {
             return end_rebalance();
         }
-        let changes = all.into_iter().filter_map(|m| {
+        let allowed = self
+            .with_objections(all)
+            .filter(|(_, objection)| objection.is_none());
+        let changes = allowed.filter_map(|(m, _)| {
             let (volume, change) = (m.volume, m.change()?);
             Some(Command::ChangeVolume { volume, change })
         });
         changes.take(CHANGES_PER_ROUND).collect()
+    }
+
+    /// Pairs each move with the reason why it must not remove its source yet. The planner knows only which replicas are
+    /// in sync and online. Each check assumes that the removals before it take place.
+    fn with_objections(&self, moves: Vec<Move>) -> impl Iterator<Item = (Move, Option<String>)> {
+        let mut views = BTreeMap::new();
+        moves.into_iter().map(move |m| {
+            if m.step != MoveStatus::Next(FREE_SLOT) && !m.is_copied(self.state) {
+                return (m, None);
+            }
+            let view = views
+                .entry(m.volume)
+                .or_insert_with(|| self.volume(m.volume, &self.state.volumes[&m.volume]));
+            let objection = removal_objection(view, m.from);
+            for slice in &mut view.slices {
+                slice.leaving |= slice.store == m.from && objection.is_none();
+            }
+            (m, objection)
+        })
     }
 
     /// Returns whether a rebalance is in progress and need not wait for any store that could still give or take a
@@ -97,7 +120,18 @@ impl LeaderView<'_> {
             ..seen
         };
         let all = moves(self.state, &seen);
-        Ok(all.iter().map(|m| self.move_view(m, &seen.full)).collect())
+        let views = self.with_objections(all).map(|(m, objection)| {
+            let view = self.move_view(&m, &seen.full);
+            match objection {
+                Some(note) => MoveView {
+                    stage: MoveStage::Waits,
+                    note,
+                    ..view
+                },
+                None => view,
+            }
+        });
+        Ok(views.collect())
     }
 
     pub(crate) fn plan_input(&self) -> PlanInput {

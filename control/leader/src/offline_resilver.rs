@@ -5,6 +5,8 @@
 
 use crate::LeaderView;
 use control_api::{Liveness, Reporter, StoreHealth, VerificationBlockers};
+use control_health::copies::{fewest_copies, may_serve};
+use control_health::guards::discard::must_wait_for;
 use control_state::{Command, HostId, Refusal, RefusalCode, Volume};
 use shardmap::map::VolumeMap;
 use shardmap::units::{ReplicaId, ServerId, StoreId, VolumeId};
@@ -58,7 +60,7 @@ impl LeaderView<'_> {
         if let Some(offline) = offline.find(|store| {
             all_offline || !gone.contains(store) && !gone.contains(&store.real_id().first_replica())
         }) {
-            if self.can_snapshot_degraded(volume) {
+            if self.can_snapshot_degraded(id, volume) {
                 return Ok(());
             }
             let name = self.state.store_name(offline.real_id());
@@ -96,25 +98,39 @@ impl LeaderView<'_> {
     /// Returns the stores that an offline resilver of this volume does not wait for: those that are being replaced, and
     /// unreachable ones that the volume is leaving anyway. A replaced store that keeps returning for a moment is not
     /// awaited either, because every attempt might coincide with such a moment. It stays in sync if it answers.
-    /// The same applies to offline stores that keep the volume from growing.
+    /// The same applies to offline stores that keep the volume from growing. A store is always awaited if some of its
+    /// data could not be rebuilt without it.
     pub(crate) fn stores_not_awaited(&self, id: VolumeId) -> BTreeSet<StoreId> {
         let volume = self.state.volumes.get(&id);
         let leaving = volume.iter().flat_map(|v| &v.leaving);
         let unreachable = leaving.filter(|store| !self.is_available(**store));
-        unreachable
+        let mut stores: BTreeSet<StoreId> = unreachable
             .map(|store| store.real_id())
             .chain(volume.iter().flat_map(|v| self.stores_to_grow_without(v)))
             .chain(self.stores_to_replace())
             .chain(self.health.outages.unstable())
-            .collect()
+            .collect();
+        let is_affected =
+            |v: &&Volume| v.verified && v.isr.iter().any(|s| stores.contains(&s.real_id()));
+        if let Some(volume) = volume.filter(is_affected) {
+            let view = self.volume(id, volume);
+            stores.retain(|store| !must_wait_for(&view, *store));
+        }
+        stores
     }
 
     /// Returns whether a snapshot is pending and the in-sync stores that report meet the volume's minimum in every
     /// shard. The storaged makes the actual decision, from the stores that answer it (rule H3).
-    fn can_snapshot_degraded(&self, volume: &Volume) -> bool {
+    fn can_snapshot_degraded(&self, id: VolumeId, volume: &Volume) -> bool {
+        // The snapshot takes the offline stores out of sync.
+        let stays_readable = || {
+            let view = self.volume(id, volume);
+            fewest_copies(&view, |s| may_serve(&view, s)) > 0
+        };
         volume.verified
             && volume.has_unfinished_snapshot()
             && self.has_minimum_online(volume, &volume.map)
+            && stays_readable()
     }
 
     /// Returns whether the in-sync stores that report meet the volume's minimum in every shard of `map`. A reverted

@@ -3,8 +3,9 @@
 
 use crate::LeaderView;
 use control_api::{Liveness, StoreHealth};
+use control_health::copies::is_repair_source;
 use control_state::{Command, Phase, Refusal, RefusalCode, SliceKey, Volume};
-use shardmap::units::{ReplicaId, StoreId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 impl LeaderView<'_> {
@@ -12,10 +13,14 @@ impl LeaderView<'_> {
     /// good, and then this store has the only copy. If all replicas were reverted, the report is accepted once each of
     /// them has sent one.
     pub(crate) fn check_report_reverted(&self, id: StoreId) -> Result<(), Refusal> {
-        let volumes = self.state.volumes.values();
-        let volumes = volumes.filter(|volume| volume.phase != Phase::Deleting);
-        let mut missed = volumes
-            .filter_map(|volume| Some((volume, self.unreachable_newer_replica(id, volume)?)));
+        let volumes = self.state.volumes.iter();
+        let volumes = volumes.filter(|(_, volume)| volume.phase != Phase::Deleting);
+        let mut missed = volumes.filter_map(|(volume_id, volume)| {
+            Some((
+                volume,
+                self.unreachable_newer_replica(id, *volume_id, volume)?,
+            ))
+        });
         let Some((volume, store)) = missed.next() else {
             return Ok(());
         };
@@ -24,7 +29,7 @@ impl LeaderView<'_> {
             return Err(Refusal::new(
                 RefusalCode::LastReplica,
                 format!(
-                    "{id} was reverted to an old image, and the S3 replica of volume {name}, which has newer data, \
+                    "{id} was reverted to an old image, and another replica of volume {name}, which has newer data, \
                      has a problem"
                 ),
                 format!("see `ubsctl volume explain {name}`; the request is retried automatically"),
@@ -63,7 +68,12 @@ impl LeaderView<'_> {
     }
 
     /// If no store serves the newer data of some shard, returns a store that should have it.
-    fn unreachable_newer_replica(&self, id: StoreId, volume: &Volume) -> Option<ReplicaId> {
+    fn unreachable_newer_replica(
+        &self,
+        id: StoreId,
+        volume_id: VolumeId,
+        volume: &Volume,
+    ) -> Option<ReplicaId> {
         let is_intact = |store: &ReplicaId| {
             store.real_id() != id
                 && volume.isr.contains(store)
@@ -72,13 +82,18 @@ impl LeaderView<'_> {
         let map = &volume.map;
         let counts =
             |store| volume.isr.contains(&store) && !volume.reverted_stores.contains(&store);
-        let has_problem = volume.s3_replica.as_ref().is_some_and(|s3| s3.has_problem);
-        let is_readable = |store: &ReplicaId| {
-            self.serves(store.real_id()) && !(has_problem && map.is_s3_store(*store))
-        };
+
         if !volume.verified || !volume.aliases_on(id).any(counts) {
             return None; // the store keeps all its data, or is resilvered anyway
         }
+        let view = self.volume(volume_id, volume);
+        let is_readable = |store: &ReplicaId| {
+            self.serves(store.real_id())
+                && view
+                    .slices
+                    .iter()
+                    .any(|s| s.store == *store && is_repair_source(&view, s))
+        };
         map.existing_period()
             .filter(|shard| map.stores_of(*shard).any(|store| store.real_id() == id))
             .find_map(|shard| {

@@ -4,6 +4,7 @@
 use crate::LeaderView;
 use crate::listings::snapshot_view;
 use control_api::{Liveness, S3ReplicaState, S3ReplicaView, S3SliceReport, StoreReport};
+use control_health::free_space::S3_FILL_PERCENT_MAX;
 use control_state::{Command, Phase, Refusal, RefusalCode, S3Replica, Volume, VolumeChange};
 use shardmap::map::ShardGroup;
 use shardmap::units::{Generation, Nsid, ReplicaId, StoreId, VolumeId};
@@ -12,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The maximum number of volumes whose status one round records.
 const RECORDED_PER_ROUND: usize = 64;
 /// A store refuses writes to its S3 slices once it is 90 % full. It may stop just below that, and reports round down.
-const NO_SPACE_PERCENT: u64 = 89;
+const NO_SPACE_PERCENT: u64 = S3_FILL_PERCENT_MAX as u64 - 1;
 /// From this usage on, a gateway asks for an early backup of each volume whose slice is worth freeing.
 const LOW_SPACE_PERCENT: u64 = 75;
 /// A slice is worth freeing if it uses at least this part of its store: one hundredth.
@@ -128,16 +129,8 @@ impl LeaderView<'_> {
         ))
     }
 
-    pub(crate) fn s3_replica(&self, id: VolumeId, volume: &Volume) -> Option<S3ReplicaView> {
-        let s3 = volume.s3_replica.as_ref()?;
-        let gateways = self.gateways(volume);
-        let reports = || gateways.iter().filter_map(|gateway| gateway.slice);
-        let state = state_of(volume, s3, &gateways);
-        let generation = s3
-            .newest
-            .as_ref()
-            .map(|backup| backup.generation)
-            .unwrap_or_default();
+    /// Returns why the S3 replica cannot be read, or cannot get in sync.
+    fn listed_problem(&self, s3: &S3Replica, gateways: &[Gateway<'_>]) -> Option<String> {
         let lack_of_space = || {
             let named = |g: &Gateway<'_>| {
                 let reason = g.lack_of_space()?;
@@ -151,12 +144,24 @@ impl LeaderView<'_> {
         let recorded = || {
             let text =
                 "a gateway reported a problem and has not reported since; see `ubsctl events`";
-            (s3.has_problem && reports().count() < gateways.len()).then(|| text.to_owned())
+            (s3.has_problem && gateways.iter().any(|g| g.slice.is_none())).then(|| text.to_owned())
         };
-        let problem = self
-            .reported_problem(&gateways)
+        self.reported_problem(gateways)
+            .or_else(|| checked_damage(s3, gateways))
             .or_else(lack_of_space)
-            .or_else(recorded);
+            .or_else(recorded)
+    }
+
+    pub(crate) fn s3_replica(&self, id: VolumeId, volume: &Volume) -> Option<S3ReplicaView> {
+        let s3 = volume.s3_replica.as_ref()?;
+        let gateways = self.gateways(volume);
+        let reports = || gateways.iter().filter_map(|gateway| gateway.slice);
+        let state = state_of(volume, s3, &gateways);
+        let generation = s3
+            .newest
+            .as_ref()
+            .map(|backup| backup.generation)
+            .unwrap_or_default();
         let stores: BTreeSet<StoreId> = gateways.iter().map(|g| g.store.real_id()).collect();
         let retained = volume.retained.iter();
         Some(S3ReplicaView {
@@ -173,12 +178,16 @@ impl LeaderView<'_> {
                 .min()
                 .unwrap_or_default(),
             changed: state != S3ReplicaState::InSync || !gateways.iter().all(is_unchanged),
-            wants_backup: !s3.removing && volume.s3_base().is_none()
+            wants_backup: !s3.removing && (volume.s3_base().is_none() || s3.awaits_full_backup())
                 || gateways
                     .iter()
                     .any(|gateway| gateway.wants_backup(generation)),
-            damaged: reports().any(|slice| slice.damaged),
-            problem: problem.unwrap_or_default(),
+            damaged: reports().any(|slice| slice.damaged)
+                || checked_damage(s3, &gateways).is_some(),
+            problem: self.listed_problem(s3, &gateways).unwrap_or_default(),
+            unproved: gateways.iter().any(is_unproved),
+            bucket_failure: s3.bucket_failure.clone(),
+            awaits_full_backup: s3.awaits_full_backup(),
             retained: retained
                 .map(|snapshot| snapshot_view(id, volume, snapshot))
                 .collect(),
@@ -262,7 +271,10 @@ impl LeaderView<'_> {
         {
             return None; // a new leader waits for the reports
         }
-        let mut problem = self.reported_problem(&gateways).unwrap_or_default();
+        let mut problem = self
+            .reported_problem(&gateways)
+            .or_else(|| checked_damage(s3, &gateways))
+            .unwrap_or_else(|| s3.bucket_failure.clone());
         if problem.is_empty()
             && s3.has_problem
             && gateways.iter().any(|g| g.in_sync && g.slice.is_none())
@@ -284,6 +296,20 @@ impl LeaderView<'_> {
             s3.has_problem != problem.is_empty() && recorded.all(|recorded| recorded == idle);
         (!is_recorded).then_some(VolumeChange::S3Status { problem, idle })
     }
+}
+
+/// Describes the damage that a check has found, until every gateway has offloaded to the backup that repairs it.
+fn checked_damage(s3: &S3Replica, gateways: &[Gateway<'_>]) -> Option<String> {
+    let reads_damaged =
+        |g: &Gateway<'_>| g.in_sync && (Generation(1)..s3.damaged_below).contains(&g.offloaded());
+    let text = "a check has found a lost or corrupt object; `ubsctl events` names it";
+    (s3.awaits_full_backup() || gateways.iter().any(reads_damaged)).then(|| text.to_owned())
+}
+
+fn is_unproved(gateway: &Gateway<'_>) -> bool {
+    gateway.in_sync
+        && gateway.liveness == Liveness::Online
+        && gateway.slice.is_none_or(|slice| slice.unproved)
 }
 
 fn is_unchanged(gateway: &Gateway<'_>) -> bool {

@@ -139,7 +139,7 @@ mod test {
     use crate::events::Event;
     use crate::fixtures::server_report;
     use crate::health_reports::HealthReports;
-    use control_api::Report;
+    use control_api::{Report, StoreReport};
     use control_state::fixtures::{TestCluster, VOL, replicas, requests, stores};
     use control_state::{AdminState, Command, NewSpaceLimits, State};
     use shardmap::units::{Moment, ServerId, StoreId};
@@ -241,7 +241,13 @@ mod test {
         for server in servers {
             let report = Report {
                 run: Uuid::from_u128(now.0.into()),
-                ..server_report(*server, Vec::new())
+                ..server_report(
+                    *server,
+                    vec![StoreReport {
+                        store: StoreId(*server),
+                        ..StoreReport::default()
+                    }],
+                )
             };
             health.on_report(now, 1, report);
         }

@@ -4,7 +4,7 @@ use super::guesses::GuessedRange;
 use super::model::{AdminState, Content, Domain, HostId, Origin, Rollback, SpaceLimits};
 pub use super::model::{ClientId, EventRecord, Reply, Subject};
 use super::reservation::Reservation;
-use super::s3_replica::S3Backup;
+use super::s3_replica::{S3Backup, S3Check};
 use super::schedule::{RunOutcome, Schedule, SnapshotOwner};
 use super::security::{KeyId, SecurityChange};
 use super::wire;
@@ -650,6 +650,8 @@ pub enum VolumeChange {
     SliceFlattenedWithLoss { nsid: Nsid, lost_bytes: u64 },
     /// Set the space that the stores keep for the volume.
     Reserve(Reservation),
+    /// Record the result of a check of the S3 replica's backups.
+    S3Checked { bucket: String, outcome: S3Check },
 }
 
 /// The requested replication of a volume: the number of replicas, their failure domain and the stride.

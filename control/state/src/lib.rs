@@ -55,7 +55,7 @@ pub use model::{
 };
 pub use refusal::{Refusal, RefusalCode};
 pub use reservation::Reservation;
-pub use s3_replica::{S3Backup, S3Replica};
+pub use s3_replica::{S3Backup, S3Check, S3Replica};
 pub use schedule::{
     Retention, RunOutcome, RunRecord, Schedule, ScheduleAction, Selector, SnapshotOwner, Timing,
     unnamed_schedule,

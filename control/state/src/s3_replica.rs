@@ -2,6 +2,7 @@
 //! from the volume's backups in a bucket. The store of such a slice is its *gateway*. Available from level 13.
 
 use serde::{Deserialize, Serialize};
+use shardmap::level::Since;
 use shardmap::units::Generation;
 use ubs_capnp::Wire;
 
@@ -15,8 +16,34 @@ pub struct S3Replica {
     pub newest_unix_ms: u64,
     /// The operator has removed the S3 replica. Its slices stay until the full replicas are in sync.
     pub removing: bool,
-    /// A gateway has reported that it cannot use the bucket or a backup, so the S3 replica may be unreadable.
+    /// A gateway or a check has reported that it cannot use the bucket or a backup, so the S3 replica may be unreadable.
     pub has_problem: bool,
+    /// Why a scheduler could not use the bucket. Empty once a check or a backup has succeeded.
+    #[serde(with = "Since::<14>")]
+    pub bucket_failure: String,
+    /// The volume's head when a check last found damage. The backups of older snapshots may need the damaged object.
+    #[serde(with = "Since::<14>")]
+    pub damaged_below: Generation,
+}
+
+impl S3Replica {
+    /// Returns whether a check has found damage that no backup has repaired yet.
+    pub fn awaits_full_backup(&self) -> bool {
+        self.newest
+            .as_ref()
+            .is_some_and(|newest| newest.generation < self.damaged_below)
+    }
+}
+
+/// What a scheduler or `ubsctl backup verify` has found in the bucket of an S3 replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
+pub enum S3Check {
+    /// The bucket answers. This ends no damage, because a listing does not show corrupt objects.
+    Reachable,
+    /// The bucket does not answer, or refuses requests, with this error.
+    Unreachable(String),
+    /// The text names an object that is lost or corrupt.
+    Damaged(String),
 }
 
 /// A backup that lists the backups of all older snapshots of its volume.

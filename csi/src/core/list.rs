@@ -1,7 +1,7 @@
 //! Splits the results of the CSI list calls into pages, and describes a volume's health as a CSI volume condition.
 
-use control_api::health::refuses_writes;
 use control_api::{S3ReplicaState, VolumeView};
+use control_health::assessment::refuses_writes;
 use std::num::NonZeroUsize;
 
 /// One page of a list.

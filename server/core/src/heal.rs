@@ -25,9 +25,9 @@ pub use self::steps::{FetchResult, Inspection, Step};
 use self::evidence::OTHER_GUESSES;
 use self::repair::{Repair, Results};
 use shardmap::canary::{Mechanism, enabled};
-use shardmap::units::{Blocks, Lba, Moment, VolumeId};
+use shardmap::units::{Blocks, Lba, Moment, Nsid, VolumeId};
 use slice::recovery::{BlockState, INSPECT_BLOCKS_MAX};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::{BadBlock, HealOutcome, HealSource};
 use volume::limits::UNREADABLE_WAIT_MS;
 
@@ -129,6 +129,17 @@ struct Finding {
     reason: &'static str,
     /// The last attempt has shown that no replica can supply the block.
     has_no_source: bool,
+    /// Like `has_no_source`, but it keeps its value during the next attempt.
+    is_lost: bool,
+}
+
+/// The blocks of a slice that cannot be read. A block counts once, in however many snapshots it was found.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SliceDamage {
+    /// The number of blocks that another replica may have.
+    pub corrupt_blocks: u32,
+    /// The number of blocks that no replica has.
+    pub lost_blocks: u32,
 }
 
 #[derive(Debug)]
@@ -161,6 +172,7 @@ pub struct Healing {
     not_before: Moment,
     outcomes: Vec<(BlockLocation, VolumeId, Outcome)>,
     counters: HealCounters,
+    revision: u64,
 }
 
 const fn location_of(store_index: usize, block: &BadBlock) -> BlockLocation {
@@ -225,6 +237,7 @@ impl Healing {
             backoff_ms: BACKOFF_MS.0,
             reason: "",
             has_no_source: false,
+            is_lost: false,
         };
         self.findings.insert(key, finding);
         self.refresh();
@@ -283,7 +296,31 @@ impl Healing {
         self.outvoted.get(&store_index).copied().unwrap_or(0)
     }
 
+    /// Returns the slices of a store that have blocks which are known to be corrupt.
+    pub fn damage_of(&self, store_index: usize) -> BTreeMap<Nsid, SliceDamage> {
+        let here = self
+            .findings
+            .iter()
+            .filter(|((scope, at), _)| (*scope, at.store_index) == (Scope::Block, store_index));
+        let blocks: BTreeSet<_> = here
+            .map(|((_, at), finding)| (at.nsid, at.lba, finding.is_lost))
+            .collect();
+        let mut slices = BTreeMap::<Nsid, SliceDamage>::new();
+        for (nsid, _, is_lost) in blocks {
+            let damage = slices.entry(nsid).or_default();
+            damage.lost_blocks += u32::from(is_lost);
+            damage.corrupt_blocks += u32::from(!is_lost);
+        }
+        slices
+    }
+
+    /// Returns a number that changes whenever the result of [`Self::damage_of`] may have changed.
+    pub const fn revision(&self) -> u64 {
+        self.revision
+    }
+
     fn refresh(&mut self) {
+        self.revision += 1;
         let first = self.findings.values().map(|f| f.not_before).min();
         self.due = first.map(|at| at.max(self.not_before));
     }
@@ -518,6 +555,7 @@ impl Healing {
         };
         let finding = self.findings.get_mut(&key).expect("a repair has a finding");
         finding.has_no_source = results.has_no_source;
+        finding.is_lost = results.has_no_source;
         let (volume, backoff_ms) = (finding.volume, finding.backoff_ms);
         for lba in results.adopted.iter().map(|block| block.lba) {
             self.add(

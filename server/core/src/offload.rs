@@ -8,7 +8,8 @@
 //! ```
 //!
 //! A failed step is reported as the slice's problem, and the sequence starts again after a backoff. Every step can be
-//! repeated, so a restart also starts from the beginning. A slice that has no work has no timer and makes no requests.
+//! repeated, so a restart also starts from the beginning. A slice that has no work reads the record of its backup every
+//! two minutes (a *probe*), because metad counts it only while it is proved readable.
 
 mod backup_reads;
 mod bucket_tasks;
@@ -24,7 +25,7 @@ use shardmap::units::{Generation, Moment, Nsid, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use store::SliceState;
 
-pub use self::slice::SavedS3Slice;
+pub use self::slice::{PROOF_MS, SavedS3Slice};
 pub use backup_reads::{
     BackupData, BackupQuery, BackupRead, BackupReadAnswer, BackupReadFault, BackupReadId,
     OffloadedSlice,
@@ -49,6 +50,8 @@ pub struct S3SliceStatus {
     pub problem: Option<(String, Moment)>,
     /// An object that the slice needs is lost or corrupt.
     pub damaged: bool,
+    /// The slice has read the bucket within [`PROOF_MS`].
+    pub is_proved: bool,
 }
 
 /// The local data of an S3 slice, as its store reports it.
@@ -230,7 +233,7 @@ impl Offloads {
                 .slices
                 .get_mut(nsid)
                 .expect("the saved state is current");
-            slice.retry_at.take_if(|at| *at <= now);
+            slice.on_time(now);
             let count = in_flight.entry(&saved.bucket).or_default();
             if *count >= IN_FLIGHT_MAX {
                 continue;
@@ -270,7 +273,7 @@ impl Offloads {
     }
 
     pub(crate) fn next_due(&self) -> Option<Moment> {
-        self.slices.values().filter_map(|s| s.retry_at).min()
+        self.slices.values().filter_map(S3Slice::next_due).min()
     }
 
     pub(crate) fn bucket_of(&self, nsid: Nsid) -> Option<&str> {
@@ -286,6 +289,7 @@ impl Offloads {
             offloaded: slice.offloaded().map(|o| o.generation).unwrap_or_default(),
             problem: slice.problem(),
             damaged: slice.saved.damaged_object.is_some(),
+            is_proved: slice.is_proved(),
         });
         statuses.collect()
     }

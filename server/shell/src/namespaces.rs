@@ -267,8 +267,9 @@ impl Slices {
     pub(crate) fn publish_all(&self, healing: Option<&Healing>) {
         for (index, _) in self.stores() {
             self.publish(index);
-            let corrupt = healing.map_or(0, |h| h.findings_of(index));
-            self.store_stats[index].publish_corrupt(corrupt as u64);
+            if let Some(healing) = healing {
+                self.store_stats[index].publish_corrupt(healing, index);
+            }
             let outvoted = healing.map_or(0, |h| h.outvoted_blocks(index));
             self.store_stats[index].publish_outvoted(outvoted);
             if !self.s3_slices.is_empty() {

@@ -1,7 +1,11 @@
 //! The usage and scrub statistics of a store, which the reactor shares with the control thread.
 
+use shardmap::units::Nsid;
 use slice::StoreSpace;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use storaged_core::heal::{Healing, SliceDamage};
 use store::{ScrubCounters, StoreUsage};
 
 /// A store's usage statistics. The reactor publishes them as they change, and the control thread reads them for its
@@ -18,6 +22,9 @@ pub struct StoreStats {
     /// The control thread was woken, and has not read `space` since.
     is_space_announced: AtomicBool,
     corrupt_blocks: AtomicU64,
+    /// The reactor takes this lock only when the revision of its healer has changed.
+    damage: Mutex<BTreeMap<Nsid, SliceDamage>>,
+    damage_revision: AtomicU64,
     /// The number of the store's device while the store relies on it being write-through, and otherwise zero.
     write_through_device: AtomicU64,
     s3_activity: AtomicU64,
@@ -75,9 +82,24 @@ impl StoreStats {
         self.reserved_free_bytes.load(Ordering::Relaxed)
     }
 
-    /// Publishes the number of corrupt blocks that are not healed yet. Called by the reactor.
-    pub(crate) fn publish_corrupt(&self, blocks: u64) {
-        self.corrupt_blocks.store(blocks, Ordering::Relaxed);
+    /// Publishes the corrupt blocks that are not healed yet. Called by the reactor.
+    pub(crate) fn publish_corrupt(&self, healing: &Healing, store_index: usize) {
+        self.corrupt_blocks
+            .store(healing.findings_of(store_index) as u64, Ordering::Relaxed);
+        if self.damage_revision.load(Ordering::Relaxed) != healing.revision() {
+            self.damage_revision
+                .store(healing.revision(), Ordering::Relaxed);
+            let damage = healing.damage_of(store_index);
+            *self.damage.lock().unwrap_or_else(PoisonError::into_inner) = damage;
+        }
+    }
+
+    /// Returns the slices with corrupt blocks that are not healed yet.
+    pub fn damage(&self) -> BTreeMap<Nsid, SliceDamage> {
+        self.damage
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Publishes the number of the device that the store does not flush, if any. Called by the reactor.

@@ -48,6 +48,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
     ("csi/src/core", Some(&["core"])),
     ("backup/bucket/src/metadata_backups/core", None),
     ("backup/src/schedule/core", None),
+    ("control/health/src", None),
     ("client/host/src/core", None),
     ("server/core/src", None),
     ("shardmap/src", None),

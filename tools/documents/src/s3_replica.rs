@@ -1,20 +1,10 @@
 //! Converts metad's record of an S3 replica, which keeps its older data in a bucket, to a one-word state and to the
 //! JSON that `ubsctl -o json` prints.
 
-use control_api::{S3ReplicaState, S3ReplicaView};
+use control_api::S3ReplicaView;
+use control_health::s3_replica::problem_text;
+pub use control_health::s3_replica::state;
 use serde_json::{Value, json};
-
-/// Returns `waiting-for-backup`, `unplaced`, `syncing`, `in-sync`, `offline` or `removing`.
-pub const fn state(replica: &S3ReplicaView) -> &'static str {
-    match replica.state {
-        S3ReplicaState::WaitingForBackup => "waiting-for-backup",
-        S3ReplicaState::Unplaced => "unplaced",
-        S3ReplicaState::Syncing => "syncing",
-        S3ReplicaState::InSync => "in-sync",
-        S3ReplicaState::Offline => "offline",
-        S3ReplicaState::Removing => "removing",
-    }
-}
 
 /// Formats an S3 replica as the key `s3Replica` of a volume.
 pub fn to_json(replica: &S3ReplicaView) -> Value {
@@ -30,6 +20,7 @@ pub fn to_json(replica: &S3ReplicaView) -> Value {
         "offloadedGeneration": replica.offloaded.0,
         "changed": replica.changed,
         "damaged": replica.damaged,
-        "problem": Some(&replica.problem).filter(|text| !text.is_empty()),
+        "problem": problem_text(replica),
+        "unproved": replica.unproved,
     })
 }

@@ -2,6 +2,7 @@
 //! `ubsctl -o json` prints.
 
 use control_api::{Liveness, StoreHealth, StoreView};
+pub use control_health::findings::needs_initial_scrub;
 use control_state::AdminState;
 use serde_json::{Value, json};
 
@@ -23,11 +24,6 @@ pub fn state(s: &StoreView) -> String {
 pub fn has_checksum_journal(s: &StoreView) -> Option<bool> {
     let report = s.report.as_ref()?;
     (report.health == StoreHealth::Online).then_some(report.checksum_journal)
-}
-
-/// Returns whether an online store has gained the checksum journal, but may still have blocks without a checksum.
-pub fn needs_initial_scrub(s: &StoreView) -> bool {
-    has_checksum_journal(s) == Some(true) && s.report.as_ref().is_some_and(|r| r.scrub.initial)
 }
 
 /// Formats a store as `ubsctl store show` prints it.

@@ -2,9 +2,10 @@
 //! `ubsctl -o json` prints.
 
 use crate::s3_replica;
-use control_api::health::{Health, assess};
-use control_api::{Liveness, VolumeHealth, VolumeView};
-use control_state::Phase;
+use control_api::{VolumeHealth, VolumeView};
+pub use control_health::assessment::state;
+use control_health::assessment::{Health, assess};
+use control_health::copies::is_usable;
 use serde_json::{Value, json};
 use shardmap::units::BLOCK_BYTES;
 
@@ -24,45 +25,6 @@ pub const STATES: [&str; 13] = [
     "stalled",
     "unknown",
 ];
-
-/// Returns the volume's state: `creating`, `deleting`, `rolling-back`, `detached`, `attaching`, `detaching`, `online`,
-/// `degraded`, `stalled`, `failed`, `open`, `unknown` (attached to a host that is not reporting) or `deleted` (in the
-/// trash).
-pub fn state(v: &VolumeView) -> String {
-    let degraded = v.slices.iter().any(|s| !s.in_sync && !s.joining);
-    let word = match v.phase {
-        Phase::Creating => "creating",
-        Phase::Deleting => "deleting",
-        Phase::RollingBack => "rolling-back",
-        Phase::Ready if v.trash.is_some() => "deleted",
-        Phase::Ready if v.open_access => "open",
-        Phase::Ready if v.held_by.is_empty() && v.desired_on.is_empty() => {
-            if degraded {
-                "detached,degraded"
-            } else {
-                "detached"
-            }
-        }
-        Phase::Ready if v.held_by.is_empty() => "attaching",
-        Phase::Ready => match v
-            .report
-            .as_ref()
-            .filter(|_| v.holder_liveness == Liveness::Online)
-        {
-            None => "unknown",
-            Some(report) => match report.health {
-                VolumeHealth::Attaching => "attaching",
-                VolumeHealth::Online if degraded => "degraded",
-                VolumeHealth::Online => "online",
-                VolumeHealth::Degraded => "degraded",
-                VolumeHealth::Stalled => "stalled",
-                VolumeHealth::Failed => "failed",
-                VolumeHealth::Detaching => "detaching",
-            },
-        },
-    };
-    word.into()
-}
 
 /// Returns `healthy`, `degraded` or `unavailable`, or `-` while the volume is being removed.
 pub fn health(v: &VolumeView) -> &'static str {
@@ -122,6 +84,9 @@ pub fn to_json(v: &VolumeView) -> Value {
                 "joining": s.joining,
                 "leaving": s.leaving,
                 "full": s.full,
+                "usable": is_usable(v, s),
+                "corruptBlocks": s.corrupt_blocks,
+                "lostBlocks": s.lost_blocks,
                 "slow": v.slow_stores.contains(&s.store.real_id()),
                 "s3": s.layer.is_s3(),
                 "serverLiveness": format!("{:?}", s.liveness).to_lowercase(),

@@ -7,6 +7,7 @@
 //! If plaintext is not allowed, the member with the lowest ID first creates the cluster key, and the cluster is created
 //! when the others have received it with `ubsctl join`.
 
+mod cluster_survey;
 mod config;
 mod metadata_backups;
 mod metrics;
@@ -17,6 +18,7 @@ mod recovery_key;
 mod restore;
 
 use clap::Parser as _;
+use cluster_survey::Survey;
 use config::MetadConfig;
 use control_api::key_files::read_key_ring;
 use control_node::{Node, RecoverError, StartError, listen};
@@ -240,9 +242,21 @@ async fn serve_metrics(
     let at = config.metrics_listen;
     let members = config.member.iter().map(|m| m.address.clone());
     let client = page::client(members.collect());
-    let gather = || {
-        let registry = metrics::gather(node, metadata_backups);
-        async { registry }
+    let current_client = || {
+        if let Some(credentials) = node.dashboard_credentials() {
+            client.set_credentials(credentials);
+        }
+        &client
+    };
+    let gather = || async {
+        let mut registry = metrics::gather(node, metadata_backups);
+        if node.leads() {
+            metrics::add_findings(
+                &mut registry,
+                &Survey::take(current_client()).await.findings(),
+            );
+        }
+        registry
     };
     let page = async |path: &str, peer: SocketAddr| {
         if let Some(answer) = daemon::probes::answer(path, async || node.readiness()).await {
@@ -252,10 +266,7 @@ async fn serve_metrics(
         if let Some(refusal) = page::refusal(is_private, peer) {
             return Some(refusal);
         }
-        if let Some(credentials) = node.dashboard_credentials() {
-            client.set_credentials(credentials);
-        }
-        page::at(path, &client).await
+        page::at(path, current_client()).await
     };
     match daemon::metrics::serve_with_peer_pages(at, gather, page).await {
         Ok(()) => std::future::pending().await,

@@ -88,6 +88,11 @@ impl MetadataBackups {
             .inspect_err(|_| drop(self.client.take()))
     }
 
+    fn set_behind_since(&self, node: &Node, since: Option<Moment>) {
+        self.behind_since.set(since);
+        node.note_metadata_backups(since.map(|at| self.began + Duration::from_nanos(at.0)));
+    }
+
     fn now(&self) -> Moment {
         Moment(u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX))
     }
@@ -132,10 +137,11 @@ impl MetadataBackups {
 
     /// Uploads metadata backups whenever this member is the leader. Never returns.
     pub(crate) async fn run_uploads(&self, node: &Rc<Node>, member: u64) {
+        self.set_behind_since(node, None);
         loop {
             if node.leads() {
                 self.lead(node, member).await;
-                self.behind_since.set(None);
+                self.set_behind_since(node, None);
             }
             tokio::select! {
                 () = node.status_changed() => {}
@@ -149,7 +155,7 @@ impl MetadataBackups {
         let mut shipper = Uploader::new(self.now(), index);
         let mut last = None;
         while node.leads() {
-            self.behind_since.set(shipper.behind_since());
+            self.set_behind_since(node, shipper.behind_since());
             let next = shipper.next(self.now());
             let work = async {
                 match next {
@@ -169,7 +175,7 @@ impl MetadataBackups {
                     () = node.applied_after(index) => {
                         index = node.applied_index();
                         shipper.committed(self.now(), index);
-                        self.behind_since.set(shipper.behind_since());
+                        self.set_behind_since(node, shipper.behind_since());
                         if next.is_err() {
                             break None;
                         }

@@ -6,12 +6,14 @@ mod s3_replicas;
 use crate::metadata_backups::MetadataBackups;
 use control_api::BackupView;
 use control_api::wall_clock::unix_ms;
+use control_health::findings::{Finding, Level, worst};
 use control_node::Node;
 use control_state::{RunRecord, Timing};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 
 type Labels = [(&'static str, String); 2];
@@ -129,6 +131,35 @@ fn add_schedules(registry: &mut Registry, all: &[(String, Timing, RunRecord)], n
     registry.register("schedule_period_seconds", help, period);
     let help = "Whether the last completed run of the schedule for the volume failed";
     registry.register("schedule_failed", help, failed);
+}
+
+/// Adds the level that `ubsctl status` shows, and the number of findings behind it.
+pub(crate) fn add_findings(registry: &mut Registry, findings: &[Finding]) {
+    let health = Gauge::<i64>::default();
+    health.set(match worst(findings) {
+        Level::Ok | Level::Hint => 0,
+        Level::Warning => 1,
+        Level::Problem => 2,
+    });
+    registry.register(
+        "cluster_health",
+        "0 is ok, 1 is attention, 2 is critical",
+        health,
+    );
+    let mut counts = BTreeMap::new();
+    for finding in findings {
+        let labels = vec![
+            ("check", finding.check.to_owned()),
+            ("kind", finding.level.name().to_owned()),
+        ];
+        *counts.entry(labels).or_default() += 1;
+    }
+    cluster::add(
+        registry,
+        "findings",
+        "The warnings and problems that ubsctl status lists",
+        counts.into_iter(),
+    );
 }
 
 #[cfg(test)]

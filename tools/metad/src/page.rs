@@ -2,7 +2,6 @@
 //! metad member serves them, and queries the leader like any other client.
 
 mod dashboard;
-pub(crate) mod problems;
 
 use control_api::Filter;
 use control_api::client::{ClientConfig, MetadClient, MetadError};

@@ -2,8 +2,9 @@
 //! nothing runs.
 
 use control_api::client::{MetadClient, MetadError};
-use control_api::health::{Cause, HealthSummary, assess, in_sync_replicas};
-use control_api::{Filter, Liveness, Question, SliceView, VolumeView};
+use control_api::{Filter, HealthSummary, Liveness, Question, SliceView, VolumeView};
+use control_health::assessment::{Cause, assess};
+use control_health::copies::{has_problem, in_sync_replicas};
 use shardmap::level::Level;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -106,7 +107,7 @@ fn missing_replicas(volume: &VolumeView) -> Vec<MissingReplica> {
     };
     let may_answer = |s: &SliceView| !s.layer.is_s3() && s.liveness < Liveness::Suspect;
     let lacks_replica = in_sync_replicas(volume, may_answer).any(|n| n < health.wanted.into());
-    let bucket_works = (volume.s3_replica.as_ref()).is_some_and(|s3| s3.problem.is_empty());
+    let bucket_works = (volume.s3_replica.as_ref()).is_some_and(|s3| !has_problem(s3));
     let missing = volume.slices.iter().filter_map(|slice| {
         let state = match (slice.liveness, slice.in_sync) {
             (Liveness::Suspect | Liveness::Offline, _) => ReplicaState::Offline,

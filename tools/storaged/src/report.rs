@@ -7,7 +7,9 @@ use crate::serial;
 use crate::slice_usage::SliceUsage;
 use backup::s3_replica::slice_reports;
 use control_api::wall_clock::unix_ms;
-use control_api::{FlattenReport, FreeSpace, HeldSlice, ScrubReport, StoreHealth, StoreReport};
+use control_api::{
+    CorruptSlice, FlattenReport, FreeSpace, HeldSlice, ScrubReport, StoreHealth, StoreReport,
+};
 use shardmap::units::{BLOCK_BYTES, OpenId};
 use slice::StoreSpace;
 use std::collections::BTreeSet;
@@ -16,6 +18,10 @@ use std::sync::Arc;
 use storaged_core::Server;
 use storaged_shell::StoreStats;
 use store::OpenStatus;
+
+// metad reads the reported usage with this limit in mind, and cannot import the store.
+const _: () =
+    assert!(control_health::free_space::S3_FILL_PERCENT_MAX == store::limits::HIGH_WATER_PERCENT);
 
 /// metad refuses reports with longer notes.
 const NOTE_BYTES_MAX: usize = 512;
@@ -171,6 +177,7 @@ impl Reports {
                 checksum_journal: stats.has_checksum_journal(),
                 space: free_space(stats),
                 reserved_free_bytes: stats.reserved_free_bytes(),
+                corrupt_slices: corrupt_slices(stats),
                 reservations: reservations.collect(),
             }
         });
@@ -225,4 +232,16 @@ fn scrub_report(stats: &StoreStats, passes: &mut Passes) -> ScrubReport {
 /// Truncates a message to the length that a report allows.
 pub(crate) fn truncate_note(reason: &str) -> String {
     reason[..reason.floor_char_boundary(NOTE_BYTES_MAX)].to_owned()
+}
+
+fn corrupt_slices(stats: &StoreStats) -> Vec<CorruptSlice> {
+    let slices = stats
+        .damage()
+        .into_iter()
+        .map(|(nsid, damage)| CorruptSlice {
+            nsid,
+            corrupt_blocks: damage.corrupt_blocks,
+            lost_blocks: damage.lost_blocks,
+        });
+    slices.collect()
 }

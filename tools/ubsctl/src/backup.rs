@@ -2,10 +2,10 @@
 
 mod connect;
 mod create;
+mod damage_report;
 mod export;
 mod ls;
 mod new_key;
-pub(crate) mod overdue;
 mod prune;
 mod restore;
 pub(crate) mod schedule;
@@ -196,7 +196,7 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
         }
         Verb::Ls { volume, bucket } => ls::run(&open(&bucket)?, volume.as_deref(), format).await,
         Verb::Show { point, bucket } => ls::show(&open(&bucket)?, &point, format).await,
-        Verb::Verify { point, bucket } => export::verify(&open(&bucket)?, &point, format).await,
+        Verb::Verify { point, bucket } => export::verify(&open(&bucket)?, &point, globals).await,
         Verb::Export {
             point,
             to,

@@ -4,11 +4,9 @@
 //! error goes to standard error as one sentence with a remedy, and the exit code identifies its kind ([`failure`]).
 
 mod admin_state;
-mod admission;
 mod backup;
 mod batch;
 mod cluster;
-mod colocated_replicas;
 mod colour;
 mod complete;
 mod completions;
@@ -18,7 +16,6 @@ mod doctor;
 mod events;
 mod explain;
 mod failure;
-mod free_space;
 mod host;
 mod identity;
 mod interrupt;
@@ -30,16 +27,13 @@ mod meta;
 mod moves;
 mod output;
 mod paged_query;
-mod problem;
 mod progress;
-mod recovery;
 mod relief;
 mod resilver;
 mod s3_replica;
 mod schedule;
 mod security;
 mod server;
-mod slow_stores;
 mod snapshot;
 mod space;
 mod status;
@@ -243,7 +237,14 @@ async fn dispatch(globals: &Globals, noun: Noun) -> Result<(), Failure> {
         Noun::Server(verb) => server::run(verb, &context()?).await,
         Noun::Store(verb) => store::run(verb, &context()?).await,
         Noun::Host(verb) => host::run(verb, &context()?).await,
-        Noun::Volume(verb) => volume::run(verb, &context()?).await,
+        Noun::Volume(verb) => {
+            let bucket = verb.s3_bucket().map(str::to_owned);
+            volume::run(verb, &context()?).await?;
+            if let Some(bucket) = bucket {
+                backup::schedule::warn_if_bucket_unusable(&bucket, globals);
+            }
+            Ok(())
+        }
         Noun::Snapshot(verb) => snapshot::run(verb, &context()?).await,
         Noun::Backup(verb) => backup::run(verb, globals).await,
         Noun::Schedule(verb) => schedule::run(verb, globals).await,

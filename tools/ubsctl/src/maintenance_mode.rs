@@ -1,11 +1,8 @@
 //! `ubsctl server can-stop` and `maintenance`: check that volumes stay available and metad keeps its quorum if a set of
 //! servers is stopped, and put servers in maintenance mode.
 
-mod quorum;
-
 use crate::complete;
 use crate::context::Context;
-use crate::explain::{least_in_sync, least_usable, some_names};
 use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::{Format, document, print_line, time};
@@ -14,7 +11,9 @@ use clap::Args;
 use control_api::resolver::resolve;
 use control_api::wall_clock::unix_ms;
 use control_api::{ServerView, VolumeView};
-use control_state::{Command, Phase};
+use control_health::guards::{quorum, stop};
+use control_health::text::some_names;
+use control_state::Command;
 use serde_json::json;
 use shardmap::units::ServerId;
 use std::net::SocketAddr;
@@ -124,17 +123,15 @@ pub(crate) async fn can_stop(
     let ids: Vec<ServerId> = stopped.iter().map(|s| s.id).collect();
     let paused = servers.iter().filter(|s| s.maintenance_until_unix_ms > 0);
     let unavailable: Vec<ServerId> = ids.iter().copied().chain(paused.map(|s| s.id)).collect();
-    let concerned = volumes
-        .iter()
-        .filter(|v| v.slices.iter().any(|s| ids.contains(&s.server)));
+    let concerned = stop::affected(&volumes, &ids);
     let mut objections: Vec<String> = concerned
         .clone()
-        .filter_map(|v| volume_objection(v, &unavailable))
+        .filter_map(|v| stop::objection(v, &unavailable))
         .collect();
     objections.extend(quorum_objection(context, &servers, &unavailable, options).await);
     if objections.is_empty() {
         let single: Vec<&VolumeView> = concerned
-            .filter(|v| keeps_one_copy(v, &unavailable))
+            .filter(|v| stop::keeps_one_copy(v, &unavailable))
             .collect();
         let names: Vec<&str> = single.iter().map(|v| v.name.as_str()).collect();
         match context.format {
@@ -156,61 +153,4 @@ pub(crate) async fn can_stop(
         objections.push(format!("and {more} more"));
     }
     Err(Failure::Unsafe(format!("no: {}", objections.join("; "))))
-}
-
-/// Returns whether some data of a replicated volume would have no redundancy without these servers.
-fn keeps_one_copy(v: &VolumeView, stopped: &[ServerId]) -> bool {
-    let is_replicated = v.map.replicas() > 1 || v.s3_replica.is_some();
-    v.phase != Phase::Deleting && is_replicated && least_in_sync(v, stopped) == 1
-}
-
-/// Returns a reason if the volume would have too few in-sync replicas without these servers.
-fn volume_objection(v: &VolumeView, stopped: &[ServerId]) -> Option<String> {
-    let concerned = v.slices.iter().any(|s| stopped.contains(&s.server));
-    if !concerned || v.phase == Phase::Deleting {
-        return None;
-    }
-    let (left, needed) = (least_usable(v, stopped), usize::from(v.min_in_sync.max(1)));
-    (left < needed).then(|| {
-        format!(
-            "some data of volume {} would have {left} in-sync replicas, and needs {needed}",
-            v.name
-        )
-    })
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-    use crate::explain::test::volume;
-
-    #[test]
-    fn a_volume_must_keep_its_minimum_without_the_stopped_servers() {
-        let servers = |ids: &[u32]| ids.iter().copied().map(ServerId).collect::<Vec<_>>();
-        let whole = volume([true; 3]);
-        assert_eq!(volume_objection(&whole, &servers(&[1, 2])), None);
-        let reason = volume_objection(&whole, &servers(&[1, 2, 3])).unwrap();
-        assert!(
-            reason.contains("would have 0 in-sync replicas, and needs 1"),
-            "{reason}"
-        );
-        let last = volume([true, false, false]);
-        assert!(volume_objection(&last, &servers(&[1])).is_some());
-        assert_eq!(volume_objection(&last, &servers(&[2, 3])), None);
-        assert_eq!(
-            volume_objection(&last, &servers(&[9])),
-            None,
-            "the server has no replica"
-        );
-    }
-
-    #[test]
-    fn a_replica_whose_restore_is_blocked_does_not_count() {
-        let mut v = volume([true; 3]);
-        let (one, two) = ([ServerId(1)], [ServerId(1), ServerId(2)]);
-        assert!(!keeps_one_copy(&v, &one) && keeps_one_copy(&v, &two));
-        v.slices[2].restore_blocked = true;
-        assert!(keeps_one_copy(&v, &one) && volume_objection(&v, &one).is_none());
-        assert!(volume_objection(&v, &two).is_some());
-    }
 }

@@ -2,6 +2,7 @@
 
 use crate::colour;
 use crate::failure::Failure;
+pub(crate) use control_health::text::{count_of, time};
 use documents::API_VERSION;
 use serde_json::{Value, json};
 use std::io::Write as _;
@@ -55,11 +56,6 @@ static SETTINGS: OnceLock<Settings> = OnceLock::new();
 pub(crate) fn init(output: Output, no_headers: bool) {
     let yaml = output == Output::Yaml;
     SETTINGS.get_or_init(|| Settings { yaml, no_headers });
-}
-
-/// Formats a count with its noun: `1 problem`, `2 problems`.
-pub(crate) fn count_of(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
 fn settings() -> Settings {
@@ -237,13 +233,6 @@ fn try_print_line(line: &str) -> bool {
 /// Prints a line on standard error, and ignores write errors.
 pub(crate) fn eprint_line(line: &str) {
     drop(writeln!(std::io::stderr(), "{line}"));
-}
-
-/// Formats a Unix time in milliseconds as a UTC timestamp.
-pub(crate) fn time(unix_ms: u64) -> String {
-    let ms = i64::try_from(unix_ms).unwrap_or(i64::MAX);
-    jiff::Timestamp::from_millisecond(ms)
-        .map_or_else(|_| unix_ms.to_string(), |t| format!("{t:.3}"))
 }
 
 /// Returns the text, or `-` if it is empty.

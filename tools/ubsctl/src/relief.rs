@@ -1,10 +1,10 @@
 //! Finds, for `ubsctl volume explain`, the command that moves replicas off a volume's full stores.
 
 use crate::context::Context;
-use crate::free_space::{blocks_writes, lacks_space};
-use crate::listings::ClusterContext;
 use control_api::client::MetadError;
 use control_api::{MoveStage, MoveView, SliceView, VolumeView};
+use control_health::free_space::{blocks_writes, lacks_space};
+use control_health::listings::ClusterContext;
 use shardmap::units::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,7 +89,7 @@ impl Relief {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::explain::test::volume;
+    use control_health::fixtures::volume;
 
     #[test]
     fn only_a_move_that_can_leave_a_store_of_the_volume_is_named() {

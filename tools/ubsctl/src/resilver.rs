@@ -1,17 +1,18 @@
 //! `ubsctl resilver …`: lists and follows resilvers, which copy missed data to out-of-sync replicas.
 
-use crate::admission::Admission;
 use crate::context::Context;
-use crate::explain::{out_of_sync, restore_problems};
 use crate::failure::Failure;
-use crate::listings::ClusterContext;
 use crate::lookup::named;
 use crate::output::{Format, Row, print_line, print_list, size, time};
-use crate::s3_replica;
 use clap::Subcommand;
+use control_api::wall_clock::unix_ms;
 use control_api::{
     Filter, ResilverOutcome, ResilverReport, ResilverView, Resilvers, SliceView, VolumeView,
 };
+use control_health::admission::Admission;
+use control_health::explain::{out_of_sync, restore_problems};
+use control_health::listings::ClusterContext;
+use control_health::s3_replica;
 use control_state::Phase;
 use documents::resilver::{eta_s, state, to_json};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -264,11 +265,12 @@ impl Waiting {
         let volumes = context.client.volumes(named("")).await?.list;
         let stores = context.client.stores(named("")).await?.list;
         let stores = &stores;
-        let admission = &Admission::fetch(context).await?;
+        let admission = &Admission::of(&context.client.daemons().await?);
         let cluster = ClusterContext {
             resilvers,
             stores,
             admission,
+            now_unix_ms: unix_ms(),
         };
         let mut it = Self::default();
         let is_active = |v: &&VolumeView| matches!(v.phase, Phase::Ready | Phase::RollingBack);
@@ -278,7 +280,7 @@ impl Waiting {
                 continue;
             }
             let out: Vec<&SliceView> = v.slices.iter().filter(|s| !s.in_sync).collect();
-            let mut problems = s3_replica::problems(v);
+            let mut problems = s3_replica::problems(v, unix_ms());
             problems.extend(out.iter().map(|s| out_of_sync(v, s, cluster)));
             if problems.is_empty() {
                 continue;
@@ -406,7 +408,7 @@ impl ResilverDisplay {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::explain::test::{EMPTY_CLUSTER, volume};
+    use control_health::fixtures::{EMPTY_CLUSTER, volume};
 
     #[test]
     fn an_instant_restore_without_errors_is_expected_to_start() {

@@ -5,14 +5,12 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::not_deleted;
 use crate::output::{Format, eprint_line, size, time};
-use crate::problem::Problem;
 use control_api::wall_clock::unix_ms;
 use control_api::{BackupView, S3ReplicaState, S3ReplicaView, VolumeView};
+use control_health::s3_replica::{gateways, local_data, problem_text, problems};
 use control_state::limits::{S3_BACKUP_EVERY_S, S3_BACKUPS_KEPT};
-use control_state::{RunRecord, unnamed_schedule};
 use documents::s3_replica::state;
 use shardmap::units::VolumeId;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -47,19 +45,6 @@ pub(crate) fn check_manual_backups(v: &VolumeView, bucket: &str) -> Result<(), F
     )))
 }
 
-/// Returns whether a gateway has reported that it cannot use the bucket or a backup.
-pub(crate) fn is_unreadable(v: &VolumeView) -> bool {
-    let replica = v.s3_replica.as_ref();
-    replica.is_some_and(|replica| replica.damaged || !replica.problem.is_empty())
-}
-
-/// Lists the stores that hold the S3 replica, as `store-2 on s2`.
-fn gateways(v: &VolumeView) -> String {
-    let slices = v.slices.iter().filter(|s| s.layer.is_s3());
-    let names = slices.map(|s| format!("{} on {}", s.store.real_id(), s.server_name));
-    Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", ")
-}
-
 /// Returns the lines of `volume show` that describe the S3 replica.
 pub(crate) fn details(v: &VolumeView) -> Vec<(&'static str, String)> {
     let Some(replica) = &v.s3_replica else {
@@ -72,18 +57,8 @@ pub(crate) fn details(v: &VolumeView) -> Vec<(&'static str, String)> {
         ("S3 local data", format!("{local} ({reserved} reserved)")),
         ("S3 backup", newest_backup(replica)),
     ];
-    if !replica.problem.is_empty() {
-        pairs.push(("S3 problem", replica.problem.clone()));
-    }
+    pairs.extend(problem_text(replica).map(|text| ("S3 problem", text)));
     pairs
-}
-
-/// A gateway that has just started counts as changed, with no local data, until it has inspected its slices.
-fn local_data(replica: &S3ReplicaView) -> String {
-    if replica.local_bytes == 0 && replica.changed {
-        return "no data reported yet".into();
-    }
-    size(replica.local_bytes)
 }
 
 fn newest_backup(replica: &S3ReplicaView) -> String {
@@ -98,102 +73,6 @@ fn newest_backup(replica: &S3ReplicaView) -> String {
         ", no writes since"
     };
     format!("{}{note}", time(replica.backup_unix_ms))
-}
-
-/// Returns the line of `volume explain` that describes an S3 replica which has been placed.
-pub(crate) fn summary(v: &VolumeView) -> Option<String> {
-    let (replica, gateways) = (v.s3_replica.as_ref()?, gateways(v));
-    (!gateways.is_empty()).then(|| {
-        format!(
-            "its S3 replica ({}) has {} on {gateways}, and older data in bucket {}",
-            state(replica),
-            local_data(replica),
-            replica.bucket
-        )
-    })
-}
-
-/// Lists the reasons why the S3 replica does not protect the volume, except those that any slice can have, such as an
-/// offline store.
-pub(crate) fn problems(v: &VolumeView) -> Vec<Problem> {
-    let Some(replica) = v.s3_replica.as_ref().filter(|_| !v.is_deleted()) else {
-        return Vec::new();
-    };
-    let (name, bucket) = (&v.name, &replica.bucket);
-    let mut found = Vec::from_iter(reported_problem(replica));
-    match replica.state {
-        S3ReplicaState::WaitingForBackup => found.push(first_backup(v, bucket)),
-        S3ReplicaState::Unplaced if found.is_empty() => found.push(Problem::new(
-            "its S3 replica has no gateway yet",
-            "it needs an online store with room for a tenth of the volume, in a failure domain that has no full \
-             replica; `ubsctl moves` shows what is missing",
-        )),
-        S3ReplicaState::Unplaced
-        | S3ReplicaState::Syncing
-        | S3ReplicaState::InSync
-        | S3ReplicaState::Offline
-        | S3ReplicaState::Removing => {}
-    }
-    if replica.damaged {
-        found.push(Problem::new(
-            format!("a backup in bucket {bucket} that its S3 replica needs is damaged"),
-            format!(
-                "the next scheduled backup uploads all data again, and `ubsctl backup create {name} --bucket {bucket} \
-                 --full` does so now"
-            ),
-        ));
-    }
-    found
-}
-
-/// Returns the problem that a gateway has reported, in the form `cause; remedy`.
-fn reported_problem(replica: &S3ReplicaView) -> Option<Problem> {
-    let text = Some(replica.problem.as_str()).filter(|text| !text.is_empty())?;
-    let (cause, remedy) = text
-        .split_once("; ")
-        .unwrap_or((text, "see the log of the gateway's storaged"));
-    Some(Problem::new(
-        format!("its S3 replica has a problem: {cause}"),
-        remedy,
-    ))
-}
-
-/// Explains why the volume has no backup yet from which its S3 replica could start.
-fn first_backup(v: &VolumeView, bucket: &str) -> Problem {
-    let waits = format!("its S3 replica is waiting for the first backup to bucket {bucket}");
-    let schedule = unnamed_schedule(bucket);
-    let own = v.runs.iter().find(|run| run.schedule == schedule);
-    let is_running = |run: &&RunRecord| run.is_running(unix_ms());
-    if let Some(run) = own.filter(is_running) {
-        Problem::new(
-            format!("{waits}, which is running on {}", run.machine),
-            "the replica is placed when that backup is complete",
-        )
-    } else if let Some(run) = own.filter(|run| !run.failure.is_empty()) {
-        Problem::new(
-            format!("{waits}, which failed on {}", run.machine),
-            &run.failure,
-        )
-    } else if let Some(run) = v.runs.iter().find(is_running) {
-        Problem::new(
-            format!(
-                "{waits}, while schedule {} runs on {}",
-                run.schedule, run.machine
-            ),
-            format!(
-                "wait for that run; if it uses another bucket, check that a machine with the file of bucket {bucket} \
-                 runs ubs-backups"
-            ),
-        )
-    } else {
-        Problem::new(
-            format!("{waits}, which no machine has started"),
-            format!(
-                "if no machine runs backups, run `systemctl enable --now ubs-backups` on one that has the file of \
-                 bucket {bucket}"
-            ),
-        )
-    }
 }
 
 /// Returns why the S3 replica is not yet in the requested state, or `None` if it is. An empty `bucket` means that it is
@@ -214,7 +93,7 @@ fn obstacle(v: &VolumeView, bucket: &str) -> Result<Option<String>, Failure> {
         let text = "its S3 replica is removed when all full replicas are in sync";
         return Ok(Some(text.into()));
     }
-    Ok(match problems(v).first() {
+    Ok(match problems(v, unix_ms()).first() {
         Some(problem) => Some(format!("{}; {}", problem.description, problem.remedy)),
         None if replica.state == S3ReplicaState::InSync => None,
         None => Some(format!(
@@ -257,4 +136,4 @@ pub(crate) async fn wait(
 }
 
 #[cfg(test)]
-pub(crate) mod test;
+mod test;

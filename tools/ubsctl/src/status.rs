@@ -1,21 +1,22 @@
 //! `ubsctl status`: a one-screen summary of the cluster's health, quorum, servers, capacity and volumes.
 
-use crate::cluster::{Quorum, current_members};
 use crate::colour;
 use crate::context::Context;
-use crate::doctor::{self, Finding, Level};
 use crate::failure::Failure;
-use crate::listings::{Listings, MemberReply, check_access};
+use crate::listings::{check_access, fetch_listings};
 use crate::output::{Format, document, print_line, size};
 use crate::resilver::rate_and_eta;
 use crate::security;
 use control_api::Liveness;
-use control_api::health::{Health, assess};
+use control_health::assessment::{Health, assess};
+use control_health::findings;
+use control_health::findings::{Finding, health, needing_attention};
+use control_health::listings::Listings;
+use control_health::members::{MemberReply, Quorum, current_members};
 use control_state::{AdminState, DataPathPolicy};
 use documents::{s3_replica, volume};
 use serde_json::{Value, json};
-use shardmap::level::Level as ClusterLevel;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long to wait for a leader if the members know of none. An election takes less than this.
@@ -34,7 +35,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let mut members = context.client.member_statuses().await;
     check_access(&members)?;
     let listings = match Quorum::of(&members) {
-        Quorum::HasLeader => Listings::fetch(context).await?,
+        Quorum::HasLeader => fetch_listings(context).await?,
         quorum @ (Quorum::Leaderless | Quorum::Minority { .. }) => {
             let none_answers = matches!(quorum, Quorum::Minority { answering: 0, .. });
             let timeout = if none_answers {
@@ -47,18 +48,12 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
                 Ok(Err(error)) if none_answers => return Err(error.into()),
                 Ok(Err(_)) | Err(_) => return Err(without_leader(context.format, &members)),
             }
-            Listings::fetch(context).await?
+            fetch_listings(context).await?
         }
     };
-    let mut findings = doctor::members(&members, &listings.members);
-    findings.extend(doctor::check_listings(&listings));
-    if listings.cluster.level >= ClusterLevel(12) {
-        findings.extend(doctor::stuck_moves(
-            &context.client.moves(BTreeSet::new(), false).await?,
-        ));
-    }
+
     let summary = Summary {
-        findings: needing_attention(findings),
+        findings: needing_attention(findings::of_cluster(&members, &listings)),
         policy: context.client.data_path_policy().await?,
         members,
         listings,
@@ -73,7 +68,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
 
 /// Prints the status of each member when metad has no quorum, and returns the error to exit with.
 fn without_leader(format: Format, members: &[MemberReply]) -> Failure {
-    let findings = needing_attention(doctor::members(members, &[]));
+    let findings = needing_attention(findings::members(members, &[]));
     match format {
         Format::Json => {
             let body = json!({
@@ -104,32 +99,13 @@ fn without_leader(format: Format, members: &[MemberReply]) -> Failure {
     )
 }
 
-/// Returns the warnings and problems among the findings of `doctor`, the worst first.
-fn needing_attention(mut findings: Vec<Finding>) -> Vec<Finding> {
-    findings.retain(|f| f.level >= Level::Warning);
-    findings.sort_by_key(|f| std::cmp::Reverse(f.level));
-    findings
-}
-
 fn texts(findings: &[Finding]) -> Vec<&str> {
     findings.iter().map(|f| f.found.as_str()).collect()
 }
 
-const fn level_name(level: Level) -> &'static str {
-    match level {
-        Level::Ok | Level::Hint => "ok",
-        Level::Warning => "attention",
-        Level::Problem => "critical",
-    }
-}
-
-fn health(findings: &[Finding]) -> &'static str {
-    level_name(findings.iter().map(|f| f.level).max().unwrap_or(Level::Ok))
-}
-
 fn print_findings(findings: &[Finding]) {
     for finding in findings {
-        let level = colour::word(&format!("{:9}", level_name(finding.level)));
+        let level = colour::word(&format!("{:9}", finding.level.cluster_health()));
         print_line(&format!("{level} {}", finding.found));
     }
 }

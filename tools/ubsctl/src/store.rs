@@ -6,10 +6,9 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
 use crate::moves;
-use crate::output::Format;
 use crate::output::{
-    Detail, Row, document, or_dash, print_detail, print_details, print_line, print_list, size,
-    time, whole_blocks,
+    Detail, Format, Row, document, or_dash, print_detail, print_details, print_line, print_list,
+    size, time, whole_blocks,
 };
 use crate::space;
 use crate::store_fsck;
@@ -144,6 +143,9 @@ pub(crate) enum Verb {
         /// reports]
         #[arg(long, value_name = "UUID")]
         cluster: Option<Uuid>,
+        /// Wipe a store of this cluster even if some of its data has no other usable copy.
+        #[arg(long, requires = "wipe")]
+        yes: bool,
     },
 }
 
@@ -216,8 +218,16 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             let old = context.store(&store).await?;
             store_replace::run(context, &old, &device.path, device.options(None), &checks).await
         }
-        Verb::Prepare { device, cluster } => {
-            prepare(context, &device.path, device.options(cluster)).await
+        Verb::Prepare {
+            device,
+            cluster,
+            yes,
+        } => {
+            let options = device.options(cluster);
+            if cluster.is_none() && !yes {
+                store_replace::check_may_wipe(context, &device.path, &options).await?;
+            }
+            prepare(context, &device.path, options).await
         }
     }
 }
@@ -377,7 +387,7 @@ fn detail(s: &StoreView) -> Detail {
         ("slices", s.slices.to_string()),
         (
             "slow",
-            crate::slow_stores::summary(s).unwrap_or_else(|| "-".into()),
+            control_health::slow_stores::summary(s).unwrap_or_else(|| "-".into()),
         ),
         ("checksum journal", checksum_journal(s).into()),
         ("scrub", s.report.as_ref().map_or_else(|| "-".into(), scrub)),

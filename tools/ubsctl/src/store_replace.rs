@@ -5,7 +5,6 @@
 
 use crate::complete;
 use crate::context::Context;
-use crate::explain::{has_last_copy, least_reachable, resilver_waits_for, some_names};
 use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::{Format, eprint_line, print_line, size};
@@ -13,8 +12,11 @@ use crate::store::prepare;
 use crate::store_replace_domain;
 use ::store::{PrepareOptions, Store};
 use clap::Args;
-use control_api::{Liveness, StoreHealth, StoreView, VolumeView};
-use control_state::{Command, Phase, VolumeChange};
+use control_api::{StoreView, VolumeView};
+use control_health::explain::resilver_waits_for;
+use control_health::guards::discard;
+use control_health::text::some_names;
+use control_state::{Command, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::{ReplicaId, StoreId};
 use std::collections::BTreeMap;
@@ -42,11 +44,12 @@ pub(crate) async fn run(
     options: PrepareOptions,
     checks: &Checks,
 ) -> Result<(), Failure> {
-    check_is_lost(old)?;
+    discard::check_is_lost(old).map_err(Failure::Unsafe)?;
     let volumes = context.client.volumes(named("")).await?.list;
-    check_not_last_replica(old, &volumes)?;
+    discard::check_not_last_replica(old, &volumes).map_err(Failure::Unsafe)?;
     if !checks.yes {
-        check_others_reachable(old.id, &volumes)?;
+        discard::check_others_usable(old.id, &volumes).map_err(Failure::Unsafe)?;
+        check_may_wipe(context, path, &options).await?;
     }
     let servers = context.client.servers(named("")).await?.list;
     let stores = context.client.stores(named("")).await?.list;
@@ -133,9 +136,9 @@ pub(crate) async fn declare_lost(
     let mut steps = Vec::new();
     for name in names {
         let store = context.store(name).await?;
-        check_is_lost(&store)?;
+        discard::check_is_lost(&store).map_err(Failure::Unsafe)?;
         if !confirmed {
-            check_others_reachable(store.id, &volumes)?;
+            discard::check_others_usable(store.id, &volumes).map_err(Failure::Unsafe)?;
         }
         steps.push((
             Command::DeclareStoreLost { store: store.id },
@@ -189,70 +192,6 @@ pub(crate) async fn declare_slots_lost(
     context.run_all(steps).await
 }
 
-/// Refuses unless the store is offline or faulted, because two disks must never serve under one identity.
-fn check_is_lost(old: &StoreView) -> Result<(), Failure> {
-    let (id, server) = (old.id, &old.server_name);
-    let faulted = old
-        .report
-        .as_ref()
-        .map(|r| r.health == StoreHealth::Faulted);
-    let reason = match (old.liveness, faulted) {
-        (Liveness::Offline, _) | (Liveness::Online, Some(true)) => return Ok(()),
-        (Liveness::Online, _) => {
-            format!("{server} serves it; remove it from storaged.toml on that server first")
-        }
-        (Liveness::Suspect | Liveness::Unknown, _) => {
-            format!(
-                "{server} may come back at any moment; try again when `ubsctl server ls` shows it as offline"
-            )
-        }
-    };
-    Err(Failure::Unsafe(format!("{id} is not lost: {reason}")))
-}
-
-/// Refuses if the store has the only in-sync replica of some data. That data would be lost with the old disk, and its
-/// volume could not be attached.
-fn check_not_last_replica(old: &StoreView, volumes: &[VolumeView]) -> Result<(), Failure> {
-    // Skip volumes that are being deleted, because their deletion is waiting for this very store.
-    let wanted = volumes.iter().filter(|v| v.phase != Phase::Deleting);
-    let lost = wanted.filter(|v| has_last_copy(v, old.id));
-    let lost: Vec<&str> = lost.map(|v| v.name.as_str()).collect();
-    if lost.is_empty() {
-        return Ok(());
-    }
-    Err(Failure::Unsafe(format!(
-        "{} has the only in-sync replica of some data of {}; reconnect the old disk, or delete the affected \
-         volumes (`ubsctl volume delete --now`) and try again",
-        old.id,
-        lost.join(", ")
-    )))
-}
-
-/// Refuses if some data of the store has no other reachable replica. The data of a store that is declared lost is
-/// discarded even if it returns, and the other stores might be the ones that never return.
-fn check_others_reachable(store: StoreId, volumes: &[VolumeView]) -> Result<(), Failure> {
-    let is_at_stake = |v: &&VolumeView| {
-        let is_detached =
-            v.phase != Phase::Deleting && v.held_by.is_empty() && v.unverified.is_none();
-        let counts = v
-            .slices
-            .iter()
-            .any(|s| s.in_sync && s.store.real_id() == store);
-        // metad itself refuses to declare the last in-sync replica lost.
-        is_detached && counts && least_reachable(v) == 0 && !has_last_copy(v, store)
-    };
-    let at_stake: Vec<&VolumeView> = volumes.iter().filter(is_at_stake).collect();
-    if at_stake.is_empty() {
-        return Ok(());
-    }
-    Err(Failure::Unsafe(format!(
-        "some data of {} has no other reachable replica; if you continue, the replica on {store} is discarded \
-         even if it returns; bring the other stores back online first, or add --yes if {store} is permanently \
-         lost",
-        some_names(&at_stake)
-    )))
-}
-
 pub(crate) fn check_size(old: &StoreView, path: &Path, bytes: u64) -> Result<(), Failure> {
     let needed = old.size_bytes.min(old.provisioned_bytes);
     if bytes >= needed {
@@ -267,28 +206,29 @@ pub(crate) fn check_size(old: &StoreView, path: &Path, bytes: u64) -> Result<(),
     )))
 }
 
+/// Refuses `--wipe` for the disk of a store on which a volume depends.
+pub(crate) async fn check_may_wipe(
+    context: &Context,
+    path: &Path,
+    options: &PrepareOptions,
+) -> Result<(), Failure> {
+    // Preparing the device reports why it cannot be read.
+    let Some(Ok(old)) = options.wipe.then(|| Store::inspect(path)) else {
+        return Ok(());
+    };
+    let stores = context.client.stores(named("")).await?.list;
+    let Some(store) = stores.iter().find(|s| s.uuid == old.store) else {
+        return Ok(());
+    };
+    let volumes = context.client.volumes(named("")).await?.list;
+    discard::check_may_wipe(store, &volumes).map_err(Failure::Unsafe)
+}
+
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::explain::test::volume;
-
-    #[test]
-    fn declaring_a_store_lost_needs_yes_if_the_other_replicas_are_offline() {
-        let offline = |stores: usize| {
-            let mut v = volume([true; 3]);
-            v.held_by.clear();
-            for slice in &mut v.slices[..stores] {
-                slice.liveness = Liveness::Offline;
-            }
-            check_others_reachable(StoreId(1), &[v])
-        };
-        assert!(offline(2).is_ok());
-        let refused = offline(3);
-        assert!(
-            matches!(&refused, Err(Failure::Unsafe(reason)) if reason.contains("--yes")),
-            "{refused:?}"
-        );
-    }
+    use control_api::Liveness;
+    use control_health::fixtures::volume;
 
     #[test]
     fn a_replacement_warns_if_another_lost_store_blocks_its_resilver() {

@@ -1,8 +1,8 @@
 //! `ubsctl store replace`: checks that the new disk will not serve in the failure domain of another replica.
 
-use crate::explain::some_names;
 use crate::failure::Failure;
 use control_api::{ServerView, SliceView, StoreView, VolumeView};
+use control_health::text::some_names;
 use control_state::Phase;
 use std::net::{IpAddr, UdpSocket};
 
@@ -95,9 +95,8 @@ fn shares_a_domain(
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::explain::test::volume;
-    use crate::free_space::test::store;
     use control_api::Liveness;
+    use control_health::fixtures::{store, volume};
     use control_state::AdminState;
     use shardmap::units::ServerId;
     use uuid::Uuid;

@@ -1,6 +1,5 @@
 //! `ubsctl token`: creates a join token, the secret with which a machine or a person obtains an identity.
 
-use crate::cluster::Quorum;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::lookup::named;
@@ -9,6 +8,7 @@ use crate::security::explain_refusal;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use control_api::identity_file::IdentityFile;
 use control_api::{Liveness, MemberAddress, NewToken};
+use control_health::members::Quorum;
 use serde_json::{Value, json};
 use std::io::IsTerminal as _;
 use trust::{Claims, Role, Token};

@@ -1,24 +1,25 @@
 //! `ubsctl volume …`: defines the volume commands, and implements `rename`, `label` and `grow`.
 
 mod accept_reverted;
-pub(crate) mod accept_unfinished;
+mod accept_unfinished;
 mod arguments;
 mod attach;
 mod create;
 mod delete;
 mod earlier_users;
 mod export;
-pub(crate) mod flatten;
-pub(crate) mod guesses;
+mod flatten;
+mod guesses;
 mod import;
 mod list;
-pub(crate) mod reservation;
+mod reservation;
 mod set;
 mod show;
 mod timeout;
 
+pub(crate) use control_health::text::seconds;
 pub(crate) use create::{Options, print_plan, until_ready};
-pub(crate) use delete::{parse_seconds, seconds};
+pub(crate) use delete::parse_seconds;
 pub(crate) use show::to_json;
 
 use crate::complete;
@@ -31,6 +32,7 @@ use crate::space;
 use arguments::{parse_label, parse_sector_size};
 use clap::Subcommand;
 use control_api::VolumeView;
+use control_health::explain::blocked_growth;
 use control_state::VolumeChange;
 use input::size::parse;
 use serde_json::json;
@@ -275,6 +277,17 @@ pub(crate) enum Verb {
     },
 }
 
+impl Verb {
+    /// Returns the bucket in which the command asks for an S3 replica.
+    pub(crate) fn s3_bucket(&self) -> Option<&str> {
+        if let Self::Create(create) = self {
+            return create.s3_replica.as_deref();
+        }
+        let Self::Set(set) = self else { return None };
+        set.new_s3_bucket()
+    }
+}
+
 pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     match verb {
         Verb::Create(args) => create::run(context, args).await,
@@ -347,7 +360,7 @@ async fn grow(context: &Context, name: &str, to: u64, wait: bool) -> Result<(), 
     let volume = context.volume(name).await?;
     context.client.grow_volume(volume.id, to).await?;
     let id = volume.id.to_string();
-    for problem in explain::blocked_growth(&context.volume(&id).await?) {
+    for problem in blocked_growth(&context.volume(&id).await?) {
         let (what, remedy) = (problem.description, problem.remedy);
         eprint_line(&format!("ubsctl: volume {}: {what}; {remedy}", volume.name));
     }

@@ -1,13 +1,9 @@
 //! The decisions of the scheduler. This module does no IO and reads no clock: time is an argument.
 
-mod calendar;
 mod clock;
 mod planner;
 mod retention;
-mod status;
-mod task;
 
+pub use control_health::schedules::{Activity, S3Demand, Status, Task, TaskKey, tasks};
 pub use planner::{ClockReading, Job, Planner, RunResult};
 pub use retention::Policy;
-pub use status::{Activity, Status};
-pub use task::{S3Demand, Task, TaskKey, tasks};

@@ -2,9 +2,8 @@
 
 use super::clock::TrustedClock;
 use super::retention::CLOCK_TOLERANCE_MS;
-use super::status::{Activity, Status};
-use super::task::{EARLY_GAP_MS, S3Demand, Task, TaskKey};
 use crate::jobs::BackupCheck;
+use control_health::schedules::{Activity, EARLY_GAP_MS, S3Demand, Status, Task, TaskKey};
 use control_state::{ScheduleAction, Timing};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -346,7 +345,7 @@ impl Planner {
         let Some(history) = self.histories.get_mut(&key) else {
             return;
         };
-        let delay = result.map_or(RETRY_TASK_MAX, |_| CHECK_INTERVAL);
+        let delay = result.map_or(RETRY_BUCKET_MAX, |_| CHECK_INTERVAL);
         history.next_check = (
             elapsed + delay,
             task.s3_replica.map_or(0, |s3| s3.size_blocks),

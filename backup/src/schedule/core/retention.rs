@@ -4,7 +4,7 @@
 //! item. The tiers are evaluated independently, and an item is kept if any tier keeps it. Periods without an item use
 //! no slot, so an outage deletes nothing.
 
-use super::calendar::zoned;
+use control_health::schedules::zoned;
 use control_state::Retention;
 use jiff::Zoned;
 use jiff::tz::TimeZone;
@@ -84,8 +84,8 @@ fn calendar_tiers(retention: &Retention) -> [(u32, Period); 5] {
 
 #[cfg(test)]
 mod test {
-    use super::super::calendar::test::{berlin, ms};
     use super::*;
+    use control_health::fixtures::{berlin, ms};
 
     const DAY_MS: u64 = 86_400_000;
 

@@ -5,6 +5,7 @@
 //! throughout and runs on a tokio `LocalSet`.
 
 mod error;
+mod listings;
 mod report;
 mod resilvers;
 mod schedules;
@@ -14,6 +15,7 @@ mod watch;
 
 pub use crate::credentials::Credentials;
 pub use error::MetadError;
+pub use listings::{ClusterListings, Daemons};
 pub use report::ReportHandle;
 pub use resilvers::ResilverLog;
 pub use shardmap::grant::{IsrResponse, MembershipRequest};

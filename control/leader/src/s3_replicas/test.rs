@@ -1,15 +1,17 @@
 //! Tests what the leader derives from the reports of gateways. Store 1 has the full replica, and store 2 the S3 slice.
 
 use super::*;
+use crate::Config;
+use crate::Leader;
+use crate::Page;
 use crate::fixtures::{server_report, view};
 use crate::health_reports::HealthReports;
-use crate::{Config, Leader, Page};
-use control_api::health::{Cause, Health, assess, backup_is_late};
 use control_api::{StoreHealth, VolumeView};
+use control_health::assessment::{Cause, Health, assess, backup_is_late};
 use control_state::fixtures::s3_replica::{BUCKET, change};
 use control_state::fixtures::{TestCluster, VOL, requests, stores};
 use control_state::placement::moves::PlanInput;
-use control_state::{ClientId, Reply};
+use control_state::{ClientId, Reply, S3Check};
 use shardmap::units::Moment;
 
 const GIB: u64 = 1 << 30;
@@ -37,6 +39,7 @@ fn reports(
         problem: String::new(),
         problem_since_unix_ms: 0,
         damaged: false,
+        unproved: false,
     };
     let mut gateway = disk(2);
     gateway.buckets = [BUCKET.to_owned()].into();
@@ -303,13 +306,13 @@ fn the_full_replica_survives_whichever_reverted_store_reports_first() {
 
 #[test]
 fn a_reverted_full_replica_is_not_discarded_while_the_s3_replica_has_a_problem() {
-    let mut it = TestCluster::with_s3_replica(2);
-    let health = reports(&it, no_key);
+    let it = TestCluster::with_s3_replica(2);
+    let health = reports(&it, |_, _| ());
     assert_eq!(
         view(&it.state, &health, 0).check_report_reverted(StoreId(1)),
         Ok(())
     );
-    record(&mut it, &health);
+    let health = reports(&it, no_key);
     let refusal = view(&it.state, &health, 0)
         .check_report_reverted(StoreId(1))
         .unwrap_err();
@@ -324,4 +327,45 @@ fn the_reported_bucket_files_reach_the_planner() {
         view(&it.state, &health, 0).stores_by_bucket(),
         [(BUCKET.to_owned(), stores(&[2]))].into()
     );
+}
+
+fn check(it: &mut TestCluster, outcome: S3Check) {
+    let bucket = BUCKET.to_owned();
+    assert_eq!(
+        it.run(change(VOL, VolumeChange::S3Checked { bucket, outcome })),
+        Reply::Done
+    );
+}
+
+#[test]
+fn damage_asks_for_one_full_backup_and_lasts_until_the_gateway_uses_it() {
+    let mut it = TestCluster::with_s3_replica(2);
+    let seen = |it: &TestCluster, offloaded| {
+        let health = reports(it, |_, slice| slice.offloaded = Generation(offloaded));
+        let s3 = listed(it, &health).s3_replica.unwrap();
+        (s3.damaged, s3.wants_backup, s3.needs_full_backup())
+    };
+    check(&mut it, S3Check::Damaged("p1 is corrupt".into()));
+    check(&mut it, S3Check::Reachable);
+    assert_eq!(seen(&it, 1), (true, true, true));
+    it.back_up(VOL);
+    assert_eq!(seen(&it, 1), (true, false, false));
+    assert_eq!(seen(&it, 2), (false, false, false));
+}
+
+#[test]
+fn a_failure_of_the_scheduler_lasts_until_a_check_or_a_backup_succeeds() {
+    let ends: [fn(&mut TestCluster); 2] =
+        [|it| check(it, S3Check::Reachable), |it| _ = it.back_up(VOL)];
+    for end in ends {
+        let mut it = TestCluster::with_s3_replica(2);
+        let health = reports(&it, |_, _| ());
+        check(&mut it, S3Check::Unreachable("403".into()));
+        assert_eq!(
+            state_and_cause(&it, &health).1,
+            Some(Cause::S3ReplicaProblem)
+        );
+        end(&mut it);
+        assert_eq!(state_and_cause(&it, &health).1, None);
+    }
 }

@@ -1,9 +1,15 @@
 //! Tests how the leader reports slow stores, and when it evacuates one.
 
+use crate::Config;
+use crate::Connection;
+use crate::Leader;
+use crate::Outcome;
+use crate::Page;
+use crate::Program;
+use crate::Time;
 use crate::fixtures::{first_report, server_report};
-use crate::{Config, Connection, Leader, Outcome, Page, Program, Time};
-use control_api::health::{Cause, assess};
 use control_api::{Report, ReportContents, Reporter, SlowReplica, SlowStoreView, StoreReport};
+use control_health::assessment::{Cause, assess};
 use control_state::desired_state::attachments_of_host;
 use control_state::fixtures::{TestCluster, VOL, server, store};
 use control_state::{AdminState, Command, HostId, NewSpaceLimits, Refusal, Reply, VolumeChange};

@@ -68,6 +68,7 @@ pub struct Node {
     pub(super) own_sequence: Cell<u64>,
     /// A message for the operator: what the member is waiting for, or what is wrong.
     pub(super) note: RefCell<String>,
+    pub(super) metadata_backups: Cell<MetadataBackupState>,
     /// Set if this member was removed from the cluster.
     pub(super) removal: RefCell<Option<Removal>>,
     /// Whether the member may bootstrap a cluster, or the reason why not.
@@ -253,6 +254,7 @@ impl Node {
 
     /// Returns the member's local status, without contacting other members.
     pub fn status(&self) -> MemberStatus {
+        let backups = self.metadata_backups.get();
         let mut status = MemberStatus {
             info: self.info(),
             role: "waiting".into(),
@@ -266,6 +268,10 @@ impl Node {
             log_fill_percent: self.log_fill_percent(),
             max_level: *self.config.levels.end(),
             boot_id: control_api::machine::boot_id(),
+            makes_metadata_backups: backups.is_on,
+            metadata_backup_lag_s: backups
+                .behind_since
+                .map_or(0, |since| since.elapsed().as_secs()),
             ..MemberStatus::default()
         };
         let Some(raft) = self.raft() else {
@@ -399,4 +405,11 @@ const fn role(state: ServerState, serves: bool) -> &'static str {
         ServerState::Leader | ServerState::Candidate => "candidate",
         ServerState::Shutdown => "stopped",
     }
+}
+
+/// What the program around this member has said about its metadata backups.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct MetadataBackupState {
+    pub(super) is_on: bool,
+    pub(super) behind_since: Option<Instant>,
 }

@@ -76,6 +76,7 @@ impl Node {
             own_client: ClientId(Uuid::new_v4()),
             own_sequence: Cell::new(0),
             note: RefCell::default(),
+            metadata_backups: Cell::default(),
             removal: RefCell::default(),
             may_bootstrap: RefCell::new(if config.bootstrap_needs_permission {
                 Err("is checking whether the cluster has existed before".into())

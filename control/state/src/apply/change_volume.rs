@@ -115,6 +115,7 @@ impl Step<'_> {
                 self.set_replication_with_s3(replication, bucket)
             }
             V::S3Status { problem, idle } => self.set_s3_status(id, problem, idle),
+            V::S3Checked { bucket, outcome } => self.s3_checked(id, &bucket, outcome),
             V::Flatten => self.flatten(id),
             V::SliceFlattened(nsid) => self.slice_flattened(id, nsid, 0),
             V::SliceFlattenedWithLoss { nsid, lost_bytes } => {

@@ -14,11 +14,11 @@ mod schedule;
 pub(super) use checks::{check_new_volume, check_not_needed_for_s3};
 pub(super) use schedule::check_may_unschedule;
 
-use super::super::command::{Change, Replication, Reply, VolumeEvent};
+use super::super::command::{Change, Replication, Reply, Subject, VolumeEvent};
 use super::super::limits;
 use super::super::model::Phase;
 use super::super::refusal::{Refusal, RefusalCode};
-use super::super::s3_replica::{S3Backup, S3Replica};
+use super::super::s3_replica::{S3Backup, S3Check, S3Replica};
 use super::Step;
 use super::checks::not_verified;
 use crate::placement::replication::{check_with_s3, s3_replica::check_layout};
@@ -152,8 +152,40 @@ impl Step<'_> {
         let created_unix_ms = snapshot.created_unix_ms;
         let s3 = self.volume(id)?.s3_replica.as_mut().expect("just read");
         (s3.newest, s3.newest_unix_ms) = (Some(backup), created_unix_ms);
+        s3.bucket_failure.clear();
         self.wake_stores(id);
         self.retry_offline_resilver(id); // the gateway may have space now
+        Ok(Reply::Done)
+    }
+
+    /// Records the result of a check. Ignores one for an S3 replica that was removed meanwhile.
+    pub(super) fn s3_checked(
+        &mut self,
+        id: VolumeId,
+        bucket: &str,
+        outcome: S3Check,
+    ) -> Result<Reply, Refusal> {
+        if let S3Check::Unreachable(text) | S3Check::Damaged(text) = &outcome {
+            checks::check_length("result of the check", text, 1, limits::NOTE_BYTES_MAX)?;
+        }
+        let volume = self.volume(id)?;
+        let Some(s3) = volume.s3_replica.as_mut().filter(|s3| s3.bucket == bucket) else {
+            return Ok(Reply::Done);
+        };
+        match outcome {
+            S3Check::Reachable => s3.bucket_failure.clear(),
+            S3Check::Unreachable(error) => s3.bucket_failure = error,
+            // A full backup may be running, and must still count as the repair.
+            S3Check::Damaged(_) if s3.awaits_full_backup() => {}
+            S3Check::Damaged(damage) => {
+                s3.damaged_below = volume.head;
+                let text = format!(
+                    "the S3 replica of volume {} needs a full backup: {damage}",
+                    volume.name
+                );
+                self.emit(Change::Noted(Subject::Volume(id), text));
+            }
+        }
         Ok(Reply::Done)
     }
 

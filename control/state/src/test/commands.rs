@@ -251,6 +251,7 @@ fn any_change() -> impl Strategy<Value = Command> {
         prop_oneof![
             any::<bool>().prop_map(VolumeChange::KeepSlowReplicas),
             any_reservation().prop_map(VolumeChange::Reserve),
+            any_s3_check(),
         ],
         (1u64..4, 1u32..4).prop_map(|(epoch, store)| VolumeChange::RecreateReplica {
             epoch: Epoch(epoch),
@@ -521,6 +522,18 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         (1u32..4).prop_map(standard_host),
         any_removal(),
     ]
+}
+
+fn any_s3_check() -> impl Strategy<Value = VolumeChange> {
+    let outcomes = vec![
+        S3Check::Reachable,
+        S3Check::Unreachable("403".into()),
+        S3Check::Damaged("p1".into()),
+    ];
+    proptest::sample::select(outcomes).prop_map(|outcome| VolumeChange::S3Checked {
+        bucket: "site".into(),
+        outcome,
+    })
 }
 
 fn any_reservation() -> impl Strategy<Value = control_state::Reservation> {

@@ -238,6 +238,8 @@ impl World {
                 joining: false,
                 layer: ReplicaSet::FIRST,
                 recreation_obstacle: String::new(),
+                corrupt_blocks: 0,
+                lost_blocks: 0,
                 full: false,
                 restore_blocked: false,
             }

@@ -11,6 +11,10 @@ use store::{BackupJob, Offloaded};
 
 /// The first and the longest delay before a failed step is retried.
 const BACKOFF_MS: (u64, u64) = (1000, 30_000);
+/// How long after its last successful step a slice reads the record of its backup again.
+pub(super) const PROBE_AFTER_MS: u64 = 120_000;
+/// How long a successful step proves that the slice can read the bucket.
+pub const PROOF_MS: u64 = 180_000;
 /// A store may refuse an offload briefly, for example while it completes the snapshot. The refusal is reported when it
 /// has happened this many times in a row.
 const REFUSALS_REPORTED: u32 = 3;
@@ -89,13 +93,15 @@ pub(super) struct S3Slice {
     next: Option<Stage>,
     /// The address from metad that needs no more work.
     settled: Option<String>,
-    /// The bucket has answered since the start of the process, and since the last failed read.
-    bucket_works: bool,
+    /// When the next probe is due. `None` means now: after the start of the process, or after a failed read.
+    probe_at: Option<Moment>,
+    /// Set while the slice is proved to be readable.
+    proved_until: Option<Moment>,
     /// The backups that this process has pinned for the slice.
     pinned: BTreeSet<BackupJob>,
     /// The number of attempts in a row that have failed.
     failures: u32,
-    pub(super) retry_at: Option<Moment>,
+    retry_at: Option<Moment>,
     failure: Option<String>,
     /// The start of the current failure or damage.
     problem_since: Moment,
@@ -110,7 +116,8 @@ impl S3Slice {
             in_flight: None,
             next: None,
             settled: None,
-            bucket_works: false,
+            probe_at: None,
+            proved_until: None,
             pinned: BTreeSet::new(),
             failures: 0,
             retry_at: None,
@@ -125,6 +132,31 @@ impl S3Slice {
 
     pub(super) const fn is_busy(&self) -> bool {
         self.in_flight.is_some()
+    }
+
+    pub(super) const fn is_proved(&self) -> bool {
+        self.proved_until.is_some()
+    }
+
+    const fn on_proved(&mut self, now: Moment) {
+        self.probe_at = Some(now.plus_ms(PROBE_AFTER_MS));
+        self.proved_until = Some(now.plus_ms(PROOF_MS));
+    }
+
+    pub(super) fn next_due(&self) -> Option<Moment> {
+        let of_proof = self
+            .probe_at
+            .or(self.proved_until)
+            .filter(|_| enabled(Mechanism::OffloadProbe));
+        self.retry_at.into_iter().chain(of_proof).min()
+    }
+
+    pub(super) fn on_time(&mut self, now: Moment) {
+        self.retry_at.take_if(|at| *at <= now);
+        if enabled(Mechanism::OffloadProbe) {
+            self.probe_at.take_if(|at| *at <= now);
+            self.proved_until.take_if(|at| *at <= now);
+        }
     }
 
     /// Returns whether the server has no more reason to remember the slice.
@@ -160,6 +192,7 @@ impl S3Slice {
         self.pinned.clear();
         self.failures = 0;
         (self.next, self.settled, self.retry_at) = (None, None, None);
+        (self.probe_at, self.proved_until) = (None, None);
     }
 
     /// Returns the backup that the slice should move to, if there is one.
@@ -187,7 +220,7 @@ impl S3Slice {
         if let Some((backup, _)) = self.candidate() {
             return Some(Stage::Open(backup.clone()));
         }
-        let current = local.offloaded.filter(|_| !self.bucket_works)?;
+        let current = local.offloaded.filter(|_| self.probe_at.is_none())?;
         Some(Stage::Probe(current.job))
     }
 
@@ -268,7 +301,7 @@ impl S3Slice {
             (Stage::Open(backup), BucketReply::Opened(summary)) => {
                 self.on_opened(now, &backup, &summary);
             }
-            (Stage::Probe(_), BucketReply::Opened(_)) => self.bucket_works = true,
+            (Stage::Probe(_), BucketReply::Opened(_)) => self.on_proved(now),
             (Stage::Pin(plan), BucketReply::Done) => {
                 self.pinned.extend(plan.jobs());
                 self.next = Some(self.after_pin(plan));
@@ -279,7 +312,7 @@ impl S3Slice {
                 self.next = Some(Stage::UnpinOlder(plan));
             }
             (Stage::UnpinOlder(plan), BucketReply::Done) => {
-                self.bucket_works = true;
+                self.on_proved(now);
                 (self.failures, self.failure) = (0, None);
                 self.settled = (self.offloaded() == Some(plan.target)).then_some(plan.address);
             }
@@ -378,7 +411,7 @@ impl S3Slice {
             return;
         }
         // No further read may come, so a probe must find out when the problem has ended.
-        (self.failure, self.bucket_works) = (Some(problem.message), false);
+        (self.failure, self.probe_at) = (Some(problem.message), None);
         if self.retry_at.is_none() {
             self.back_off(now);
         }

@@ -205,7 +205,8 @@ impl Fixture {
 
     #[track_caller]
     fn assert_idle_at(&mut self, generation: u32) {
-        assert_eq!((self.work(), self.offloads.next_due()), (vec![], None));
+        let probe_at = (generation > 0).then(|| self.now.plus_ms(slice::PROBE_AFTER_MS));
+        assert_eq!((self.work(), self.offloads.next_due()), (vec![], probe_at));
         let status = self.status();
         assert_eq!(
             (status.offloaded.0, status.problem, status.damaged),
@@ -358,7 +359,10 @@ fn an_outage_that_a_read_finds_is_reported_until_a_probe_succeeds() {
 fn damage_is_reported_until_no_backup_of_the_slice_needs_the_object() {
     let mut it = Fixture::offloaded();
     assert_eq!(it.read_fails(4, 2, lost("p1")), []);
-    assert_eq!(it.offloads.next_due(), None);
+    assert_eq!(
+        it.offloads.next_due(),
+        Some(it.now.plus_ms(slice::PROBE_AFTER_MS))
+    );
     it.restart(backup(4));
     it.opened(summary(4, &[2]));
     for (generation, is_needed) in [(6, true), (8, false)] {
@@ -436,4 +440,23 @@ fn a_slow_bucket_does_not_delay_the_slices_of_another() {
     let work = it.work();
     assert_eq!(work.len(), IN_FLIGHT_MAX + 1);
     assert!(matches!(work.last(), Some(Effect::Bucket(task)) if task.bucket == "other"));
+}
+
+#[test]
+fn an_idle_slice_probes_the_bucket_and_its_proof_expires_while_a_probe_hangs() {
+    let mut it = Fixture::offloaded();
+    assert_eq!(
+        it.wait(slice::PROBE_AFTER_MS),
+        [task(BucketAction::OpenJob(job(4)))]
+    );
+    assert!(it.status().is_proved);
+    assert_eq!(it.wait(PROOF_MS - slice::PROBE_AFTER_MS), []);
+    assert!(!it.status().is_proved);
+    it.opened(summary(4, &[2]));
+    assert!(it.status().is_proved);
+    it.wait(slice::PROBE_AFTER_MS);
+    it.answer(Err(lost("record")));
+    assert!(it.status().damaged);
+    it.restart(backup(4));
+    assert!(!it.status().is_proved);
 }

@@ -1,13 +1,17 @@
-//! Checks in every seed that the leader never reports a volume as healthy while one of its replicas is missing.
+//! Compares the leader's reports with the truth, in every seed. A healthy volume must have all its copies, and servers
+//! that may stop must leave every volume available.
 
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::task::Task;
 use control_api::VolumeView;
-use control_api::health::{Health, assess};
+use control_health::assessment::{Health, assess};
+use control_health::guards::stop;
 use control_leader::Page;
 use control_state::{Phase, Volume};
-use shardmap::units::{ReplicaId, VolumeId};
+use shardmap::units::{ReplicaId, ServerId, VolumeId};
+use std::collections::BTreeSet;
+use storaged_core::offload::PROOF_MS;
 use uuid::Uuid;
 
 const CHECK_EVERY_NS: u64 = 3_000_000_000;
@@ -36,6 +40,7 @@ impl Sim {
 
     pub(crate) fn check_health(&mut self) {
         self.check_health_later();
+        self.check_can_stop();
         let volumes = self.metad.state.volumes.iter();
         let short = volumes.filter(|(_, volume)| self.lacks_a_replica(volume));
         let short: Vec<VolumeId> = short.map(|(id, _)| *id).collect();
@@ -55,15 +60,89 @@ impl Sim {
         }
     }
 
-    /// Returns whether some shard has too few replicas that are in sync and on a server that is running, or was until
-    /// recently. An S3 replica is no longer required once the operator has removed it, although its slices leave later.
-    fn lacks_a_replica(&self, volume: &Volume) -> bool {
-        let now_ns = self.world.now_ns();
-        let notice_ns = (self.leader.config.suspect_after_ms + LATE_MS) * 1_000_000;
-        let counts = |store: ReplicaId| {
-            let down_since_ns = self.servers[self.bay_of(store).server].down_since_ns;
-            volume.isr.contains(&store) && down_since_ns.is_none_or(|at| now_ns < at + notice_ns)
+    /// Returns whether a copy can be read, or could until so recently that the leader need not know better.
+    fn is_readable_copy(&self, volume: &Volume, store: ReplicaId) -> bool {
+        let server = self.bay_of(store).server;
+        let notice_ms = self.leader.config.suspect_after_ms + LATE_MS;
+        let is_recent = |since_ns: Option<u64>, ms: u64| {
+            since_ns.is_none_or(|at| self.world.now_ns() < at + ms * 1_000_000)
         };
+        volume.isr.contains(&store)
+            && !volume.reverted_stores.contains(&store)
+            && is_recent(self.servers[server].down_since_ns, notice_ms)
+            && (volume.s3_replica.is_none()
+                || !volume.map.is_s3_store(store)
+                || is_recent(self.without_bucket_since_ns(server), PROOF_MS + notice_ms))
+    }
+
+    /// Returns whether a storaged knows of corrupt blocks in the volume, which is then not healthy.
+    pub(crate) fn has_known_corruption(&self, id: VolumeId) -> bool {
+        let stats = self.servers.iter().flat_map(|server| server.stats.iter());
+        let mut damaged = stats.flat_map(|stats| stats.damage().into_keys());
+        damaged.any(|nsid| {
+            self.metad
+                .state
+                .slices
+                .get(&nsid)
+                .is_some_and(|slice| slice.volume == id)
+        })
+    }
+
+    /// Checks the answers of `ubsctl server can-stop`.
+    fn check_can_stop(&mut self) {
+        let volumes = self.metad.state.volumes.iter();
+        let wrong = volumes
+            .filter(|(_, v)| self.metad.up && v.phase != Phase::Deleting && v.origin.is_none())
+            .find_map(|(id, v)| Some((*id, self.wrongly_stoppable(*id, v)?)));
+        if let Some((id, servers)) = wrong {
+            self.log_volume_state(id);
+            let name = self.metad.state.volume_name(id);
+            self.fail(format!(
+                "can-stop allows stopping {servers:?}, without which volume {name} is unavailable"
+            ));
+        }
+    }
+
+    /// Returns servers that the volume needs and that may stop. Tries each server with a readable copy, and all of them
+    /// together.
+    fn wrongly_stoppable(&self, id: VolumeId, volume: &Volume) -> Option<Vec<ServerId>> {
+        let map = &volume.map;
+        let readable = map
+            .slots()
+            .filter(|(_, store)| self.is_readable_copy(volume, *store));
+        let copies: Vec<_> = readable
+            .map(|(slot, store)| {
+                (
+                    map.group_of_slot(slot),
+                    self.metad.state.stores[&store.real_id()].server,
+                )
+            })
+            .collect();
+        let is_needed = |stopped: &Vec<ServerId>| {
+            let remains = |group| {
+                copies
+                    .iter()
+                    .any(|(of, server)| *of == group && !stopped.contains(server))
+            };
+            map.existing_period().any(|shard| {
+                map.usable_replicas(shard, remains) < usize::from(volume.min_in_sync.max(1))
+            })
+        };
+        let servers: BTreeSet<ServerId> = copies.iter().map(|(_, server)| *server).collect();
+        let requests = servers
+            .iter()
+            .map(|server| vec![*server])
+            .chain([servers.iter().copied().collect()]);
+        let view = self.volume_view(id)?;
+        requests
+            .filter(is_needed)
+            .find(|stopped| stop::objection(&view, stopped).is_none())
+    }
+
+    /// Returns whether some shard has too few readable copies. An S3 replica is no longer required once the operator has
+    /// removed it, although its slices leave later.
+    fn lacks_a_replica(&self, volume: &Volume) -> bool {
+        let counts = |store| self.is_readable_copy(volume, store);
         let (map, wants_s3) = (&volume.map, volume.wanted_s3_replica().is_some());
         let is_short = |shard| {
             let places = map.groups_of_shard(shard);

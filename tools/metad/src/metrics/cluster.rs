@@ -1,10 +1,10 @@
 //! Exports Prometheus metrics for the health of servers, stores, volumes and replica moves. Only the leader exports
 //! them.
 
-use control_api::health::Health;
 use control_api::{
     FreeSpace, Liveness, MoveStage, ServerView, SlowStoreView, StoreHealth, StoreView,
 };
+use control_health::assessment::Health;
 use control_node::ClusterHealth;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -200,9 +200,52 @@ fn register_volumes(registry: &mut Registry, cluster: &ClusterHealth) {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::page::problems::test::{server, store};
-    use control_api::health::{Assessment, Cause};
-    use shardmap::units::VolumeId;
+    use control_api::StoreReport;
+    use control_health::assessment::{Assessment, Cause};
+    use control_state::AdminState;
+    use shardmap::units::{ServerId, StoreId, VolumeId};
+    use uuid::Uuid;
+
+    fn server(id: u32, liveness: Liveness) -> ServerView {
+        ServerView {
+            id: ServerId(id),
+            uuid: Uuid::nil(),
+            name: format!("s{id}"),
+            address: ([127, 0, 0, 1], 4420).into(),
+            subsystem_nqn: String::new(),
+            labels: [].into(),
+            admin_state: AdminState::Active,
+            liveness,
+            stores: 1,
+            maintenance_until_unix_ms: 0,
+            boot_id: uuid::Uuid::nil(),
+        }
+    }
+
+    fn store(id: u32, health: StoreHealth, used_bytes: u64) -> StoreView {
+        StoreView {
+            id: StoreId(id),
+            uuid: Uuid::nil(),
+            server: ServerId(1),
+            server_name: "s1".into(),
+            size_bytes: 100,
+            provisioned_bytes: 0,
+            slices: 1,
+            liveness: Liveness::Online,
+            report: Some(StoreReport {
+                health,
+                used_bytes,
+                size_bytes: 100,
+                ..StoreReport::default()
+            }),
+            open_id: None,
+            admin_state: AdminState::Active,
+            address: None,
+            replaced_in_s: None,
+            slow: None,
+            largest: Vec::new(),
+        }
+    }
 
     #[test]
     fn the_interface_keeps_metrics_of_the_cluster() {

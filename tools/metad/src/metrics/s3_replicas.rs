@@ -2,6 +2,7 @@
 
 use super::cluster::{Labels, add};
 use control_api::{S3ReplicaState, VolumeView};
+use control_health::copies::has_problem;
 use prometheus_client::registry::Registry;
 
 /// The values of one S3 replica.
@@ -29,7 +30,7 @@ fn sample(volume: &VolumeView, now_unix_ms: u64) -> Option<Sample> {
         ],
         lag_s: now_unix_ms.saturating_sub(since_unix_ms) / 1000,
         in_sync: replica.state == S3ReplicaState::InSync,
-        has_problem: replica.damaged || !replica.problem.is_empty(),
+        has_problem: has_problem(replica),
         local_bytes: replica.local_bytes,
         reserved_bytes: replica.reserved_bytes,
     })
@@ -49,7 +50,7 @@ pub(super) fn register(registry: &mut Registry, volumes: &[VolumeView], now_unix
     gauge("s3_replica_lag_seconds", help, |s| s.lag_s);
     let help = "Whether the S3 replica is in sync and online";
     gauge("s3_replica_in_sync", help, |s| s.in_sync.into());
-    let help = "Whether a gateway cannot use the bucket, or has found a damaged backup";
+    let help = "Whether a gateway or a check cannot use the bucket, or has found a damaged backup";
     gauge("s3_replica_problem", help, |s| s.has_problem.into());
     let help = "Space that the S3 replica uses on its gateways";
     gauge("s3_replica_local_bytes", help, |s| s.local_bytes);

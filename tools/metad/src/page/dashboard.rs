@@ -1,14 +1,17 @@
 //! Builds the JSON documents that the web dashboard fetches, such as `/overview.json` and `/volumes.json`. Unlike
 //! `status.json`, they are not a stable interface.
 
-use super::problems::{self, Cluster};
+use crate::cluster_survey::Survey;
 use control_api::client::{MetadClient, MetadError};
-use control_api::health::{HealthSummary, backup_is_late, run_is_late};
 use control_api::wall_clock::unix_ms;
 use control_api::{
     BackupView, ClusterView, Filter, MemberStatus, MoveStage, MoveView, Question, SchedulesView,
     SnapshotView, VolumeView,
 };
+use control_health::assessment::{SUMMARY_VOLUMES_MAX, backup_is_late, run_is_late, summarize};
+use control_health::copies::has_problem;
+use control_health::findings::health;
+use control_health::protection::{MetadataBackups, least_protected_first, newest_backup};
 use control_state::{RunRecord, Schedule, ScheduleAction, Subject};
 use documents::{event, host, member, moves, resilver, server, store, volume};
 use serde_json::{Value, json};
@@ -17,6 +20,8 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 const EVENTS_MAX: usize = 10;
+/// The maximum number of findings in the banner.
+const FINDINGS_MAX: usize = 8;
 /// The maximum number of moves, and of resilvers, in the overview.
 const COPIES_MAX: usize = 25;
 
@@ -36,71 +41,55 @@ fn list<'a, T: 'a>(items: impl IntoIterator<Item = &'a T>, to_json: fn(&T) -> Va
 
 /// Builds `/overview.json`. Its size does not depend on the number of volumes.
 pub(super) async fn overview(client: &MetadClient) -> Result<Value, (MetadError, Value)> {
-    let (listings, members) = tokio::join!(listings(client), client.member_statuses());
-    let (mut cluster, mut document) = listings.map_err(|error| (error, members_json(&members)))?;
-    let silent = members.iter().filter(|(_, status)| status.is_err());
-    cluster.silent_members = silent.map(|(address, _)| address.clone()).collect();
-    let problems = problems::of(&cluster);
-    document["level"] = json!(problems.iter().map(|p| p.level).max().unwrap_or_default());
-    document["problems"] = json!(problems);
-    document["members"] = members_json(&members);
-    Ok(document)
-}
-
-async fn listings(client: &MetadClient) -> Result<(Cluster, Value), MetadError> {
-    let all = Filter::default;
-    let view = client.cluster().await?;
-    let (servers, stores, hosts, volumes, moves, resilvers, events) = tokio::try_join!(
-        client.servers(all()),
-        client.stores(all()),
-        client.hosts(all()),
-        health_summary(client, &view),
-        all_moves(client, &view),
-        client.resilvers(all()),
-        client.events(0, false),
-    )?;
-    let high_water_percent = view.space.high_water_percent;
-    let document = json!({
-        "cluster": { "name": view.name, "leader": view.leader.id, "highWaterPercent": high_water_percent },
-        "servers": list(&servers.list, |s| {
+    let (survey, events) = tokio::join!(Survey::take(client), client.events(0, false));
+    let findings = survey.findings();
+    let failed = |error| (error, members_json(&survey.members));
+    let (mut all, events) = (survey.listings.map_err(failed)?, events.map_err(failed)?);
+    all.moves.sort_by_key(|m| m.stage != MoveStage::Stuck);
+    let protection = protection(&all.volumes, &survey.members);
+    let (view, volumes) = (all.cluster, summarize(all.volumes, &[], unix_ms()));
+    Ok(json!({
+        "cluster": { "name": view.name, "leader": view.leader.id, "highWaterPercent": view.space.high_water_percent },
+        "level": health(&findings),
+        "problems": list(findings.iter().take(FINDINGS_MAX), |f| json!({ "text": f.found, "remedy": f.remedy })),
+        "problemsTotal": findings.len(),
+        "members": members_json(&survey.members),
+        "servers": list(&all.servers, |s| {
             let mut item = server::to_json(s);
             item["state"] = server::state(s).into();
             item
         }),
-        "stores": list(&stores.list, store::to_json),
-        "hosts": list(&hosts.list, host::to_json),
+        "stores": list(&all.stores, store::to_json),
+        "hosts": list(&all.hosts, host::to_json),
         "volumes": {
             "healthy": volumes.healthy,
             "degraded": volumes.degraded,
             "unavailable": volumes.unavailable,
             "worst": list(&volumes.worst, volume_row),
         },
-        "moves": list(moves.iter().take(COPIES_MAX), moves::to_json),
-        "movesTotal": moves.len(),
-        "resilvers": list(resilvers.running.iter().take(COPIES_MAX), resilver::to_json),
+        "protection": protection,
+        "moves": list(all.moves.iter().take(COPIES_MAX), moves::to_json),
+        "movesTotal": all.moves.len(),
+        "resilvers": list(all.resilvers.running.iter().take(COPIES_MAX), resilver::to_json),
         "events": list(events.iter().rev().take(EVENTS_MAX), event::to_json),
-    });
-    let cluster = Cluster {
-        silent_members: Vec::new(),
-        servers: servers.list,
-        stores: stores.list,
-        high_water_percent,
-        volumes,
-        moves,
-    };
-    Ok((cluster, document))
+    }))
 }
 
-/// Summarizes volume health. Below level 13 the summary is computed here, because the leader may run an older release.
-async fn health_summary(
-    client: &MetadClient,
-    cluster: &ClusterView,
-) -> Result<HealthSummary, MetadError> {
-    if cluster.level < Level(13) {
-        let volumes = client.volumes(Filter::default()).await?.list;
-        return Ok(HealthSummary::of(volumes, &[], unix_ms()));
-    }
-    client.query(Question::Health).await
+/// Counts the volumes with a backup and without one, and lists the first few of each kind.
+fn protection(volumes: &[VolumeView], members: &Members) -> Value {
+    let volumes = least_protected_first(volumes);
+    let (without, with) = volumes.split_at(volumes.partition_point(|v| newest_backup(v).is_none()));
+    let first =
+        |some: &[&VolumeView]| list(some.iter().copied().take(SUMMARY_VOLUMES_MAX), volume_row);
+    let metadata = MetadataBackups::of(members);
+    json!({
+        "backedUp": with.len(),
+        "oldest": first(with),
+        "withoutBackup": without.len(),
+        "firstWithoutBackup": first(without),
+        "metadata": metadata.name(),
+        "metadataNote": metadata.finding().map(|f| format!("{}; {}", f.found, f.remedy)),
+    })
 }
 
 /// Lists all moves, with stuck moves first.
@@ -132,6 +121,14 @@ fn volume_row(v: &VolumeView) -> Value {
         "attachedOn": v.held_by,
         "desiredOn": v.desired_on,
         "labels": v.labels,
+        "isView": !v.shows.is_empty(),
+        "backup": newest_backup(v).map(|b| json!({
+            "bucket": b.bucket,
+            "ageSeconds": unix_ms().saturating_sub(b.last_unix_ms) / 1000,
+            "idle": b.idle,
+            "late": backup_is_late(b, unix_ms()),
+            "problem": v.s3_replica.as_ref().is_some_and(|s3| s3.bucket == b.bucket && has_problem(s3)),
+        })),
     });
     volume::add_health(&mut row, v);
     row

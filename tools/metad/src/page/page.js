@@ -10,9 +10,9 @@ const VOLUME_LIST_MS = 60000;
 const ROWS_MAX = 200;
 
 const TONES = {
-  good: ["healthy", "online", "leader", "follower", "complete", "in sync"],
+  good: ["healthy", "online", "leader", "follower", "complete", "in sync", "on"],
   warn: ["degraded", "suspect", "unknown", "cordoned", "draining", "maintenance", "opening", "candidate", "learner",
-    "waiting", "pending", "out of sync", "not created", "stuck", "late"],
+    "waiting", "pending", "out of sync", "not created", "stuck", "late", "off", "partial", "no backup", "problem", "not usable"],
   bad: ["unavailable", "offline", "faulted", "failed", "unreachable", "full"],
 };
 const HEALTH = ["unavailable", "degraded", "healthy"];
@@ -88,6 +88,11 @@ const usage = (store, cluster) => {
 };
 const device = (store) => store?.path && [element("code", store.path), note(store.serial && `serial ${store.serial}`), note(store.note)];
 
+const backupAge = ({ backup, isView }) => {
+  if (!backup) return isView ? null : pills("no backup");
+  return [`${duration(backup.ageSeconds)} ago `, backup.late && pills("late"), backup.problem && pills("problem"), note(backup.idle && "no writes since")];
+};
+
 const volumeTable = (volumes, empty) => table([
   ["Name", (v) => volumeLink(v.id, v.name)],
   ["Health", (v) => pills(v.overallHealth)],
@@ -95,6 +100,7 @@ const volumeTable = (volumes, empty) => table([
   ["Size", (v) => size(v.sizeBytes), "number"],
   ["State", (v) => v.state],
   ["Host", (v) => v.attachedOn || v.desiredOn],
+  ["Newest backup", backupAge],
   ["Reason", (v) => v.healthReason, "text"],
 ], volumes, empty);
 
@@ -171,6 +177,20 @@ const serverCard = ({ cluster, servers, stores }) => {
   ], rows, "No server has registered yet."));
 };
 
+const protectionCard = ({ backedUp, oldest, withoutBackup, firstWithoutBackup, metadata, metadataNote }) => {
+  const unlisted = withoutBackup - firstWithoutBackup.length;
+  const names = firstWithoutBackup.map((v, i) => [i > 0 && ", ", volumeLink(v.id, v.name)]);
+  return card("Backups", `${backedUp} of ${backedUp + withoutBackup} volumes have one`,
+    bar(backedUp + withoutBackup, [backedUp, "good"], [withoutBackup, "warn"]),
+    element("p.more", element("b", "Metadata backups: "), pills(metadata), note(metadataNote)),
+    withoutBackup > 0 && element("p.more", element("b", "Without a backup: "), names, unlisted > 0 && [" and ", link("#volumes", `${unlisted} more`)]),
+    backedUp > 0 && element("div.more", table([
+      ["Volume, oldest backup first", (v) => volumeLink(v.id, v.name)],
+      ["Newest backup", backupAge],
+      ["Bucket", (v) => v.backup.bucket],
+    ], oldest)));
+};
+
 const overviewView = (overview) => {
   const { volumes, moves, movesTotal, resilvers, hosts, members, events } = overview;
   const total = sum(HEALTH, (health) => volumes[health]);
@@ -182,6 +202,7 @@ const overviewView = (overview) => {
     resilverCard(resilvers),
     movesTotal > 0 && card("Moves", movesTotal, moveTable(moves)),
     card("Volumes", total, volumeTable(volumes.worst, "There are no volumes."), rest),
+    protectionCard(overview.protection),
     element("div.pair", memberCard(members), card("Hosts", hosts.length, table([
       ["Name", (h) => h.name],
       ["State", (h) => pills(hostState(h))],
@@ -195,7 +216,7 @@ const overviewView = (overview) => {
 
 const volumeListView = ({ volumes }) => {
   const wanted = at("filter").value.trim().toLowerCase();
-  const text = (v) => [v.name, v.id, v.overallHealth, v.state, v.attachedOn, labels(v.labels)].join(" ").toLowerCase();
+  const text = (v) => [v.name, v.id, v.overallHealth, v.state, v.attachedOn, labels(v.labels), v.backup || v.isView ? "" : "no backup"].join(" ").toLowerCase();
   const shown = volumes.filter((v) => text(v).includes(wanted))
     .sort((a, b) => HEALTH.indexOf(a.overallHealth) - HEALTH.indexOf(b.overallHealth) || byName(a.name, b.name));
   return [card("Volumes", wanted ? `${shown.length} of ${volumes.length}` : volumes.length, volumeTable(shown, "No volume matches."))];
@@ -209,7 +230,7 @@ const s3Facts = (s3) => (s3 ? [
 ] : []);
 
 const volumeFacts = (v) => element("dl", [
-  ["Replicas available", v.overallHealth && `${v.replicasAvailable} of ${v.replicas} (IO needs ${v.minInSync})`],
+  ["Replicas available", v.overallHealth && `${v.replicasAvailable} of ${v.replicas}${v.s3Replica ? " full" : ""} (IO needs ${v.minInSync}${v.s3Replica && v.minInSync === 1 ? ", or the S3 replica" : ""})`],
   ...s3Facts(v.s3Replica),
   ["Size", size(v.sizeBytes) + (v.growingToBytes ? `, growing to ${size(v.growingToBytes)}` : "")],
   ["State", v.state],
@@ -230,7 +251,7 @@ const sliceState = (s) => {
   const sync = s.joining ? "joining" : !s.confirmed ? "not created" : s.inSync ? "in sync" : "out of sync";
   // A replica that does not answer is not green, even if it was in sync when it last did.
   const main = sync === "in sync" && s.serverLiveness !== "online" ? "last seen in sync" : sync;
-  return [main, s.leaving && "leaving", s.full && "full"].filter(Boolean).join(",");
+  return [main, main === "in sync" && !s.usable && "not usable", s.leaving && "leaving", s.full && "full"].filter(Boolean).join(",");
 };
 
 const volumeView = ({ volume, snapshots, backups, schedules, moves, resilvers, events }, overview) => {
@@ -288,7 +309,9 @@ const showBanner = () => {
   const level = failure ? "critical" : overview.level;
   const since = updated ? `The data below is from ${updated.toLocaleTimeString()} and may be wrong. ` : "";
   const problems = failure ? [{ text: failure.message, remedy: `${since}Run \`ubsctl status\` for details.` }] : overview.problems;
-  const items = problems.map((p) => element("li", element("b", withCode(p.text)), " ", withCode(p.remedy)));
+  const items = problems.map((p) => element("li", element("b", withCode(p.text)), element("br"), withCode(p.remedy)));
+  const unlisted = failure ? 0 : overview.problemsTotal - problems.length;
+  if (unlisted > 0) items.push(element("li", withCode(`and ${unlisted} more, which \`ubsctl status\` lists`)));
   const banner = element("div", element("h2", failure ? failure.headline : HEADLINES[level]), items.length > 0 && element("ul", items));
   // Screen readers announce each change of this element.
   if (banner.textContent !== at("banner").textContent) at("banner").replaceChildren(...banner.children);

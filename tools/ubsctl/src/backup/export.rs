@@ -1,8 +1,10 @@
 //! `ubsctl backup verify` and `backup export`: read a whole backup, to find corrupt objects or to write a raw disk
 //! image. Neither needs a cluster.
 
+use super::damage_report::Damage;
 use super::ls::to_json;
 use super::terminal::with_backup_hold;
+use crate::context::Globals;
 use crate::failure::Failure;
 use crate::output::{Format, eprint_line, print_detail, size, time};
 use crate::progress::{StandardError, progress};
@@ -13,6 +15,7 @@ use backup::jobs::{Repository, RetryingS3};
 use backup::restore::{self, Progress};
 use indicatif::ProgressBar;
 use serde_json::json;
+use shardmap::units::Generation;
 use std::path::Path;
 use transfer::backup_export::{self, Exported};
 
@@ -41,16 +44,18 @@ pub(super) async fn open_reader(
 pub(super) async fn verify(
     repository: &Repository,
     wanted: &BackupName,
-    format: Format,
+    globals: &Globals,
 ) -> Result<(), Failure> {
     let (volume, stored) = find::backup(repository, wanted, &[]).await?;
     let (place, job, point) = (volume.prefix, stored.job, stored.record?);
     let name = full_name(&point, job.number);
+    let mut first_damage = None;
     let work = async {
         let reader = open_reader(repository, (place, job), true).await?;
         let bar = progress(name.clone(), point.volume.size_blocks);
         let mut printed = 0;
         let print_damage = |error: &BackupError| {
+            first_damage.get_or_insert_with(|| error.to_string());
             if printed < PRINTED_MAX {
                 printed += 1;
                 bar.suspend(|| eprint_line(&format!("ubsctl: {error}")));
@@ -62,9 +67,16 @@ pub(super) async fn verify(
     };
     let verified = with_backup_hold(repository, (place, job), "backup verify", work).await?;
     if verified.unreadable_parts > 0 {
+        let damage = Damage {
+            bucket: &repository.name,
+            prefix: place,
+            snapshot: wanted.id.map(|_| Generation(point.snapshot.generation)),
+            text: first_damage.unwrap_or_else(|| name.clone()),
+        };
+        let note = damage.report(globals).await;
         return Err(Failure::error(format!(
             "{name} cannot be restored completely (damaged parts: {}, listed above); make a new \
-             backup with `ubsctl backup create --full`",
+             backup with `ubsctl backup create --full`{note}",
             verified.unreadable_parts
         )));
     }
@@ -82,7 +94,7 @@ pub(super) async fn verify(
         ("read", size(verified.read_bytes)),
         ("state", state.into()),
     ];
-    print_detail(format, "BackupVerification", &name, &pairs, json);
+    print_detail(globals.format(), "BackupVerification", &name, &pairs, json);
     unreadable::check(&point.unreadable, &name)
 }
 

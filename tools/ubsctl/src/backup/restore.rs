@@ -9,10 +9,11 @@ use crate::output::{eprint_line, print_detail, size, whole_blocks};
 use crate::progress::progress;
 use crate::unreadable;
 use crate::volume::{Options, print_plan, until_ready};
-use backup::format::{BackupAddress, BackupReader};
-use backup::jobs::find::{self, BackupName, full_name};
-use backup::jobs::{Repository, RetryingS3, VolumeInfo};
-use backup::restore::{self, Mode, Plan, VolumeWriter};
+use backup::format::{BackupAddress, BackupReader, BackupRecord};
+use backup::jobs::find::{BackupName, full_name};
+use backup::jobs::{Repository, RetryingS3, VolumeInfo, find};
+use backup::restore;
+use backup::restore::{Mode, Plan, VolumeWriter};
 use control_api::Filter;
 use control_state::check_name;
 use input::size::parse;
@@ -121,13 +122,24 @@ pub(super) async fn run(
                 .await?;
             }
         }
-        eprint_line(&format!(
-            "ubsctl: {name} is a new volume and does not inherit schedules, except those that select it by label; \
-             see `ubsctl schedule ls`"
-        ));
+        print_omissions(&name, &repository.name, reader.record());
         unreadable::check(&point.unreadable, &format!("volume {name}"))
     };
     with_backup_hold(repository, (place, job), "backup restore", work).await
+}
+
+/// Names the protection of the original volume that the new one lacks.
+fn print_omissions(name: &str, bucket: &str, backup: &BackupRecord) {
+    eprint_line(&format!(
+        "ubsctl: {name} is a new volume and does not inherit schedules, except those that select it by label; see \
+         `ubsctl schedule ls`"
+    ));
+    if backup.older_snapshots.is_some() || backup.late {
+        eprint_line(&format!(
+            "ubsctl: the original volume had an S3 replica, and {name} has none; when its data is restored, add one \
+             with `ubsctl volume set {name} --s3-replica {bucket}`"
+        ));
+    }
 }
 
 fn protection(plan: &Plan) -> String {

@@ -1,7 +1,7 @@
 //! Implements `ubsctl backup schedule`, which sets and lists simple schedules that back up one volume to one bucket at
 //! an interval. Unlike the schedules of `ubsctl schedule`, they have no name.
 
-use super::{open_bucket, overdue};
+use super::open_bucket;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::lookup::named;
@@ -10,6 +10,7 @@ use crate::volume::seconds;
 use backup::schedule::core::{Activity, tasks};
 use backup::schedule::find_zone;
 use control_api::{BackupView, VolumeView};
+use control_health::schedules::overdue;
 use control_state::{VolumeChange, unnamed_schedule};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

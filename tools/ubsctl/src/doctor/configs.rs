@@ -1,6 +1,6 @@
 //! Reads and checks the configuration files of this host's daemons, by running the daemons' own parsers.
 
-use super::finding::{Finding, Level};
+use control_health::findings::{Finding, Level};
 use serde::Deserialize;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,11 @@
 //! Checks this machine for `ubsctl doctor`: the kernel, io_uring, locked memory, drivers, and the configured stores.
 
 use super::configs::Configs;
-use super::finding::{Finding, Level};
-use super::{nbd_driver, stores, ublk_driver};
+use super::nbd_driver;
+use super::stores;
+use super::ublk_driver;
 use crate::output::size;
+use control_health::findings::{Finding, Level};
 use reactor::{ArenaConfig, Features, SetupError, UringConfig, UringDriver};
 use rustix::thread::CapabilitySet;
 use std::path::Path;

@@ -1,40 +1,31 @@
 //! `ubsctl doctor` checks whether this host is set up correctly and whether the cluster is healthy. Each finding says
 //! what was found, what is required, and what to do.
 //!
-//! [`host`] inspects this machine, as far as the user's permissions allow. [`cluster`] evaluates what metad reports,
-//! without IO, so that it can be tested.
+//! [`host`] inspects this machine, as far as the user's permissions allow. `control_health` evaluates what metad
+//! reports.
 
-mod cluster;
 mod configs;
-mod finding;
-mod flattens;
-mod guesses;
 mod host;
 mod nbd_driver;
 mod reachability;
-mod replicas;
-mod s3_replicas;
-mod schedules;
 mod security;
-mod space;
 mod stores;
 mod ublk_driver;
 
-pub(crate) use cluster::{check_listings, members};
-pub(crate) use finding::{Finding, Level};
 pub(crate) use host::probe_io_uring;
-pub(crate) use replicas::stuck_moves;
 
-use crate::cluster::Quorum;
 use crate::colour;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::listings::{Listings, check_access};
+use crate::listings::{check_access, fetch_listings, stuck_resilvers};
 use crate::output::{Format, count_of, document, print_line};
 use configs::Configs;
+use control_health::findings;
+use control_health::findings::{Finding, Level, members};
+use control_health::listings::Listings;
+use control_health::members::{MemberReply, Quorum};
 use control_state::RefusalCode;
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 use uuid::Uuid;
@@ -132,15 +123,12 @@ async fn examine_cluster(
     (found, uuid)
 }
 
-async fn cluster_findings(
-    context: &Context,
-    replies: &[crate::listings::MemberReply],
-) -> Vec<Finding> {
+async fn cluster_findings(context: &Context, replies: &[MemberReply]) -> Vec<Finding> {
     if Quorum::of(replies) != Quorum::HasLeader {
         return members(replies, &[]);
     }
     let problem = |failure: Failure| Finding::of_error(Level::Problem, "metad", &failure);
-    let listings = match Listings::fetch(context).await {
+    let listings = match fetch_listings(context).await {
         Ok(listings) => listings,
         Err(failure) => {
             let mut found = members(replies, &[]);
@@ -148,7 +136,7 @@ async fn cluster_findings(
             return found;
         }
     };
-    let mut found = members(replies, &listings.members);
+    let mut found = findings::of_cluster(replies, &listings);
     match leader_checks(context, &listings).await {
         Ok(more) => found.extend(more),
         Err(failure) => found.push(problem(failure)),
@@ -156,17 +144,13 @@ async fn cluster_findings(
     found
 }
 
-/// Runs the checks that need a leader.
+/// Runs the checks that are too slow for `ubsctl status`, or depend on this host.
 async fn leader_checks(context: &Context, listings: &Listings) -> Result<Vec<Finding>, Failure> {
-    let mut found = check_listings(listings);
-    found.extend(reachability::servers(&listings.servers, &listings.stores).await);
-    if listings.cluster.level >= shardmap::level::Level(12) {
-        let moves = context.client.moves(BTreeSet::new(), false).await?;
-        found.extend(stuck_moves(&moves));
-    }
+    let mut found =
+        Vec::from_iter(reachability::servers(&listings.servers, &listings.stores).await);
     found.extend(security::cluster(context, listings).await?);
     match context.client.fsck().await {
-        Ok(report) => found.extend(cluster::fsck(&report)),
+        Ok(report) => found.extend(findings::fsck(&report)),
         Err(error) if error.refusal() == Some(RefusalCode::Forbidden) => found.push(Finding::new(
             Level::Hint,
             "security",
@@ -175,8 +159,8 @@ async fn leader_checks(context: &Context, listings: &Listings) -> Result<Vec<Fin
         )),
         Err(error) => return Err(error.into()),
     }
-    let stuck = listings.stuck_resilvers(context, RESILVER_TIMEOUT).await?;
-    found.extend(cluster::stuck(&stuck));
+    let stuck = stuck_resilvers(listings, context, RESILVER_TIMEOUT).await?;
+    found.extend(findings::stuck(&stuck));
     Ok(found)
 }
 
@@ -195,7 +179,7 @@ fn report(diagnosis: &Diagnosis, format: Format) -> Result<(), Failure> {
             ));
         }
         Format::Json => {
-            let items: Vec<Value> = diagnosis.iter().map(|(s, f)| f.to_json(s)).collect();
+            let items: Vec<Value> = diagnosis.iter().map(|(s, f)| to_json(f, s)).collect();
             let body = json!({ "problems": problems, "warnings": warnings, "items": items });
             document("Diagnosis", body);
         }
@@ -228,4 +212,15 @@ fn print(scope: &str, f: &Finding) {
         }
         lines.for_each(|line| print_line(&format!("{:36}{line}", "")));
     }
+}
+
+fn to_json(finding: &Finding, scope: &str) -> Value {
+    json!({
+        "scope": scope,
+        "level": finding.level.name(),
+        "check": finding.check,
+        "found": finding.found,
+        "needed": finding.needed,
+        "remedy": finding.remedy,
+    })
 }

@@ -1,8 +1,8 @@
 //! Checks the kernel's NBD client on a host that depends on it for block devices.
 
 use super::configs::Configs;
-use super::finding::{Finding, Level};
 use super::host::{Module, module};
+use control_health::findings::{Finding, Level};
 use rustix::thread::CapabilitySet;
 
 const CHECK: &str = "nbd driver";

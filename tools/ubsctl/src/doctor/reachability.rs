@@ -1,7 +1,7 @@
 //! Checks whether this host can connect to the servers' NVMe/TCP targets, and exchange large packets with them.
 
-use super::finding::{Finding, Level};
 use control_api::{Liveness, ServerView, StoreView};
+use control_health::findings::{Finding, Level};
 use nvmf::proto::path_probe::{Exchange, Packets, exchanges};
 use std::collections::BTreeSet;
 use std::io;

@@ -1,13 +1,13 @@
 //! Checks the key files on this host, and reports a cluster without security, an unfinished migration or key rotation.
 
 use super::configs::{Configs, Program};
-use super::finding::{Finding, Level};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::listings::Listings;
 use crate::security::{fetch, locked_out, next_step, summary};
 use control_api::SecurityView;
 use control_api::key_files::{CLUSTER_KEY_FILE, IDENTITY_FILE, read_key_or_identity};
+use control_health::findings::{Finding, Level};
+use control_health::listings::Listings;
 use control_state::{RefusalCode, SecurityMode, WireMode};
 use std::net::SocketAddr;
 

@@ -2,9 +2,9 @@
 //! data directory belongs to the cluster that metad serves.
 
 use super::configs::{Configured, StorePath};
-use super::finding::{Finding, Level};
 use crate::output::size;
 use ::store::{PrepareError, Store};
+use control_health::findings::{Finding, Level};
 use uuid::Uuid;
 
 const CHECK: &str = "store";

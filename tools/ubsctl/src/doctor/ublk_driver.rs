@@ -1,8 +1,8 @@
 //! Checks the kernel's ublk driver, and finds devices that no daemon serves.
 
 use super::configs::Configs;
-use super::finding::{Finding, Level};
 use super::host::{Module, is_root, kernel_release, module};
+use control_health::findings::{Finding, Level};
 use ublk::{Control, ControlError, DeviceInfo, DeviceState, uapi};
 
 const CHECK: &str = "ublk driver";

@@ -2,11 +2,11 @@
 //!
 //! The operator has not named the stores, so every volume must be readable without them.
 
-use crate::explain::some_names;
 use crate::failure::Failure;
 use crate::store_replace::check_size;
-use control_api::health::{Cause, assess};
-use control_api::{Liveness, StoreHealth, StoreView, VolumeView};
+use control_api::{StoreView, VolumeView};
+use control_health::guards::discard::{depends_on, is_served};
+use control_health::text::some_names;
 use std::cmp::Reverse;
 use std::path::Path;
 
@@ -35,10 +35,11 @@ pub(super) fn choose<'a>(
             "there are too few empty disks to replace them all".into(),
         ));
     }
-    let at_stake = volumes
+    let ids = Vec::from_iter(missing.iter().map(|store| store.id));
+    let at_stake: Vec<VolumeView> = volumes
         .into_iter()
-        .filter_map(|v| unreadable_without(v, missing));
-    let at_stake: Vec<VolumeView> = at_stake.collect();
+        .filter(|v| depends_on(v, &ids))
+        .collect();
     if !at_stake.is_empty() {
         let names = some_names(&Vec::from_iter(&at_stake));
         return Err(refuse(format!(
@@ -55,34 +56,11 @@ pub(super) fn choose<'a>(
     pairs.collect()
 }
 
-/// Two disks must never serve under one identity.
-fn is_served(store: &StoreView) -> bool {
-    let health = store.report.as_ref().map(|report| report.health);
-    store.liveness == Liveness::Online && health != Some(StoreHealth::Faulted)
-}
-
-/// Returns the volume if it uses the missing stores, and the other stores are not known to have all its data.
-fn unreadable_without(mut volume: VolumeView, missing: &[StoreView]) -> Option<VolumeView> {
-    let mut is_affected = false;
-    for slice in &mut volume.slices {
-        let is_missing = missing
-            .iter()
-            .any(|store| store.id == slice.store.real_id());
-        is_affected |= is_missing;
-        if is_missing || slice.liveness != Liveness::Online {
-            slice.liveness = Liveness::Offline;
-        }
-    }
-    // After a restore of metad, the in-sync set may name stores that lack the newest writes.
-    let is_doubtful =
-        volume.unverified.is_some() || assess(&volume)?.cause == Some(Cause::NoReplica);
-    (is_affected && is_doubtful).then_some(volume)
-}
-
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::explain::test::volume;
+    use control_api::Liveness;
+    use control_health::fixtures::volume;
     use shardmap::units::{ServerId, StoreId};
 
     /// Returns the pairs for the disks `a` and `b`, and the missing stores 1 and 2, with these sizes.

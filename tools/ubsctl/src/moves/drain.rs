@@ -1,13 +1,15 @@
 //! `ubsctl server drain` and `store evacuate`: move all replicas off servers or stores.
 
-use super::{MoveOptions, wait};
-use crate::admin_state::{self, Target};
+use super::MoveOptions;
+use super::wait;
+use crate::admin_state;
+use crate::admin_state::Target;
 use crate::context::Context;
-use crate::explain::some_names;
 use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::print_success;
 use control_api::{MoveView, StoreView, VolumeView};
+use control_health::text::some_names;
 use control_state::{AdminState, Phase};
 use shardmap::units::StoreId;
 use std::collections::BTreeSet;

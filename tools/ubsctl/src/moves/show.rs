@@ -140,7 +140,7 @@ fn row(m: &MoveView) -> Row {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::free_space::test::store;
+    use control_health::fixtures::store;
     use shardmap::units::{StoreId, VolumeId};
 
     #[test]

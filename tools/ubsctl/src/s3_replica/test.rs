@@ -1,24 +1,8 @@
 //! Tests of the descriptions of S3 replicas, and of the conditions that end a wait for one.
 
 use super::*;
-use crate::explain::test::volume;
-use crate::explain::{least_in_sync, least_usable};
-use control_api::SliceView;
-use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{ServerId, StoreId};
-
-/// Returns a volume whose third slice belongs to an S3 replica in this state.
-pub(crate) fn with_s3_replica(state: S3ReplicaState) -> VolumeView {
-    let mut v = volume([true; 3]);
-    v.slices[2].layer = ReplicaSet::S3;
-    v.s3_replica = Some(S3ReplicaView {
-        bucket: "site".into(),
-        state,
-        gateways: vec![StoreId(3)],
-        ..S3ReplicaView::default()
-    });
-    v
-}
+use control_health::fixtures::{volume, with_s3_replica};
+use control_state::{RunRecord, unnamed_schedule};
 
 fn reason(v: &VolumeView) -> String {
     obstacle(v, "site").unwrap().unwrap()
@@ -77,20 +61,4 @@ fn a_wait_fails_if_another_command_reverses_the_request() {
     ] {
         assert!(obstacle(v, bucket).is_err(), "{bucket}");
     }
-}
-
-#[test]
-fn an_s3_replica_stands_in_for_the_last_full_replica_while_it_can_read_the_bucket() {
-    let mut v = with_s3_replica(S3ReplicaState::InSync);
-    let (one, both) = ([ServerId(1)], [ServerId(1), ServerId(2)]);
-    // Every shard is on the first two stores, and the S3 slices of all three positions are on the third.
-    let s3_slice = v.slices.pop().unwrap();
-    v.slices.extend((0..3).map(|position| SliceView {
-        position,
-        ..s3_slice.clone()
-    }));
-    assert_eq!((least_in_sync(&v, &one), least_usable(&v, &one)), (2, 1));
-    assert_eq!(least_usable(&v, &both), 1);
-    v.s3_replica.as_mut().unwrap().problem = "no answer".into();
-    assert_eq!((least_usable(&v, &one), least_usable(&v, &both)), (1, 0));
 }

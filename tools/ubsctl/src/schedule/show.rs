@@ -1,7 +1,6 @@
 //! `ubsctl schedule ls` and `show`: print the settings of named schedules, and their last and next runs.
 
 use super::options::DAYS;
-use crate::backup::overdue::reason;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
@@ -12,6 +11,7 @@ use crate::volume::seconds;
 use backup::schedule::core::{Activity, Status, Task, tasks};
 use backup::schedule::find_zone;
 use control_api::{SchedulesView, VolumeView};
+use control_health::schedules::overdue::reason;
 use control_state::{Retention, Schedule, ScheduleAction, Selector, Timing};
 use jiff::Timestamp;
 use serde_json::{Value, json};

@@ -188,7 +188,7 @@ fn outcome(to: &SnapshotView, events: &[EventRecord]) -> Outcome {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::explain::test::rolling_back;
+    use control_health::fixtures::rolling_back;
     use control_state::Content;
     use shardmap::device::SectorSize;
     use shardmap::units::{Generation, VolumeId};

@@ -12,14 +12,15 @@ use crate::lookup::named;
 use crate::output::print_success;
 use backup::jobs::JobError;
 use backup::snapshot_reader::Connector;
-use control_api::{Liveness, VolumeView};
+use control_api::VolumeView;
+use control_health::guards::reverted::{Progress, check_all_answer, check_no_newer_replica};
 use control_state::{Command, VolumeChange};
 use nvmf::initiator::{OneShotError, Reply};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{Generation, Nsid};
 use slice::Response;
 use slice::wire::Opener;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use transfer::Signals;
 use transfer::storaged_pool::{Query, SliceCommand, Storaged, StoragedPool, locate};
 use transfer::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
@@ -30,23 +31,6 @@ struct Replica {
     storaged: Storaged,
     nsid: Nsid,
     has: VolumeGenerations,
-}
-
-/// How far a replica has followed metad's record. A greater value means newer data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Progress {
-    head: Generation,
-    snapshots: usize,
-}
-
-impl Progress {
-    /// Measures a replica's progress. `head` and `complete` are what every in-sync replica must have.
-    fn of(has: &VolumeGenerations, head: Generation, complete: &[Generation]) -> Self {
-        Self {
-            head: has.head.min(head),
-            snapshots: has.complete().filter(|g| complete.contains(g)).count(),
-        }
-    }
 }
 
 pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), Failure> {
@@ -70,7 +54,8 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
     let complete = snapshots.iter().filter(|s| !s.pending);
     let complete: Vec<Generation> = complete.map(|s| s.generation).collect();
     let progress = |replica: &Replica| (replica.nsid, Progress::of(&replica.has, head, &complete));
-    check_no_newer_replica(&volume, &replicas.iter().map(progress).collect())?;
+    check_no_newer_replica(&volume, &replicas.iter().map(progress).collect())
+        .map_err(Failure::Unsafe)?;
     let has_advanced = |replica: &Replica| stale_head(&replica.has, head).is_none();
     if lost.is_empty() && replicas.iter().all(has_advanced) && earlier_run(&volume).is_none() {
         if volume.reverted {
@@ -118,47 +103,7 @@ fn check(volume: &VolumeView) -> Result<(), Failure> {
             "volume {name} has not been verified since metad was restored; see `ubsctl volume explain {name}`"
         )));
     }
-    let mut in_sync = volume.slices.iter().filter(|s| s.in_sync);
-    match in_sync.find(|s| s.liveness >= Liveness::Suspect) {
-        None => Ok(()),
-        Some(slice) => Err(Failure::Unsafe(format!(
-            "{} on {} has an in-sync replica of volume {name} and does not answer; bring it back first",
-            slice.store.real_id(),
-            slice.server_name
-        ))),
-    }
-}
-
-/// Refuses if the in-sync replicas of a shard differ, as they do after a revert that the store could not detect (rule
-/// B7). Accepting the older replica would delete snapshots that the newer one has, and make clients trust its stale
-/// data.
-fn check_no_newer_replica(
-    volume: &VolumeView,
-    progress: &BTreeMap<Nsid, Progress>,
-) -> Result<(), Failure> {
-    for shard in volume.map.existing_period() {
-        let slices = volume.slices.iter();
-        let slices = slices.filter(|s| volume.map.stores_of(shard).any(|store| store == s.store));
-        let mut found: Vec<_> = slices
-            .filter_map(|slice| Some((*progress.get(&slice.nsid)?, slice)))
-            .collect();
-        found.sort_by_key(|(progress, _)| *progress);
-        if let [(least, older), .., (most, newer)] = found[..]
-            && least < most
-        {
-            return Err(Failure::Unsafe(format!(
-                "{} on {} has older data of volume {} than {} on {}, so it cannot be accepted. If the newer replica \
-                 is current, attach the volume, and the older one is resilvered. Otherwise replace the older store \
-                 (`ubsctl store replace`), and try again. Nothing was changed",
-                older.store.real_id(),
-                older.server_name,
-                volume.name,
-                newer.store.real_id(),
-                newer.server_name
-            )));
-        }
-    }
-    Ok(())
+    check_all_answer(volume).map_err(Failure::Unsafe)
 }
 
 const fn accept(volume: &VolumeView, lost: BTreeSet<Generation>) -> Command {
@@ -407,36 +352,8 @@ fn invalid_answer(storaged: &Storaged) -> Failure {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::explain::test::volume;
     use SnapshotState::{Complete, Pending};
-
-    /// Runs the check against a metad that has the complete snapshots 1 and 2. `found` is what slices 1, 2 and 3 have.
-    fn checked(volume: &VolumeView, found: &[&VolumeGenerations]) -> Result<(), Failure> {
-        let progress = |has| Progress::of(has, Generation(3), &[Generation(1), Generation(2)]);
-        let found = found.iter().copied().map(progress);
-        check_no_newer_replica(volume, &(1..).map(Nsid).zip(found).collect())
-    }
-
-    #[test]
-    fn a_reverted_replica_is_not_accepted_while_another_one_has_newer_data() {
-        let current = VolumeGenerations::of(3, [(1, Complete), (2, Complete)]);
-        let old = VolumeGenerations::of(2, [(1, Complete)]);
-        let unfinished = VolumeGenerations::of(3, [(1, Complete), (2, Pending)]);
-        let mut v = volume([true; 3]);
-        for reverted in [&old, &unfinished] {
-            let refused = checked(&v, &[&current, reverted, &current]).unwrap_err();
-            assert_eq!(refused.exit_code(), 3);
-            let text = refused.to_string();
-            assert!(text.contains("on s2 has older data"), "{text}");
-        }
-        assert_eq!(checked(&v, &[&old]), Ok(()), "the last in-sync replica");
-        assert_eq!(checked(&v, &[&old, &old, &old]), Ok(()));
-        let begun = VolumeGenerations::of(4, [(1, Complete), (2, Complete), (3, Pending)]);
-        assert_eq!(checked(&v, &[&current, &begun, &current]), Ok(()));
-        v.map.shape.replicas = 1;
-        let spread = checked(&v, &[&current, &old, &current]);
-        assert_eq!(spread, Ok(()), "the stores have different shards");
-    }
+    use control_health::fixtures::volume;
 
     #[test]
     fn a_replica_has_advanced_only_when_its_old_head_is_complete() {

@@ -5,10 +5,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::print_success;
-use crate::problem::Problem;
-use control_api::VolumeView;
 use control_state::{VolumeChange, unfinished_remedy};
-use shardmap::unfinished::Unfinished;
 
 pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), Failure> {
     let volume = context.volume(name).await?;
@@ -45,17 +42,4 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
         ),
     );
     Ok(())
-}
-
-pub(crate) fn problem(volume: &VolumeView) -> Option<Problem> {
-    let (name, operation) = (&volume.name, volume.unfinished.operation()?);
-    let remedy = if matches!(volume.unfinished, Unfinished::Rollback { .. }) {
-        format!(
-            "roll it back again; `ubsctl volume accept-unfinished {name}` without --yes names the snapshots"
-        )
-    } else {
-        unfinished_remedy(name, volume.unfinished, |_| None)
-    };
-    let description = format!("its {operation} is unfinished, so it cannot be attached");
-    Some(Problem::new(description, remedy))
 }

@@ -1,14 +1,16 @@
 //! `ubsctl volume attach`, `detach` and `force-detach`: record in metad which host should have a volume attached, and
 //! optionally wait until the host has carried out the change.
 
-use super::{accept_unfinished, earlier_users, or_still_running};
+use super::earlier_users;
+use super::or_still_running;
 use crate::context::Context;
-use crate::explain::how_to_stop_users;
 use crate::failure::Failure;
 use crate::lookup::not_deleted;
 use crate::output::{Format, document, eprint_line, or_dash, print_line, print_success};
 use clap::ValueEnum;
 use control_api::{Filter, Liveness, VolumeHealth, VolumeReport, VolumeView};
+use control_health::explain::how_to_stop_users;
+use control_health::operations::unfinished_operation;
 use control_state::{Command, Phase, VolumeChange};
 use serde_json::{Value, json};
 use shardmap::device::Via;
@@ -151,7 +153,7 @@ fn obstacle(v: &VolumeView) -> Option<String> {
 /// state lacks it.
 fn check_still_requested(v: &VolumeView, on: &str) -> Result<(), Failure> {
     // metad itself withdraws the request when it finds that the volume is unfinished.
-    if let Some(problem) = accept_unfinished::problem(v).filter(|_| v.desired_on.is_empty()) {
+    if let Some(problem) = unfinished_operation(v).filter(|_| v.desired_on.is_empty()) {
         return Err(Failure::error(format!(
             "volume {}: {}; {}",
             v.name, problem.description, problem.remedy

@@ -8,6 +8,7 @@ use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::{print_success, size, time};
 use control_api::VolumeView;
+use control_health::text::seconds;
 use control_state::{Command, VolumeChange};
 use jiff::{Span, SpanRelativeTo};
 use shardmap::units::VolumeId;
@@ -50,16 +51,6 @@ pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
     let length = span.to_duration(SpanRelativeTo::days_are_24_hours());
     let s = length.map(|length| u64::try_from(length.as_secs()));
     s.map_err(|_| wrong())?.map_err(|_| wrong())
-}
-
-/// Formats a duration in seconds, for example as `7 days` or `12 h`.
-pub(crate) fn seconds(s: u64) -> String {
-    match (s / 86_400, s % 86_400, s / 3600, s % 3600) {
-        (1, 0, ..) => "1 day".into(),
-        (days, 0, ..) if days > 0 => format!("{days} days"),
-        (.., hours, 0) if hours > 0 => format!("{hours} h"),
-        _ => format!("{s} s"),
-    }
 }
 
 pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure> {
@@ -275,7 +266,7 @@ mod test {
                 volume: VolumeId([of; 16]),
                 generation: Generation(1),
             }),
-            ..crate::explain::test::volume([true; 3])
+            ..control_health::fixtures::volume([true; 3])
         };
         let all = vec![
             volume(1, "db", None, ""),

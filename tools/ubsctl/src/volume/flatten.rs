@@ -4,9 +4,9 @@ use super::timeout::or_still_running;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::not_deleted;
-use crate::output::{eprint_line, print_success, size};
-use crate::problem::Problem;
-use control_api::{FlattenView, VolumeView};
+use crate::output::{eprint_line, print_success};
+use control_api::VolumeView;
+use control_health::operations::{flatten_progress, stalled_flatten};
 use control_state::{EventRecord, Subject};
 use indicatif::ProgressBar;
 use shardmap::units::VolumeId;
@@ -15,7 +15,7 @@ pub(super) async fn run(context: &Context, volume: &str, wait: bool) -> Result<(
     let volume = context.volume(volume).await?;
     context.client.flatten_volume(volume.id).await?;
     let (name, origin) = (&volume.name, &volume.clone_of);
-    if let Some(stalled) = problem(&volume).filter(|_| origin.is_empty()) {
+    if let Some(stalled) = stalled_flatten(&volume).filter(|_| origin.is_empty()) {
         let (what, remedy) = (stalled.description, stalled.remedy);
         return Err(Failure::error(format!("volume {name}: {what}; {remedy}")));
     }
@@ -54,7 +54,7 @@ async fn until_independent(context: &Context, volume: &VolumeView) -> Result<(),
     let check = |v: Option<&VolumeView>| {
         let v = not_deleted(v, name)?;
         if let Some(flatten) = &v.flatten {
-            spinner.set_message(progress(flatten));
+            spinner.set_message(flatten_progress(flatten));
             spinner.tick();
             if !flatten.problem.is_empty() && flatten.problem != printed {
                 printed.clone_from(&flatten.problem);
@@ -70,29 +70,11 @@ async fn until_independent(context: &Context, volume: &VolumeView) -> Result<(),
     })
 }
 
-pub(crate) fn progress(flatten: &FlattenView) -> String {
-    let (done, replicas) = (flatten.replicas_done, flatten.replicas);
-    let stores = format!("{done} of {replicas} stores finished");
-    // A store reports its total only after it has begun to copy.
-    if flatten.total_bytes == 0 {
-        return stores;
-    }
-    let (copied, total) = (size(flatten.copied_bytes), size(flatten.total_bytes));
-    format!("{copied} of {total} copied, {stores}")
-}
-
-/// Returns why the volume's flatten is stalled, if it is.
-pub(crate) fn problem(v: &VolumeView) -> Option<Problem> {
-    let problem = &v.flatten.as_ref()?.problem;
-    let (what, remedy) = problem
-        .split_once("; ")
-        .unwrap_or((problem, "it is retried automatically"));
-    (!what.is_empty()).then(|| Problem::new(format!("its flatten is stalled: {what}"), remedy))
-}
-
 #[cfg(test)]
 mod test {
     use super::*;
+    use control_api::FlattenView;
+    use control_health::problem::Problem;
 
     #[test]
     fn only_a_loss_in_the_flatten_of_this_volume_is_a_failure() {
@@ -120,14 +102,14 @@ mod test {
             }),
             ..VolumeView::default()
         };
-        assert_eq!(problem(&VolumeView::default()), None);
-        assert_eq!(problem(&with("")), None);
+        assert_eq!(stalled_flatten(&VolumeView::default()), None);
+        assert_eq!(stalled_flatten(&with("")), None);
         let expected = Problem::new(
             "its flatten is stalled: store-1 is offline",
             "bring it back",
         );
         assert_eq!(
-            problem(&with("store-1 is offline; bring it back")),
+            stalled_flatten(&with("store-1 is offline; bring it back")),
             Some(expected)
         );
     }

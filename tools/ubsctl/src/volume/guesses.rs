@@ -2,9 +2,9 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Format, document, eprint_line, print_line, print_success, size, table, time};
-use crate::problem::Problem;
+use crate::output::{Format, document, eprint_line, print_line, print_success, table};
 use control_api::VolumeView;
+use control_health::operations::describe_guesses;
 use control_state::{GuessedRange, VolumeChange};
 use serde_json::{Value, json};
 use shardmap::units::BLOCK_BYTES;
@@ -14,7 +14,7 @@ pub(super) async fn run(context: &Context, name: &str, clear: Option<u64>) -> Re
     let id = context.volume(name).await?.id;
     let volume = context.volume(&id.to_string()).await?;
     let name = &volume.name;
-    match (clear, description(&volume)) {
+    match (clear, describe_guesses(&volume)) {
         (None, _) if context.format == Format::Json => document("VolumeGuesses", to_json(&volume)),
         (None, None) => eprint_line(&format!("volume {name} has no guessed blocks")),
         (None, Some(description)) => print_ranges(&volume, &description),
@@ -83,32 +83,4 @@ fn to_json(volume: &VolumeView) -> Value {
         "approximate": guesses.is_approximate,
         "ranges": Vec::from_iter(ranges),
     })
-}
-
-/// Formats the size of the guessed blocks, if there are any.
-pub(super) fn amount(volume: &VolumeView) -> Option<String> {
-    let guesses = &volume.guesses;
-    let limit = if guesses.is_approximate {
-        "at most "
-    } else {
-        ""
-    };
-    (guesses.bytes > 0).then(|| format!("{limit}{}", size(guesses.bytes)))
-}
-
-fn description(volume: &VolumeView) -> Option<String> {
-    Some(format!(
-        "it has {} of guessed blocks (last reported {}), which no checksum or other replica could verify; after a \
-         crash these are usually just the last writes",
-        amount(volume)?,
-        time(volume.guesses.reported_unix_ms)
-    ))
-}
-
-pub(crate) fn problem(volume: &VolumeView) -> Option<Problem> {
-    let (description, name) = (description(volume)?, &volume.name);
-    let remedy = format!(
-        "list them with `ubsctl volume guesses {name}`, check the data, and then clear the list"
-    );
-    Some(Problem::new(description, remedy))
 }

@@ -1,6 +1,7 @@
 //! `ubsctl volume ls`: filters, sorts and lists volumes.
 
-use super::{parse_label, to_json};
+use super::parse_label;
+use super::to_json;
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -10,7 +11,7 @@ use crate::space;
 use clap::ValueEnum;
 use clap::builder::PossibleValuesParser;
 use control_api::VolumeView;
-use control_api::health::{Health, assess};
+use control_health::assessment::{Health, assess};
 use documents::volume;
 use shardmap::units::VolumeId;
 use std::cmp::Reverse;

@@ -33,21 +33,6 @@ pub(super) fn describe(v: &VolumeView) -> String {
     }
 }
 
-/// Names the stores that do not hold their share of the reservation yet, if there are any.
-pub(crate) fn pending(v: &VolumeView) -> Option<String> {
-    let stores: Vec<String> = v
-        .unreserved_stores
-        .iter()
-        .map(ToString::to_string)
-        .collect();
-    (!stores.is_empty()).then(|| {
-        format!(
-            "its reservation is not in effect yet on {}; if that lasts, `ubsctl doctor` gives the reason",
-            stores.join(", ")
-        )
-    })
-}
-
 pub(super) async fn set(
     context: &Context,
     volume: &VolumeView,

@@ -73,6 +73,12 @@ struct Changes {
     reserve: Option<Reservation>,
 }
 
+impl Set {
+    pub(super) fn new_s3_bucket(&self) -> Option<&str> {
+        self.what.s3_replica.as_deref()
+    }
+}
+
 pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     let volume = context.volume(&set.volume).await?;
     if let Some(size) = set.what.sector_size {
@@ -365,7 +371,7 @@ impl Changes {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::explain::test::volume;
+    use control_health::fixtures::volume;
 
     #[test]
     fn a_change_of_any_requested_setting_supersedes_the_request() {

@@ -5,6 +5,8 @@ use crate::failure::Failure;
 use crate::output::{Format, document, or_dash, print_detail, print_line, size, table, time};
 use crate::s3_replica;
 use control_api::{SliceView, VolumeView};
+use control_health::operations::flatten_progress;
+use control_health::operations::guessed_amount;
 pub(crate) use documents::volume::to_json;
 use documents::volume::{health, replicas, slow_replicas, state};
 use serde_json::{Value, json};
@@ -64,7 +66,7 @@ fn clone_of(v: &VolumeView) -> String {
         text += &format!(", at depth {}", v.clone_depth);
     }
     if let Some(flatten) = &v.flatten {
-        text += &format!(" (being flattened: {})", super::flatten::progress(flatten));
+        text += &format!(" (being flattened: {})", flatten_progress(flatten));
     }
     text
 }
@@ -91,7 +93,7 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("min in sync", v.min_in_sync.to_string()),
         ("slow replicas", slow_replicas(v).into()),
     ];
-    pairs.extend(super::guesses::amount(v).map(|amount| ("guessed blocks", amount)));
+    pairs.extend(guessed_amount(v).map(|amount| ("guessed blocks", amount)));
     pairs.extend(s3_replica::details(v));
     pairs.extend([
         (

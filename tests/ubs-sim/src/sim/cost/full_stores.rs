@@ -7,7 +7,7 @@ use crate::plan::index;
 use crate::sim::Sim;
 use crate::sim::metad::{VOLUME, replicas_of};
 use crate::sim::workload::Kind;
-use control_api::health::Health;
+use control_health::assessment::Health;
 use shardmap::units::{EXTENT_BLOCKS, Generation};
 
 /// The number of writes in flight. Each takes a new extent.

@@ -13,7 +13,7 @@ use crate::sim::Sim;
 use crate::sim::failure_domains::domain_of;
 use crate::sim::metad::VOLUME;
 use crate::sim::task::{FaultEnd, Party, Task};
-use control_api::health::Health;
+use control_health::assessment::Health;
 use control_state::{Command, Phase, Reply, Volume, fsck};
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -48,7 +48,8 @@ impl Sim {
         self.check_replicated("after the forced detaches", Self::is_destroyed);
         self.check_reported_health(|sim, id| match sim.is_destroyed(id) {
             true => Some(Health::Unavailable),
-            false => (!sim.needs_operator(id)).then_some(Health::Healthy),
+            false => (!sim.needs_operator(id) && !sim.has_known_corruption(id))
+                .then_some(Health::Healthy),
         });
         self.losses().flap_every_s = None;
         self.delete_destroyed_volumes();

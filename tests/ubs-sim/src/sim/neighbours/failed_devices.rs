@@ -3,7 +3,7 @@
 
 use crate::sim::Sim;
 use control_api::VolumeHealth;
-use control_api::health::Health;
+use control_health::assessment::Health;
 use control_state::{Command, HostId};
 use shardmap::units::VolumeId;
 

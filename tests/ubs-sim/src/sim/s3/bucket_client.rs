@@ -8,7 +8,7 @@ use bucket::memory::{Faults, MemoryBucket};
 use bucket::{Backoff, Bucket, Fault, Page, Part};
 use bytes::Bytes;
 use reactor::sim::Prng;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 /// The name of the bucket's file.
@@ -34,8 +34,8 @@ pub(super) struct SimBucket {
 #[derive(Debug)]
 struct Network {
     prng: Prng,
-    /// The machines that cannot reach the bucket. `None` stands for all of them.
-    cut_off: BTreeSet<Option<BucketUser>>,
+    /// The machines that cannot reach the bucket, and since when. `None` stands for all of them.
+    cut_off: BTreeMap<Option<BucketUser>, u64>,
     faults: Faults,
     is_slow: bool,
     /// The objects that the oracle has read and that still exist.
@@ -58,7 +58,7 @@ impl SimBucket {
             clock,
             network: Arc::new(Mutex::new(Network {
                 prng,
-                cut_off: BTreeSet::new(),
+                cut_off: BTreeMap::new(),
                 faults: Faults::default(),
                 is_slow: false,
                 watched: BTreeSet::new(),
@@ -76,9 +76,10 @@ impl SimBucket {
 
     /// Begins or ends an outage, for one machine or for all.
     pub(super) fn set_cut_off(&self, user: Option<BucketUser>, is_cut_off: bool) {
+        let now_ns = self.clock.now_ns();
         let cut_off = &mut locked(&self.network).cut_off;
         if is_cut_off {
-            cut_off.insert(user);
+            cut_off.entry(user).or_insert(now_ns);
         } else {
             cut_off.remove(&user);
         }
@@ -126,9 +127,12 @@ impl SimBucket {
         locked(&self.network).gateway_gets
     }
 
-    fn is_cut_off(&self, user: BucketUser) -> bool {
+    pub(super) fn cut_off_since_ns(&self, user: BucketUser) -> Option<u64> {
         let cut_off = &locked(&self.network).cut_off;
-        cut_off.contains(&Some(user)) || cut_off.contains(&None)
+        [Some(user), None]
+            .iter()
+            .filter_map(|user| cut_off.get(user).copied())
+            .min()
     }
 
     fn draw(&self, (low, high): (u64, u64)) -> u64 {
@@ -144,7 +148,7 @@ impl SimBucket {
     /// Waits until a message has crossed the network, or has been lost.
     async fn transmit(&self, user: BucketUser) -> Result<(), Fault> {
         self.delay().await;
-        if !self.is_cut_off(user) {
+        if self.cut_off_since_ns(user).is_none() {
             return Ok(());
         }
         let nth = usize::try_from(self.draw((0, 2))).expect("small");

@@ -11,6 +11,7 @@ use crate::sim::workload::{Kind, runs_of};
 use control_api::S3ReplicaState;
 use control_state::Reply;
 use shardmap::units::{Generation, Nsid, VolumeId};
+use storaged_core::offload::PROOF_MS;
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// The virtual seconds within which a snapshot must be read, or a job must end.
@@ -33,7 +34,10 @@ impl Sim {
             return self.leaves_too_few_stores();
         }
         let is_offloaded = !view.changed && s3.runner.is_idle();
-        view.state == S3ReplicaState::InSync && view.problem.is_empty() && is_offloaded
+        view.state == S3ReplicaState::InSync
+            && view.problem.is_empty()
+            && !view.unproved
+            && is_offloaded
     }
 
     fn leaves_too_few_stores(&self) -> bool {
@@ -85,6 +89,7 @@ impl Sim {
             self.check_disk_may_be_lost(true);
             self.check_disk_may_be_lost(false);
             self.check_dropped_snapshot_is_not_offloaded();
+            self.check_idle_outage_is_reported();
         }
     }
 
@@ -151,7 +156,7 @@ impl Sim {
         let counts = |sim: &Self| {
             (
                 sim.s3().gateways.main_volume_reads,
-                sim.s3().bucket.gateway_gets(),
+                i128::from(sim.s3().bucket.gateway_gets()) - i128::from(sim.s3().gateways.probes),
             )
         };
         let before = counts(self);
@@ -300,6 +305,20 @@ impl Sim {
         self.check_all_replicas("after the snapshot of the newest backup was dropped");
         self.s3_mut().runner.is_paused = false;
         self.check_becomes_healthy("the S3 replica offloads to the next backup");
+    }
+
+    /// Takes the bucket offline while no backup and no read needs it, for long enough that [`Self::check_health`] stops
+    /// counting the S3 replica.
+    fn check_idle_outage_is_reported(&mut self) {
+        self.pause_backups();
+        self.log_fault(format_args!(
+            "the bucket is offline while the volume is idle"
+        ));
+        self.s3().bucket.set_cut_off(None, true);
+        self.run_for(PROOF_MS / 1000 + GATEWAY_RETRY_S);
+        self.s3().bucket.end_all_faults();
+        self.s3_mut().runner.is_paused = false;
+        self.check_becomes_healthy("the S3 replica counts again after the outage");
     }
 
     fn check_all_replicas(&mut self, when: &str) {

@@ -14,7 +14,9 @@ use shardmap::units::Nsid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use storaged_core::Event;
-use storaged_core::offload::{BackupData, BackupQuery, BackupRead, BackupReadFault, BucketTask};
+use storaged_core::offload::{
+    BackupData, BackupQuery, BackupRead, BackupReadFault, BucketAction, BucketTask,
+};
 use storaged_shell::ReactorRequest;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
@@ -24,6 +26,8 @@ pub(super) struct Gateways {
     running: BTreeMap<usize, (UnboundedSender<GatewayRequest>, TaskGuard)>,
     /// The number of commands for the main volume that a store could not answer from its disk.
     pub(super) main_volume_reads: u64,
+    /// The number of probes, each of which is one GET.
+    pub(super) probes: u64,
 }
 
 impl Sim {
@@ -63,6 +67,7 @@ impl Sim {
     pub(crate) fn start_bucket_task(&mut self, server: usize, task: BucketTask) {
         let (nsid, action) = (task.nsid, &task.action);
         self.log(format_args!("server {server}: {nsid}: {action:?}"));
+        self.s3_mut().gateways.probes += u64::from(matches!(action, BucketAction::OpenJob(_)));
         // The task may remove pins, so the oracle must know by now which backups the slice needs.
         self.note_offloaded_slices();
         self.send_to_gateway(server, GatewayRequest::Task(task));
@@ -115,6 +120,14 @@ impl Sim {
                 self.send_to_reactors(server, ReactorRequest::BackupRead(answer));
             }
         }
+    }
+
+    /// Returns since when a server has been unable to reach the bucket.
+    pub(crate) fn without_bucket_since_ns(&self, server: usize) -> Option<u64> {
+        self.s3
+            .as_ref()?
+            .bucket
+            .cut_off_since_ns(BucketUser::Server(server))
     }
 
     /// Returns the names of a server's bucket files.

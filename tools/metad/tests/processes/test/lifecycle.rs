@@ -41,13 +41,21 @@ fn every_member_serves_the_dashboard() {
         let overview: serde_json::Value =
             serde_json::from_str(&http_get(at, "/overview.json").1).unwrap();
         assert_eq!(overview["level"], "attention");
-        assert_eq!(overview["problems"][0]["text"], "No server has registered.");
+        assert_eq!(overview["problems"][0]["text"], "no server has registered");
+        assert_eq!(overview["protection"]["metadata"], "off");
         let unknown = http_get(at, "/volume/00000000-0000-0000-0000-000000000001.json");
         assert_eq!(unknown.1, r#"{"volume":null}"#);
         until("the member knows all members", || {
             http_get(at, "/metrics").1.contains("ubs_metad_members 3")
         });
     }
+    until("the leader exports the level of the banner", || {
+        cluster.pages.iter().any(|at| {
+            http_get(at, "/metrics")
+                .1
+                .contains("ubs_metad_cluster_health 1")
+        })
+    });
     cluster.kill_9(0);
     cluster.kill_9(1);
     let (head, fault) = http_get(&cluster.pages[2], "/status.json");

@@ -1,8 +1,8 @@
 //! Tests that the cluster does not appear healthy after faults that are easy to miss: a truncated or deleted store
 //! file, or a metad whose data directory was reverted to an old copy.
 
-use control_api::health::{Cause, assess};
 use control_api::{StoreHealth, StoreView, VolumeView};
+use control_health::assessment::{Cause, assess};
 use std::path::Path;
 use std::process::Command;
 use testcluster::metad::Metad;

@@ -1,8 +1,8 @@
 //! Tests `ubs-rescue inventory` and `metad --rebuild` against real daemons, after metad has lost all its data.
 
 use super::client::Client;
-use control_api::health::{Health, assess};
 use control_api::{Filter, Liveness, StoreView, VolumeView};
+use control_health::assessment::{Health, assess};
 use control_state::{Command as MetadCommand, Content, VolumeChange};
 use shardmap::units::{BlockRange, Blocks, Lba, ReplicaId, VolumeId};
 use std::process::{Command, Output};

@@ -445,3 +445,63 @@ fn a_lost_object_fails_the_read_and_the_next_backup_repairs_it() {
         it.check_export("data", &it.head).await;
     });
 }
+
+#[test]
+fn damage_that_verify_finds_protects_the_full_replica_until_the_scheduler_has_repaired_it() {
+    run_in_dir(async |dir| {
+        let it = Cluster::offloaded(dir).await;
+        let (full, _) = it.servers().await;
+        let pack = &objects(&it.programs.path(OBJECTS), "p0")[0];
+        let mut bytes = std::fs::read(pack).unwrap();
+        bytes.iter_mut().skip(64).for_each(|byte| *byte ^= 1);
+        std::fs::write(pack, bytes).unwrap();
+        let verify = "backup verify data --bucket site";
+        assert_eq!(it.programs.try_ctl(verify).await.status.code(), Some(1));
+        let can_stop = format!("server can-stop s{full} --assume-separate-metad");
+        assert!(
+            it.refused(&can_stop)
+                .await
+                .contains("cannot read its backups")
+        );
+
+        until_async("the scheduler has made a full backup", async || {
+            it.programs.ctl("backup run --once").await;
+            !s3(&it.until("listed", |_| true).await).awaits_full_backup
+        })
+        .await;
+        it.until("repaired", is_offloaded).await;
+        it.programs.ctl(verify).await;
+        it.programs.ctl(&can_stop).await;
+    });
+}
+
+#[test]
+fn a_bucket_that_fails_the_scheduler_is_recorded_until_a_check_succeeds() {
+    run_in_dir(async |dir| {
+        let it = Cluster::offloaded(dir).await;
+        let (full, _) = it.servers().await;
+        let file = "buckets/site.toml";
+        let working = std::fs::read_to_string(it.programs.path(file)).unwrap();
+        let closed = std::net::TcpListener::bind((it.s3_server.ip(), 0))
+            .unwrap()
+            .local_addr()
+            .unwrap();
+        it.programs
+            .write_bucket_file("site", closed, Some(&it.programs.path(KEY)));
+        assert!(
+            !it.programs
+                .try_ctl("backup run --once --timeout 2")
+                .await
+                .status
+                .success()
+        );
+        let maintenance = format!("server maintenance s{full} --for 1h --assume-separate-metad");
+        assert!(it.refused(&maintenance).await.contains("volume data"));
+        it.programs.write_private(file, &working);
+        it.programs.ctl("backup run --once").await;
+        until_async("maintenance is granted", async || {
+            it.programs.try_ctl(&maintenance).await.status.success()
+        })
+        .await;
+    });
+}

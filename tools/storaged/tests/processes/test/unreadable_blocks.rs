@@ -4,7 +4,7 @@ use super::client::content;
 use super::healing::{corrupt, flipped};
 use serde_json::{Value, json};
 use testcluster::programs::Programs;
-use testcluster::run_in_dir;
+use testcluster::{run_in_dir, until_async};
 
 const LOST: u64 = 37;
 const LOST_OFFSET: &str = "offset 151552";
@@ -94,5 +94,47 @@ fn an_unreadable_block_is_skipped_only_on_request_and_is_always_reported() {
                 "{name}"
             );
         }
+    });
+}
+
+#[test]
+fn a_lost_block_degrades_its_volume_and_the_last_copy_is_not_wiped() {
+    run_in_dir(async |dir| {
+        let mut it = Programs::new(dir);
+        it.start().await;
+        let at = dir.display();
+        let blocks = Vec::from_iter((0..1024).map(|lba| content(lba, 1)));
+        std::fs::write(it.path("image"), blocks.concat()).unwrap();
+        it.ctl(&format!("volume import v --from {at}/image --replicas 3"))
+            .await;
+        it.ctl("snapshot create v@s").await;
+        for number in 1..=3 {
+            corrupt(dir, number, (LOST, 1), &flipped(LOST, 1));
+        }
+        fails(
+            &it,
+            &format!("volume export v@s --to {at}/exported"),
+            &[LOST_OFFSET],
+        )
+        .await;
+        until_async("the lost block is explained", async || {
+            let text = it.ctl("volume explain v").await;
+            text.contains("v is degraded") && text.contains("no replica can read at least 1 block")
+        })
+        .await;
+
+        for number in 1..=3 {
+            it.kill(&format!("s{number}"));
+        }
+        it.metad
+            .one_until("v", "offline", |v| {
+                v.slices
+                    .iter()
+                    .all(|s| s.liveness != control_api::Liveness::Online)
+            })
+            .await;
+        let wipe = format!("store prepare --wipe {}", it.store(1).display());
+        assert_eq!(it.try_ctl(&wipe).await.status.code(), Some(3));
+        it.ctl(&format!("{wipe} --yes")).await;
     });
 }

@@ -3,11 +3,13 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{eprint_line, size};
-use crate::paged_query::{self, PagedQuery, SliceAnswer};
+use crate::output::eprint_line;
+use crate::paged_query;
+use crate::paged_query::{PagedQuery, SliceAnswer};
 use crate::snapshot::full_name;
 use backup::snapshot_reader::Connector;
-use control_api::{Liveness, SliceView, SnapshotView};
+use control_api::SnapshotView;
+use control_health::guards::rollback::{add, lacking, slices_to_check};
 use control_state::Phase;
 use shardmap::units::{Generation, StoreId};
 use slice::RollbackCost;
@@ -35,9 +37,7 @@ impl PagedQuery for CostQuery {
 /// replaces a running one only gets a warning, because it may be the way out of such a stall.
 pub(super) async fn check(context: &Context, to: &SnapshotView) -> Result<(), Failure> {
     let volume = context.volume(&to.volume.to_string()).await?;
-    // An S3 slice that lacks space leaves the in-sync set, so it does not stall the rollback.
-    let answers = |s: &&SliceView| s.in_sync && s.liveness < Liveness::Suspect && !s.layer.is_s3();
-    let slices: Vec<&SliceView> = volume.slices.iter().filter(answers).collect();
+    let slices = slices_to_check(&volume);
     let locations = locate(context.cluster(), slices.iter().copied()).await?;
     let connector = Connector::for_reader(&context.client).await?;
     let costs = paged_query::query_slices(
@@ -92,59 +92,4 @@ pub(super) async fn check(context: &Context, to: &SnapshotView) -> Result<(), Fa
         "{sentence}; delete snapshots or volumes on those stores, or enlarge the stores (`ubsctl store \
          grow`), or create a clone, which needs no additional space (`ubsctl snapshot clone {back_to} NAME`)"
     )))
-}
-
-fn add(sum: &mut RollbackCost, part: &RollbackCost) {
-    sum.needed_bytes += part.needed_bytes;
-    sum.needed_pages += part.needed_pages;
-    (sum.free_bytes, sum.free_pages) = (part.free_bytes, part.free_pages);
-}
-
-/// Describes the stores that lack the space, with the needed and the free amount for each.
-fn lacking(stores: &BTreeMap<StoreId, (&str, RollbackCost)>) -> Option<String> {
-    let lacks = stores.iter().filter_map(|(store, (server, cost))| {
-        let (needed, free) = if cost.needed_bytes > cost.free_bytes {
-            (size(cost.needed_bytes), size(cost.free_bytes))
-        } else if cost.needed_pages > cost.free_pages {
-            let pages = |count| format!("{count} metadata pages");
-            (pages(cost.needed_pages), pages(cost.free_pages))
-        } else {
-            return None;
-        };
-        Some(format!(
-            "{store} on {server} needs up to {needed} and has {free} free"
-        ))
-    });
-    let lacks: Vec<String> = lacks.collect();
-    (!lacks.is_empty()).then(|| lacks.join(", "))
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn the_space_and_pages_needed_on_a_store_are_summed_over_its_parts() {
-        let part = RollbackCost {
-            needed_bytes: 3 << 20,
-            needed_pages: 4,
-            free_bytes: 6 << 20,
-            free_pages: 8,
-            next: None,
-        };
-        let found = |parts: &[RollbackCost]| {
-            let mut sum = RollbackCost::default();
-            parts.iter().for_each(|part| add(&mut sum, part));
-            lacking(&[(StoreId(2), ("s2", sum))].into())
-        };
-        assert_eq!(found(&[part; 2]), None);
-        let data = "store-2 on s2 needs up to 9.0 MiB and has 6.0 MiB free";
-        assert_eq!(found(&[part; 3]).as_deref(), Some(data));
-        let more_pages = RollbackCost {
-            needed_pages: 5,
-            ..part
-        };
-        let pages = "store-2 on s2 needs up to 9 metadata pages and has 8 metadata pages free";
-        assert_eq!(found(&[part, more_pages]).as_deref(), Some(pages));
-    }
 }

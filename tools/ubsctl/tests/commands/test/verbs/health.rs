@@ -1,8 +1,7 @@
 //! Tests that all commands that show the health of a volume agree on it.
 
 use super::lab::Lab;
-use control_api::Question;
-use control_api::health::HealthSummary;
+use control_api::{HealthSummary, Question};
 use serde_json::json;
 
 #[test]

@@ -155,3 +155,11 @@ fn an_s3_replica_needs_level_13() {
     let cases = lines.map(|line| (line, 3, "level 12", "finish the upgrade first"));
     refuse_all(&lab, &cases);
 }
+
+#[test]
+fn a_bucket_without_a_file_on_this_machine_gets_a_warning() {
+    let output = Lab::start().ctl(&words(&format!("{CREATE}-typo")));
+    let warning = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{warning}");
+    assert!(warning.contains("site-typo.toml"), "{warning}");
+}

@@ -1,0 +1,140 @@
+//! Decides whether a copy may be discarded: by the operator who replaces or wipes its store, or by the leader
+//! that ends a move or replaces a failed store.
+
+use crate::copies::{in_sync_replicas, is_repair_source, is_usable, may_serve, why_unusable};
+use crate::text::some_names;
+use control_api::{Liveness, SliceView, StoreHealth, StoreView, VolumeView};
+use control_state::Phase;
+use shardmap::units::{ReplicaId, StoreId};
+
+/// Returns whether some shard has an in-sync copy that `goes`, and no other copy that `counts`.
+fn is_needed(
+    v: &VolumeView,
+    goes: impl Fn(&SliceView) -> bool,
+    counts: impl Fn(&SliceView) -> bool,
+) -> bool {
+    let others = in_sync_replicas(v, |s| !goes(s) && counts(s));
+    let has_data = v.phase != Phase::Deleting && v.shows.is_empty();
+    has_data
+        && in_sync_replicas(v, &goes)
+            .zip(others)
+            .any(|(ours, others)| ours > 0 && others == 0)
+}
+
+/// Returns whether this store has the only in-sync replica of some shard.
+pub fn has_last_copy(v: &VolumeView, store: StoreId) -> bool {
+    is_needed(v, |s| s.store.real_id() == store, |_| true)
+}
+
+/// Returns whether some data on these stores has no usable copy elsewhere.
+pub fn depends_on(v: &VolumeView, stores: &[StoreId]) -> bool {
+    let goes = |s: &SliceView| stores.contains(&s.store.real_id());
+    // After a restore of metad, a replica that is listed as out of sync may have the newest writes.
+    v.unverified.is_some() && v.slices.iter().any(goes) || is_needed(v, goes, |s| is_usable(v, s))
+}
+
+/// Returns whether the leader must wait for a failed store, because some of its data could not be rebuilt.
+pub fn must_wait_for(v: &VolumeView, store: StoreId) -> bool {
+    is_needed(
+        v,
+        |s| s.store.real_id() == store,
+        |s| is_repair_source(v, s),
+    )
+}
+
+/// Returns why a surplus or moved replica must stay for now. Replicas that are leaving do not count.
+pub fn removal_objection(v: &VolumeView, replica: ReplicaId) -> Option<String> {
+    let goes = |s: &SliceView| s.store == replica;
+    let counts = match v.slices.iter().any(|s| goes(s) && may_serve(v, s)) {
+        true => is_usable,
+        false => is_repair_source,
+    };
+    let must_stay =
+        v.phase != Phase::Creating && is_needed(v, goes, |s| !s.leaving && counts(v, s));
+    must_stay.then(|| {
+        format!(
+            "some data has no other usable copy{}",
+            why_unusable(v, |s| !goes(s) && !s.leaving)
+        )
+    })
+}
+
+/// Returns whether a storaged has the store open.
+pub fn is_served(store: &StoreView) -> bool {
+    let health = store.report.as_ref().map(|report| report.health);
+    store.liveness == Liveness::Online && health != Some(StoreHealth::Faulted)
+}
+
+/// Refuses unless the store is offline or faulted, because two disks must never serve under one identity.
+pub fn check_is_lost(old: &StoreView) -> Result<(), String> {
+    let (id, server) = (old.id, &old.server_name);
+    let faulted = old
+        .report
+        .as_ref()
+        .map(|r| r.health == StoreHealth::Faulted);
+    let reason = match (old.liveness, faulted) {
+        (Liveness::Offline, _) | (Liveness::Online, Some(true)) => return Ok(()),
+        (Liveness::Online, _) => {
+            format!("{server} serves it; remove it from storaged.toml on that server first")
+        }
+        (Liveness::Suspect | Liveness::Unknown, _) => {
+            format!(
+                "{server} may come back at any moment; try again when `ubsctl server ls` shows it as offline"
+            )
+        }
+    };
+    Err(format!("{id} is not lost: {reason}"))
+}
+
+/// Refuses if the store has the only in-sync replica of some data. That data would be lost with the old disk, and its
+/// volume could not be attached.
+pub fn check_not_last_replica(old: &StoreView, volumes: &[VolumeView]) -> Result<(), String> {
+    let lost = volumes.iter().filter(|v| has_last_copy(v, old.id));
+    let lost: Vec<&str> = lost.map(|v| v.name.as_str()).collect();
+    if lost.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "{} has the only in-sync replica of some data of {}; reconnect the old disk, or delete the affected \
+         volumes (`ubsctl volume delete --now`) and try again",
+        old.id,
+        lost.join(", ")
+    ))
+}
+
+/// Refuses if some data of a lost store has no other usable copy. The store's data is discarded even if it returns, and
+/// the other copies might be the ones that never recover. The stores of an unverified volume decide this themselves.
+pub fn check_others_usable(store: StoreId, volumes: &[VolumeView]) -> Result<(), String> {
+    // metad itself refuses to declare the last in-sync replica lost.
+    let is_at_stake = |v: &&VolumeView| {
+        v.unverified.is_none() && depends_on(v, &[store]) && !has_last_copy(v, store)
+    };
+    let at_stake: Vec<&VolumeView> = volumes.iter().filter(is_at_stake).collect();
+    let Some(first) = at_stake.first() else {
+        return Ok(());
+    };
+    Err(format!(
+        "some data of {} has no other reachable replica{}; if you continue, the replica on {store} is discarded \
+         even if it returns; repair the other replicas first, or add --yes if {store} is permanently lost",
+        some_names(&at_stake),
+        why_unusable(first, |s| s.store.real_id() != store)
+    ))
+}
+
+/// Refuses to erase the disk of a store on which a volume depends. While the store is served, a disk that can be erased
+/// is only a copy of it.
+pub fn check_may_wipe(store: &StoreView, volumes: &[VolumeView]) -> Result<(), String> {
+    let at_stake: Vec<&VolumeView> = volumes
+        .iter()
+        .filter(|v| depends_on(v, &[store.id]))
+        .collect();
+    if is_served(store) || at_stake.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "the device holds {}, and some data of {} has no other usable copy; put the store back into service and \
+         evacuate it, or add --yes to erase it",
+        store.id,
+        some_names(&at_stake)
+    ))
+}
