@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::{env, fs};
 
-const SCHEMAS: [&str; 6] = ["control", "faults", "host", "reports", "security", "views"];
+const SCHEMAS: [&str; 7] = [
+    "control", "faults", "host", "recovery", "reports", "security", "views",
+];
 
 fn main() {
     println!("cargo:rerun-if-changed=schema");

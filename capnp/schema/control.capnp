@@ -4,6 +4,7 @@
 # own protocol and the previous one.
 
 using Faults = import "faults.capnp";
+using Recovery = import "recovery.capnp";
 using Security = import "security.capnp";
 
 # Schemas that import this file find the reports and the views under these names.
@@ -439,6 +440,7 @@ struct Command {
     initSecureCluster :group { uuid @111 :Uuid; name @112 :Text; key @113 :UInt64; }        # level 13
     security @114 :Security.SecurityChange;                                                          # level 13
     evacuateSlowStore @115 :UInt32;  # sent by the leader; level 14
+    recovery @117 :Recovery.RecoveryChange;  # level 14
   }
 }
 
@@ -503,6 +505,7 @@ struct DesiredSlice {
   independent @17 :Bool;     # flatten the slice if it has a parent
   access @18 :Security.SliceAccess;
   reservedBytes @19 :UInt64; # its share of the volume's reservation
+  awaitsInventory @20 :Bool; # do not create it if it is missing
 }
 
 struct DesiredAttachment {
@@ -593,6 +596,7 @@ struct Question {
     rekey @45 :Void;
     dataPathPolicy @46 :Void;
     hostSecrets @47 :UInt32; # of a standard host
+    leftovers @48 :Uuid;     # of this volume; nil: of all. Since release 0.4
   }
 }
 
@@ -646,5 +650,6 @@ struct Answer {
     keys @56 :List(UInt64);  # oldest first
     dataPathPolicy @62 :Security.DataPathPolicy;
     hostSecrets @63 :List(Security.HostSecrets);
+    leftovers @65 :Recovery.Leftovers;
   }
 }

@@ -3,6 +3,7 @@
 # The compatibility rules of `control.capnp` apply. A type with an explicit ID was first defined in that file.
 
 using Faults = import "faults.capnp";
+using Recovery = import "recovery.capnp";
 using Security = import "security.capnp";
 using import "control.capnp".Uuid;
 
@@ -40,6 +41,8 @@ struct StoreReport @0xe3a789858999be47 {
   reservedFreeBytes @19 :UInt64;      # reserved by its slices, and not allocated yet
   reservations @20 :List(HeldSlice);  # the reserved bytes of each slice that has any
   corruptSlices @21 :List(CorruptSlice);
+  hasInventory @22 :Bool;
+  inventory @23 :Recovery.InventoryPage;
 }
 
 struct CorruptSlice {

@@ -261,6 +261,7 @@ struct SchedulesView @0xdf94737647bf16d1 {
 struct VolumeDoubt @0xccfd36e563af040a {
   awaited @0 :List(UInt32);
   users @1 :List(Text);
+  adoption @2 :Text;         # why its record cannot be matched with the stores: "cause; remedy", or empty
 }
 
 struct BackupView @0x9ce8e26eaed5ccab {

@@ -22,7 +22,9 @@ extern crate self as ubs_capnp;
 mod generated {
     pub mod control_capnp {
         // These schemas form one protocol, so the derive looks for all their messages here.
-        pub use super::{faults_capnp::*, reports_capnp::*, security_capnp::*, views_capnp::*};
+        pub use super::{
+            faults_capnp::*, recovery_capnp::*, reports_capnp::*, security_capnp::*, views_capnp::*,
+        };
         include!(concat!(env!("OUT_DIR"), "/control_capnp.rs"));
     }
     pub mod faults_capnp {
@@ -30,6 +32,9 @@ mod generated {
     }
     pub mod host_capnp {
         include!(concat!(env!("OUT_DIR"), "/host_capnp.rs"));
+    }
+    pub mod recovery_capnp {
+        include!(concat!(env!("OUT_DIR"), "/recovery_capnp.rs"));
     }
     pub mod reports_capnp {
         include!(concat!(env!("OUT_DIR"), "/reports_capnp.rs"));
@@ -46,7 +51,8 @@ mod basic_types;
 pub mod wire;
 
 pub use generated::{
-    control_capnp, faults_capnp, host_capnp, reports_capnp, security_capnp, views_capnp,
+    control_capnp, faults_capnp, host_capnp, recovery_capnp, reports_capnp, security_capnp,
+    views_capnp,
 };
 
 pub use control_capnp::PROTOCOL;

@@ -43,6 +43,7 @@ pub(super) fn desired_slice(nsid: u32, size_blocks: u64, backup: String) -> Desi
         backup,
         s3: None,
         independent: true,
+        awaits_inventory: false,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
     }

@@ -14,6 +14,7 @@ pub mod host;
 pub mod identity_file;
 pub mod incremental_updates;
 pub mod key_files;
+mod leftovers;
 pub mod link;
 pub mod machine;
 mod question;
@@ -29,6 +30,7 @@ mod wire;
 pub use flatten::{FlattenReport, FlattenView};
 pub use guesses::GuessesView;
 pub use health_summary::HealthSummary;
+pub use leftovers::{LeftoverState, LeftoverView, Leftovers};
 pub use question::{
     Answer, Filter, HostDesiredState, Listing, PlannedCommand, Question, Resilvers,
     ServerDesiredState, Versioned,
@@ -42,6 +44,7 @@ pub use slow_stores::{SlowReplica, SlowStoreView};
 pub use store_space::{FreeSpace, VolumeOnStore};
 pub use upgrade::{ProgramKind, ProgramView, UpgradeView};
 
+use control_state::inventory::InventoryPage;
 use control_state::{
     AdminState, ClientId, Content, HostId, Origin, Phase, Reservation, RunRecord, Schedule,
     SnapshotOwner, SpaceLimits, Trash,
@@ -278,6 +281,11 @@ pub struct StoreReport {
     /// The slices in which a read or the scrub has found blocks that are not repaired yet.
     #[serde(skip)]
     pub corrupt_slices: Vec<CorruptSlice>,
+    /// `None` until the store has passed the checks for a reverted disk, and if metad was never restored and knows all
+    /// its slices.
+    #[serde(skip)]
+    #[wire(flag = has_inventory)]
+    pub inventory: Option<InventoryPage>,
 }
 
 /// The blocks of a slice that cannot be read.
@@ -635,7 +643,7 @@ pub struct SchedulesView {
     pub restored_unix_ms: u64,
 }
 
-/// What prevents the verification of a volume. If both lists are empty, it is about to be verified.
+/// What prevents the verification of a volume. If all fields are empty, it is about to be verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 #[wire(name = volume_doubt)]
 pub struct VerificationBlockers {
@@ -643,6 +651,8 @@ pub struct VerificationBlockers {
     pub awaited: Vec<StoreId>,
     /// Hosts that may still be using the volume from before the restore.
     pub users: Vec<String>,
+    /// Why the record cannot be matched with the inventories of the stores, and the remedy. It may be empty.
+    pub adoption: String,
 }
 
 /// The schedule and the latest backup of a volume in one bucket.

@@ -6,6 +6,7 @@ use super::{
     wire,
 };
 use crate::health_summary::HealthSummary;
+use crate::leftovers::Leftovers;
 use crate::security::{HostSecrets, Issued, NewToken, Secret, SecurityView};
 use control_state::{
     ClientId, Command, DataPathPolicy, DesiredAttachment, DesiredOfflineResilver, DesiredSlice,
@@ -302,6 +303,8 @@ questions! {
     DataPathPolicy -> DataPathPolicy(DataPathPolicy);
     /// The secrets of a standard host, for the oldest cluster key first.
     HostSecrets(HostId) -> HostSecrets(Vec<HostSecrets>);
+    /// The leftover slices of one volume, or of all. Releases before level 14 do not understand this question.
+    Leftovers(Option<Uuid>) -> Leftovers(Leftovers);
 }
 
 impl Question {

@@ -191,7 +191,10 @@ fn unavailable_cause(volume: &VolumeView, replicas: u8) -> Option<Cause> {
         Some(Cause::CreationBlocked)
     } else if awaits_acceptance(volume) {
         Some(Cause::Reverted)
-    } else if verification_failure(volume).is_some() {
+    } else if verification_failure(volume)
+        .or(adoption_problem(volume))
+        .is_some()
+    {
         Some(Cause::VerificationFailed)
     } else if !volume.unfinished.is_nothing() {
         Some(Cause::Unfinished)
@@ -216,6 +219,11 @@ pub fn awaits_acceptance(volume: &VolumeView) -> bool {
     let serves =
         |r: &VolumeReport| matches!(r.health, VolumeHealth::Online | VolumeHealth::Degraded);
     volume.reverted && (volume.held_by.is_empty() || !volume.report.as_ref().is_some_and(serves))
+}
+
+/// Why a restored metad cannot tell which stores have the volume, followed by a semicolon and the remedy.
+pub(crate) fn adoption_problem(volume: &VolumeView) -> Option<&str> {
+    Some(volume.unverified.as_ref()?.adoption.as_str()).filter(|problem| !problem.is_empty())
 }
 
 /// Why the last attempt to open the volume failed, if it is still unverified after a restore of metad.

@@ -2,7 +2,7 @@
 //! operational.
 
 use crate::admission::Admission;
-use crate::assessment::verification_failure;
+use crate::assessment::{adoption_problem, verification_failure};
 use crate::findings::{Finding, Level};
 use crate::listings::Listings;
 use crate::problem::Problem;
@@ -65,7 +65,12 @@ pub(crate) fn verification_problems(v: &VolumeView, admission: &Admission) -> Ve
         Problem::new(what, host_remedy(host, admission))
     });
     let mut problems: Vec<Problem> = stores.chain(hosts).collect();
-    if let Some(reason) = verification_failure(v) {
+    if let Some((cause, remedy)) = doubt.adoption.split_once("; ") {
+        problems.push(Problem::new(
+            format!("metad was restored, and {cause}"),
+            remedy,
+        ));
+    } else if let Some(reason) = verification_failure(v) {
         let what = "its verification after the restore of metad has failed";
         problems.push(Problem::new(what, after_failed_verification(v, reason)));
     }
@@ -84,9 +89,8 @@ pub(crate) fn verification_problems(v: &VolumeView, admission: &Admission) -> Ve
 /// The remedy for an unverified volume that could not be opened. The daemon's message names the stores concerned.
 fn after_failed_verification(v: &VolumeView, reason: &str) -> String {
     format!(
-        "opening it failed ({reason}). If its stores are online and that error suggests no command, the volume \
-         was moved off them or deleted after the metadata backup: restore metad from a newer metadata backup, \
-         or restore the volume with `ubsctl backup restore` and delete this one with {}",
+        "opening it failed ({reason}). If its stores are online and that error suggests no command, see `ubsctl \
+         store leftovers`, or restore the volume with `ubsctl backup restore` and delete this one with {}",
         how_to_delete(v)
     )
 }
@@ -129,10 +133,15 @@ pub(crate) fn finding(listings: &Listings) -> Option<Finding> {
         .map(|m| member_step(m, &listings.admission))
         .collect();
     steps.extend(by_obstacle(&unverified, &listings.admission));
-    steps.extend(unverified.iter().filter_map(|v| {
-        let remedy = after_failed_verification(v, verification_failure(v)?);
-        Some(format!("volume {}: {remedy}", v.name))
-    }));
+    steps.extend(
+        unverified
+            .iter()
+            .filter(|v| adoption_problem(v).is_none())
+            .filter_map(|v| {
+                let remedy = after_failed_verification(v, verification_failure(v)?);
+                Some(format!("volume {}: {remedy}", v.name))
+            }),
+    );
     if steps.is_empty() && unverified.is_empty() {
         return None;
     }
@@ -222,11 +231,7 @@ pub(crate) fn unknown_replicas(stores: &[StoreView]) -> Option<Finding> {
         places.join(", "),
         volume_names(&volumes)
     );
-    let remedy = "if you need a volume that `ubsctl volume ls` lacks, these replicas may be its only copy: copy them with \
-                  `ubs-rescue export`, restore metad from a newer metadata backup, or repeat `metad --rebuild` with new \
-                  inventories of all servers. `ubsctl backup restore` can restore it from a backup instead. \
-                  To free the space, and to finish deleting the origin of such a clone, run `ubsctl store \
-                  evacuate` for each store, remove it with `ubsctl store rm`, and run `ubsctl store prepare --wipe`";
+    let remedy = "`ubsctl store leftovers` lists them, and says how to adopt or delete them";
     (count > 0).then(|| Finding::new(Level::Warning, "recovery", found, remedy))
 }
 
@@ -234,7 +239,11 @@ pub(crate) fn unknown_replicas(stores: &[StoreView]) -> Option<Finding> {
 fn by_obstacle(unverified: &[&VolumeView], admission: &Admission) -> Vec<String> {
     let mut stores: BTreeMap<(StoreId, &str), Vec<&str>> = BTreeMap::new();
     let mut hosts: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut adoptions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for v in unverified {
+        if let Some(problem) = adoption_problem(v) {
+            adoptions.entry(problem).or_default().push(&v.name);
+        }
         for store in v.unverified.iter().flat_map(|doubt| &doubt.awaited) {
             let server = server_of(v, *store);
             stores.entry((*store, server)).or_default().push(&v.name);
@@ -257,7 +266,10 @@ fn by_obstacle(unverified: &[&VolumeView], admission: &Admission) -> Vec<String>
             host_remedy(host, admission)
         )
     });
-    stores.chain(hosts).collect()
+    let adoptions = adoptions
+        .into_iter()
+        .map(|(problem, volumes)| format!("{}: {problem}", volume_names(&volumes)));
+    stores.chain(adoptions).chain(hosts).collect()
 }
 
 /// Returns the names of the first few volumes, and the number of the others.
@@ -292,6 +304,7 @@ mod test {
     fn the_remaining_steps_after_a_recovery_are_listed_in_order() {
         let named = |name: &str, awaited: &[u32], users: &[&str]| {
             let doubt = VerificationBlockers {
+                adoption: String::new(),
                 awaited: awaited.iter().copied().map(StoreId).collect(),
                 users: users.iter().map(ToString::to_string).collect(),
             };
@@ -354,6 +367,7 @@ mod test {
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].remedy.contains("`ubsctl volume restore before`"));
         listings.volumes[1].unverified = Some(VerificationBlockers {
+            adoption: String::new(),
             awaited: Vec::new(),
             users: Vec::new(),
         });

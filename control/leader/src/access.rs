@@ -5,9 +5,9 @@
 
 use control_api::{Question, Report, Reporter};
 use control_state::{
-    CLIENTD_NQN_PREFIX, Certificate, Command, DISCOVERED_SNAPSHOT_PREFIX, HostId, Refusal,
-    RefusalCode, Role, SecurityChange, SecurityMode, Snapshot, SnapshotOwner, State, Volume,
-    VolumeChange,
+    CLIENTD_NQN_PREFIX, Certificate, Command, DISCOVERED_SNAPSHOT_PREFIX, HostId, RecoveryChange,
+    Refusal, RefusalCode, Role, SecurityChange, SecurityMode, Snapshot, SnapshotOwner, State,
+    Volume, VolumeChange,
 };
 use shardmap::units::{Epoch, Generation, Nsid, ServerId, StoreId, VolumeId};
 use uuid::Uuid;
@@ -152,6 +152,13 @@ pub fn drop_foreign_stores(who: Caller, state: &State, report: &mut Report) {
     }
 }
 
+const fn is_operator_request(change: &RecoveryChange) -> bool {
+    matches!(
+        change,
+        RecoveryChange::AdoptLeftovers { .. } | RecoveryChange::DeleteLeftovers { .. }
+    )
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Allowed,
@@ -211,7 +218,9 @@ impl<'a> Rules<'a> {
             | Question::Health
             | Question::DataPathPolicy
             | Question::WatchKeys(_) => self.who != Caller::Anonymous,
-            Question::Fsck | Question::Security => is_admin || self.has(Role::Viewer),
+            Question::Fsck | Question::Security | Question::Leftovers(_) => {
+                is_admin || self.has(Role::Viewer)
+            }
             // A daemon that metad does not know gets the answer NotFound, and then registers again.
             Question::WatchSlices { server, .. } => {
                 let is_unknown = !self.state.servers.contains_key(server);
@@ -251,8 +260,9 @@ impl<'a> Rules<'a> {
             | Command::CompleteRollback { volume, epoch, .. } => {
                 return self.under_epoch(*volume, *epoch);
             }
-            // Only the leader proposes this.
-            Command::InitSecureCluster { .. } => return Verdict::Forbidden,
+            Command::Recovery(change) if is_operator_request(change) => false,
+            // Only the leader proposes these.
+            Command::InitSecureCluster { .. } | Command::Recovery(_) => return Verdict::Forbidden,
             Command::RegisterServer(new) => self.is(Role::Storage, new.uuid),
             Command::RegisterHost(new) => {
                 let own_nqn = format!("{CLIENTD_NQN_PREFIX}{}", new.uuid);

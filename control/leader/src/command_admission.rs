@@ -43,6 +43,9 @@ impl Leader {
         self.expiry_guard.admit(state, now, command)?;
         let view = self.view(state, now);
         view.check(command)?;
+        if let Command::Recovery(change) = command {
+            view.resolve_leftovers(change)?;
+        }
         view.add_observations(command);
         Ok(())
     }

@@ -3,6 +3,7 @@
 
 use crate::Program;
 use crate::events::Event;
+use crate::inventories::Inventories;
 use crate::move_progress::MoveProgress;
 use crate::slow_time::SlowTime;
 use crate::store_outages::Outages;
@@ -114,6 +115,7 @@ pub(crate) struct HealthReports {
     pub(crate) waiting_reverted: BTreeSet<StoreId>,
     /// Which server offered a copy of a store that another server serves, and when.
     copies: BTreeMap<StoreId, (ServerId, Moment)>,
+    pub(crate) inventories: Inventories,
     pub(crate) outages: Outages,
     pub(crate) slow_time: SlowTime,
     pub(crate) move_progress: MoveProgress,

@@ -20,6 +20,7 @@
 //! For a store that is slow, `slow_time.rs` measures and `slow_stores.rs` decides.
 
 pub mod access;
+mod adoption;
 mod blocked_growth;
 mod command_admission;
 pub mod data_path;
@@ -30,6 +31,7 @@ mod fixtures;
 mod flatten_progress;
 mod full_stores;
 mod health_reports;
+mod inventories;
 mod listings;
 mod lost_history;
 mod maintenance_mode;
@@ -156,12 +158,15 @@ impl Leader {
         state: &State,
         now: Moment,
         connection: Connection<'_>,
-        report: Report,
+        mut report: Report,
     ) -> Result<bool, Refusal> {
         HealthReports::check(&report)
             .map_err(|reason| Refusal::invalid(reason, "send a smaller report"))?;
         if let Some(client) = report.client {
             self.admit_process(state, now, report.from, client)?;
+        }
+        if self.health.inventories.take_from(state, &mut report) {
+            self.schedule.adopt_soon(now);
         }
         self.health.on_program(report.from, connection.program);
         let (is_known, events) = self.health.on_report(now, connection.id, report);

@@ -5,7 +5,7 @@
 //! versions are sent, so an up-to-date leader can have an older version only if committed entries were lost.
 
 use crate::events::daemon_name;
-use control_api::Reporter;
+use control_api::{Report, Reporter};
 use control_state::{Command, State};
 use shardmap::units::{Moment, ServerId};
 use std::collections::BTreeSet;
@@ -52,6 +52,26 @@ impl HistoryCheck {
         {
             self.confirmed_by.insert(id);
             self.first_confirmed.get_or_insert(now);
+        }
+    }
+
+    /// Whether a store has a slice that this lineage has attached, with an NSID that the state has not assigned yet.
+    pub fn is_report_ahead(state: &State, report: &Report) -> bool {
+        let stores = report.contents.iter().flat_map(|contents| &contents.stores);
+        let mut slices = stores
+            .flat_map(|store| &store.inventory)
+            .flat_map(|page| &page.slices);
+        matches!(report.from, Reporter::Server(_))
+            && slices.any(|s| {
+                s.nsid.0 > state.last_ids.nsid && s.epoch.lineage() == u64::from(state.lineage())
+            })
+    }
+
+    /// Records a report. If [`Self::is_report_ahead`] was true, the caller must first have completed a linearizable read.
+    pub fn on_report(&mut self, state: &State, report: &Report) {
+        if Self::is_report_ahead(state, report) {
+            self.loss
+                .get_or_insert_with(|| describe(state, report.from));
         }
     }
 

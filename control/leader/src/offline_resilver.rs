@@ -208,6 +208,7 @@ impl LeaderView<'_> {
             .possible_users(id, volume)
             .filter(|_| volume.attachment.is_none());
         Some(VerificationBlockers {
+            adoption: self.adoption_problem(id, &awaited),
             awaited: awaited.into_iter().collect(),
             users: users.map(|host| self.state.host_name(host)).collect(),
         })

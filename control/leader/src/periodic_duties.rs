@@ -3,8 +3,8 @@
 //! Most duties scan all volumes, and the leader has one thread. Each tick therefore runs one duty only, and the driver
 //! serves clients between two ticks.
 
-use crate::{Leader, LeaderView, Time, slow_stores, store_replacement};
-use control_state::{Command, State};
+use crate::{Leader, LeaderView, Time, adoption, slow_stores, store_replacement};
+use control_state::{Command, State, Subject};
 use shardmap::units::Moment;
 
 /// The interval between two rounds of all duties. It is short compared with the timeout after which a server is
@@ -12,11 +12,14 @@ use shardmap::units::Moment;
 const ROUND_MS: u64 = 5_000;
 /// The interval between two rounds of [`MOVE_ROUND`] while moves start or finish. A small volume moves within seconds.
 const MOVE_ROUND_MS: u64 = 1_000;
+/// The inventories that arrive within this time are planned together.
+const ADOPTION_DELAY_MS: u64 = 200;
 /// If planning the moves takes longer than this, it is not repeated before the next full round.
 const QUICK_PLAN_NS: u64 = 20_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Duty {
+    AdoptVolumes,
     ReassignResilvers,
     UnblockGrowth,
     CheckAfterCrash,
@@ -32,6 +35,7 @@ enum Duty {
 }
 
 const ROUND: &[Duty] = &[
+    Duty::AdoptVolumes,
     Duty::ReassignResilvers,
     Duty::UnblockGrowth,
     Duty::CheckAfterCrash,
@@ -68,6 +72,7 @@ pub(crate) struct DutySchedule {
     has_advanced_moves: bool,
     /// No report is overdue before this moment.
     report_due: Option<Moment>,
+    adoption_due: Option<Moment>,
 }
 
 impl DutySchedule {
@@ -79,6 +84,7 @@ impl DutySchedule {
             moved_at: None,
             has_advanced_moves: false,
             report_due: None,
+            adoption_due: None,
         }
     }
 
@@ -87,12 +93,20 @@ impl DutySchedule {
         self.report_due = Some(self.report_due.map_or(due, |other| other.min(due)));
     }
 
+    /// Plans the adoptions before the next round, because volumes are unavailable until then.
+    pub(crate) fn adopt_soon(&mut self, now: Moment) {
+        self.adoption_due
+            .get_or_insert(now.plus_ms(ADOPTION_DELAY_MS));
+    }
+
     fn next_deadline(&self) -> Moment {
         if !self.remaining.is_empty() {
             return Moment(0);
         }
         let move_round = self.moved_at.map(|_| self.next_move_round);
-        let others = [move_round, self.report_due].into_iter().flatten();
+        let others = [move_round, self.report_due, self.adoption_due]
+            .into_iter()
+            .flatten();
         others.fold(self.next_round, Moment::min)
     }
 
@@ -109,6 +123,9 @@ impl DutySchedule {
         if now >= self.next_round {
             self.next_round = now.plus_ms(ROUND_MS);
             return ROUND;
+        }
+        if self.adoption_due.take_if(|due| *due <= now).is_some() {
+            return &[Duty::AdoptVolumes];
         }
         self.moved_at.take_if(|at| now > at.plus_ms(ROUND_MS));
         if self.moved_at.is_some() && now >= self.next_move_round {
@@ -150,9 +167,26 @@ impl Leader {
         }
     }
 
+    fn adopt_volumes(&mut self, state: &State, now: Moment) -> Vec<Command> {
+        let inventories = &mut self.health.inventories;
+        let blocked = inventories.blocked();
+        let mut commands = adoption::adopt_volumes(inventories, state);
+        if !commands.is_empty() {
+            self.schedule.adopt_soon(now); // clones follow their parents
+        }
+        if inventories.blocked() > blocked {
+            let (subject, count) = (Subject::Cluster, inventories.blocked());
+            let text =
+                format!("restored volumes that need the operator: {count}; run `ubsctl doctor`");
+            commands.push(Command::Note { subject, text });
+        }
+        commands
+    }
+
     fn run(&mut self, duty: Duty, state: &State, time: Time) -> Vec<Command> {
         let Time { now, unix_ms } = time;
         match duty {
+            Duty::AdoptVolumes => self.adopt_volumes(state, now),
             Duty::ReassignResilvers => self.view(state, now).reassign_resilvers(),
             Duty::UnblockGrowth => {
                 let health = &self.health;

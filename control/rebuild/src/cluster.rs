@@ -2,10 +2,11 @@
 
 use crate::Options;
 use crate::inventory::Inventory;
-use crate::report::Report;
+use crate::report::{Obstacle, Report};
 use crate::survey::{InputError, Survey};
 use control_state::{
-    ClientId, Command, Envelope, NewServer, NewStore, Refusal, Reply, State, Subject, apply,
+    Adoption, ClientId, Command, Envelope, NewServer, NewStore, RecoveryChange, Refusal, Reply,
+    State, Subject, apply,
 };
 use shardmap::level::Level;
 use shardmap::units::ServerId;
@@ -64,6 +65,15 @@ fn register_server(
         run(state, Command::RegisterStore(new), options)?;
     }
     Ok(())
+}
+
+pub(crate) fn adopt(
+    adoption: Adoption,
+    state: &mut State,
+    options: &Options,
+) -> Result<(), Obstacle> {
+    let adopt = Command::Recovery(RecoveryChange::Adopt(Box::new(adoption)));
+    run(state, adopt, options).map_err(|refusal| Obstacle::Refused(refusal.sentence))
 }
 
 /// Records the rebuild in the event log.

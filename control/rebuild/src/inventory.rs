@@ -1,13 +1,8 @@
 //! The format of an *inventory*: a JSON document that describes one storage server, its stores and their slices.
 //! `docs/internals/formats.md` specifies it.
 
-use control_state::limits::{NSIDS_SKIPPED, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+pub use control_state::inventory::{Parent, Slice, Stamp};
 use serde::{Deserialize, Serialize};
-use shardmap::generations::{SnapshotState, VolumeGenerations};
-use shardmap::map::{Layout, SLOTS_MAX, Shape};
-use shardmap::placement::{REPLICAS_MAX, STRIDE_MAX};
-use shardmap::unfinished::Unfinished;
-use shardmap::units::{BLOCK_BYTES, Epoch, Generation, MembershipSeq, Nsid, SHARD_BYTES_RANGE};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use uuid::Uuid;
@@ -54,72 +49,6 @@ pub struct Store {
     pub path: String,
     pub capacity_bytes: u64,
     pub slices: Vec<Slice>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct Slice {
-    pub nsid: Nsid,
-    pub volume: Uuid,
-    /// The size of the whole volume.
-    pub size_blocks: u64,
-    /// The shape of the slice's replica set.
-    #[serde(with = "ShapeKeys")]
-    pub shape: Shape,
-    pub slot: u16,
-    pub open_access: bool,
-    /// For a clone, the slice on the same store and the snapshot that it reads from.
-    pub parent: Option<Parent>,
-    /// An instant restore has not fetched all of the slice's data yet.
-    pub restoring: bool,
-    /// The slice belongs to an S3 replica.
-    pub s3: bool,
-    /// The slice must be resilvered before it may be trusted.
-    pub incomplete: bool,
-    pub epoch: Epoch,
-    pub stamp: Stamp,
-    pub head: Generation,
-    /// The complete snapshots.
-    pub snapshots: BTreeSet<Generation>,
-    pub pending_snapshots: BTreeSet<Generation>,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Shape", rename_all = "camelCase", deny_unknown_fields)]
-struct ShapeKeys {
-    shard_blocks: u32,
-    stride: u16,
-    replicas: u8,
-    #[serde(with = "LayoutNames")]
-    layout: Layout,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Layout", rename_all = "lowercase")]
-enum LayoutNames {
-    Ring,
-    Block,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Parent {
-    pub nsid: Nsid,
-    pub generation: Generation,
-}
-
-/// A slice's copy of its volume's membership. `seq` is 0 if the slice was never stamped.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct Stamp {
-    pub seq: MembershipSeq,
-    /// The replica slots that were in sync.
-    pub in_sync: BTreeSet<u16>,
-    /// All occupied replica slots.
-    pub members: BTreeSet<u16>,
-    /// Omitted if there is none, so that release 0.3 can read the inventory.
-    #[serde(default, skip_serializing_if = "Unfinished::is_nothing")]
-    pub unfinished: Unfinished,
 }
 
 /// The reason why a file cannot be used as an inventory. The caller adds the name of the file.
@@ -200,57 +129,5 @@ impl Inventory {
                 "the slice with {nsid} has an invalid {what}"
             ))),
         }
-    }
-}
-
-impl Slice {
-    pub fn generations(&self) -> VolumeGenerations {
-        let complete = self
-            .snapshots
-            .iter()
-            .map(|g| (g.0, SnapshotState::Complete));
-        let pending = self.pending_snapshots.iter();
-        let pending = pending.map(|g| (g.0, SnapshotState::Pending));
-        VolumeGenerations::of(self.head.0, complete.chain(pending))
-    }
-
-    /// Returns the name of a value that is out of range, if there is one.
-    fn invalid_value(&self) -> Option<&'static str> {
-        let Shape {
-            shard_blocks,
-            stride,
-            replicas,
-            layout,
-        } = self.shape;
-        let shard_bytes = u64::from(shard_blocks) * u64::from(BLOCK_BYTES);
-        let has_shape = shard_bytes.is_power_of_two()
-            && SHARD_BYTES_RANGE.contains(&shard_bytes)
-            && (1..=REPLICAS_MAX).contains(&replicas)
-            && (u16::from(replicas)..=STRIDE_MAX).contains(&stride)
-            && (layout == Layout::Ring || stride.is_multiple_of(u16::from(replicas)));
-        let size_bytes = self.size_blocks.saturating_mul(u64::from(BLOCK_BYTES));
-        let mut slots = self.stamp.in_sync.union(&self.stamp.members);
-        let mut snapshots = self.snapshots.union(&self.pending_snapshots);
-        let checks = [
-            (
-                "NSID",
-                (1..u32::MAX - 2 * NSIDS_SKIPPED).contains(&self.nsid.0),
-            ),
-            ("shape", has_shape),
-            (
-                "size",
-                (VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&size_bytes),
-            ),
-            ("slot", self.slot < SLOTS_MAX),
-            ("stamp", slots.all(|slot| *slot < SLOTS_MAX)),
-            ("parent", self.parent.is_none_or(|p| p.nsid < self.nsid)),
-            ("head", (1..u32::MAX - 2).contains(&self.head.0)),
-            (
-                "snapshot",
-                snapshots.all(|g| (1..self.head.0).contains(&g.0)),
-            ),
-        ];
-        let invalid = checks.into_iter().find(|(_, is_valid)| !is_valid);
-        invalid.map(|(what, _)| what)
     }
 }

@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 /// older ones.
 const STRIDES_MAX: usize = 4;
 
-const SHAPES_DIFFER: Obstacle = Obstacle::Contradiction("shapes");
+pub(crate) const SHAPES_DIFFER: Obstacle = Obstacle::Contradiction("shapes");
 
 /// Builds the map of a volume that is not a clone. Earlier slices get the lower replica sets.
 pub(crate) fn map_of(slices: &[Found<'_>]) -> Result<VolumeMap, Obstacle> {
@@ -46,16 +46,23 @@ pub(crate) fn map_of_clone(
     let mut map = empty_map(parent.map.shape);
     map.desired_stride_factor = parent.map.desired_stride_factor;
     for found in slices {
-        let Slice { shape, slot, .. } = *found.slice;
-        let below = found.slice.parent.expect("the slice of a clone").nsid;
-        let group = parent.map.group_of_slot(state.slices[&below].position);
-        let set = group.replica_set;
-        if map.shape.of_replica_set(set) != shape || map.shape.shard_group(set, slot) != group {
-            return Err(SHAPES_DIFFER);
-        }
+        let set = replica_set_beside(state, parent, *found).ok_or(SHAPES_DIFFER)?;
         assign(&mut map, *found, set);
     }
     Ok(map)
+}
+
+/// Returns the replica set of the slice of `parent` that a clone's slice reads from, if both hold the same shards.
+pub(crate) fn replica_set_beside(
+    state: &State,
+    parent: &Volume,
+    found: Found<'_>,
+) -> Option<ReplicaSet> {
+    let Slice { shape, slot, .. } = *found.slice;
+    let below = Some(found.slice.parent?.nsid).filter(|nsid| parent.slices.contains(nsid))?;
+    let group = parent.map.group_of_slot(state.slices[&below].position);
+    let (first, set) = (parent.map.shape, group.replica_set);
+    (first.of_replica_set(set) == shape && first.shard_group(set, slot) == group).then_some(set)
 }
 
 fn empty_map(shape: Shape) -> VolumeMap {
@@ -96,7 +103,7 @@ fn first_shape(slices: &[Found<'_>]) -> Result<Shape, Obstacle> {
 /// Returns a replica set with the slice's shape, preferably one in which its position is free. If several sets have
 /// that shape, a move in progress cannot be told from an additional replica, and the second reading deletes less. Two
 /// slices on one store are never separate replicas.
-fn replica_set_for(map: &VolumeMap, found: Found<'_>) -> Option<ReplicaSet> {
+pub(crate) fn replica_set_for(map: &VolumeMap, found: Found<'_>) -> Option<ReplicaSet> {
     let Slice { shape, slot, .. } = *found.slice;
     let factor = u8::try_from(shape.stride / map.shape.stride).ok()?;
     let sets = || {

@@ -4,17 +4,26 @@
 //! inventories of all servers into a [`State`], which `metad --rebuild` then restores like a metadata backup. Every
 //! volume in it is unverified, so its first holder checks the result against the running stores (rules T1 to T12).
 //!
+//! A restored metad plans in the same way from the [`Holdings`] of the running stores, volume by volume (ADR 0065).
+//!
 //! The state never orders a deletion. A slice that cannot be used is not recorded, and stores keep such slices.
 
+mod adoption;
 mod cluster;
+mod hold;
+mod holdings;
 pub mod inventory;
 mod layout;
 mod membership;
+mod moved_volume;
 mod record;
 mod report;
 mod survey;
 mod volume;
 
+pub use adoption::plan;
+pub use hold::{Consent, Hold};
+pub use holdings::Holdings;
 pub use inventory::{Inventory, InventoryError};
 pub use report::{Doubt, LeftOut, Obstacle, Recovered, Refused, Report};
 pub use survey::{InputError, InventoryFile};
@@ -49,11 +58,13 @@ pub fn rebuild(files: &[InventoryFile], options: &Options) -> Result<Rebuilt, In
     let mut state = cluster::register(&survey, options)?;
     let mut report = survey.empty_report();
     for (id, slices) in survey.volumes() {
-        match volume::recover(&state, &survey, &slices, options.accept_stale) {
-            Ok(plan) => {
-                let recovered = record::insert(&mut state, id, plan, options.now_unix_ms);
-                report.recovered.push(recovered);
-            }
+        let plan = volume::recover(&state, survey.has_gaps, &slices, options.accept_stale);
+        let adopted = plan.and_then(|plan| {
+            cluster::adopt(record::adoption_of(&state, id, &plan), &mut state, options)?;
+            Ok(record::summary(&state, id, plan))
+        });
+        match adopted {
+            Ok(recovered) => report.recovered.push(recovered),
             Err(obstacle) => report.left_out.push(LeftOut {
                 volume: id,
                 slices: slices.len(),

@@ -25,11 +25,7 @@ pub(crate) struct Membership<'a> {
 impl<'a> Membership<'a> {
     /// Evaluates the slices of one volume. There must be at least one.
     pub(crate) fn of(slices: &[Found<'a>]) -> Result<Self, Obstacle> {
-        let stamps = || slices.iter().map(|found| &found.slice.stamp);
-        let stamp = stamps().max_by_key(|s| s.seq).expect("there is a slice");
-        if stamps().any(|other| other.seq == stamp.seq && other.in_sync != stamp.in_sync) {
-            return Err(Obstacle::Contradiction("in-sync sets of the same version"));
-        }
+        let stamp = newest_stamp(slices)?.expect("there is a slice");
         let mut slices = slices.to_vec();
         let diverged = slices.extract_if(.., |found| may_have_diverged(found.slice, stamp));
         let diverged = diverged.map(|found| found.slice.slot).collect();
@@ -65,6 +61,29 @@ impl<'a> Membership<'a> {
     }
 }
 
+pub(crate) fn newest_stamp<'a>(slices: &[Found<'a>]) -> Result<Option<&'a Stamp>, Obstacle> {
+    let stamps = || slices.iter().map(|found| &found.slice.stamp);
+    let newest = stamps().max_by_key(|s| s.seq);
+    if newest
+        .is_some_and(|stamp| stamps().any(|s| s.seq == stamp.seq && s.in_sync != stamp.in_sync))
+    {
+        return Err(Obstacle::Contradiction("in-sync sets of the same version"));
+    }
+    Ok(newest)
+}
+
+/// Iterates over the intact slices that have this stamp and are in this slot.
+pub(crate) fn claims<'a>(
+    slices: &[Found<'a>],
+    stamp: &Stamp,
+    slot: u16,
+) -> impl Iterator<Item = Found<'a>> {
+    let slices = slices.iter().copied();
+    slices.filter(move |Found { slice, .. }| {
+        slice.slot == slot && slice.stamp.seq == stamp.seq && !slice.incomplete
+    })
+}
+
 pub(crate) fn slots_of(slices: &[Found<'_>]) -> BTreeSet<u16> {
     slices.iter().map(|found| found.slice.slot).collect()
 }
@@ -72,7 +91,7 @@ pub(crate) fn slots_of(slices: &[Found<'_>]) -> BTreeSet<u16> {
 /// Returns whether a slice was last used before an earlier restore or rebuild of metad. The volume may have continued
 /// without it, and reused the generations of its snapshots for other data. A resilver would keep those snapshots, and
 /// rule T8 would delete the ones that the slice lacks.
-fn may_have_diverged(slice: &Slice, newest: &Stamp) -> bool {
+pub(crate) fn may_have_diverged(slice: &Slice, newest: &Stamp) -> bool {
     let lineage = match (slice.stamp.seq.0, slice.epoch.0) {
         (0, 0) => return false,
         (0, _) => slice.epoch.lineage(),

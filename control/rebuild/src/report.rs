@@ -1,6 +1,6 @@
 //! The report of a rebuild: which volumes are recovered, which are left out and why, and whether that is acceptable.
 
-use control_state::{Domain, Origin};
+use control_state::{Adoption, Domain, Origin};
 use shardmap::units::{Generation, ShardIndex, VolumeId, format_bytes};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -104,6 +104,9 @@ pub enum Obstacle {
         "its slices have contradicting {0}; create the inventories again while all servers are stopped"
     )]
     Contradiction(&'static str),
+    /// metad cannot record the volume, for this reason.
+    #[error("{0}; copy its data with `ubs-rescue export`")]
+    Refused(String),
 }
 
 /// The reason why the result of a rebuild must not be installed.
@@ -125,13 +128,6 @@ pub enum Refused {
     VolumesLeftOut,
     #[error("all volumes would be left out; follow the remedies in the report")]
     NothingRecovered,
-}
-
-impl Recovered {
-    /// Returns the name that a volume gets, because the stores do not know its old one.
-    pub fn name_of(volume: VolumeId) -> String {
-        format!("recovered-{volume}")
-    }
 }
 
 impl Report {
@@ -199,7 +195,7 @@ impl fmt::Display for Recovered {
         writeln!(
             f,
             "  {}: {}, replicas: {} (domain {}), snapshots: {}, slices in sync: {}, stale: {}",
-            Self::name_of(self.volume),
+            Adoption::name_of(self.volume),
             format_bytes(self.size_bytes),
             self.replicas,
             self.domain,
@@ -211,7 +207,7 @@ impl fmt::Display for Recovered {
             writeln!(
                 f,
                 "    clone of {}@restored-{}",
-                Self::name_of(volume),
+                Adoption::name_of(volume),
                 generation.0
             )?;
         }

@@ -3,7 +3,7 @@
 use crate::layout;
 use crate::membership::{Membership, slots_of};
 use crate::report::{Doubt, Obstacle};
-use crate::survey::{Found, Survey};
+use crate::survey::Found;
 use control_state::{Origin, State, Volume};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::map::VolumeMap;
@@ -34,9 +34,10 @@ pub(crate) struct Plan<'a> {
 }
 
 /// Evaluates all slices of one volume. `state` has the volumes that were recovered so far, including its parent.
+/// `has_gaps` says that some store of the cluster may not have been read.
 pub(crate) fn recover<'a>(
     state: &State,
-    survey: &Survey<'_>,
+    has_gaps: bool,
     all: &[Found<'a>],
     accept_stale: bool,
 ) -> Result<Plan<'a>, Obstacle> {
@@ -73,9 +74,9 @@ pub(crate) fn recover<'a>(
     if let Some(shard) = map.period().find(|s| map.stores_of(*s).next().is_none()) {
         return Err(Obstacle::MissingShard(shard));
     }
-    set_replica_count(&mut map, parent, survey, &membership, all);
+    set_replica_count(&mut map, parent, has_gaps, &membership, all);
 
-    let never_attached = || doubt_without_stamps(&map, parent, survey, &membership);
+    let never_attached = || doubt_without_stamps(&map, parent, has_gaps, &membership);
     let doubt = membership.doubt.clone().or_else(never_attached);
     if let Some(doubt) = doubt.clone().filter(|_| !accept_stale) {
         return Err(Obstacle::MayBeStale(doubt));
@@ -104,12 +105,12 @@ pub(crate) fn recover<'a>(
 
 /// Returns whether the rebuilt metad can describe a slice to its store. It does not know the backups that an S3 slice
 /// and an unfinished instant restore read from.
-fn is_usable(state: &State, Found { store, slice }: Found<'_>, is_clone: bool) -> bool {
+pub(crate) fn is_usable(state: &State, Found { store, slice }: Found<'_>, is_clone: bool) -> bool {
     let is_recorded = |nsid| {
         state
             .slices
             .get(&nsid)
-            .is_some_and(|s| s.store.real_id() == store)
+            .is_some_and(|s| s.store.real_id() == store && !s.dropped)
     };
     let parent = slice.parent.filter(|_| is_clone);
     !slice.s3 && !slice.restoring && parent.is_none_or(|parent| is_recorded(parent.nsid))
@@ -136,8 +137,11 @@ fn origin_of(state: &State, all: &[Found<'_>]) -> Result<Option<Origin>, Obstacl
         .pop_first()
         .flatten()
         .ok_or(Obstacle::ParentLeftOut)?;
-    let snapshot = state.volumes[&volume].snapshots.get(&generation);
-    match snapshot.map(|snapshot| snapshot.state) {
+    match state.volumes[&volume]
+        .generations()
+        .snapshots
+        .get(&generation)
+    {
         Some(SnapshotState::Complete) => Ok(Some(Origin { volume, generation })),
         Some(SnapshotState::Pending) | None => Err(Obstacle::ParentSnapshotMissing(generation)),
     }
@@ -202,7 +206,7 @@ fn missing_shard(slices: &[Found<'_>]) -> Option<ShardIndex> {
 fn set_replica_count(
     map: &mut VolumeMap,
     parent: Option<&Volume>,
-    survey: &Survey<'_>,
+    has_gaps: bool,
     membership: &Membership<'_>,
     all: &[Found<'_>],
 ) {
@@ -214,7 +218,7 @@ fn set_replica_count(
         true => &(&stamp.members | &membership.diverged) - &explained,
         false => &(0..map.shape.stride).collect() - &explained,
     };
-    let lost = match survey.has_gaps && membership.is_stamped() {
+    let lost = match has_gaps && membership.is_stamped() {
         true => &stamp.members - &explained,
         false => &stamp.in_sync - &explained,
     };
@@ -227,14 +231,14 @@ fn set_replica_count(
 fn doubt_without_stamps(
     map: &VolumeMap,
     parent: Option<&Volume>,
-    survey: &Survey<'_>,
+    has_gaps: bool,
     membership: &Membership<'_>,
 ) -> Option<Doubt> {
     let positions = slots_of(&membership.members).into_iter();
     let positions: BTreeSet<u16> = positions.map(|slot| slot % map.shape.stride).collect();
     // A clone need not have a slice wherever its parent has one.
     let lacks_position = parent.is_none() && positions.len() < usize::from(map.shape.stride);
-    let may_lack_slice = survey.has_gaps || lacks_position || !membership.stale.is_empty();
+    let may_lack_slice = has_gaps || lacks_position || !membership.stale.is_empty();
     (!membership.is_stamped() && may_lack_slice).then_some(Doubt::NeverStamped)
 }
 

@@ -1,5 +1,6 @@
 //! The commands of metad's replicated state machine, its replies, and the changes that it reports as events.
 
+use super::adoption::RecoveryChange;
 use super::guesses::GuessedRange;
 use super::model::{AdminState, Content, Domain, HostId, Origin, Rollback, SpaceLimits};
 pub use super::model::{ClientId, EventRecord, Reply, Subject};
@@ -456,6 +457,8 @@ pub enum Command {
     EvacuateSlowStore {
         store: StoreId,
     },
+    /// Adopt or delete slices that metad has no record of.
+    Recovery(RecoveryChange),
 }
 
 /// The change that [`Command::ChangeVolume`] makes. Append new variants.

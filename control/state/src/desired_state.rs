@@ -91,6 +91,8 @@ pub struct DesiredSlice {
     pub access: SliceAccess,
     /// The slice's share of the volume's reservation, in bytes.
     pub reserved_bytes: u64,
+    /// The slice must not be created if it is missing, because the volume may have left the store (rule T18).
+    pub awaits_inventory: bool,
 }
 
 /// The snapshot that a clone's slice starts from: a complete snapshot of another slice on the same store.
@@ -139,22 +141,67 @@ impl DesiredAttachment {
 /// Returns the slices that a server's storaged should hold or remove, ordered by NSID.
 pub fn slices_of_server(state: &State, server: ServerId) -> Vec<DesiredSlice> {
     let stores = state.stores.iter().filter(|(_, s)| s.server == server);
-    let slices = stores.flat_map(|(id, store)| {
+    let slices = stores.flat_map(|(id, _)| {
         let here = state.slices.by_key(SliceKey::Store(*id));
-        here.map(move |(nsid, slice)| (nsid, (store, slice)))
+        let discarded = state
+            .recovery()
+            .discarded
+            .get(id)
+            .into_iter()
+            .flat_map(BTreeMap::keys);
+        here.map(|(nsid, _)| nsid).chain(discarded)
     });
-    let slices: BTreeMap<_, _> = slices.collect();
-    let desired = |(nsid, (store, slice)): (&Nsid, _)| desired_slice(state, *nsid, store, slice);
-    slices.into_iter().filter_map(desired).collect()
+    let slices: BTreeSet<&Nsid> = slices.collect();
+    slices
+        .into_iter()
+        .filter_map(|nsid| slice_of_server(state, server, *nsid))
+        .collect()
 }
 
 /// Returns the entry for one slice in [`slices_of_server`], if that list has one.
 pub fn slice_of_server(state: &State, server: ServerId, nsid: Nsid) -> Option<DesiredSlice> {
-    let slice = state.slices.get(&nsid)?;
-    let store = state
-        .store(slice.store.real_id())
-        .filter(|s| s.server == server)?;
-    desired_slice(state, nsid, store, slice)
+    let own = |store| state.store(store).filter(|s| s.server == server);
+    if let Some(slice) = state.slices.get(&nsid)
+        && let Some(store) = own(slice.store.real_id())
+    {
+        return desired_slice(state, nsid, store, slice);
+    }
+    let mut discarded = state.recovery().discarded.iter();
+    discarded
+        .find_map(|(id, slices)| Some(removal(state, (*id, own(*id)?), nsid, *slices.get(&nsid)?)))
+}
+
+/// Returns the request to remove a leftover slice, of which metad knows only the NSID and the volume.
+fn removal(
+    state: &State,
+    (id, store): (StoreId, &Store),
+    nsid: Nsid,
+    volume: VolumeId,
+) -> DesiredSlice {
+    let record = state.volumes.get(&volume);
+    DesiredSlice {
+        store: id,
+        store_uuid: store.uuid,
+        nsid,
+        volume,
+        size_blocks: 0,
+        has_blocks: 0,
+        shape: Shape::single(1),
+        position: 0,
+        open_access: false,
+        parent: None,
+        confirmed: true,
+        remove: true,
+        generations: None,
+        backup: String::new(),
+        s3: None,
+        independent: false,
+        access: record
+            .map(|record| state.slice_access(volume, record))
+            .unwrap_or_default(),
+        reserved_bytes: 0,
+        awaits_inventory: false,
+    }
 }
 
 /// Returns the slices whose [`DesiredSlice`] may have changed after the entry at `log_index`, provided that no store
@@ -176,6 +223,12 @@ pub fn slices_changed_after(
         .flat_map(|id| state.volumes.by_key(VolumeKey::Origin(*id)));
     let clones: Vec<VolumeId> = clones.map(|(id, _)| *id).collect();
     volumes.extend(clones);
+    let discarded = state.recovery().discarded.values().flatten();
+    slices.extend(
+        discarded
+            .filter(|(_, id)| volumes.contains(id))
+            .map(|(nsid, _)| nsid),
+    );
     for id in volumes {
         slices.extend(state.volumes.get(&id).into_iter().flat_map(|v| &v.slices));
         slices.extend(
@@ -217,6 +270,7 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
         s3: s3_replica.and_then(|s3_replica| s3_replica.newest.clone()),
         independent: volume.clone_of.is_none() || volume.flatten.is_some(),
         access: state.slice_access(slice.volume, volume),
+        awaits_inventory: volume.awaits_inventory(),
         reserved_bytes: match slice.dropped {
             true => 0,
             false => volume.share_at(volume.reservation, volume.target_blocks(), slice.position),
@@ -328,7 +382,7 @@ pub fn attachments_of_host(state: &State, host: HostId) -> Vec<DesiredAttachment
                 name: volume.name.clone(),
                 size_blocks: volume.map.size_blocks,
                 wanted,
-                ready: volume.phase == Phase::Ready,
+                ready: volume.phase == Phase::Ready && !volume.awaits_inventory(),
                 epoch: held.map(|a| a.epoch),
                 newest: volume.epoch,
                 content: volume.content,

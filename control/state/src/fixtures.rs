@@ -122,6 +122,19 @@ impl TestCluster {
         reply
     }
 
+    /// Treats the state as a backup, and restores metad from it.
+    pub fn restore(&mut self, lineage: u16) {
+        let begin = Envelope {
+            level: self.level,
+            client: ClientId(Uuid::nil()),
+            sequence: lineage.into(),
+            at_unix_ms: 1,
+            command: Command::BeginLineage { lineage },
+        };
+        let index = self.state.applied_index + 1;
+        assert_eq!(apply_restore(&mut self.state, index, begin).0, Reply::Done);
+    }
+
     pub fn refused(&mut self, command: Command) -> RefusalCode {
         let before = self.state.clone();
         let reply = self.run(command);

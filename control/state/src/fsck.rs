@@ -7,7 +7,7 @@ use crate::query::{is_rotation, offline_resilver_of, shard_without};
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
-use shardmap::units::{Epoch, Nsid, ReplicaId, VolumeId};
+use shardmap::units::{Epoch, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
@@ -338,23 +338,15 @@ fn check_clone(state: &State, clone: &Volume, found: &mut Findings) {
     found.unless(complete || is_gone && state.level() >= Level(13), || {
         format!("clone {name}: its parent's snapshot is missing or incomplete")
     });
-    let beside = |(slot, store, nsid): (u16, ReplicaId, Nsid)| {
-        let shard_group = clone.map.group_of_slot(slot);
-        let mut parts = of.slices_by_slot();
-        shard_group.replica_set.is_s3()
-            || parts.any(|(of_slot, other, parent)| {
-                other.real_id() == store.real_id()
-                    && of.map.group_of_slot(of_slot) == shard_group
-                    && parent < nsid
-            })
-    };
-    let is_with_parent = clone.phase == Phase::Deleting || clone.slices_by_slot().all(beside);
-    found.unless(is_with_parent && clone.map.shape == of.map.shape, || {
-        format!(
-            "clone {name}: its slices are not on the same stores as those of {}, or are older",
-            of.name
-        )
-    });
+    found.unless(
+        clone.is_beside(of) && clone.map.shape == of.map.shape,
+        || {
+            format!(
+                "clone {name}: its slices are not on the same stores as those of {}, or are older",
+                of.name
+            )
+        },
+    );
 }
 
 fn check_retained(state: &State, (id, volume): (VolumeId, &Volume), found: &mut Findings) {

@@ -8,6 +8,7 @@
 //! The modules are layered, and each imports only those before it: [`model`], [`query`], [`placement`],
 //! [`apply`](mod@apply).
 
+mod adoption;
 pub mod apply;
 pub mod command;
 mod data_path;
@@ -17,6 +18,7 @@ pub mod fixtures;
 pub mod fsck;
 mod guesses;
 mod indexes;
+pub mod inventory;
 pub mod limits;
 pub mod model;
 mod new_volume;
@@ -32,9 +34,10 @@ pub mod table;
 mod wire;
 mod wording;
 
+pub use adoption::{AdoptedSlice, Adoption, LeftoverSlice, RecoveryChange};
 pub use apply::{
-    Woken, apply, apply_and_wake, apply_restore, check_labels_of, check_name, list_names,
-    recreation_obstacle, unfinished_remedy,
+    Woken, apply, apply_and_wake, apply_restore, check_adoption, check_labels_of, check_name,
+    list_names, recreation_obstacle, unfinished_remedy,
 };
 pub use command::{
     AttachGrant, Change, ClientId, Command, Envelope, EventRecord, NewHost, NewServer,

@@ -3,9 +3,11 @@
 //! Only `apply` changes them. All maps are ordered, so that iteration is the same on every member.
 
 mod ids;
+mod recovery;
 mod volume;
 
 pub use ids::{HostId, SetId};
+pub use recovery::{InventoryCheck, Recovery};
 pub use volume::{
     Attachment, Backups, Content, DISCOVERED_SNAPSHOT_PREFIX, GroupPart, GroupStep, InstantRestore,
     OfflineResilver, Origin, Phase, Snapshot, Trash, Volume,
@@ -78,6 +80,8 @@ pub struct Cluster {
     pub restored_unix_ms: u64,
     #[serde(with = "Since::<13>")]
     pub security: Security,
+    #[serde(with = "Since::<14>")]
+    pub recovery: Recovery,
 }
 
 /// The desired state of a metad member.
@@ -383,6 +387,17 @@ impl State {
     /// Returns the cluster's level, or the first level if the cluster is not initialised yet.
     pub fn level(&self) -> Level {
         self.cluster.as_ref().map_or(Level::FIRST, |c| c.level)
+    }
+
+    /// Returns the current lineage, or 0 if the cluster is not initialised yet.
+    pub fn lineage(&self) -> u16 {
+        self.cluster.as_ref().map_or(0, |c| c.lineage)
+    }
+
+    pub fn recovery(&self) -> &Recovery {
+        self.cluster
+            .as_ref()
+            .map_or(Recovery::NONE, |c| &c.recovery)
     }
 
     /// Returns when metad was last restored, or 0 if it never was. Below level 13 the time is known only while the

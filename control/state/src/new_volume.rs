@@ -2,7 +2,7 @@
 
 use crate::data_path::ReadNumbers;
 use crate::guesses::Guesses;
-use crate::model::{Content, Phase, SetId, Volume};
+use crate::model::{Content, InventoryCheck, Phase, SetId, Volume};
 use crate::reservation::Reservation;
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::FIRST_GENERATION;
@@ -62,6 +62,7 @@ impl Volume {
             flatten_losses: BTreeMap::new(),
             divergent: BTreeSet::new(),
             reservation: Reservation::None,
+            inventory_check: InventoryCheck::NotNeeded,
         }
     }
 }

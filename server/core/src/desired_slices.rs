@@ -114,6 +114,19 @@ impl DesiredSlices {
         unknown.map(|(_, volume)| volume).collect()
     }
 
+    /// Returns the slices on this store that metad has no record of, or whose volumes wait for their verification.
+    pub(crate) fn unsettled(&self, store_index: usize) -> Vec<(Nsid, VolumeId)> {
+        let slices = self.inventory.slices(store_index);
+        slices
+            .filter(|(nsid, volume)| self.is_unsettled(*nsid, *volume))
+            .collect()
+    }
+
+    pub(crate) fn is_unsettled(&self, nsid: Nsid, volume: VolumeId) -> bool {
+        let desired = self.desired.get(&nsid).filter(|s| s.volume == volume);
+        desired.is_none_or(|s| s.generations.is_none() && !s.open_access && !s.remove)
+    }
+
     /// Records that the store at this index is out of service.
     pub(crate) fn on_store_closed(&mut self, store_index: usize) {
         self.flattens.on_store_closed(store_index);
@@ -363,6 +376,8 @@ impl DesiredSlices {
         }
         let request = if slice.remove {
             Request::Remove { store_index, nsid }
+        } else if slice.awaits_inventory && !self.inventory.has(store_index, nsid) {
+            return None;
         } else if self.created.get(&nsid) != Some(&slice.size_blocks) {
             let spec = SliceSpec {
                 nsid,

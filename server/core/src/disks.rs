@@ -167,12 +167,8 @@ impl Server {
             }
             StoreUpdate::Released => self.reopen_schedule.released(index, now),
             StoreUpdate::UnknownOpenId(open_id) => self.on_unknown_open_id(index, open_id, out),
-            StoreUpdate::OpenIdConfirmed(open_id) => {
-                if let Some(store) = self.disks[index].id {
-                    let command = Command::RecordOpenId { store, open_id };
-                    self.metad_queue.push_back(MetadRequest::Command(command));
-                }
-            }
+            StoreUpdate::OpenIdConfirmed(open_id) => self.on_open_id_confirmed(index, open_id),
+            StoreUpdate::Inventory(page) => self.inventory_reports.on_read(now, index, page),
             StoreUpdate::Stopped(open_id) => {
                 self.reopen_schedule.closed(index, now);
                 if let Some(store) = self.disks[index].store {
@@ -194,6 +190,18 @@ impl Server {
                 }
                 self.register_store(index);
             }
+        }
+    }
+
+    fn on_open_id_confirmed(&mut self, index: usize, open_id: OpenId) {
+        let disk = &self.disks[index];
+        if let Some(store) = disk.id {
+            let command = Command::RecordOpenId { store, open_id };
+            self.metad_queue.push_back(MetadRequest::Command(command));
+        }
+        if let Some(open) = &disk.open_status {
+            self.inventory_reports
+                .on_trusted(index, Uuid::from_bytes(open.store));
         }
     }
 
@@ -245,6 +253,7 @@ impl Server {
         (disk.open_status, disk.failure) = (None, Some(reason));
         self.slices.on_store_closed(index);
         self.offloads.on_store_closed(index);
+        self.inventory_reports.on_store_closed(index);
         self.register_store(index);
     }
 

@@ -4,6 +4,7 @@
 use crate::access::{AccessRules, AccessUpdate, HostSecrets};
 use crate::offload::{BucketEvent, BucketTask, SavedS3Slice};
 use crate::reopen::Fault;
+use control_state::inventory::InventoryPage;
 use control_state::{Command, DataPathPolicy, DesiredSlice, NewServer, Reply};
 use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;
@@ -78,6 +79,8 @@ pub enum StoreUpdate {
     Unresponsive(bool),
     /// The store has grown into the space that was added to its device.
     Grown(Growth),
+    /// Completes [`Request::ReadInventory`].
+    Inventory(InventoryPage),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -219,6 +222,12 @@ pub enum Request {
         /// Zero if no open ID is recorded.
         open_id: OpenId,
     },
+    /// Describe these slices in `page`. If the store is open, this is completed by [`StoreUpdate::Inventory`].
+    ReadInventory {
+        store_index: usize,
+        nsids: Vec<Nsid>,
+        page: InventoryPage,
+    },
     /// Accept connections from hosts. Completed by one [`Event::Listening`] from each reactor.
     Listen,
     /// Create or grow a slice. A larger slice keeps its size. Completed by [`SliceUpdate::Done`] or
@@ -286,6 +295,7 @@ impl Request {
             Self::Open { store_index, .. }
             | Self::Close { store_index }
             | Self::CheckOpenId { store_index, .. }
+            | Self::ReadInventory { store_index, .. }
             | Self::Create { store_index, .. }
             | Self::Reserve { store_index, .. }
             | Self::Remove { store_index, .. }

@@ -187,6 +187,7 @@ mod test {
         };
         DesiredSlice {
             parent: Some(parent),
+            awaits_inventory: false,
             independent,
             ..slice(nsid, false)
         }

@@ -26,6 +26,12 @@ impl Inventory {
         self.0.entry(store_index).or_default().remove(&nsid);
     }
 
+    pub(crate) fn has(&self, store_index: usize, nsid: Nsid) -> bool {
+        self.0
+            .get(&store_index)
+            .is_some_and(|slices| slices.contains_key(&nsid))
+    }
+
     pub(crate) fn slices(&self, store_index: usize) -> impl Iterator<Item = (Nsid, VolumeId)> {
         let slices = self.0.get(&store_index).into_iter().flatten();
         slices.map(|(nsid, volume)| (*nsid, *volume))

@@ -30,6 +30,7 @@ mod guess_reports;
 pub mod heal;
 pub mod integrity;
 mod inventory;
+mod inventory_reports;
 mod list_index;
 mod metad_queue;
 pub mod offline_resilver;
@@ -49,6 +50,7 @@ pub use event::{
     SliceUpdate, StoreUpdate,
 };
 pub use flatten::FlattenStatus;
+pub use inventory_reports::describe_slice;
 pub use list_index::SavedListIndex;
 pub use reactors::reactor_of;
 pub use reopen::Fault;

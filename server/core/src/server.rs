@@ -7,11 +7,13 @@ use crate::desired_slices::DesiredSlices;
 use crate::disks::Disk;
 use crate::event::{Answer, Effect, Event, Request, SliceOutcome, SliceUpdate};
 use crate::flatten::FlattenStatus;
+use crate::inventory_reports::InventoryReports;
 use crate::metad_queue::{MetadQueue, MetadRequest};
 use crate::offload::{Offloads, S3SliceStatus, SavedS3Slice};
 use crate::reactors::Reactors;
 use crate::reopen::ReopenSchedule;
-use control_state::desired_state::was_restored_between;
+use control_state::desired_state::{lineage_of, was_restored_between};
+use control_state::inventory::InventoryPage;
 use control_state::{Command, DataPathPolicy, DesiredSlice, NewServer, Reply, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::{Moment, Nsid, OpenId, ServerId, StoreId, VolumeId};
@@ -70,6 +72,7 @@ pub struct Server {
     pub(crate) disks: Vec<Disk>,
     pub(crate) reopen_schedule: ReopenSchedule,
     pub(crate) slices: DesiredSlices,
+    pub(crate) inventory_reports: InventoryReports,
     pub(crate) offloads: Offloads,
     pub(crate) metad_queue: MetadQueue,
     access: AccessTracker,
@@ -117,6 +120,7 @@ impl Server {
             reopen_schedule: ReopenSchedule::new(paths.len()),
             disks: paths.into_iter().map(Disk::new).collect(),
             slices: DesiredSlices::default(),
+            inventory_reports: InventoryReports::default(),
             offloads: Offloads::new(saved_state.s3_slices),
             metad_queue: MetadQueue::default(),
             access: AccessTracker::begin(saved_state.access, verifier, out),
@@ -171,6 +175,7 @@ impl Server {
         let due = self.reopen_schedule.next_at().into_iter();
         let due = due.chain(self.offloads.next_due());
         let due = due.chain(self.slices.guesses.next_due());
+        let due = due.chain(self.inventory_reports.next_due());
         due.chain(self.listen_at).chain(self.retry_at).min()
     }
 
@@ -213,6 +218,11 @@ impl Server {
     /// Returns the volume of each slice on the store at this index that metad has no record of.
     pub fn unknown_slices(&self, index: usize) -> Vec<VolumeId> {
         self.slices.unknown_slices(index)
+    }
+
+    /// Returns the page of its inventory that the store at this index reports now.
+    pub fn inventory(&self, index: usize) -> Option<&InventoryPage> {
+        self.inventory_reports.page(index)
     }
 
     /// Returns the first slices on the store at this index that no client has reconciled since the store crashed.
@@ -261,6 +271,7 @@ impl Server {
         out.extend(steps.map(Effect::Request));
         let reads = std::iter::from_fn(|| self.slices.guesses.next_request(now));
         out.extend(reads.map(Effect::Request));
+        self.inventory_reports.advance(now, &self.slices, out);
         for command in self.slices.take_commands() {
             self.metad_queue.push_back(MetadRequest::Command(command));
         }
@@ -293,6 +304,12 @@ impl Server {
                     out.push(Effect::SliceRefused(nsid, reason.clone()));
                 }
                 self.note_s3_slice(nsid, &outcome);
+                let requested = self.slices.request_in_flight(nsid);
+                if requested
+                    .is_some_and(|(_, s)| !s.remove && self.slices.is_unsettled(nsid, s.volume))
+                {
+                    self.inventory_reports.refresh_later(now);
+                }
                 for command in self.slices.done(nsid, &outcome) {
                     self.metad_queue.push_back(MetadRequest::Command(command));
                 }
@@ -378,6 +395,7 @@ impl Server {
             .on_desired(index, policy, (&slices, &host_nqns), host_secrets, out);
         self.offloads.set_desired(&slices);
         self.slices.set_desired(slices);
+        self.inventory_reports.on_desired(lineage_of(index));
     }
 
     /// Registers the server with metad, and its stores as soon as the server has an ID.

@@ -559,6 +559,7 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
         backup: String::new(),
         s3: None,
         independent: true,
+        awaits_inventory: false,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
     };

@@ -5,17 +5,15 @@
 
 use crate::disks::{Disk, DiskError, Disks};
 use control_rebuild::Inventory;
-use control_rebuild::inventory::{FORMAT, Parent, Server, Slice, Stamp, Store, VERSION};
+use control_rebuild::inventory::{FORMAT, Server, Store, VERSION};
 use control_state::STORAGED_HOST_NQN_PREFIX;
 use serde::Deserialize;
-use shardmap::generations::VolumeGenerations;
 use shardmap::units::OpenId;
-use slice::Members;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use store::SliceState;
+use storaged_core::describe_slice;
 use uuid::Uuid;
 
 /// The settings of a storage server that an inventory needs.
@@ -161,38 +159,5 @@ fn describe_store(disk: &Disk) -> Store {
         path: disk.path.display().to_string(),
         capacity_bytes: disk.store.status().capacity_bytes,
         slices: slices.collect(),
-    }
-}
-
-/// Returns the entry of an inventory for one slice.
-pub fn describe_slice(state: &SliceState, generations: &VolumeGenerations) -> Slice {
-    let slots = |members: Members| (0..64).filter(|slot| members.0 >> slot & 1 == 1).collect();
-    let complete: BTreeSet<_> = generations.complete().collect();
-    let all: BTreeSet<_> = generations.snapshots.keys().copied().collect();
-    let spec = state.spec;
-    Slice {
-        nsid: spec.nsid,
-        volume: Uuid::from_bytes(spec.volume.0),
-        size_blocks: spec.size_blocks,
-        shape: spec.shape,
-        slot: spec.position,
-        open_access: spec.open_access,
-        parent: spec.parent.map(|parent| Parent {
-            nsid: parent.nsid,
-            generation: parent.generation,
-        }),
-        restoring: spec.restoring,
-        s3: spec.s3,
-        incomplete: state.incomplete,
-        epoch: state.epoch,
-        stamp: Stamp {
-            seq: state.stamp.seq,
-            in_sync: slots(state.stamp.isr),
-            members: slots(state.stamp.members),
-            unfinished: state.stamp.unfinished,
-        },
-        head: generations.head,
-        pending_snapshots: &all - &complete,
-        snapshots: complete,
     }
 }

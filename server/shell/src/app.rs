@@ -11,9 +11,10 @@ use crate::tokens::{
     OWNER_CONTROL, OWNER_HEALER, OWNER_HEALER_INITIATOR, OWNER_INITIATOR, OWNER_ROLLBACK,
     OWNER_STORE, OWNER_TARGET, OWNER_VOLUMES,
 };
+use control_state::inventory::InventoryPage;
 use nvmf::target::{AssociationId, Target};
 use reactor::{App, Completion, Driver, Mailbox};
-use shardmap::units::Moment;
+use shardmap::units::{Moment, Nsid, OpenId};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
@@ -192,6 +193,25 @@ impl Storaged {
         }
     }
 
+    fn check_open_id(&mut self, store_index: usize, open_id: OpenId) {
+        if let Some(open_id) = self.slices.check_open_id(store_index, open_id) {
+            self.send_event(ReactorEvent::Store(
+                store_index,
+                StoreUpdate::OpenIdConfirmed(open_id),
+            ));
+        }
+    }
+
+    fn read_inventory(&mut self, store_index: usize, nsids: &[Nsid], page: InventoryPage) {
+        if let Some(slices) = self.slices.describe(store_index, nsids) {
+            let page = InventoryPage { slices, ..page };
+            self.send_event(ReactorEvent::Store(
+                store_index,
+                StoreUpdate::Inventory(page),
+            ));
+        }
+    }
+
     fn on_server_request(&mut self, io: &mut dyn Driver, request: Request) {
         match request {
             Request::Open {
@@ -203,14 +223,12 @@ impl Storaged {
             Request::CheckOpenId {
                 store_index,
                 open_id,
-            } => {
-                if let Some(open_id) = self.slices.check_open_id(store_index, open_id) {
-                    self.send_event(ReactorEvent::Store(
-                        store_index,
-                        StoreUpdate::OpenIdConfirmed(open_id),
-                    ));
-                }
-            }
+            } => self.check_open_id(store_index, open_id),
+            Request::ReadInventory {
+                store_index,
+                nsids,
+                page,
+            } => self.read_inventory(store_index, &nsids, page),
             Request::Listen => self.listen(io),
             Request::EnableChecksumJournal => self.slices.enable_checksum_journal(io),
             Request::Create {
@@ -465,6 +483,7 @@ fn log(path: &Path, event: &StoreUpdate) {
         }
         // The control thread logs these, once for each reason.
         StoreUpdate::Failed(..)
+        | StoreUpdate::Inventory(_)
         | StoreUpdate::Released
         | StoreUpdate::UnknownOpenId(_)
         | StoreUpdate::OpenIdConfirmed(_) => {}

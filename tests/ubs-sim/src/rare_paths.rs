@@ -246,6 +246,9 @@ rare! {
     FoundNewer = "stores had a newer membership than the restored metad", true;
     GrowthLost = "a restore lost the growth of a volume", true;
     MoveLost = "a restore lost the removal of a replica", true;
+    ReplicaAdopted = "a restored metad adopted newer replicas of a volume", true;
+    VolumeAdopted = "a restored metad adopted a newer volume", true;
+    LeftoversDeleted = "the operator deleted leftover slices", true;
     UntrashLost = "a restore put a volume that is in use back into the trash", true;
     DeletionLost = "a restore lost the deletion of a volume", true;
     CloneRestored = "a restore with clones", true;

@@ -179,6 +179,7 @@ impl Reports {
                 reserved_free_bytes: stats.reserved_free_bytes(),
                 corrupt_slices: corrupt_slices(stats),
                 reservations: reservations.collect(),
+                inventory: server.inventory(index).cloned(),
             }
         });
         reports.collect()

@@ -40,6 +40,7 @@ mod status;
 mod store;
 mod store_fsck;
 mod store_grow;
+mod store_leftovers;
 mod store_replace;
 mod store_replace_domain;
 mod token;

@@ -13,6 +13,7 @@ use crate::output::{
 use crate::space;
 use crate::store_fsck;
 use crate::store_grow;
+use crate::store_leftovers;
 use crate::store_replace;
 use ::store::{PrepareError, PrepareOptions, Store, StoreInfo};
 use clap::{Args, Subcommand};
@@ -112,6 +113,31 @@ pub(crate) enum Verb {
         #[arg(long)]
         yes: bool,
     },
+    /// List the slices that no volume uses, for example after a restore of metad, and say what to do about them.
+    Leftovers,
+    /// Adopt the leftover slices of a volume, if metad does not do so automatically.
+    #[command(
+        after_help = "First stop using the volume on all hosts. A volume that metad has no record of gets the \
+        name recovered-UUID."
+    )]
+    Adopt {
+        /// UUID of the volume.
+        volume: Uuid,
+        /// Continue although a missing replica may have newer data. Use it only if that replica is permanently lost.
+        #[arg(long)]
+        accept_stale: bool,
+    },
+    /// Delete the leftover slices of a volume permanently. The replicas that the volume uses are kept.
+    DeleteLeftovers {
+        /// UUID of the volume.
+        volume: Uuid,
+        /// Delete only the slices on this store.
+        #[arg(long, add = complete::stores())]
+        store: Option<String>,
+        /// Confirm the deletion. Without it, the command only describes the slices (exit code 3).
+        #[arg(long)]
+        yes: bool,
+    },
     /// Remove stores from the cluster. They must hold no replicas, and no storaged may be serving them.
     #[command(visible_alias = "delete")]
     Rm {
@@ -193,6 +219,14 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
         },
         Verb::Space { store } => space::stores(context, store.as_deref()).await,
         Verb::Grow { stores } => store_grow::run(context, &stores).await,
+        Verb::Leftovers => store_leftovers::list(context).await,
+        Verb::Adopt {
+            volume,
+            accept_stale,
+        } => store_leftovers::adopt(context, volume, accept_stale).await,
+        Verb::DeleteLeftovers { volume, store, yes } => {
+            store_leftovers::delete(context, volume, store, yes).await
+        }
         Verb::Rm { stores } => rm(context, &stores).await,
         Verb::Fsck { path, data } => store_fsck::run(context, &path, data),
         Verb::Evacuate { stores, how } => {

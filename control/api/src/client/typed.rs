@@ -60,6 +60,14 @@ outcomes! {
 }
 
 impl MetadClient {
+    /// Lists the leftover slices of one volume, or of all.
+    pub async fn leftovers(
+        &self,
+        volume: Option<uuid::Uuid>,
+    ) -> Result<crate::Leftovers, MetadError> {
+        self.query(crate::Question::Leftovers(volume)).await
+    }
+
     /// Applies a command exactly once. After [`MetadError::Unreachable`], it is unknown whether the command was
     /// applied.
     pub async fn run<T: Outcome>(&self, command: Command) -> Result<T, MetadError> {

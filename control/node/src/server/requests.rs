@@ -12,7 +12,7 @@ use control_api::wall_clock::unix_ms;
 use control_api::{
     Answer, ClusterView, Filter, Listing, Question, Report, Resilvers, SchedulesView, Versioned,
 };
-use control_leader::{Connection, LeaderView, Page, Program, access, upgrade};
+use control_leader::{Connection, HistoryCheck, LeaderView, Page, Program, access, upgrade};
 use control_state::desired_state::policy_of_host;
 use control_state::{ClientId, Command, Envelope, NewVolume, Refusal, RefusalCode, fsck};
 use futures::future::select_all;
@@ -66,7 +66,7 @@ impl Node {
                 command,
             } => self.answer_command(origin, client, sequence, command).await,
             Question::Report(report) => match self.recover_revocations(caller, &report).await {
-                Ok(()) => self.handle_report(origin, report),
+                Ok(()) => self.handle_report(origin, report).await,
                 Err(failure) => failure.into(),
             },
             Question::Upgrade => self.answer_upgrade().await,
@@ -92,6 +92,10 @@ impl Node {
                     .await
             }
             Question::DryRun(commands) => self.dry_run(commands).await,
+            Question::Leftovers(of) => {
+                self.answer_from_view(|view| view.leftovers(of).into())
+                    .await
+            }
             Question::Fsck => self.answer_fsck().await,
             Question::Moves {
                 empty,
@@ -450,8 +454,21 @@ impl Node {
         }
     }
 
-    fn handle_report(self: &Rc<Self>, origin: &Origin, mut report: Report) -> Answer {
+    async fn handle_report(self: &Rc<Self>, origin: &Origin, mut report: Report) -> Answer {
         access::drop_foreign_stores(origin.caller, &self.machine.state(), &mut report);
+        let is_ahead = HistoryCheck::is_report_ahead(&self.machine.state(), &report);
+        if is_ahead {
+            if let Some(refused) = self.linearizable().await {
+                return refused;
+            }
+            self.history_check
+                .borrow_mut()
+                .on_report(&self.machine.state(), &report);
+            if let Some(reason) = self.lost_history() {
+                tracing::error!("{reason}");
+                return Answer::Unavailable(reason);
+            }
+        }
         let (id, program) = (origin.connection, &origin.program);
         let has_contents = report.contents.is_some();
         let connection = Connection { id, program };

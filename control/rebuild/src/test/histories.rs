@@ -2,10 +2,10 @@
 
 use super::model::{Model, SERVERS};
 use super::options;
-use crate::{Doubt, Rebuilt, rebuild};
-use control_state::State;
+use crate::{Consent, Doubt, Holdings, Rebuilt, plan, rebuild};
 use control_state::fixtures::VOL;
 use control_state::placement::moves::{PlanInput, moves};
+use control_state::{Command, RecoveryChange, Reply, State};
 use proptest::prelude::*;
 
 /// An initial replica count and stride, and the steps, each with a kind and a parameter.
@@ -28,6 +28,11 @@ fn histories() -> impl Strategy<Value = History> {
 
 fn play(((replicas, stride), steps): &History) -> Model {
     let mut model = Model::new(*replicas, *stride);
+    play_steps(&mut model, steps);
+    model
+}
+
+fn play_steps(model: &mut Model, steps: &[(u8, usize)]) {
     for &(kind, which) in steps {
         match kind {
             0..=2 => model.write(which),
@@ -41,7 +46,6 @@ fn play(((replicas, stride), steps): &History) -> Model {
             _ => model.set_replication([1, 2, 3][which % 3], [1, 2, 3][which / 3 % 3]),
         }
     }
-    model
 }
 
 /// Checks that every slice that the state records as in sync has all acknowledged writes.
@@ -72,8 +76,51 @@ fn check_slices_are_described_as_stored(model: &Model) {
     }
 }
 
+/// Restores a backup and adopts its volumes, parents first. Each must end with exactly the members that it had.
+fn check_adoption(model: &mut Model, backup: State) {
+    let lost = std::mem::replace(&mut model.it.state, backup);
+    model.it.restore(2);
+    let mut ids = model.volumes();
+    ids.sort_by_key(|id| *id != VOL);
+    for id in ids {
+        let state = &model.it.state;
+        let inventories = state.stores.keys().map(|store| {
+            let here = model
+                .disks
+                .values()
+                .filter(|stored| stored.store == store.0);
+            (*store, here.map(|stored| &stored.slice).collect())
+        });
+        let adoption = plan(&Holdings::new(state, inventories), id, Consent::Adopt).unwrap();
+        let is_adopted = adoption.is_some();
+        let change = adoption.map_or(RecoveryChange::KeepRecords([id].into()), |it| {
+            RecoveryChange::Adopt(it.into())
+        });
+        assert_eq!(model.it.run(Command::Recovery(change)), Reply::Done);
+        let [had, has] = [&lost.volumes[&id], model.volume(id)].map(|volume| {
+            let members = volume
+                .slices_by_slot()
+                .filter(|(_, store, _)| volume.isr.contains(store));
+            Vec::from_iter(members.map(|(.., nsid)| nsid))
+        });
+        assert!(
+            had.iter()
+                .all(|nsid| model.volume(id).slices.contains(nsid))
+        );
+        assert!(had == has || !is_adopted, "{had:?} {has:?}");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn a_backup_of_any_age_adopts_the_last_members(before in histories(), (_, after) in histories()) {
+        let mut model = play(&before);
+        let backup = model.it.state.clone();
+        play_steps(&mut model, &after);
+        check_adoption(&mut model, backup);
+    }
 
     #[test]
     fn all_inventories_recover_all_volumes_and_they_become_fully_replicated(history in histories()) {

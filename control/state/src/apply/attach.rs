@@ -93,7 +93,7 @@ impl Step<'_> {
     }
 
     pub(super) fn attach(&mut self, id: VolumeId, host: HostId) -> Result<Reply, Refusal> {
-        let lineage = self.state.cluster.as_ref().map_or(0, |c| c.lineage);
+        let lineage = self.state.lineage();
         let volume = self.volume(id)?;
         if let Some(holder) = volume.attachment
             && holder.host != host
@@ -119,6 +119,14 @@ impl Step<'_> {
         }
         if volume.phase != Phase::Ready {
             return Err(not_ready(volume));
+        }
+        if volume.awaits_inventory() {
+            let name = &volume.name;
+            return Err(Refusal::new(
+                RefusalCode::NotReady,
+                format!("metad was restored, and has not found the replicas of volume {name} yet"),
+                format!("`ubsctl volume explain {name}` says what it waits for"),
+            ));
         }
         let epoch = volume.next_epoch(lineage);
         let since = volume.attachment.map_or(epoch, |held| held.since);

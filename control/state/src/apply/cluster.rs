@@ -10,6 +10,7 @@ use super::super::model::{
 use super::super::refusal::{Refusal, RefusalCode};
 use super::change_volume::{check_retention, check_time};
 use super::{Step, check_limit, check_name, check_nqn};
+use crate::model::Recovery;
 use crate::security::{Role, Security};
 use crate::wording::text;
 use shardmap::level::Level;
@@ -41,6 +42,7 @@ impl Step<'_> {
             schedules: BTreeMap::new(),
             restored_unix_ms: 0,
             security: Security::default(),
+            recovery: Recovery::default(),
         });
         self.emit(Change::ClusterInitialised);
         Ok(Reply::Done)

@@ -6,6 +6,7 @@ use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use crate::query::shard_without;
 use crate::wording::text;
+use shardmap::level::Level;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
@@ -26,6 +27,9 @@ impl Step<'_> {
         }
         for volume in concerned {
             self.remove_lost_store(id, volume);
+        }
+        if self.state.level() >= Level(14) && self.state.lineage() > 1 {
+            self.recovery_mut().lost_stores.insert(id);
         }
         let text = text!(
             "{store} was declared lost",

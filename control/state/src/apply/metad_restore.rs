@@ -15,7 +15,9 @@ mod size;
 
 use super::super::command::{Change, Envelope, Reply, SnapshotEvent};
 use super::super::limits::NSIDS_SKIPPED;
-use super::super::model::{Content, DISCOVERED_SNAPSHOT_PREFIX, Origin, Snapshot, State, Volume};
+use super::super::model::{
+    Content, DISCOVERED_SNAPSHOT_PREFIX, InventoryCheck, Origin, Snapshot, State, Volume,
+};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
 use super::super::table::Table;
@@ -25,7 +27,7 @@ use crate::query::shard_without;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::grant::StoreFindings;
 use shardmap::level::Level;
-use shardmap::units::{Epoch, Generation, MembershipSeq, ReplicaId, VolumeId};
+use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 
 /// Applies `BeginLineage` to a state that was read from a backup, and that becomes the snapshot of a new log.
@@ -36,7 +38,24 @@ pub fn apply_restore(state: &mut State, index: u64, begin: Envelope) -> (Reply, 
     if state.level() < Level(13) {
         protect::from_deletion(state, begin.at_unix_ms);
     }
+    if state.level() >= Level(14) {
+        await_inventories(state);
+    }
     apply(state, index, begin)
+}
+
+/// Holds back every volume that may have moved, until the leader has compared it with the stores (rule T18).
+fn await_inventories(state: &mut State) {
+    let recovery = &mut state.cluster.as_mut().expect("it has a level").recovery;
+    recovery.backup_last_nsid = Some(Nsid(state.last_ids.nsid));
+    recovery.lost_stores.clear();
+    recovery.deleted_volumes.clear();
+    for volume in state.volumes.values_mut().filter(|v| v.origin.is_none()) {
+        volume.inventory_check = match volume.open_access {
+            true => InventoryCheck::Done,
+            false => InventoryCheck::Awaited,
+        };
+    }
 }
 
 /// Returns an unused name for a snapshot whose original name or purpose is not known.
@@ -140,7 +159,7 @@ impl Step<'_> {
             return Ok(fenced);
         }
         let found_seq = found.seq;
-        let lineage = self.state.cluster.as_ref().map_or(0, |c| c.lineage);
+        let lineage = self.state.lineage();
         let volume = self.volume(id)?;
         if !volume.is_held_under(epoch) {
             let epoch = volume.epoch;

@@ -3,6 +3,7 @@
 //! Every handler makes all of its checks before its first change, so a refusal leaves no trace except the remembered
 //! reply. Handlers access the state through `Step`, which collects the changes.
 
+mod adoption;
 mod attach;
 mod backups;
 mod change_volume;
@@ -20,6 +21,7 @@ mod grow;
 mod guesses;
 mod identity;
 mod instant_restore;
+mod leftovers;
 mod level;
 mod lost_store;
 mod maintenance_mode;
@@ -43,6 +45,7 @@ mod unfinished;
 mod view;
 mod volume;
 
+pub use adoption::check_adoption;
 pub use cluster::check_labels_of;
 pub use divergent::recreation_obstacle;
 pub use metad_restore::apply_restore;
@@ -342,6 +345,7 @@ impl Step<'_> {
             }
             Command::Security(change) => self.change_security(change),
             Command::EvacuateSlowStore { store } => self.evacuate_slow_store(store),
+            Command::Recovery(change) => self.change_recovery(change),
         }
     }
 

@@ -389,13 +389,13 @@ impl Step<'_> {
     }
 
     /// Assigns the volume the stride set that has the stores of its first replica set and this failure domain.
-    fn assign_stride_set(&mut self, id: VolumeId, domain: &Domain) {
+    pub(super) fn assign_stride_set(&mut self, id: VolumeId, domain: &Domain) {
         let volume = &self.state.volumes[&id];
         let before = volume.set;
         let mut stores = volume.settled_map().stores;
         stores.retain(|store| *store != FREE_SLOT);
         let fits = |set: &StrideSet| set.domain == *domain && is_rotation(&set.stores, &stores);
-        if fits(&self.state.sets[&before]) {
+        if self.state.sets.get(&before).is_some_and(fits) {
             return self.update_views(id);
         }
         let known = self.state.sets.iter().find(|(_, set)| fits(set));
@@ -408,7 +408,9 @@ impl Step<'_> {
         });
         self.state.volumes.get_mut(&id).expect("just read").set = set;
         self.update_views(id);
-        if !self.state.volumes.values().any(|v| v.set == before) {
+        if self.state.sets.contains_key(&before)
+            && !self.state.volumes.values().any(|v| v.set == before)
+        {
             self.state.sets.remove(&before);
         }
     }

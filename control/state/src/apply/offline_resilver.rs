@@ -163,7 +163,7 @@ impl Step<'_> {
         server: ServerId,
         without: BTreeSet<StoreId>,
     ) -> Result<Reply, Refusal> {
-        let lineage = self.state.cluster.as_ref().map_or(0, |c| c.lineage);
+        let lineage = self.state.lineage();
         let volume = self.volume(id)?;
         let asked = volume.offline_resilver.filter(|m| m.server == server);
         let Some(offline_resilver) = asked else {

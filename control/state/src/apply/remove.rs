@@ -82,6 +82,8 @@ impl Step<'_> {
         let is_on = |set: &StrideSet| set.stores.iter().any(|store| store.real_id() == id);
         self.state.sets.retain(|_, set| !is_on(set));
         self.state.stores.remove(&id);
+        self.recovery_mut().lost_stores.remove(&id);
+        self.recovery_mut().discarded.remove(&id);
         self.security_mut().allowed_store_moves.remove(&id);
         self.emit(Change::StoreRemoved(id, name));
         Ok(Reply::Done)

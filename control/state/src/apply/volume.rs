@@ -4,7 +4,7 @@ use super::super::command::{Change, NewVolume, Reply};
 use super::super::indexes::SliceKey;
 use super::super::limits;
 use super::super::model::{
-    AdminState, Content, Domain, Phase, SetId, Slice, State, StrideSet, Volume,
+    AdminState, Content, Domain, InventoryCheck, Phase, SetId, Slice, State, StrideSet, Volume,
 };
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
@@ -388,6 +388,9 @@ impl Step<'_> {
     pub(super) fn begin_deletion(&mut self, id: VolumeId) {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         (volume.phase, volume.rollback) = (Phase::Deleting, None);
+        if volume.inventory_check != InventoryCheck::NotNeeded {
+            self.remember_deletion(id);
+        }
         self.touch(id);
         self.wake_stores(id);
         self.emit(Change::VolumeDeleting(id));
@@ -503,6 +506,10 @@ impl Step<'_> {
         nsid: Nsid,
     ) -> Result<Reply, Refusal> {
         let store = store.normalized();
+        if self.state.recovery().is_discarded(store, nsid) {
+            self.end_discard(store, nsid);
+            return Ok(Reply::Done);
+        }
         let Some(slice) = self.state.slices.get(&nsid) else {
             return Ok(Reply::Done);
         };

@@ -1,6 +1,7 @@
 //! The record of a volume, with its attachment, snapshots and backups.
 
 use super::ids::{HostId, SetId};
+use super::recovery::InventoryCheck;
 use crate::data_path::ReadNumbers;
 use crate::guesses::Guesses;
 use crate::reservation::Reservation;
@@ -262,6 +263,8 @@ pub struct Volume {
     /// The space that its stores keep for it. It ends when the volume is deleted, even if that can be undone.
     #[serde(with = "Since::<14>")]
     pub reservation: Reservation,
+    #[serde(with = "Since::<14>")]
+    pub inventory_check: InventoryCheck,
 }
 
 /// The schedule and the latest backup of a volume in one bucket.
@@ -306,6 +309,25 @@ impl Volume {
     /// volume has one replica and no snapshots, so it is never verified and never waits for that.
     pub const fn awaits_verification(&self) -> bool {
         !self.verified && !self.open_access
+    }
+
+    /// Returns whether metad was restored and does not know yet which stores have the volume.
+    pub fn awaits_inventory(&self) -> bool {
+        self.inventory_check == InventoryCheck::Awaited
+    }
+
+    /// Returns whether each full slice of this clone has an older slice of `parent` on its store and in its shard group.
+    pub(crate) fn is_beside(&self, parent: &Self) -> bool {
+        let beside = |(slot, store, nsid): (u16, ReplicaId, Nsid)| {
+            let shard_group = self.map.group_of_slot(slot);
+            shard_group.replica_set.is_s3()
+                || parent.slices_by_slot().any(|(of_slot, other, below)| {
+                    other.real_id() == store.real_id()
+                        && parent.map.group_of_slot(of_slot) == shard_group
+                        && below < nsid
+                })
+        };
+        self.phase == Phase::Deleting || self.slices_by_slot().all(beside)
     }
 
     /// Returns the host that has the volume attached or has been asked to attach it.

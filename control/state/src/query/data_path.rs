@@ -69,7 +69,7 @@ impl State {
         // A host that attaches again may still be closing the sessions of its previous epoch.
         let held_since = volume.attachment.map(|held| held.since);
         let held_since = held_since.or(volume.holder_epoch()).filter(|_| !is_revoked);
-        let lineage = self.cluster.as_ref().map_or(0, |c| c.lineage);
+        let lineage = self.lineage();
         held_since.unwrap_or_else(|| volume.next_epoch(lineage))
     }
 

@@ -14,7 +14,7 @@ fn is_eligible(state: &State, volume: &Volume) -> bool {
         Phase::Creating | Phase::Deleting => false,
     };
     let can_verify = volume.verified || state.level() >= Level(12);
-    idle && can_verify && !volume.open_access
+    idle && can_verify && !volume.open_access && !volume.awaits_inventory()
 }
 
 /// Returns the servers with an in-sync store of the volume. Such a server can read at least that replica locally.

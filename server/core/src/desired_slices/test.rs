@@ -38,6 +38,7 @@ fn desired(nsid: u32, confirmed: bool) -> DesiredSlice {
         backup: String::new(),
         s3: None,
         independent: true,
+        awaits_inventory: false,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
     }

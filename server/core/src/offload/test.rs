@@ -45,6 +45,7 @@ fn desired(generation: u32, snapshots: &[u32]) -> DesiredSlice {
         generations: Some(VolumeGenerations::of(100, snapshots)),
         backup: String::new(),
         independent: true,
+        awaits_inventory: false,
         s3: Some(S3Backup {
             address: format!("site:{generation}"),
             generation: Generation(generation),

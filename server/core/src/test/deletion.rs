@@ -22,6 +22,7 @@ pub(crate) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
         backup: String::new(),
         s3: None,
         independent: true,
+        awaits_inventory: false,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
     }

@@ -134,3 +134,64 @@ fn a_store_that_the_restored_metad_refuses_is_registered_again() {
     fixture.find(None);
     assert_eq!(fixture.server.local_status().stores_in_service, 1);
 }
+
+/// Returns the page that the store is asked to fill.
+fn inventory_read(effects: Vec<Effect>) -> Option<control_state::inventory::InventoryPage> {
+    effects.into_iter().find_map(|effect| {
+        let Effect::Request(Request::ReadInventory { page, .. }) = effect else {
+            return None;
+        };
+        Some(page)
+    })
+}
+
+#[test]
+fn a_store_reports_its_inventory_only_while_it_is_not_suspected_of_a_revert() {
+    let mut fixture = with_unknown_slice();
+    assert_eq!(inventory_read(list(&mut fixture, 1, Vec::new())), None);
+    let page = inventory_read(fixture.store(0, StoreUpdate::OpenIdConfirmed(OpenId(5)))).unwrap();
+    fixture.store(0, StoreUpdate::Inventory(page.clone()));
+    assert_eq!(fixture.server.inventory(0), Some(&page));
+    fixture.store(0, StoreUpdate::UnknownOpenId(OpenId(9)));
+    fixture.store(0, StoreUpdate::Inventory(page));
+    assert_eq!(fixture.server.inventory(0), None);
+}
+
+#[test]
+fn a_quiet_cluster_sends_no_inventory() {
+    for (restores, slices_sent) in [(0, None), (1, Some(0))] {
+        let mut fixture = Fixture::serving(5);
+        fixture.store(0, StoreUpdate::OpenIdConfirmed(OpenId(5)));
+        let verified = DesiredSlice {
+            generations: Some(VolumeGenerations::default()),
+            ..slice(5, false)
+        };
+        list(&mut fixture, restores, vec![verified.clone()]);
+        fixture.step(created(4096));
+        assert_eq!(
+            inventory_read(list(&mut fixture, restores, vec![verified])),
+            None
+        );
+        assert_eq!(
+            fixture.server.inventory(0).map(|page| page.slices.len()),
+            slices_sent
+        );
+        assert_eq!(fixture.server.next_due(), None);
+    }
+}
+
+#[test]
+fn a_missing_slice_is_not_created_until_metad_has_read_the_inventories() {
+    let mut fixture = Fixture::serving(5);
+    for awaits_inventory in [true, false] {
+        let effects = list(
+            &mut fixture,
+            1,
+            vec![DesiredSlice {
+                awaits_inventory,
+                ..slice(5, false)
+            }],
+        );
+        assert_eq!(effects.iter().any(touches_a_store), !awaits_inventory);
+    }
+}

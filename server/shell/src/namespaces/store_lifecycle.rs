@@ -2,6 +2,7 @@
 //! reverted.
 
 use super::{AppEvent, Slices};
+use control_state::inventory;
 use reactor::Driver;
 use shardmap::units::{Nsid, OpenId};
 use std::path::Path;
@@ -87,6 +88,18 @@ impl Slices {
             return None;
         }
         Some(store.open_id())
+    }
+
+    /// Describes those of these slices that a store has, unless it is out of service.
+    pub(crate) fn describe(&self, index: usize, nsids: &[Nsid]) -> Option<Vec<inventory::Slice>> {
+        let store = self.stores[index].as_ref().filter(|s| s.is_serving())?;
+        let describe = |nsid| {
+            Some(storaged_core::describe_slice(
+                &store.slice(nsid)?,
+                &store.generations(nsid)?,
+            ))
+        };
+        Some(nsids.iter().copied().filter_map(describe).collect())
     }
 
     /// Returns whether a store can accept commands. Reports a device that has stopped responding.

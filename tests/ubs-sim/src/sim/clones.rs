@@ -50,6 +50,8 @@ pub(crate) struct Clones {
     user: Prng,
     created: u32,
     all: BTreeMap<VolumeId, Clone>,
+    /// The clones that a restored metad has not adopted yet.
+    forgotten: BTreeMap<VolumeId, Clone>,
     /// The clones that the operator has decided to delete.
     abandoned: BTreeSet<VolumeId>,
     /// The host that attaches clones, in runs that create them.
@@ -68,6 +70,7 @@ impl Clones {
             user: Prng::new(seed ^ CLONE_SALT),
             created: 0,
             all: BTreeMap::new(),
+            forgotten: BTreeMap::new(),
             abandoned: BTreeSet::new(),
             visits: are_made.then(|| Visits::new(seed, world)),
             chains: Chains::draw(seed),
@@ -92,6 +95,22 @@ impl Clones {
 
     fn attached(&self) -> Option<VolumeId> {
         self.visits.as_ref().and_then(Visits::attached)
+    }
+
+    /// Stops using a volume that a restored metad does not know. Its model is kept if it `returns`.
+    pub(crate) fn forget(&mut self, id: VolumeId, returns: bool) {
+        let model = self.all.remove(&id).or_else(|| self.forgotten.remove(&id));
+        if let Some(model) = model.filter(|_| returns) {
+            self.forgotten.insert(id, model);
+        }
+    }
+
+    pub(crate) fn forgotten(&self) -> impl Iterator<Item = VolumeId> {
+        self.forgotten.keys().copied()
+    }
+
+    pub(crate) fn on_adopted(&mut self, id: VolumeId) {
+        self.all.extend(self.forgotten.remove_entry(&id));
     }
 
     pub(crate) fn has(&self, id: VolumeId) -> bool {
@@ -143,7 +162,7 @@ impl Sim {
         let complete = self.deletable_snapshots();
         let attached = self.clones.attached().is_some();
         let user = &mut self.clones.user;
-        let full = self.clones.all.len() >= CLONES_MAX;
+        let full = self.clones.all.len() + self.clones.forgotten.len() >= CLONES_MAX;
         let any = if self.clones.all.is_empty() {
             None
         } else {
@@ -318,7 +337,7 @@ impl Sim {
     pub(crate) fn clones_are_replicated(&self) -> bool {
         let volumes = self.metad.state.volumes.iter();
         let mut clones = volumes.filter(|(id, _)| **id != VOLUME);
-        clones.all(|(_, volume)| self.is_replicated_clone(volume))
+        clones.all(|(_, volume)| self.is_replicated_clone(volume)) && !self.has_forgotten_volumes()
     }
 
     fn is_replicated_clone(&self, volume: &Volume) -> bool {

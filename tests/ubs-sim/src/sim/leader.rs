@@ -6,7 +6,7 @@
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::task::Task;
-use control_leader::{Config, Leader, LeaderView, Outcome, Time};
+use control_leader::{Config, HistoryCheck, Leader, LeaderView, Outcome, Time};
 use control_state::{AdminState, ClientId, Command, Refusal, Reply, State, VolumeChange};
 use reactor::sim::Prng;
 use shardmap::units::Moment;
@@ -117,6 +117,18 @@ impl Sim {
             self.commit(event);
         }
         result
+    }
+
+    /// Checks that a daemon's message does not make metad stop as reverted. It is only ever restored properly here.
+    pub(crate) fn check_history(
+        &mut self,
+        observe: impl FnOnce(&mut HistoryCheck, &State, Moment),
+    ) {
+        let mut check = HistoryCheck::new(0);
+        observe(&mut check, &self.metad.state, self.time().now);
+        if let Some(loss) = check.loss() {
+            self.fail(format!("false alarm: {loss}"));
+        }
     }
 
     /// Lets the leader check and complete a client's command.

@@ -7,7 +7,7 @@ use crate::sim::Sim;
 use crate::sim::task::{Party, Task};
 use control_state::{
     Change, ClientId, Command, Envelope, HostId, RefusalCode, Reply, SnapshotEvent, State, Volume,
-    apply,
+    apply, apply_restore,
 };
 use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, Lba, Nsid, ReplicaId, ServerId, VolumeId};
@@ -53,7 +53,10 @@ impl Metad {
             at_unix_ms: now_ns / 1_000_000,
             command,
         };
-        apply(&mut self.state, self.index, envelope)
+        match matches!(envelope.command, Command::BeginLineage { .. }) {
+            true => apply_restore(&mut self.state, self.index, envelope),
+            false => apply(&mut self.state, self.index, envelope),
+        }
     }
 }
 
@@ -210,6 +213,7 @@ impl Sim {
     fn apply_command(&mut self, client: ClientId, sequence: u64, command: Command) -> Reply {
         let now_ns = self.world.now_ns();
         let minted = self.metad.state.last_ids.nsid;
+        let adopted = self.check_adoption(&command);
         let (reply, changes) = self.metad.apply(now_ns, client, sequence, command);
         self.check_failure_domains(minted);
         self.record_applied(&reply, &changes);
@@ -240,6 +244,9 @@ impl Sim {
         }
         if is_unfinished {
             self.accept_unfinished(was_withdrawn);
+        }
+        if let Some(volume) = adopted.filter(|_| reply == Reply::Done) {
+            self.on_adopted(volume);
         }
         self.notify_watchers();
         reply

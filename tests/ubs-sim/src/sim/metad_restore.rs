@@ -3,9 +3,11 @@
 //! consulted before a volume is served.
 //!
 //! metad is restored only when the manual says that it recovers without the operator declaring a store lost: the backup
-//! knows every slice and key, and the stores can tell the newest membership of every volume.
+//! knows every key, and the stores can tell the newest membership of every volume.
 
+mod adoption;
 mod lost_commands;
+mod rebuild;
 
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
@@ -21,7 +23,7 @@ const SECOND_NS: u64 = 1_000_000_000;
 /// The range of the pause before a backup is made. `AGE_NS` is the range of its age when metad is restored from it.
 const PAUSE_NS: (u64, u64) = (10 * SECOND_NS, 150 * SECOND_NS);
 const AGE_NS: (u64, u64) = (SECOND_NS / 10, 60 * SECOND_NS);
-/// The age of a backup that replaces one that lacked a slice.
+/// The age of a backup that replaces one that lacked a key.
 const SHORT_AGE_NS: (u64, u64) = (SECOND_NS / 10, 8 * SECOND_NS);
 /// The delay before checking again whether metad can be restored.
 const RETRY_NS: u64 = SECOND_NS / 2;
@@ -43,6 +45,8 @@ pub(crate) struct Backups {
     lineage: u16,
     /// Each volume as it was just before the last restore.
     before: BTreeMap<VolumeId, Volume>,
+    /// The operator has not seen an empty list of leftovers since the last restore.
+    may_have_leftovers: bool,
 }
 
 impl Backups {
@@ -54,6 +58,7 @@ impl Backups {
             latest: None,
             lineage: 1,
             before: BTreeMap::new(),
+            may_have_leftovers: false,
         })
     }
 }
@@ -103,13 +108,12 @@ impl Sim {
             return; // metad was restored from it earlier
         };
         let state = &self.metad.state;
-        let is_known = |nsid: &Nsid| backup.state.slices.contains_key(nsid);
-        if !state.slices.keys().all(is_known) || !has_same_keys(&backup.state, state) {
+        if !has_same_keys(&backup.state, state) {
             return self.back_up_for_restore(SHORT_AGE_NS);
         }
         let is_recoverable =
             |(id, volume): (&VolumeId, _)| self.membership_is_on_stores(*id, volume, &backup.state);
-        if !state.volumes.iter().all(is_recoverable) {
+        if self.has_forgotten_volumes() || !state.volumes.iter().all(is_recoverable) {
             return self.schedule(RETRY_NS, Task::Restore);
         }
         self.restore();
@@ -126,8 +130,15 @@ impl Sim {
     /// membership names may be blank or missing, all in-sync slices must be intact, and stamped unless the backup has
     /// the same membership.
     fn membership_is_on_stores(&self, id: VolumeId, volume: &Volume, backup: &State) -> bool {
-        if volume.phase == Phase::Deleting {
+        if volume.phase == Phase::Deleting || !backup.volumes.contains_key(&id) {
             return true;
+        }
+        if volume
+            .slices
+            .iter()
+            .any(|nsid| !backup.slices.contains_key(nsid))
+        {
+            return self.can_be_adopted(volume, backup);
         }
         let is_in_backup = backup.volumes.get(&id).is_some_and(|v| v.seq == volume.seq);
         let stamped = |(_, store, nsid): (u16, ReplicaId, Nsid)| {
@@ -157,6 +168,7 @@ impl Sim {
     pub(crate) fn all_are_verified(&self) -> bool {
         let mut volumes = self.metad.state.volumes.values();
         volumes.all(|volume| volume.verified || volume.phase == Phase::Deleting)
+            && !self.has_forgotten_volumes()
     }
 
     /// Restores metad's state and begins a new lineage, in which the volume has no holder. Sometimes the operator
@@ -184,6 +196,7 @@ impl Sim {
             self.end_visit();
         }
         self.note_lost_commands(&backup.state);
+        self.forget_newer_volumes(&backup.state);
         (self.metad.state, self.metad.index) = (backup.state, backup.index);
         self.record_restore();
         self.begin_term();

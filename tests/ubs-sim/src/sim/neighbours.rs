@@ -63,6 +63,8 @@ pub(crate) struct Neighbours {
     count: u64,
     created: u64,
     all: BTreeMap<VolumeId, Neighbour>,
+    /// The neighbours that a restored metad has not adopted yet.
+    forgotten: BTreeMap<VolumeId, Neighbour>,
     /// Present in runs with group snapshots.
     groups: Option<Groups>,
     /// Present in runs that clone neighbours.
@@ -99,6 +101,7 @@ impl Neighbours {
             count,
             created: 0,
             all: BTreeMap::new(),
+            forgotten: BTreeMap::new(),
             clones: NeighbourClones::draw(seed).filter(|_| groups.is_some()),
             instant_restores: InstantRestores::draw(seed).filter(|_| in_blocks && groups.is_none()),
             groups,
@@ -120,6 +123,28 @@ impl Neighbours {
 
     pub(crate) const fn are_a_crowd(&self) -> bool {
         self.count == CROWD
+    }
+
+    /// Stops using a volume that a restored metad does not know. Its model is kept if it `returns`.
+    pub(crate) fn forget(&mut self, id: VolumeId, returns: bool) {
+        let model = self.all.remove(&id).or_else(|| self.forgotten.remove(&id));
+        if let Some(mut model) = model.filter(|_| returns) {
+            model.served = None;
+            model.ops.clear();
+            self.forgotten.insert(id, model);
+        }
+    }
+
+    pub(crate) fn forgotten(&self) -> impl Iterator<Item = VolumeId> {
+        self.forgotten.keys().copied()
+    }
+
+    pub(crate) fn on_adopted(&mut self, id: VolumeId) {
+        self.all.extend(self.forgotten.remove_entry(&id));
+    }
+
+    fn are_too_few(&self) -> bool {
+        ((self.all.len() + self.forgotten.len()) as u64) < self.count
     }
 
     pub(crate) fn has(&self, volume: VolumeId) -> bool {
@@ -179,7 +204,7 @@ impl Sim {
 
     /// Runs one action on a random neighbour: IO, a growth, a deletion, an attach or a detach.
     pub(crate) fn on_neighbours_time(&mut self) {
-        if self.metad.up && (self.neighbours.all.len() as u64) < self.neighbours.count {
+        if self.metad.up && self.neighbours.are_too_few() {
             self.create_neighbour();
         }
         if self.neighbours.all.is_empty() {

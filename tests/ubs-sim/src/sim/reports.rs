@@ -121,6 +121,7 @@ impl Sim {
             version,
             contents: is_new.then(|| reporting.contents.clone()),
         };
+        self.check_history(|check, state, _| check.on_report(state, &report));
         self.recover_revocations(party, &report);
         let name = match from {
             Reporter::Server(_) => "storaged/sim",
@@ -184,6 +185,7 @@ impl Sim {
                     .map(|(nsid, bytes)| HeldSlice { nsid, bytes })
                     .collect(),
                 held: self.held_on(store),
+                inventory: control.inventory(disk).cloned(),
                 buckets: self.bucket_files(),
                 unchecked_slices: control.unchecked_slices(disk),
                 s3_slices: self.s3_slice_reports(index, disk),

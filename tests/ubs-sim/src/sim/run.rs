@@ -156,6 +156,7 @@ fn run_and_check(sim: &mut Sim) {
     sim.check_generations_equal();
     sim.check_reported_capacities();
     sim.check_clean_detach();
+    sim.check_rebuild();
     sim.check_power_cut_loses_nothing();
     sim.check_clones_at_end();
     sim.check_s3_replica_is_removed();

@@ -8,6 +8,7 @@ use crate::sim::disks::{self};
 use crate::sim::metad::{MetadRequest, Purpose, server_index};
 use crate::sim::task::{Party, Task};
 use crate::sim::{SECOND_NS, Sim};
+use control_api::Reporter;
 use control_state::desired_state::{known_hosts, policy_of_server, slices_of_server};
 use control_state::{Command, NewServer, RefusalCode, Reply};
 use shardmap::units::{Moment, ReplicaId};
@@ -224,7 +225,7 @@ impl Sim {
             StoreUpdate::Grown(growth) => self.on_grown(bay, growth.capacity_bytes),
             // The store has passed metad's check, so its data must be right even if it was reverted.
             StoreUpdate::OpenIdConfirmed(_) => self.disk_mut(bay).is_reverted = false,
-            StoreUpdate::Released | StoreUpdate::Stopped(_) => {}
+            StoreUpdate::Released | StoreUpdate::Inventory(_) | StoreUpdate::Stopped(_) => {}
         }
     }
 
@@ -326,6 +327,10 @@ impl Sim {
         let Some(id) = server.control.as_ref().and_then(Server::id) else {
             return;
         };
+        let seen = server.control.as_ref().map_or(0, Server::desired_index);
+        self.check_history(|check, state, now| {
+            check.on_watch(state, now, Reporter::Server(id), seen)
+        });
         let policy = policy_of_server(&self.metad.state, id);
         let slices = slices_of_server(&self.metad.state, id);
         self.note_policy_heard(index, &policy, &slices);

@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod test {
     mod address_changes;
+    mod adoption;
     mod bad_input;
     mod client;
     mod clones;

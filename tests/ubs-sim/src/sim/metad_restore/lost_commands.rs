@@ -84,7 +84,7 @@ impl Sim {
         self.execute_or_fail(Command::ChangeVolume { volume, change });
     }
 
-    fn delete_permanently(&mut self, volume: VolumeId) {
+    pub(super) fn delete_permanently(&mut self, volume: VolumeId) {
         self.execute_or_fail(Command::ForceDetach { volume });
         self.execute_or_fail(Command::DeleteVolume {
             volume,
@@ -154,7 +154,9 @@ impl Sim {
     }
 
     fn restore_is_complete(&self) -> bool {
-        self.all_are_verified() && self.postponed_deletions().is_empty()
+        self.backups.as_ref().is_none_or(|b| !b.may_have_leftovers)
+            && self.all_are_verified()
+            && self.postponed_deletions().is_empty()
     }
 
     pub(crate) fn after_restore(&mut self) {
@@ -167,6 +169,7 @@ impl Sim {
         }
         self.report_for_visitor();
         self.report_for_intruder();
+        self.handle_leftovers();
         if self.time().unix_ms < self.metad.state.restored_unix_ms() + TRASH_CHECK_AFTER_MS {
             return;
         }

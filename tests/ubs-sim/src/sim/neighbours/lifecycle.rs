@@ -116,7 +116,7 @@ impl Sim {
         if let Some(groups) = &mut self.neighbours.groups {
             groups.forget(volume);
         }
-        if (self.neighbours.all.len() as u64) < self.neighbours.count {
+        if self.neighbours.are_too_few() {
             self.create_neighbour();
         }
         (0..self.servers.len()).for_each(|server| self.send_desired_soon(Party::Server(server)));

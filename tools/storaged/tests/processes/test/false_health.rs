@@ -83,21 +83,25 @@ async fn start_with_copy(dir: &Path) -> Programs {
     it.start().await;
     it.ctl("volume create v --size 8MiB --replicas 1 --stride 1 --wait")
         .await;
+    copy_metad(&mut it);
+    it
+}
+
+pub(super) fn copy_metad(it: &mut Programs) {
     it.stop("metad");
     let mut copy = Command::new("cp");
     copy.arg("-a").args([it.path("metad"), it.path("copy")]);
     assert!(copy.status().unwrap().success());
     it.start_metad();
-    it
 }
 
-fn revert(it: &mut Programs) {
+pub(super) fn revert(it: &mut Programs) {
     it.stop("metad");
     std::fs::remove_dir_all(it.path("metad")).unwrap();
     std::fs::rename(it.path("copy"), it.path("metad")).unwrap();
 }
 
-fn recover(it: &mut Programs) {
+pub(super) fn recover(it: &mut Programs) {
     let mut command = Command::new(program("metad"));
     command
         .args(["--recover", "ublkstor", "--config"])
@@ -146,18 +150,23 @@ fn a_reverted_metad_stops_serving_even_if_the_servers_restart() {
 fn a_volume_that_cannot_be_verified_after_a_recovery_is_unavailable() {
     run_in_dir(async |dir| {
         let mut it = start_with_copy(dir).await;
-        let before = it.metad.one_until("v", "listed", |_| true).await;
-        let server = &before.slices[0].server_name;
-        it.ctl(&format!("server drain {server} --wait")).await;
+        it.ctl("volume delete v --yes --now").await;
+        it.metad
+            .stores_until(|all| all.iter().all(|store| store.slices == 0))
+            .await;
         revert(&mut it);
         recover(&mut it);
-        let has_failed =
-            |v: &VolumeView| assess(v).unwrap().cause == Some(Cause::VerificationFailed);
+        let has_failed = |v: &VolumeView| {
+            assess(v).unwrap().cause == Some(Cause::VerificationFailed)
+                && v.unverified
+                    .iter()
+                    .any(|it| it.adoption.contains("missing"))
+        };
         it.metad.one_until("v", "unavailable", has_failed).await;
         let doctor = it.try_ctl("doctor --cluster-only").await;
         let found = String::from_utf8_lossy(&doctor.stdout);
         assert!(
-            !doctor.status.success() && found.contains("newer metadata backup"),
+            !doctor.status.success() && found.contains("no store has a slice"),
             "{found}"
         );
     });

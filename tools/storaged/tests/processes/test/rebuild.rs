@@ -54,7 +54,7 @@ async fn start_first(it: &mut Programs) {
     it.metad.stores_until(is_up).await;
 }
 
-async fn create(it: &Programs, name: &str, options: &str) -> VolumeId {
+pub(super) async fn create(it: &Programs, name: &str, options: &str) -> VolumeId {
     it.ctl(&format!(
         "volume create {name} --size 12MiB --shard 4MiB {options}"
     ))
@@ -73,7 +73,7 @@ pub(super) async fn settled(it: &Programs, name: &str) -> VolumeView {
 }
 
 /// Writes to each shard of a volume. `version` is unique within a test.
-async fn write(it: &Programs, volume: VolumeId, version: u64) {
+pub(super) async fn write(it: &Programs, volume: VolumeId, version: u64) {
     let mut client = Client::attach(&it.metad, volume, &format!("h{version}")).await;
     for lba in [0, 1024, 2048]
         .into_iter()

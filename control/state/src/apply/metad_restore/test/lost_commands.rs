@@ -39,6 +39,10 @@ fn restore(it: &mut TestCluster) {
     };
     let index = it.state.applied_index;
     assert_eq!(apply_restore(&mut it.state, index, begin).0, Reply::Done);
+    if it.level >= Level(14) {
+        let all = it.state.volumes.keys().copied().collect();
+        it.run(Command::Recovery(crate::RecoveryChange::KeepRecords(all)));
+    }
     assert_eq!(fsck(&it.state), []);
 }
 

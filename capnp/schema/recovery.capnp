@@ -1,0 +1,98 @@
+@0xd3b1c6f27a94e851;
+# The inventories of the stores, and what a restored metad does with them. The commands need level 14.
+
+using Faults = import "faults.capnp";
+using import "control.capnp".Domain;
+using import "control.capnp".Shape;
+using import "control.capnp".Uuid;
+using import "control.capnp".VolumeGenerations;
+using import "control.capnp".VolumeMap;
+
+struct InventoryPage {
+  store @0 :Uuid;
+  lineage @1 :UInt64;
+  page @2 :UInt16;
+  pages @3 :UInt16;
+  slices @4 :List(InventorySlice);
+}
+
+struct InventorySlice {
+  nsid @0 :UInt32;
+  volume @1 :Uuid;
+  sizeBlocks @2 :UInt64;
+  shape @3 :Shape;
+  slot @4 :UInt16;
+  openAccess @5 :Bool;
+  parentNsid @6 :UInt32;     # 0: not a clone
+  parentGeneration @7 :UInt32;
+  restoring @8 :Bool;
+  s3 @9 :Bool;
+  incomplete @10 :Bool;
+  epoch @11 :UInt64;
+  stamp @12 :Stamp;
+  head @13 :UInt32;
+  snapshots @14 :List(UInt32);
+  pendingSnapshots @15 :List(UInt32);
+}
+
+struct Stamp {
+  seq @0 :UInt64;
+  inSync @1 :List(UInt16);
+  members @2 :List(UInt16);
+  unfinished @3 :Faults.Unfinished;
+}
+
+struct RecoveryChange {
+  union {
+    adoptLeftovers :group { volume @0 :Uuid; acceptStale @1 :Bool; }
+    deleteLeftovers :group { volume @2 :Uuid; store @3 :UInt32; }  # store 0: all
+    keepRecords @4 :List(Uuid);  # sent by the leader, like all that follow
+    adopt @5 :Adoption;
+    skipNsids @6 :UInt32;
+    discard :group { volume @7 :Uuid; slices @8 :List(LeftoverSlice); }
+  }
+}
+
+struct Adoption {
+  volume @0 :Uuid;
+  recordedSeq @1 :UInt64;    # 0: metad has no record of the volume
+  epoch @2 :UInt64;
+  seq @3 :UInt64;
+  map @4 :VolumeMap;
+  slices @5 :List(AdoptedSlice);
+  parentGeneration @6 :UInt32;  # 0: not a clone
+  parent @7 :Uuid;
+  mayBeStale @8 :Bool;
+  generations @9 :VolumeGenerations;
+  openAccess @10 :Bool;
+  unfinished @11 :Faults.Unfinished;
+  domain @12 :Domain;
+}
+
+struct AdoptedSlice {
+  nsid @0 :UInt32;
+  sizeBlocks @1 :UInt64;
+  inSync @2 :Bool;
+}
+
+struct LeftoverSlice {
+  store @0 :UInt32;
+  nsid @1 :UInt32;
+}
+
+enum LeftoverState { waiting @0; blocked @1; unused @2; deleting @3; }
+
+struct LeftoverView {
+  volume @0 :Uuid;
+  name @1 :Text;             # empty: metad has no record of the volume
+  sizeBytes @2 :UInt64;
+  slices @3 :List(LeftoverSlice);
+  state @4 :LeftoverState;
+  note @5 :Text;
+}
+
+struct Leftovers {
+  list @0 :List(LeftoverView);
+  omitted @1 :UInt32;
+  silent @2 :List(UInt32);   # the stores that have sent no inventory
+}

@@ -1,0 +1,407 @@
+//! Tests a restored leader with stores that report hand-made inventories. Store N is on server N.
+
+use super::*;
+use crate::access::{Caller, may};
+use crate::fixtures::{KEY, server_report};
+use crate::{Config, Connection, HistoryCheck, Leader, Program};
+use control_api::{Question, Report, StoreReport};
+use control_state::desired_state::slices_of_server;
+use control_state::fixtures::{TestCluster, VOL, replicas, requests, server, store};
+use control_state::inventory::{InventoryPage, Slice, Stamp};
+use control_state::limits::NSIDS_SKIPPED;
+use control_state::{ClientId, Reply, SecurityChange, VolumeChange};
+use shardmap::units::{Epoch, Generation, MembershipSeq, Moment, Nsid, ReplicaId, ServerId};
+use std::rc::Rc;
+
+const NEW: VolumeId = VolumeId([9; 16]);
+const ALL: [u32; 5] = [1, 2, 3, 4, 5];
+
+struct Lab {
+    it: TestCluster,
+    leader: Leader,
+    disks: Vec<(u32, Slice)>,
+}
+
+impl Lab {
+    /// The backup has [`VOL`] in slots 0 to 2 on stores 1 to 3, and two more stores.
+    fn restored() -> Self {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        for number in [4, 5] {
+            it.run(server(number));
+            it.run(store(number, number));
+        }
+        it.restore(2);
+        Self {
+            it,
+            leader: Leader::new(Config::default(), Moment(0)),
+            disks: Vec::new(),
+        }
+    }
+
+    /// The volume has moved from store 1 to store 4.
+    fn moved() -> Self {
+        let mut lab = Self::restored();
+        lab.put(VOL, 3, &[(2, 2, 1), (3, 3, 2), (4, 4, 3)]);
+        lab
+    }
+
+    fn with_new_volume(nsid: u32) -> Self {
+        let mut lab = Self::restored();
+        lab.put(NEW, 1, &[(1, nsid, 0), (2, nsid + 1, 1), (3, nsid + 2, 2)]);
+        lab
+    }
+
+    /// Puts the members of one membership on the disks, each as its store, NSID and slot.
+    fn put(&mut self, volume: VolumeId, seq: u64, members: &[(u32, u32, u16)]) {
+        let (map, in_sync) = (
+            &self.it.state.volumes[&VOL].map,
+            members.iter().map(|m| m.2).collect(),
+        );
+        let stamp = Stamp {
+            seq: MembershipSeq(seq),
+            in_sync,
+            ..Stamp::default()
+        };
+        for &(store, nsid, slot) in members {
+            self.disks.retain(|(_, slice)| slice.nsid.0 != nsid);
+            let slice = Slice {
+                nsid: Nsid(nsid),
+                volume: Uuid::from_bytes(volume.0),
+                size_blocks: map.size_blocks,
+                shape: map.shape,
+                slot,
+                open_access: false,
+                parent: None,
+                restoring: false,
+                s3: false,
+                incomplete: false,
+                epoch: Epoch::new(1, 5).unwrap(),
+                stamp: stamp.clone(),
+                head: Generation(1),
+                snapshots: [].into(),
+                pending_snapshots: [].into(),
+            };
+            self.disks.push((store, slice));
+        }
+    }
+
+    fn report_of(&self, number: u32, edit: impl FnOnce(&mut InventoryPage)) -> Report {
+        let (store, here) = (
+            StoreId(number),
+            self.disks.iter().filter(|(on, _)| *on == number),
+        );
+        let slices = here.map(|(_, slice)| slice.clone()).collect();
+        let mut page = InventoryPage {
+            store: self.it.state.stores[&store].uuid,
+            lineage: 2,
+            page: 0,
+            pages: 1,
+            slices,
+        };
+        edit(&mut page);
+        server_report(
+            number,
+            vec![StoreReport {
+                store,
+                inventory: Some(page),
+                ..StoreReport::default()
+            }],
+        )
+    }
+
+    fn send(&mut self, number: u32, edit: impl FnOnce(&mut InventoryPage)) {
+        let (report, program) = (
+            self.report_of(number, edit),
+            &Rc::new(Program::new("storaged/test".into(), 14)),
+        );
+        self.leader
+            .on_report(
+                &self.it.state,
+                Moment(0),
+                Connection { id: 1, program },
+                report,
+            )
+            .unwrap();
+    }
+
+    fn plan(&mut self, stores: &[u32]) -> Vec<Command> {
+        stores.iter().for_each(|number| self.send(*number, |_| ()));
+        adopt_volumes(&mut self.leader.health.inventories, &self.it.state)
+    }
+
+    fn report(&mut self, stores: &[u32]) {
+        for command in self.plan(stores) {
+            assert_eq!(self.it.run(command), Reply::Done);
+        }
+    }
+
+    fn ask(&mut self, change: RecoveryChange) -> bool {
+        let mut command = Command::Recovery(change);
+        let admitted = self.leader.admit(
+            &self.it.state,
+            Moment(0),
+            ClientId(Uuid::nil()),
+            &mut command,
+        );
+        admitted.is_ok() && self.it.run(command) == Reply::Done
+    }
+
+    fn adopt(&mut self, volume: VolumeId, accept_stale: bool) -> bool {
+        self.ask(RecoveryChange::AdoptLeftovers {
+            volume,
+            accept_stale,
+        })
+    }
+
+    fn delete(&mut self, volume: VolumeId, store: Option<u32>) -> bool {
+        self.ask(RecoveryChange::DeleteLeftovers {
+            volume,
+            store: store.map(StoreId),
+        })
+    }
+
+    fn states(&self) -> Vec<LeftoverState> {
+        let list = self
+            .leader
+            .view(&self.it.state, Moment(0))
+            .leftovers(None)
+            .list;
+        list.iter().map(|view| view.state).collect()
+    }
+
+    /// Returns the in-sync stores of a volume that may be attached.
+    fn members(&self, id: VolumeId) -> Option<Vec<u32>> {
+        let volume = self
+            .it
+            .state
+            .volumes
+            .get(&id)
+            .filter(|v| !v.awaits_inventory())?;
+        Some(volume.isr.iter().map(|store| store.real_id().0).collect())
+    }
+}
+
+#[test]
+fn an_unchanged_volume_gets_an_epoch_once_its_own_stores_have_reported() {
+    let mut lab = Lab::restored();
+    lab.put(VOL, 1, &[(1, 1, 0), (2, 2, 1), (3, 3, 2)]);
+    lab.report(&[1, 2]);
+    assert_eq!(lab.it.state.volumes[&VOL].offline_resilver, None);
+    assert!(slices_of_server(&lab.it.state, ServerId(3))[0].awaits_inventory);
+    lab.it.run(requests::request_attach(VOL, 1));
+    assert_eq!(
+        lab.it.refused(requests::attach(VOL, 1)),
+        RefusalCode::NotReady
+    );
+    lab.report(&[3]);
+    assert_eq!(lab.it.attach(1).isr, replicas(&[1, 2, 3]));
+    assert_eq!(lab.plan(&ALL), []);
+}
+
+#[test]
+fn an_adopted_volume_is_unverified_and_waits_for_the_hosts() {
+    for (mut lab, id) in [(Lab::moved(), VOL), (Lab::with_new_volume(10), NEW)] {
+        lab.report(&ALL);
+        let refusal = lab
+            .leader
+            .view(&lab.it.state, Moment(0))
+            .check_offline_resilver(id);
+        assert!(refusal.unwrap_err().sentence.contains("host h1"));
+        assert!(!lab.it.attach_volume(id, 1).verified);
+    }
+}
+
+#[test]
+fn an_adoption_waits_for_every_store_that_is_not_declared_lost() {
+    for (mut lab, id) in [(Lab::moved(), VOL), (Lab::with_new_volume(10), NEW)] {
+        lab.report(&[1, 2, 3, 4]);
+        assert!(lab.members(id).is_none() && !lab.adopt(id, false));
+        lab.it.run(Command::DeclareStoreLost { store: StoreId(5) });
+        lab.report(&[]);
+        assert!(lab.members(id).is_some());
+    }
+}
+
+#[test]
+fn an_inventory_counts_only_if_it_is_whole_valid_and_current() {
+    let edits: [fn(&mut InventoryPage); 5] = [
+        |page| page.lineage = 1,
+        |page| page.store = Uuid::nil(),
+        |page| page.page = 1,
+        |page| page.slices[0].shape.stride = 0,
+        |page| page.pages = 2,
+    ];
+    let mut lab = Lab::moved();
+    for edit in edits {
+        lab.send(4, edit);
+        assert_eq!(lab.plan(&[1, 2, 3, 5]), []);
+    }
+    lab.send(4, |page| {
+        (page.page, page.pages, page.slices) = (1, 2, Vec::new())
+    });
+    lab.report(&[]);
+    assert_eq!(lab.members(VOL), Some(vec![2, 3, 4]));
+}
+
+#[test]
+fn the_former_occupant_of_a_reused_slot_is_not_taken_for_the_member() {
+    let mut lab = Lab::restored();
+    lab.put(VOL, 1, &[(1, 1, 0), (2, 2, 1), (3, 3, 2)]);
+    lab.put(VOL, 3, &[(4, 4, 0), (2, 2, 1), (3, 3, 2)]);
+    lab.report(&[1, 2, 3, 5]);
+    lab.it.run(Command::DeclareStoreLost { store: StoreId(4) });
+    lab.report(&[]);
+    assert_eq!(lab.members(VOL), None);
+    lab.report(&[4]);
+    assert_eq!(lab.members(VOL), Some(vec![2, 3, 4]));
+}
+
+#[test]
+fn a_member_that_missed_two_stamps_is_not_trusted_although_no_other_slice_has_its_slot() {
+    let mut lab = Lab::restored();
+    lab.put(VOL, 3, &[(1, 1, 0), (2, 2, 1), (3, 3, 2)]);
+    lab.disks[0].1.stamp.seq = MembershipSeq(1);
+    lab.report(&ALL);
+    assert!(lab.members(VOL).is_none() && !lab.adopt(VOL, false) && lab.adopt(VOL, true));
+    assert_eq!(lab.members(VOL), Some(vec![2, 3]));
+}
+
+#[test]
+fn the_operator_decides_between_two_slices_with_the_same_stamp_and_slot() {
+    for (mut lab, id) in [(Lab::moved(), VOL), (Lab::with_new_volume(10), NEW)] {
+        lab.disks.push((
+            5,
+            Slice {
+                nsid: Nsid(20),
+                ..lab.disks[2].1.clone()
+            },
+        ));
+        lab.report(&ALL);
+        assert!(lab.members(id).is_none() && !lab.adopt(id, true));
+        assert!(lab.delete(id, Some(5)) && lab.adopt(id, false));
+        assert!(!lab.members(id).unwrap().contains(&5));
+    }
+}
+
+#[test]
+fn a_missing_or_reverted_member_needs_accept_stale() {
+    for (mut lab, id) in [(Lab::moved(), VOL), (Lab::with_new_volume(10), NEW)] {
+        lab.disks[0].1.incomplete = true;
+        lab.report(&ALL);
+        assert!(!lab.adopt(id, false) && lab.adopt(id, true));
+        let volume = &lab.it.state.volumes[&id];
+        assert_eq!((volume.isr.len(), volume.divergent.len()), (2, 1));
+        assert!(volume.seq > lab.disks[1].1.stamp.seq);
+    }
+}
+
+#[test]
+fn a_secure_cluster_asks_unless_a_recorded_store_confirms_the_stamp() {
+    let mut claimed = Lab::restored();
+    claimed.put(VOL, 1, &[(1, 1, 0), (2, 2, 1), (3, 3, 2)]);
+    claimed.put(VOL, 9, &[(5, 9, 3)]);
+    for (mut lab, id, asks) in [
+        (Lab::moved(), VOL, false),
+        (claimed, VOL, true),
+        (Lab::with_new_volume(10), NEW, true),
+    ] {
+        lab.it
+            .run(Command::Security(SecurityChange::Begin { key: KEY }));
+        lab.report(&ALL);
+        assert_eq!(
+            (lab.members(id).is_none(), lab.adopt(id, false)),
+            (asks, asks)
+        );
+        assert!(lab.it.state.security().csi_volumes.is_empty());
+    }
+}
+
+#[test]
+fn no_client_may_send_an_adoption_of_its_own() {
+    let mut lab = Lab::moved();
+    let question = Question::Command {
+        client: ClientId(Uuid::nil()),
+        sequence: 1,
+        command: lab.plan(&ALL).remove(0),
+    };
+    assert!(may(Caller::Plaintext, &lab.it.state, &question).is_err());
+}
+
+#[test]
+fn a_deleted_volume_does_not_return_by_itself() {
+    let mut before_backup = Lab::with_new_volume(10);
+    before_backup
+        .it
+        .state
+        .cluster
+        .as_mut()
+        .unwrap()
+        .recovery
+        .backup_last_nsid = Some(Nsid(12));
+    let mut of_this_lineage = Lab::with_new_volume(10);
+    of_this_lineage
+        .disks
+        .iter_mut()
+        .for_each(|(_, slice)| slice.epoch = Epoch::new(2, 1).unwrap());
+    let mut after_adoption = Lab::with_new_volume(10);
+    after_adoption.report(&ALL);
+    after_adoption.it.run(requests::delete(NEW, true));
+    after_adoption.it.delete(NEW);
+    for mut lab in [before_backup, of_this_lineage, after_adoption] {
+        assert_eq!(
+            (lab.plan(&ALL), lab.states()),
+            (vec![], vec![LeftoverState::Blocked])
+        );
+        assert!(lab.adopt(NEW, false));
+    }
+}
+
+#[test]
+fn a_late_slice_of_a_verified_volume_is_a_leftover_until_it_is_deleted() {
+    let mut lab = Lab::moved();
+    let change = VolumeChange::DeclareLost(ReplicaId(1));
+    lab.it.run(Command::ChangeVolume {
+        volume: VOL,
+        change,
+    });
+    lab.report(&[1, 2, 3]);
+    let overtaken = lab.plan(&ALL).remove(0);
+    assert!(!lab.delete(VOL, None) && !lab.delete(VOL, Some(4)));
+    lab.it.verify(VOL, &[2, 3]);
+    assert_eq!(lab.it.refused(overtaken), RefusalCode::NotReady);
+    lab.put(VOL, (2 << 48) + 5, &[(4, 4, 3)]);
+    assert_eq!(
+        (lab.plan(&ALL), lab.states()),
+        (vec![], vec![LeftoverState::Unused])
+    );
+    assert!(!lab.adopt(VOL, true) && lab.delete(VOL, None));
+    assert!(slices_of_server(&lab.it.state, ServerId(4))[0].remove);
+    assert!(!slices_of_server(&lab.it.state, ServerId(3))[0].remove);
+    lab.it.run(Command::ConfirmSliceGone {
+        store: StoreId(4),
+        nsid: Nsid(4),
+    });
+    assert_eq!(slices_of_server(&lab.it.state, ServerId(4)), []);
+}
+
+#[test]
+fn the_nsids_of_an_earlier_restore_are_skipped() {
+    for (nsid, is_skipped) in [(NSIDS_SKIPPED + 4, true), (1 << 31, false)] {
+        let mut lab = Lab::with_new_volume(nsid);
+        lab.report(&[1]);
+        assert_eq!(lab.it.state.last_ids.nsid > nsid, is_skipped);
+    }
+}
+
+#[test]
+fn an_unassigned_nsid_of_this_lineage_shows_a_reverted_metad() {
+    for (nsid, lineage, is_reverted) in [(10, 2, false), (1 << 21, 1, false), (1 << 21, 2, true)] {
+        let (lab, mut check) = (Lab::with_new_volume(nsid), HistoryCheck::new(0));
+        let report = lab.report_of(1, |page| {
+            page.slices[0].epoch = Epoch::new(lineage, 1).unwrap()
+        });
+        check.on_report(&lab.it.state, &report);
+        assert_eq!(check.loss().is_some(), is_reverted);
+    }
+}

@@ -1,0 +1,225 @@
+//! Decides whether a recorded volume has got other replicas since the metadata backup (rules T20 and T21).
+//!
+//! Epochs play no part here, because a failed verification raises them on the recorded stores only.
+
+mod placement;
+
+use crate::hold::{Consent, Hold, NOT_ALL_USABLE, UNTRUSTED};
+use crate::holdings::Holdings;
+use crate::inventory::Stamp;
+use crate::membership::{claims, may_have_diverged, newest_stamp};
+use crate::report::Doubt;
+use crate::survey::Found;
+use crate::volume::is_usable;
+use control_state::{Adoption, Volume};
+use placement::Replicas;
+use shardmap::units::{MembershipSeq, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What the inventories show about an in-sync slot of the newest membership.
+#[derive(Clone, Copy, Debug)]
+enum Occupant<'a> {
+    Recorded,
+    /// The recorded slice has missed so many stamps that the slot may have been reused in between.
+    Lagging,
+    New(Found<'a>),
+    Missing,
+}
+
+pub(crate) fn plan(
+    holdings: &Holdings<'_>,
+    id: VolumeId,
+    record: &Volume,
+    consent: Consent,
+) -> Result<Option<Adoption>, Hold> {
+    let all = holdings.slices_of(id);
+    if all.is_empty() {
+        holdings.await_all_stores(consent)?;
+        return Err(Hold::Missing);
+    }
+    let stamp = newest_membership(record, all)?;
+    let occupants = stamp
+        .in_sync
+        .iter()
+        .map(|slot| Ok((*slot, occupant(holdings, record, all, &stamp, *slot)?)));
+    let occupants: BTreeMap<u16, Occupant<'_>> = occupants.collect::<Result<_, Hold>>()?;
+    let bases = bases_of_clones(holdings, all, &stamp);
+    let recorded: BTreeSet<u16> = record.map.slots().map(|(slot, _)| slot).collect();
+    let is_as_recorded = occupants
+        .values()
+        .all(|it| matches!(it, Occupant::Recorded));
+    if !is_as_recorded || !bases.is_empty() || !stamp.members.is_subset(&recorded) {
+        holdings.await_all_stores(consent)?;
+    }
+    let is_settled = |it: &Occupant<'_>| matches!(it, Occupant::Recorded | Occupant::Missing);
+    if bases.is_empty() && occupants.values().all(is_settled) {
+        return Ok(None); // the verification waits for a missing member (rule T2)
+    }
+    let has_stamp =
+        |found: &Found<'_>| found.slice.stamp.seq == stamp.seq && !found.slice.incomplete;
+    let is_confirmed = bases.is_empty()
+        && all
+            .iter()
+            .any(|found| has_stamp(found) && holdings.is_recorded(*found));
+    let mut replicas = Replicas {
+        added: bases,
+        ..Replicas::default()
+    };
+    let (mut missing, mut is_exact) = (BTreeSet::new(), true);
+    for (slot, occupant) in &occupants {
+        match occupant {
+            Occupant::Missing | Occupant::Lagging => missing.insert(*slot),
+            Occupant::Recorded => replicas.in_sync.insert(*slot),
+            Occupant::New(found) => {
+                replicas.added.push(*found);
+                is_exact &= has_stamp(found);
+                replicas.in_sync.insert(*slot)
+            }
+        };
+    }
+    leave_out_unusable(holdings, record, &mut replicas)?;
+    keep_last_copies(record, all, &occupants, &mut replicas.in_sync);
+    if !missing.is_empty() && consent < Consent::AcceptStale {
+        return Err(Hold::MayBeStale(Doubt::MissingMembers(missing)));
+    }
+    let is_reduced = replicas.in_sync != stamp.in_sync;
+    consent.confirm(holdings.is_secure() && !is_confirmed, UNTRUSTED)?;
+    consent.confirm(is_reduced || !is_exact, NOT_ALL_USABLE)?;
+    Ok(Some(Adoption {
+        // Another in-sync set needs a newer version, so that the first holder prefers it to the stamps.
+        seq: MembershipSeq(stamp.seq.0.saturating_add(is_reduced.into())),
+        may_be_stale: !missing.is_empty(),
+        ..placement::adoption(holdings, id, record, &replicas)?
+    }))
+}
+
+/// Returns the newest membership among the record and the intact slices, as the verification does.
+fn newest_membership(record: &Volume, all: &[Found<'_>]) -> Result<Stamp, Hold> {
+    let mut newer = all.to_vec();
+    newer.retain(|found| !found.slice.incomplete && found.slice.stamp.seq > record.seq);
+    Ok(newest_stamp(&newer)?.cloned().unwrap_or_else(|| Stamp {
+        seq: record.seq,
+        in_sync: record
+            .isr
+            .iter()
+            .filter_map(|store| record.map.slot_of(*store))
+            .collect(),
+        ..Stamp::default()
+    }))
+}
+
+fn occupant<'a>(
+    holdings: &Holdings<'_>,
+    record: &Volume,
+    all: &[Found<'a>],
+    newest: &Stamp,
+    slot: u16,
+) -> Result<Occupant<'a>, Hold> {
+    let is_newer = newest.seq > record.seq;
+    let mut candidates: Vec<_> = claims(all, newest, slot).filter(|_| is_newer).collect();
+    if candidates.is_empty() {
+        let intact = all
+            .iter()
+            .filter(|found| found.slice.slot == slot && !found.slice.incomplete);
+        candidates.extend(intact.filter(|found| {
+            holdings.is_recorded(**found) || is_newer && !may_have_diverged(found.slice, newest)
+        }));
+    }
+    let found = match candidates[..] {
+        [] => return Ok(Occupant::Missing),
+        [found] => found,
+        _ => return Err(Hold::Ambiguous(slot)),
+    };
+    // It takes two versions for one slice to leave a slot and for another to join in it.
+    let is_recent = |seq: MembershipSeq| seq.0.saturating_add(1) >= newest.seq.0;
+    let was_member = record
+        .isr
+        .iter()
+        .any(|store| record.map.slot_of(*store) == Some(slot));
+    Ok(
+        match (
+            holdings.is_recorded(found),
+            is_recent(found.slice.stamp.seq),
+        ) {
+            (true, true) => Occupant::Recorded,
+            (true, false) if was_member && is_recent(record.seq) => Occupant::Recorded,
+            (true, false) => Occupant::Lagging,
+            (false, true) => Occupant::New(found),
+            (false, false) => Occupant::Missing,
+        },
+    )
+}
+
+/// Returns the unrecorded out-of-sync slices that clones read from. Other out-of-sync slices remain leftovers.
+fn bases_of_clones<'a>(
+    holdings: &Holdings<'_>,
+    all: &[Found<'a>],
+    newest: &Stamp,
+) -> Vec<Found<'a>> {
+    let is_base = |found: &Found<'_>| {
+        let Found { store, slice } = *found;
+        holdings.reader_of(store, slice.nsid).is_some()
+            && !holdings.is_recorded(*found)
+            && holdings.is_of_lost_history(slice)
+            && !may_have_diverged(slice, newest)
+            && !newest.in_sync.contains(&slice.slot)
+            && all
+                .iter()
+                .filter(|other| other.slice.slot == slice.slot)
+                .count()
+                == 1
+            && (holdings.await_parent(*found).is_err() || is_usable(holdings.state, *found, true))
+    };
+    all.iter().copied().filter(is_base).collect()
+}
+
+/// Removes the added slices that metad could not describe to their stores, and decides whether the volume is a clone.
+fn leave_out_unusable(
+    holdings: &Holdings<'_>,
+    record: &Volume,
+    replicas: &mut Replicas<'_>,
+) -> Result<(), Hold> {
+    let is_flattened = replicas
+        .added
+        .iter()
+        .any(|found| !found.slice.s3 && found.slice.parent.is_none());
+    replicas.clone_of = record.clone_of.filter(|_| !is_flattened);
+    replicas
+        .added
+        .iter()
+        .try_for_each(|found| holdings.await_parent(*found))?;
+    let is_clone = replicas.clone_of.is_some();
+    for unusable in replicas
+        .added
+        .extract_if(.., |found| !is_usable(holdings.state, *found, is_clone))
+    {
+        replicas.in_sync.remove(&unusable.slice.slot);
+    }
+    Ok(())
+}
+
+/// Keeps a lagging slice in sync if one of its shards has no other member. The operator must accept that.
+fn keep_last_copies(
+    record: &Volume,
+    all: &[Found<'_>],
+    occupants: &BTreeMap<u16, Occupant<'_>>,
+    in_sync: &mut BTreeSet<u16>,
+) {
+    let map = &record.map;
+    for (slot, _) in occupants
+        .iter()
+        .filter(|(_, it)| matches!(it, Occupant::Lagging))
+    {
+        let has_member = |shard| {
+            all.iter().any(|Found { slice, .. }| {
+                in_sync.contains(&slice.slot) && slice.shape.holds(slice.slot, shard)
+            })
+        };
+        if map
+            .existing_period()
+            .any(|shard| map.holds(map.group_of_slot(*slot), shard) && !has_member(shard))
+        {
+            in_sync.insert(*slot);
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Records a volume as the inventories of the stores describe it (rules T18 to T22). The volume stays unverified,
+//! because an inventory fences no writer. No slice is deleted: one that loses its record becomes a leftover.
+
+use super::checks::check_new_name;
+use super::{Step, check_limit};
+use crate::adoption::Adoption;
+use crate::command::{Change, Subject, VolumeEvent};
+use crate::limits::{SNAPSHOTS_CLUSTER_MAX, VOLUMES_MAX};
+use crate::model::{
+    Content, DISCOVERED_SNAPSHOT_PREFIX, Origin, Phase, SetId, Slice, Snapshot, State, Volume,
+};
+use crate::query::{bytes_at, shard_without};
+use crate::refusal::{Refusal, RefusalCode};
+use crate::schedule::SnapshotOwner;
+use shardmap::generations::SnapshotState;
+use shardmap::units::{Generation, ReplicaId, VolumeId};
+use std::collections::BTreeSet;
+
+/// Returns the refusal that the state machine would give to this adoption now.
+pub fn check_adoption(state: &State, adoption: &Adoption) -> Result<(), Refusal> {
+    checked_record(state, adoption, 0).map(drop)
+}
+
+fn ensure(holds: bool, otherwise: &str) -> Result<(), Refusal> {
+    let refusal = || {
+        Refusal::new(
+            RefusalCode::NotReady,
+            otherwise,
+            "see `ubsctl store leftovers`",
+        )
+    };
+    holds.then_some(()).ok_or_else(refusal)
+}
+
+/// Returns the record that the volume gets.
+fn checked_record(state: &State, adoption: &Adoption, now_unix_ms: u64) -> Result<Volume, Refusal> {
+    let mut volume = match state.volumes.get(&adoption.volume) {
+        Some(record) => {
+            let is_same = (record.seq, record.epoch) == (adoption.recorded_seq, adoption.epoch)
+                && record.map.size_blocks == adoption.map.size_blocks
+                && (adoption.clone_of.is_none() || adoption.clone_of == record.clone_of);
+            let is_open = record.awaits_verification() && record.phase != Phase::Deleting;
+            ensure(
+                is_same && is_open,
+                "the volume has changed since its adoption was planned",
+            )?;
+            record.clone()
+        }
+        None => new_record(state, adoption, now_unix_ms)?,
+    };
+    check_slices(state, adoption)?;
+    place(&mut volume, adoption);
+    let map = &volume.map;
+    let has_store = |shard| map.stores_of(shard).any(|store| !map.is_s3_store(store));
+    let is_covered = shard_without(map, &volume.isr).is_none() && map.period().all(has_store);
+    ensure(
+        is_covered,
+        "some of the volume's data is in no usable in-sync slice",
+    )?;
+    if let Some(origin) = adoption.clone_of {
+        let fits = |parent: &Volume| parent.phase != Phase::Deleting && volume.is_beside(parent);
+        let has_parent =
+            snapshot_of(state, origin).is_some() && fits(&state.volumes[&origin.volume]);
+        ensure(
+            has_parent,
+            "the volume is a clone of a snapshot that was deleted or has moved",
+        )?;
+    }
+    let keeps_clones = state
+        .clones_of(adoption.volume, None)
+        .all(|clone| clone.is_beside(&volume));
+    ensure(
+        keeps_clones,
+        "a clone reads from a slice that the volume no longer has",
+    )?;
+    Ok(volume)
+}
+
+fn snapshot_of(state: &State, Origin { volume, generation }: Origin) -> Option<&Snapshot> {
+    let parent = state.volumes.get(&volume)?;
+    let snapshot = parent
+        .snapshots
+        .get(&generation)
+        .or_else(|| parent.retained.get(&generation));
+    snapshot.filter(|snapshot| snapshot.state == SnapshotState::Complete)
+}
+
+fn check_slices(state: &State, adoption: &Adoption) -> Result<(), Refusal> {
+    let Adoption { map, slices, .. } = adoption;
+    let nsids: BTreeSet<_> = slices.iter().map(|slice| slice.nsid).collect();
+    let is_one_each = nsids.len() == slices.len() && slices.len() == map.slots().count();
+    ensure(is_one_each, "two slices of the volume have the same NSID")?;
+    for ((_, store), slice) in map.slots().zip(slices) {
+        let is_own = |known: &Slice| {
+            (known.volume, known.store, known.dropped) == (adoption.volume, store, false)
+        };
+        ensure(
+            state.slices.get(&slice.nsid).is_none_or(is_own),
+            "a slice of the volume has the NSID of another slice",
+        )?;
+        let exists = state.store(store.real_id()).is_some()
+            && !state.recovery().is_discarded(store.real_id(), slice.nsid);
+        ensure(exists, "a slice of the volume, or its store, was removed")?;
+        ensure(
+            !slice.in_sync || slice.size_blocks >= map.size_blocks,
+            "an in-sync slice is smaller than the volume",
+        )?;
+    }
+    Ok(())
+}
+
+/// Returns a record with defaults for everything that the stores do not know. The content stays unknown, so that the
+/// CSI driver never formats the volume. The snapshots belong to the user, so that no schedule deletes them.
+fn new_record(state: &State, adoption: &Adoption, now_unix_ms: u64) -> Result<Volume, Refusal> {
+    let (name, found) = (
+        Adoption::name_of(adoption.volume),
+        &adoption.generations.snapshots,
+    );
+    ensure(
+        adoption.recorded_seq.0 == 0,
+        "the volume was deleted since its adoption was planned",
+    )?;
+    check_new_name(state, adoption.volume, &name)?;
+    check_limit("volume", state.volumes.len(), VOLUMES_MAX)?;
+    if !found.is_empty() {
+        ensure(
+            !adoption.open_access,
+            "the volume has open access and snapshots",
+        )?;
+        check_limit(
+            "snapshot",
+            state.snapshot_count() + found.len() - 1,
+            SNAPSHOTS_CLUSTER_MAX,
+        )?;
+    }
+    let origin = adoption
+        .clone_of
+        .and_then(|origin| snapshot_of(state, origin));
+    let sector_size = origin
+        .map(|snapshot| snapshot.sector_size)
+        .unwrap_or_default();
+    let snapshot = |generation: Generation, state| Snapshot {
+        name: format!("{DISCOVERED_SNAPSHOT_PREFIX}{}", generation.0),
+        created_unix_ms: now_unix_ms,
+        state,
+        part: None,
+        aborted: false,
+        content: Content::Unknown,
+        sector_size,
+        owner: SnapshotOwner::User,
+    };
+    Ok(Volume {
+        open_access: adoption.open_access,
+        phase: Phase::Ready,
+        epoch: adoption.epoch,
+        verified: false,
+        head: adoption.generations.head,
+        snapshots: found
+            .iter()
+            .map(|(g, state)| (*g, snapshot(*g, *state)))
+            .collect(),
+        clone_of: adoption.clone_of,
+        unfenced: true,
+        unfinished: adoption.unfinished,
+        sector_size,
+        ..Volume::new(name, adoption.map.clone(), SetId::default())
+    })
+}
+
+/// Gives a record the adopted replica slots and membership. The leader decides again which replicas leave.
+fn place(volume: &mut Volume, adoption: &Adoption) {
+    let stores = || adoption.map.slots().map(|(_, store)| store);
+    let in_sync = stores()
+        .zip(&adoption.slices)
+        .filter(|(_, slice)| slice.in_sync);
+    volume.isr = in_sync.map(|(store, _)| store).collect();
+    volume.slices = adoption.slices.iter().map(|slice| slice.nsid).collect();
+    for (_, store) in volume.map.slots().chain(adoption.map.slots()) {
+        let last = volume.last_alias.entry(store.real_id()).or_insert(store);
+        *last = store.max(*last);
+    }
+    (volume.map, volume.seq) = (adoption.map.clone(), adoption.seq);
+    let stale: BTreeSet<ReplicaId> = volume.out_of_sync().collect();
+    volume.leaving.clear();
+    volume.joining = &volume.joining & &stale;
+    volume.reverted_stores = &volume.reverted_stores & &volume.isr;
+    volume.declared_lost = &volume.declared_lost & &stores().collect();
+    volume.divergent = match adoption.may_be_stale {
+        true => stale,
+        false => &volume.divergent & &stale,
+    };
+}
+
+impl Step<'_> {
+    pub(super) fn adopt(&mut self, adoption: &Adoption) -> Result<(), Refusal> {
+        let id = adoption.volume;
+        let volume = checked_record(self.state, adoption, self.at_unix_ms)?;
+        let domain = self
+            .state
+            .domain_of(&volume)
+            .unwrap_or(&adoption.domain)
+            .clone();
+        let (is_new, origin) = (!self.state.volumes.contains_key(&id), volume.clone_of);
+        let text = describe(&volume, is_new);
+        self.wake_stores(id);
+        self.replace_slices(&volume, adoption);
+        self.state.volumes.insert(id, volume);
+        self.assign_stride_set(id, &domain);
+        self.emit(Change::Noted(Subject::Volume(id), text));
+        if is_new {
+            self.apply_schedules(id, false);
+        } else {
+            self.end_verification_attempt(id);
+            self.finish_instant_restore(id);
+            self.finish_creation(id);
+        }
+        if origin != adoption.clone_of {
+            self.remove_parent(id, VolumeEvent::Flattened);
+        }
+        self.touched.extend(origin.map(|origin| origin.volume)); // it may have kept a slice for this clone
+        self.end_inventory_check(id);
+        Ok(())
+    }
+
+    fn replace_slices(&mut self, volume: &Volume, adoption: &Adoption) {
+        let before = self.state.volumes.get(&adoption.volume);
+        for nsid in before.into_iter().flat_map(|record| &record.slices) {
+            self.state.slices.remove(nsid);
+        }
+        let (map, target_blocks) = (&volume.map, volume.target_blocks());
+        for ((position, store), found) in map.slots().zip(&adoption.slices) {
+            let slice = Slice {
+                volume: adoption.volume,
+                store,
+                position,
+                provisioned_bytes: bytes_at(self.state.level(), map, target_blocks, position),
+                // The storaged grows and confirms a smaller slice, and repeats the growth that made a slice larger.
+                confirmed: found.size_blocks >= map.size_blocks,
+                size_blocks: found.size_blocks.min(target_blocks),
+                dropped: false,
+            };
+            self.state.slices.insert(found.nsid, slice);
+            self.skip_nsids(found.nsid);
+        }
+    }
+
+    /// Ends the epoch of a holder that was granted the previous map. A host then attaches the volume again.
+    fn end_verification_attempt(&mut self, id: VolumeId) {
+        self.wake_holders(id);
+        self.set_offline_resilver(id, None);
+        let volume = self.state.volumes.get_mut(&id).expect("just adopted");
+        (volume.attachment, volume.epoch) = (None, volume.epoch.next());
+    }
+}
+
+fn describe(volume: &Volume, is_new: bool) -> String {
+    let name = &volume.name;
+    match is_new {
+        true => format!(
+            "volume {name} was adopted from the stores, which do not record its name, labels, sector size or S3 \
+             replica; set them again before you attach it"
+        ),
+        false => {
+            format!("volume {name} has adopted the replicas that it got after the metadata backup")
+        }
+    }
+}
