@@ -20,6 +20,7 @@ const LOW_SPACE_PERCENT: u64 = 75;
 const WORTH_FREEING_DIVISOR: u64 = 100;
 
 /// One S3 slice, with what its gateway has reported.
+#[derive(Clone, Copy)]
 struct Gateway<'a> {
     store: ReplicaId,
     bucket: &'a str,
@@ -34,6 +35,14 @@ struct Gateway<'a> {
 impl Gateway<'_> {
     fn offloaded(&self) -> Generation {
         self.slice.map(|slice| slice.offloaded).unwrap_or_default()
+    }
+
+    fn answers(&self) -> bool {
+        self.liveness < Liveness::Suspect
+    }
+
+    fn reports_damage(&self) -> bool {
+        self.slice.is_some_and(|slice| slice.damaged)
     }
 
     /// Returns whether a backup would free space that is needed. One that the slice has not offloaded to yet does not
@@ -144,7 +153,7 @@ impl LeaderView<'_> {
         let recorded = || {
             let text =
                 "a gateway reported a problem and has not reported since; see `ubsctl events`";
-            (s3.has_problem && gateways.iter().any(|g| g.slice.is_none())).then(|| text.to_owned())
+            awaits_report(s3, gateways).then(|| text.to_owned())
         };
         self.reported_problem(gateways)
             .or_else(|| checked_damage(s3, gateways))
@@ -155,6 +164,7 @@ impl LeaderView<'_> {
     pub(crate) fn s3_replica(&self, id: VolumeId, volume: &Volume) -> Option<S3ReplicaView> {
         let s3 = volume.s3_replica.as_ref()?;
         let gateways = self.gateways(volume);
+        let relevant = relevant_to_problems(s3, &gateways);
         let reports = || gateways.iter().filter_map(|gateway| gateway.slice);
         let state = state_of(volume, s3, &gateways);
         let generation = s3
@@ -182,11 +192,11 @@ impl LeaderView<'_> {
                 || gateways
                     .iter()
                     .any(|gateway| gateway.wants_backup(generation)),
-            damaged: reports().any(|slice| slice.damaged)
-                || checked_damage(s3, &gateways).is_some(),
-            problem: self.listed_problem(s3, &gateways).unwrap_or_default(),
+            damaged: relevant.iter().any(Gateway::reports_damage)
+                || checked_damage(s3, &relevant).is_some(),
+            problem: self.listed_problem(s3, &relevant).unwrap_or_default(),
             unproved: gateways.iter().any(is_unproved),
-            bucket_failure: s3.bucket_failure.clone(),
+            bucket_failure: bucket_failure(volume, s3),
             awaits_full_backup: s3.awaits_full_backup(),
             retained: retained
                 .map(|snapshot| snapshot_view(id, volume, snapshot))
@@ -228,8 +238,7 @@ impl LeaderView<'_> {
         if newest.is_some_and(|backup| backup.generation < snapshot) {
             return false;
         }
-        let starts_there =
-            |g: &Gateway<'_>| g.liveness < Liveness::Suspect && g.offloaded() == snapshot;
+        let starts_there = |g: &Gateway<'_>| g.answers() && g.offloaded() == snapshot;
         volume.s3_base() == Some(snapshot) || self.gateways(volume).iter().any(starts_there)
     }
 
@@ -271,14 +280,12 @@ impl LeaderView<'_> {
         {
             return None; // a new leader waits for the reports
         }
+        let relevant = relevant_to_problems(s3, &gateways);
         let mut problem = self
-            .reported_problem(&gateways)
-            .or_else(|| checked_damage(s3, &gateways))
-            .unwrap_or_else(|| s3.bucket_failure.clone());
-        if problem.is_empty()
-            && s3.has_problem
-            && gateways.iter().any(|g| g.in_sync && g.slice.is_none())
-        {
+            .reported_problem(&relevant)
+            .or_else(|| checked_damage(s3, &relevant))
+            .unwrap_or_else(|| bucket_failure(volume, s3));
+        if problem.is_empty() && awaits_report(s3, &relevant) {
             problem = "its gateway has not reported since the last problem".to_owned();
         }
         let has_all_data = |base: Generation| {
@@ -295,6 +302,34 @@ impl LeaderView<'_> {
         let is_recorded =
             s3.has_problem != problem.is_empty() && recorded.all(|recorded| recorded == idle);
         (!is_recorded).then_some(VolumeChange::S3Status { problem, idle })
+    }
+}
+
+/// Returns the gateways whose problems count for the whole S3 replica.
+///
+/// An offline gateway never reports that its problem has ended, so it would keep the other slices unusable. It counts
+/// only while no in-sync gateway answers, or while the backup in which it has found damage is the newest.
+fn relevant_to_problems<'a>(s3: &S3Replica, gateways: &[Gateway<'a>]) -> Vec<Gateway<'a>> {
+    let is_served = gateways.iter().any(|g| g.in_sync && g.answers());
+    let newest = s3.newest.as_ref().map(|backup| backup.generation);
+    let mut relevant = gateways.to_vec();
+    relevant.retain(|g| {
+        !is_served || g.answers() || g.reports_damage() && Some(g.offloaded()) >= newest
+    });
+    relevant
+}
+
+/// Returns whether the recorded problem may be that of one of these gateways, which has not reported its slice since.
+fn awaits_report(s3: &S3Replica, gateways: &[Gateway<'_>]) -> bool {
+    let is_silent = |g: &Gateway<'_>| g.slice.is_none() && (g.in_sync || !g.answers());
+    s3.has_problem && gateways.iter().any(is_silent)
+}
+
+/// Returns why a scheduler cannot use the bucket. No scheduler checks a deleted volume, so its failure would never end.
+fn bucket_failure(volume: &Volume, s3: &S3Replica) -> String {
+    match volume.is_deleted() {
+        true => String::new(),
+        false => s3.bucket_failure.clone(),
     }
 }
 
@@ -330,9 +365,9 @@ fn state_of(volume: &Volume, s3: &S3Replica, gateways: &[Gateway<'_>]) -> S3Repl
     };
     if s3.removing {
         S3ReplicaState::Removing
-    } else if all_groups_have(|gateway| gateway.in_sync && gateway.liveness < Liveness::Suspect) {
+    } else if all_groups_have(|gateway| gateway.in_sync && gateway.answers()) {
         S3ReplicaState::InSync
-    } else if all_groups_have(|gateway| gateway.liveness < Liveness::Suspect) {
+    } else if all_groups_have(|gateway| gateway.answers()) {
         S3ReplicaState::Syncing
     } else if all_groups_have(|_| true) {
         S3ReplicaState::Offline

@@ -8,11 +8,12 @@ use crate::fixtures::{server_report, view};
 use crate::health_reports::HealthReports;
 use control_api::{StoreHealth, VolumeView};
 use control_health::assessment::{Cause, Health, assess, backup_is_late};
+use control_health::guards::{discard, stop};
 use control_state::fixtures::s3_replica::{BUCKET, change};
-use control_state::fixtures::{TestCluster, VOL, requests, stores};
+use control_state::fixtures::{TestCluster, VOL, requests, server, store, stores};
 use control_state::placement::moves::PlanInput;
-use control_state::{ClientId, Reply, S3Check};
-use shardmap::units::Moment;
+use control_state::{AdminState, ClientId, Reply, S3Check};
+use shardmap::units::{Moment, ServerId};
 
 const GIB: u64 = 1 << 30;
 
@@ -78,6 +79,14 @@ fn record(it: &mut TestCluster, health: &HealthReports) -> usize {
         assert_eq!(it.run(command.clone()), Reply::Done);
     }
     commands.len()
+}
+
+fn has_problem(it: &TestCluster) -> bool {
+    it.state.volumes[&VOL]
+        .s3_replica
+        .as_ref()
+        .unwrap()
+        .has_problem
 }
 
 fn no_key(_: &mut StoreReport, slice: &mut S3SliceReport) {
@@ -193,13 +202,6 @@ fn an_idle_volume_is_on_time_without_further_log_entries() {
 #[test]
 fn a_problem_is_recorded_until_the_gateway_reports_that_it_has_ended() {
     let mut it = TestCluster::with_s3_replica(2);
-    let has_problem = |it: &TestCluster| {
-        it.state.volumes[&VOL]
-            .s3_replica
-            .as_ref()
-            .unwrap()
-            .has_problem
-    };
     let bad = reports(&it, no_key);
     assert_eq!(
         (
@@ -368,4 +370,70 @@ fn a_failure_of_the_scheduler_lasts_until_a_check_or_a_backup_succeeds() {
         end(&mut it);
         assert_eq!(state_and_cause(&it, &health).1, None);
     }
+}
+
+#[test]
+fn the_problem_of_an_offline_gateway_lasts_only_until_another_gateway_is_in_sync() {
+    let nsid_on = |it: &TestCluster, number: u32| {
+        let mut slices = it.state.volumes[&VOL].slices_by_slot();
+        slices
+            .find(|(_, on, _)| on.real_id() == StoreId(number))
+            .unwrap()
+            .2
+    };
+    for is_reported in [false, true] {
+        let mut it = TestCluster::with_s3_replica(2);
+        let bad = reports(&it, no_key);
+        record(&mut it, &bad);
+        let mut health = reports(&it, |disk, slice| {
+            no_key(disk, slice);
+            if !is_reported {
+                slice.nsid = Nsid(98);
+            }
+        });
+        health.on_connection_lost(2);
+        record(&mut it, &health);
+        assert!(has_problem(&it), "no gateway has shown a recovery");
+
+        let evacuate = Command::SetStoreAdminState {
+            store: StoreId(2),
+            admin_state: AdminState::Draining,
+        };
+        for command in [server(3), store(3, 3), evacuate] {
+            it.run(command);
+        }
+        it.advance_moves(&PlanInput::default());
+        let joining = it.state.volumes[&VOL].out_of_sync().next().unwrap();
+        it.run_offline_resilver(VOL, |isr| isr.insert(joining));
+        let good = reports(&it, |_, slice| slice.nsid = nsid_on(&it, 3));
+        let mut third = good
+            .reported_store(ServerId(2), StoreId(2))
+            .unwrap()
+            .clone();
+        third.store = StoreId(3);
+        health.on_report(Moment(0), 3, server_report(3, vec![third]));
+        assert!(!discard::must_wait_for(&listed(&it, &health), StoreId(1)));
+        record(&mut it, &health);
+        assert!(!has_problem(&it));
+    }
+}
+
+#[test]
+fn a_failure_of_the_scheduler_does_not_count_for_a_volume_in_the_trash() {
+    let mut it = TestCluster::with_s3_replica(2);
+    let health = reports(&it, |_, _| ());
+    let can_stop = |it: &TestCluster| {
+        let volume = view(&it.state, &health, 0).volume(VOL, &it.state.volumes[&VOL]);
+        stop::objection(&volume, &[ServerId(1)]).is_none()
+    };
+    check(&mut it, S3Check::Unreachable("403".into()));
+    record(&mut it, &health);
+    assert!(has_problem(&it) && !can_stop(&it));
+    let trash = VolumeChange::Trash {
+        with_snapshots: true,
+        keep_s: 3600,
+    };
+    assert_eq!(it.run(change(VOL, trash)), Reply::Done);
+    record(&mut it, &health);
+    assert!(!has_problem(&it) && can_stop(&it));
 }
