@@ -135,7 +135,6 @@ pub async fn create<B: Bucket>(
             &repository.name,
         ));
     }
-    options.full |= s3_replica.is_some_and(|replica| replica.damaged);
     let run = RunState::default();
     // Each job but the last has backed up an older snapshot, or has found that one was deleted.
     for _ in 0..=2 * SNAPSHOTS_MAX {
@@ -307,7 +306,9 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
             Some(snapshot) => (snapshot, None),
             None => {
                 self.check_earlier_backups(&backups, options).await?;
-                self.begin_run(&backups, options.full).await?
+                let begun = self.begin_run(&backups, options.full).await?;
+                options.full |= self.is_s3_replica_damaged().await?;
+                begun
             }
         };
         let (target, base) = match base {
@@ -379,6 +380,17 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
             self.sweep_failed_jobs(base).await;
         }
         Ok((self.take_snapshot(backups).await?, base))
+    }
+
+    /// The run must ask this after it has taken its snapshot, because metad counts the backup as the repair of all
+    /// damage that was reported before the snapshot.
+    async fn is_s3_replica_damaged(&self) -> Result<bool, JobError> {
+        if !self.has_s3_replica {
+            return Ok(false);
+        }
+        let volume = self.cluster.volume(self.prefix.volume).await?;
+        let replica = volume.s3_replica_in(&self.repository.name);
+        Ok(replica.is_some_and(|replica| replica.damaged))
     }
 
     /// Deletes the data of failed jobs, which must not use up the quota that this one needs.

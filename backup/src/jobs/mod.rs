@@ -6,6 +6,7 @@
 
 mod cluster;
 mod create;
+mod damaged_objects;
 mod encryption;
 mod error;
 pub mod find;
@@ -21,6 +22,7 @@ mod test;
 
 pub use cluster::{Cluster, Owner, S3ReplicaInfo, SnapshotInfo, VolumeInfo};
 pub use create::{CreateOptions, CreatedBackup, Outcome, create};
+pub use damaged_objects::DamagedObjects;
 pub use error::JobError;
 pub use metad_cluster::{MetadCluster, SnapshotSource};
 pub(crate) use prune::after_backup;

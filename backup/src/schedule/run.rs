@@ -92,7 +92,7 @@ impl<E: Environment> Run<'_, E> {
             self.record_event(&format!("{prefix}{machine}: {reason}"))
                 .await;
         }
-        if let (Err(error), None) = (&output, &self.job.obstacle) {
+        if let (Err(error), None) = (&output, self.obstacle()) {
             self.record_failure(error).await;
         }
         let ended = self.leases.end(self.env, task.key(), outcome).await;
@@ -150,17 +150,16 @@ impl<E: Environment> Run<'_, E> {
     /// Sends the result of a check to metad, unless metad knows it already.
     async fn record_check(&self, outcome: S3Check) {
         let task = &self.job.task;
-        let Some((s3, bucket)) = task.s3_replica.zip(task.bucket()) else {
+        let Some((has_failure, bucket)) = task.has_bucket_failure.zip(task.bucket()) else {
             return;
         };
         let is_new = match outcome {
-            S3Check::Reachable => s3.has_bucket_failure,
-            S3Check::Unreachable(_) => !s3.has_bucket_failure,
+            S3Check::Reachable => has_failure,
+            S3Check::Unreachable(_) => !has_failure,
             S3Check::Damaged(_) => true,
         };
         let bucket = bucket.to_owned();
         if is_new
-            && s3.records_checks
             && let Err(reason) = self
                 .change(VolumeChange::S3Checked { bucket, outcome })
                 .await
@@ -232,9 +231,17 @@ impl<E: Environment> Run<'_, E> {
         }
     }
 
+    /// Returns why this machine cannot perform the run. That says nothing about the bucket.
+    fn obstacle(&self) -> Option<String> {
+        self.job
+            .obstacle
+            .clone()
+            .or_else(|| self.job.task.zone_error())
+    }
+
     async fn work(&self) -> Result<RunOutput, RunError> {
         let task = &self.job.task;
-        if let Some(reason) = self.job.obstacle.clone().or_else(|| task.zone_error()) {
+        if let Some(reason) = self.obstacle() {
             return Err(RunError::new(RunResult::BucketFailed, reason));
         }
         match task.bucket() {

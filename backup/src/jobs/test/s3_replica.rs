@@ -4,10 +4,10 @@ use super::model::PAGE;
 use super::world::{Damage, World};
 use super::{assert_unsafe, world};
 use crate::format::pin::{Pin, list_pins, pin};
-use crate::format::{BackupRecord, Cipher, Job, Lease, Object, read_backup};
+use crate::format::{BackupError, BackupRecord, Cipher, Job, Lease, Object, read_backup};
 use crate::jobs::{
-    self, BackupCheck, CreateOptions, CreatedBackup, DeletedBackups, JobError, Owner, Runtime as _,
-    S3ReplicaInfo, check_s3_backups, find,
+    self, BackupCheck, CreateOptions, CreatedBackup, DamagedObjects, DeletedBackups, JobError,
+    Owner, Runtime as _, S3ReplicaInfo, check_s3_backups, find,
 };
 use control_api::S3ReplicaView;
 use futures::future::join;
@@ -73,6 +73,17 @@ impl World {
     pub(super) fn check(&self) -> BackupCheck {
         let check = check_s3_backups(&self.repository, &self.cluster, self.cluster.id());
         self.time.run(check).unwrap()
+    }
+
+    /// Returns whether a verification that finds this object corrupt reports it to metad.
+    fn s3_replica_needs(&self, job: Job, object: Object) -> bool {
+        let mut damage = DamagedObjects::new(self.prefix());
+        damage.add(&BackupError::Corrupt {
+            object: self.prefix().name(job, object),
+            what: "wrong digest".into(),
+        });
+        let needed = damage.needed_by_s3_replica(&self.repository, &self.cluster);
+        self.time.run(needed).unwrap().is_some()
     }
 
     fn unpin_and_delete(&self, name: &str) -> Result<DeletedBackups, JobError> {
@@ -381,4 +392,65 @@ fn the_check_finds_growth_and_a_lost_pack_that_only_an_older_snapshot_needs() {
         });
         assert_eq!(world.check(), BackupCheck::Current);
     }
+}
+
+#[test]
+fn a_damaged_pack_counts_while_a_later_backup_shares_it() {
+    let world = s3_world();
+    let first = world.back_up().job;
+    world.cluster.write([5]);
+    world.back_up();
+    assert!(world.s3_replica_needs(first, Object::Pack(1)));
+    assert!(
+        !world.s3_replica_needs(first, Object::Record),
+        "its snapshot is deleted"
+    );
+}
+
+#[test]
+fn a_superseded_backup_does_not_count_although_its_snapshot_exists() {
+    let world = s3_world();
+    world.user_snapshot("monday", 0..2);
+    world.back_up();
+    let of_monday = world.backups()[0];
+    assert!(world.s3_replica_needs(of_monday, Object::Pack(1)));
+    world.back_up_with(CreateOptions {
+        full: true,
+        ..world.options()
+    });
+    assert!(!world.s3_replica_needs(of_monday, Object::Pack(1)));
+}
+
+#[test]
+fn a_corrupt_record_of_the_newest_backup_or_of_a_snapshot_counts() {
+    for index in [0, 1] {
+        let world = s3_world();
+        world.user_snapshot("monday", 0..2);
+        world.back_up();
+        let job = world.backups()[index];
+        world.damage(&world.prefix().name(job, Object::Record), Damage::Truncate);
+        assert!(world.s3_replica_needs(job, Object::Record));
+    }
+}
+
+#[test]
+fn damage_that_is_reported_just_before_the_snapshot_makes_the_backup_full() {
+    let world = s3_world();
+    let first = world.back_up().job;
+    let report = async {
+        world
+            .cluster
+            .state()
+            .info
+            .s3_replica
+            .as_mut()
+            .unwrap()
+            .damaged = true;
+        Ok::<_, JobError>(true)
+    };
+    let created = world.back_up_with(CreateOptions {
+        still_wanted: Box::pin(report),
+        ..world.options()
+    });
+    assert!(!world.record(created.job).refers_to(first, Object::Pack(1)));
 }

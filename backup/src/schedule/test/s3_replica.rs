@@ -4,7 +4,7 @@ use super::world::{World, id};
 use super::{HOUR, MINUTE, hourly, serve};
 use crate::jobs::BackupCheck;
 use control_api::S3ReplicaView;
-use control_state::{SnapshotOwner, VolumeChange};
+use control_state::{S3Check, SnapshotOwner, VolumeChange};
 use futures::future::join;
 use shardmap::level::Level;
 use std::time::Duration;
@@ -190,4 +190,20 @@ fn four_backups_run_at_once_but_only_two_first_uploads() {
     assert_eq!(started_together(40 * MINUTE), 2);
     world.time.run(world.sleep(2 * HOUR));
     assert_eq!(started_together(MINUTE), 4);
+}
+
+#[test]
+fn a_named_schedule_reports_a_failure_of_the_bucket_of_the_s3_replica() {
+    for (bucket, is_reported) in [("site", true), ("other", false)] {
+        let world = World::new(1, Level::NEWEST, 1);
+        world.s3_replica.replace(Some(S3ReplicaView {
+            bucket: "site".into(),
+            ..S3ReplicaView::default()
+        }));
+        world.create(hourly("hourly", Some(bucket), 5));
+        world.dead_buckets.borrow_mut().insert(bucket.into());
+        world.run_for(5 * MINUTE);
+        let failure = S3Check::Unreachable("timed out".into());
+        assert_eq!(world.reported.borrow().contains(&failure), is_reported);
+    }
 }

@@ -9,7 +9,8 @@ use control_api::client::MetadError;
 use control_api::{BackupView, S3ReplicaView, SchedulesView, SnapshotView, VolumeView};
 use control_state::fixtures::{TestCluster, requests, volume};
 use control_state::{
-    ClientId, Command, Envelope, NewVolume, Reply, SnapshotOwner, State, VolumeChange, apply,
+    ClientId, Command, Envelope, NewVolume, Reply, S3Check, SnapshotOwner, State, VolumeChange,
+    apply,
 };
 use jiff::tz::TimeZone;
 use shardmap::generations::SnapshotState;
@@ -58,6 +59,8 @@ pub(super) struct World {
     /// What the next check of its backups finds.
     pub(super) check_result: RefCell<BackupCheck>,
     pub(super) checks: Cell<u32>,
+    /// What the schedulers have reported to metad about the bucket of the S3 replica.
+    pub(super) reported: RefCell<Vec<S3Check>>,
     pub(super) empty_view: RefCell<VolumeView>,
 }
 
@@ -92,6 +95,7 @@ impl World {
             s3_replica: RefCell::default(),
             check_result: RefCell::new(BackupCheck::Current),
             checks: Cell::new(0),
+            reported: RefCell::default(),
             empty_view: RefCell::default(),
         }
     }
@@ -321,6 +325,11 @@ impl Environment for Machine<'_> {
 
     async fn command(&self, command: Command) -> Result<(), MetadError> {
         self.world.reach_metad().await?;
+        if let Command::ChangeVolume { change, .. } = &command
+            && let VolumeChange::S3Checked { outcome, .. } = change
+        {
+            self.world.reported.borrow_mut().push(outcome.clone());
+        }
         self.world.apply(command)
     }
 

@@ -40,6 +40,9 @@ pub struct Task {
     pub is_leased: bool,
     /// Set for the schedule that makes the backups of an S3 replica. A named schedule never skips or advances a run.
     pub s3_replica: Option<S3Demand>,
+    /// Whether metad has recorded that a scheduler cannot use the bucket of the volume's S3 replica. `None` if the task
+    /// does not use that bucket, or if metad does not accept the results of checks yet.
+    pub has_bucket_failure: Option<bool>,
 }
 
 /// What the S3 replica of a volume needs from its schedule.
@@ -52,16 +55,12 @@ pub struct S3Demand {
     pub has_backup: bool,
     /// The next run uploads everything again.
     pub damaged: bool,
-    /// metad has recorded that a scheduler cannot use the bucket.
-    pub has_bucket_failure: bool,
-    /// metad accepts the results of checks.
-    pub records_checks: bool,
     /// Growth changes no data, so the scheduler compares the size with that of the newest backup.
     pub size_blocks: u64,
 }
 
 impl S3Demand {
-    fn of(volume: &VolumeView, bucket: &str, level: Level) -> Option<Self> {
+    fn of(volume: &VolumeView, bucket: &str) -> Option<Self> {
         let view = volume
             .s3_replica
             .as_ref()
@@ -76,11 +75,15 @@ impl S3Demand {
             early: !idle && (view.wants_backup || (view.damaged && is_offloaded)),
             has_backup,
             damaged: view.needs_full_backup(),
-            has_bucket_failure: !view.bucket_failure.is_empty(),
-            records_checks: level >= Level(14),
             size_blocks: volume.map.size_blocks,
         })
     }
+}
+
+/// Computes [`Task::has_bucket_failure`] for a backup to `bucket`.
+fn has_bucket_failure(volume: &VolumeView, bucket: &str, level: Level) -> Option<bool> {
+    let s3 = volume.s3_replica.as_ref()?;
+    (s3.bucket == bucket && level >= Level(14)).then_some(!s3.bucket_failure.is_empty())
 }
 
 /// Returns the tasks of all volumes that are not deleted. `find_zone` looks up a time zone by name.
@@ -98,7 +101,13 @@ pub fn tasks(
             if let Some((schedule, zone)) = by_name.get(record.schedule.as_str())
                 && !skips_incomplete(schedule, volume)
             {
-                all.push(Task::named(volume, schedule, zone.as_ref(), record));
+                all.push(Task::named(
+                    volume,
+                    schedule,
+                    zone.as_ref(),
+                    record,
+                    schedules.level,
+                ));
             }
         }
         let unnamed = volume.backups.iter().filter(|backups| backups.every_s > 0);
@@ -132,6 +141,7 @@ impl Task {
         schedule: &Schedule,
         zone: Option<&TimeZone>,
         record: &RunRecord,
+        level: Level,
     ) -> Self {
         Self {
             volume: volume.id,
@@ -147,6 +157,10 @@ impl Task {
             record: record.clone(),
             is_leased: true,
             s3_replica: None,
+            has_bucket_failure: match &schedule.action {
+                ScheduleAction::Snapshot => None,
+                ScheduleAction::Backup(bucket) => has_bucket_failure(volume, bucket, level),
+            },
         }
     }
 
@@ -183,7 +197,8 @@ impl Task {
             paused: false,
             record,
             is_leased,
-            s3_replica: S3Demand::of(volume, &backups.bucket, schedules.level),
+            s3_replica: S3Demand::of(volume, &backups.bucket),
+            has_bucket_failure: has_bucket_failure(volume, &backups.bucket, schedules.level),
         }
     }
 

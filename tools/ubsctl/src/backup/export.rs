@@ -1,7 +1,7 @@
 //! `ubsctl backup verify` and `backup export`: read a whole backup, to find corrupt objects or to write a raw disk
 //! image. Neither needs a cluster.
 
-use super::damage_report::Damage;
+use super::damage_report::report_damage;
 use super::ls::to_json;
 use super::terminal::with_backup_hold;
 use crate::context::Globals;
@@ -9,13 +9,12 @@ use crate::failure::Failure;
 use crate::output::{Format, eprint_line, print_detail, size, time};
 use crate::progress::{StandardError, progress};
 use crate::unreadable;
-use backup::format::{BackupError, BackupReader, Job, VolumePrefix};
-use backup::jobs::find::{self, BackupName, full_name};
-use backup::jobs::{Repository, RetryingS3};
+use backup::format::{BackupError, BackupReader, Job, StoredBackup, VolumePrefix};
+use backup::jobs::find::{self, BackupName, StoredVolume, full_name};
+use backup::jobs::{DamagedObjects, Repository, RetryingS3};
 use backup::restore::{self, Progress};
 use indicatif::ProgressBar;
 use serde_json::json;
-use shardmap::units::Generation;
 use std::path::Path;
 use transfer::backup_export::{self, Exported};
 
@@ -47,15 +46,30 @@ pub(super) async fn verify(
     globals: &Globals,
 ) -> Result<(), Failure> {
     let (volume, stored) = find::backup(repository, wanted, &[]).await?;
-    let (place, job, point) = (volume.prefix, stored.job, stored.record?);
+    let mut damage = DamagedObjects::new(volume.prefix);
+    let result = verify_stored(repository, &volume, stored, &mut damage, globals.format()).await;
+    report_damage(&damage, repository, globals).await;
+    result
+}
+
+/// Reads the backup and prints the result. Adds each object that cannot be read to `damage`.
+async fn verify_stored(
+    repository: &Repository,
+    volume: &StoredVolume,
+    stored: StoredBackup,
+    damage: &mut DamagedObjects,
+    format: Format,
+) -> Result<(), Failure> {
+    let (place, job) = (volume.prefix, stored.job);
+    let point = stored.record.inspect_err(|error| damage.add(error))?;
     let name = full_name(&point, job.number);
-    let mut first_damage = None;
     let work = async {
-        let reader = open_reader(repository, (place, job), true).await?;
+        let reader = open_reader(repository, (place, job), true).await;
+        let reader = reader.inspect_err(|error| damage.add(error))?;
         let bar = progress(name.clone(), point.volume.size_blocks);
         let mut printed = 0;
         let print_damage = |error: &BackupError| {
-            first_damage.get_or_insert_with(|| error.to_string());
+            damage.add(error);
             if printed < PRINTED_MAX {
                 printed += 1;
                 bar.suspend(|| eprint_line(&format!("ubsctl: {error}")));
@@ -67,20 +81,13 @@ pub(super) async fn verify(
     };
     let verified = with_backup_hold(repository, (place, job), "backup verify", work).await?;
     if verified.unreadable_parts > 0 {
-        let damage = Damage {
-            bucket: &repository.name,
-            prefix: place,
-            snapshot: wanted.id.map(|_| Generation(point.snapshot.generation)),
-            text: first_damage.unwrap_or_else(|| name.clone()),
-        };
-        let note = damage.report(globals).await;
         return Err(Failure::error(format!(
             "{name} cannot be restored completely (damaged parts: {}, listed above); make a new \
-             backup with `ubsctl backup create --full`{note}",
+             backup with `ubsctl backup create --full`",
             verified.unreadable_parts
         )));
     }
-    let mut json = to_json(&volume, job.number, &point);
+    let mut json = to_json(volume, job.number, &point);
     json["readBytes"] = verified.read_bytes.into();
     let state = if point.is_incomplete() {
         "incomplete"
@@ -94,7 +101,7 @@ pub(super) async fn verify(
         ("read", size(verified.read_bytes)),
         ("state", state.into()),
     ];
-    print_detail(globals.format(), "BackupVerification", &name, &pairs, json);
+    print_detail(format, "BackupVerification", &name, &pairs, json);
     unreadable::check(&point.unreadable, &name)
 }
 
