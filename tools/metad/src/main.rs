@@ -12,6 +12,7 @@ mod config;
 mod metadata_backups;
 mod metrics;
 mod node_id;
+mod on_demand;
 mod page;
 mod rebuild;
 mod recovery_key;
@@ -25,9 +26,11 @@ use control_node::{Node, RecoverError, StartError, listen};
 use daemon::config::Cli;
 use daemon::service;
 use metadata_backups::MetadataBackups;
+use on_demand::OnDemand;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::rc::Rc;
+use std::time::Instant;
 
 #[derive(Debug, thiserror::Error)]
 enum Failure {
@@ -248,13 +251,16 @@ async fn serve_metrics(
         }
         &client
     };
+    let surveys = OnDemand::<Survey>::new();
+    let take_survey = async || Survey::take(current_client()).await;
     let gather = || async {
+        let began = Instant::now();
         let mut registry = metrics::gather(node, metadata_backups);
-        if node.leads() {
-            metrics::add_findings(
-                &mut registry,
-                &Survey::take(current_client()).await.findings(),
-            );
+        if node.leads()
+            && let Some(findings) =
+                cluster_survey::findings_for_scrape(&surveys, began.elapsed()).await
+        {
+            metrics::add_findings(&mut registry, &findings);
         }
         registry
     };
@@ -266,9 +272,13 @@ async fn serve_metrics(
         if let Some(refusal) = page::refusal(is_private, peer) {
             return Some(refusal);
         }
-        page::at(path, current_client()).await
+        page::at(path, current_client(), cluster_survey::overview(&surveys)).await
     };
-    match daemon::metrics::serve_with_peer_pages(at, gather, page).await {
+    let served = tokio::select! {
+        served = daemon::metrics::serve_with_peer_pages(at, gather, page) => served,
+        never = surveys.run(take_survey) => match never {},
+    };
+    match served {
         Ok(()) => std::future::pending().await,
         Err(source) => Failure::Metrics { at, source },
     }

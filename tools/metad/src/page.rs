@@ -1,7 +1,7 @@
 //! Serves the web dashboard and `status.json`, a single document that combines the lists of `ubsctl -o json`. Every
 //! metad member serves them, and queries the leader like any other client.
 
-mod dashboard;
+pub(crate) mod dashboard;
 
 use control_api::Filter;
 use control_api::client::{ClientConfig, MetadClient, MetadError};
@@ -38,8 +38,12 @@ pub(crate) fn refusal(is_private: bool, peer: SocketAddr) -> Option<Page> {
     })
 }
 
-/// Returns the page at `path`, or `None` if there is none.
-pub(crate) async fn at(path: &str, client: &MetadClient) -> Option<Page> {
+/// Returns the page at `path`, or `None` if there is none. Only `/overview.json` awaits `overview`.
+pub(crate) async fn at(
+    path: &str,
+    client: &MetadClient,
+    overview: impl Future<Output = Result<Value, Value>>,
+) -> Option<Page> {
     let fixed = |kind, text: &'static str| Page {
         kind,
         ok: true,
@@ -53,13 +57,7 @@ pub(crate) async fn at(path: &str, client: &MetadClient) -> Option<Page> {
             include_str!("page/page.js"),
         ),
         "/status.json" => document(status(client).await.map_err(error_json)),
-        "/overview.json" => document(dashboard::overview(client).await.map_err(
-            |(error, members)| {
-                let mut failure = error_json(error);
-                failure["members"] = members;
-                failure
-            },
-        )),
+        "/overview.json" => document(overview.await),
         "/volumes.json" => document(dashboard::volumes(client).await.map_err(error_json)),
         _ => {
             let id = path.strip_prefix("/volume/")?.strip_suffix(".json")?;
@@ -69,7 +67,7 @@ pub(crate) async fn at(path: &str, client: &MetadClient) -> Option<Page> {
     })
 }
 
-fn error_json(error: MetadError) -> Value {
+pub(crate) fn error_json(error: impl ToString) -> Value {
     json!({ "apiVersion": API_VERSION, "kind": "Error", "message": error.to_string() })
 }
 

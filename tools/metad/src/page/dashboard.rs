@@ -1,7 +1,6 @@
 //! Builds the JSON documents that the web dashboard fetches, such as `/overview.json` and `/volumes.json`. Unlike
 //! `status.json`, they are not a stable interface.
 
-use crate::cluster_survey::Survey;
 use control_api::client::{MetadClient, MetadError};
 use control_api::wall_clock::unix_ms;
 use control_api::{
@@ -10,9 +9,10 @@ use control_api::{
 };
 use control_health::assessment::{SUMMARY_VOLUMES_MAX, backup_is_late, run_is_late, summarize};
 use control_health::copies::has_problem;
-use control_health::findings::health;
+use control_health::findings::{Finding, health};
+use control_health::listings::Listings;
 use control_health::protection::{MetadataBackups, least_protected_first, newest_backup};
-use control_state::{RunRecord, Schedule, ScheduleAction, Subject};
+use control_state::{EventRecord, RunRecord, Schedule, ScheduleAction, Subject};
 use documents::{event, host, member, moves, resilver, server, store, volume};
 use serde_json::{Value, json};
 use shardmap::level::Level;
@@ -26,9 +26,9 @@ const FINDINGS_MAX: usize = 8;
 const COPIES_MAX: usize = 25;
 
 /// The address of each member, and its status or the error from querying it.
-pub(super) type Members = [(String, Result<MemberStatus, MetadError>)];
+pub(crate) type Members = [(String, Result<MemberStatus, MetadError>)];
 
-pub(super) fn members_json(members: &Members) -> Value {
+pub(crate) fn members_json(members: &Members) -> Value {
     members
         .iter()
         .map(|(address, status)| member::to_json(address, status))
@@ -40,20 +40,21 @@ fn list<'a, T: 'a>(items: impl IntoIterator<Item = &'a T>, to_json: fn(&T) -> Va
 }
 
 /// Builds `/overview.json`. Its size does not depend on the number of volumes.
-pub(super) async fn overview(client: &MetadClient) -> Result<Value, (MetadError, Value)> {
-    let (survey, events) = tokio::join!(Survey::take(client), client.events(0, false));
-    let findings = survey.findings();
-    let failed = |error| (error, members_json(&survey.members));
-    let (mut all, events) = (survey.listings.map_err(failed)?, events.map_err(failed)?);
+pub(crate) fn overview(
+    mut all: Listings,
+    members: &Members,
+    findings: &[Finding],
+    events: &[EventRecord],
+) -> Value {
     all.moves.sort_by_key(|m| m.stage != MoveStage::Stuck);
-    let protection = protection(&all.volumes, &survey.members);
+    let protection = protection(&all.volumes, members);
     let (view, volumes) = (all.cluster, summarize(all.volumes, &[], unix_ms()));
-    Ok(json!({
+    json!({
         "cluster": { "name": view.name, "leader": view.leader.id, "highWaterPercent": view.space.high_water_percent },
-        "level": health(&findings),
+        "level": health(findings),
         "problems": list(findings.iter().take(FINDINGS_MAX), |f| json!({ "text": f.found, "remedy": f.remedy })),
         "problemsTotal": findings.len(),
-        "members": members_json(&survey.members),
+        "members": members_json(members),
         "servers": list(&all.servers, |s| {
             let mut item = server::to_json(s);
             item["state"] = server::state(s).into();
@@ -72,7 +73,7 @@ pub(super) async fn overview(client: &MetadClient) -> Result<Value, (MetadError,
         "movesTotal": all.moves.len(),
         "resilvers": list(all.resilvers.running.iter().take(COPIES_MAX), resilver::to_json),
         "events": list(events.iter().rev().take(EVENTS_MAX), event::to_json),
-    }))
+    })
 }
 
 /// Counts the volumes with a backup and without one, and lists the first few of each kind.

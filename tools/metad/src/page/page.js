@@ -306,7 +306,7 @@ const detailPath = () => {
 const showBanner = () => {
   const { overview, failure, updated } = state;
   if (!overview && !failure) return;
-  const level = failure ? "critical" : overview.level;
+  const level = failure ? failure.level ?? "critical" : overview.level;
   const since = updated ? `The data below is from ${updated.toLocaleTimeString()} and may be wrong. ` : "";
   const problems = failure ? [{ text: failure.message, remedy: `${since}Run \`ubsctl status\` for details.` }] : overview.problems;
   const items = problems.map((p) => element("li", element("b", withCode(p.text)), element("br"), withCode(p.remedy)));
@@ -343,7 +343,7 @@ const showView = () => {
 const get = async (path) => {
   const answer = await fetch(path, { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
   const body = await answer.json();
-  if (!answer.ok) throw Object.assign(new Error(body.message), { members: body.members });
+  if (!answer.ok) throw Object.assign(new Error(body.message), { members: body.members, pending: body.pending });
   return body;
 };
 
@@ -360,6 +360,7 @@ const refreshDetail = async () => {
 };
 
 const describe = (error) => {
+  if (error.pending) return { headline: "The health of the cluster is not known yet", message: `${error.message}.`, level: "attention" };
   if (!error.members) return { headline: "metad does not answer", message: `No answer from ${location.host}.` };
   const silent = error.members.filter((m) => m.role === "unreachable").map((m) => m.address);
   const message = silent.length ? `Members that do not answer: ${silent.join(", ")}.` : `${error.message}.`;
