@@ -129,8 +129,14 @@ struct Finding {
     reason: &'static str,
     /// The last attempt has shown that no replica can supply the block.
     has_no_source: bool,
-    /// Like `has_no_source`, but it keeps its value during the next attempt.
+    /// An attempt has found the block irreparable, and no replica has shown since that it may have the block.
     is_lost: bool,
+}
+
+impl Finding {
+    fn is_irreparable(&self, now: Moment) -> bool {
+        self.has_no_source && now >= self.found_at.plus_ms(UNREADABLE_WAIT_MS.1)
+    }
 }
 
 /// The blocks of a slice that cannot be read. A block counts once, in however many snapshots it was found.
@@ -278,9 +284,7 @@ impl Healing {
     /// Returns the blocks of a store that no replica can supply, and that have outlasted a passing outage of a disk.
     pub fn irreparable_blocks(&self, now: Moment, store_index: usize) -> Vec<BadBlock> {
         let irreparable = self.findings.iter().filter(|((scope, at), finding)| {
-            (*scope, at.store_index) == (Scope::Block, store_index)
-                && finding.has_no_source
-                && now >= finding.found_at.plus_ms(UNREADABLE_WAIT_MS.1)
+            (*scope, at.store_index) == (Scope::Block, store_index) && finding.is_irreparable(now)
         });
         let blocks = irreparable.map(|((_, at), finding)| BadBlock {
             nsid: at.nsid,
@@ -555,7 +559,8 @@ impl Healing {
         };
         let finding = self.findings.get_mut(&key).expect("a repair has a finding");
         finding.has_no_source = results.has_no_source;
-        finding.is_lost = results.has_no_source;
+        finding.is_lost =
+            finding.is_irreparable(now) || finding.is_lost && results.has_no_online_source;
         let (volume, backoff_ms) = (finding.volume, finding.backoff_ms);
         for lba in results.adopted.iter().map(|block| block.lba) {
             self.add(

@@ -288,7 +288,7 @@ impl Offloads {
             volume: slice.saved.volume,
             offloaded: slice.offloaded().map(|o| o.generation).unwrap_or_default(),
             problem: slice.problem(),
-            damaged: slice.saved.damaged_object.is_some(),
+            damaged: slice.is_damaged(),
             is_proved: slice.is_proved(),
         });
         statuses.collect()

@@ -24,10 +24,12 @@ is_protected data || fail "the volume is not healthy"
 
 stop_scheduler
 gets() { metric storaged2 'ubs_s3_requests_total.*kind="get"'; }
-before=$(gets)
+began=$SECONDS before=$(gets)
+# The gateway's only slice probes the bucket with one GET every two minutes.
+has_only_probed() { [ $(($(gets) - before)) -le $(((SECONDS - began + 1) / 120 + 1)) ]; }
 verify_cold
-[ "$(gets)" = "$before" ] || fail "reads caused $(($(gets) - before)) GETs while the full replica was in sync"
+has_only_probed || fail "the gateway sent $(($(gets) - before)) GETs while the full replica was in sync"
 dev kill storaged1
 verify_cold
-[ "$(gets)" -gt "$before" ] || fail "the gateway does not count its GETs"
+! has_only_probed || fail "the gateway does not count its GETs"
 passed "$cold_mib MiB went through a store of 512 MiB, which now holds $(shown 'it["s3Replica"]["localBytes"]') bytes"

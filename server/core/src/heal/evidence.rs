@@ -50,6 +50,13 @@ impl Peer {
         self.report().map(|report| report.blocks[nth].content)
     }
 
+    fn is_conclusive(&self, nth: usize) -> bool {
+        self.is_blank()
+            || self
+                .content(nth)
+                .is_some_and(|it| !it.state.needs_confirm())
+    }
+
     pub(super) fn has(&self, nth: usize, state: BlockState) -> bool {
         self.content(nth)
             .is_some_and(|content| content.state == state)
@@ -260,9 +267,14 @@ impl Evidence {
 
     /// Returns whether every other replica has reported the block, and none has content that it may still confirm.
     pub(super) fn is_conclusive(&self, nth: usize) -> bool {
-        let others = self.peers.iter().filter(|peer| !peer.is_blank());
-        let mut contents = others.map(|peer| peer.content(nth));
-        contents.all(|content| content.is_some_and(|it| !it.state.needs_confirm()))
+        self.peers.iter().all(|peer| peer.is_conclusive(nth))
+    }
+
+    /// Like [`Self::is_conclusive`], but ignores the replicas that are offline.
+    pub(super) fn is_conclusive_online(&self, nth: usize) -> bool {
+        self.peers
+            .iter()
+            .all(|peer| peer.answer == Some(PeerAnswer::Offline) || peer.is_conclusive(nth))
     }
 
     fn ask_next(&self) -> Option<Verdict> {

@@ -1,7 +1,7 @@
 //! One attempt to repair a bad block, or the blocks of a window that have no checksum. It turns the verdicts on these
 //! blocks into steps.
 
-use super::evidence::{Evidence, NO_COPY, PeerAnswer, UNSETTLED, Verdict};
+use super::evidence::{Evidence, NO_COPY, OFFLINE, PeerAnswer, UNSETTLED, Verdict};
 use super::replicas::{BlockLocation, Replicas};
 use super::steps::{FetchResult, Inspection, Step};
 use shardmap::units::{Blocks, Lba};
@@ -34,6 +34,8 @@ pub(super) struct Results {
     pub(super) postponed: Option<(Lba, BlockState, &'static str)>,
     /// All replicas have answered, and none can supply a block.
     pub(super) has_no_source: bool,
+    /// No replica that is online can supply a block.
+    pub(super) has_no_online_source: bool,
 }
 
 impl Results {
@@ -164,6 +166,8 @@ impl Repair {
         let state = self.evidence.local.blocks[self.open[0]].content.state;
         self.results.has_no_source |=
             reason == NO_COPY && self.evidence.is_conclusive(self.open[0]);
+        self.results.has_no_online_source |=
+            matches!(reason, NO_COPY | OFFLINE) && self.evidence.is_conclusive_online(self.open[0]);
         self.results.postponed.get_or_insert((lba, state, reason));
         self.open.pop_front();
     }

@@ -699,3 +699,25 @@ fn a_full_list_evicts_only_a_block_that_has_long_been_irreparable() {
     assert_eq!(it.irreparable_blocks(now, 0), []);
     assert_eq!(it.findings_of(0), FINDINGS_MAX);
 }
+
+#[test]
+fn a_block_is_lost_only_after_six_minutes_and_stays_lost_while_a_replica_is_offline() {
+    let mut rig = Rig::new([(Corrupt, 10); 3]).degraded(0b011);
+    let unconfirmed = PeerAnswer::Report(report((ChecksumLost, 10)));
+    for (now_ms, answer, lost) in [
+        (0, None, 0),
+        (360_000, Some(PeerAnswer::Offline), 0),
+        (400_000, None, 1),
+        (500_000, Some(PeerAnswer::Offline), 1),
+        (600_000, Some(unconfirmed), 0),
+    ] {
+        rig.answers = answer.into_iter().map(|answer| (2, answer)).collect();
+        assert_eq!(rig.run(now_ms), Nothing);
+        let damage = rig.healing.damage_of(0)[&Nsid(10)];
+        assert_eq!(
+            (damage.lost_blocks, damage.corrupt_blocks),
+            (lost, 1 - lost),
+            "at {now_ms} ms"
+        );
+    }
+}

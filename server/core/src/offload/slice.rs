@@ -18,6 +18,8 @@ pub const PROOF_MS: u64 = 180_000;
 /// A store may refuse an offload briefly, for example while it completes the snapshot. The refusal is reported when it
 /// has happened this many times in a row.
 const REFUSALS_REPORTED: u32 = 3;
+/// The record of a backup counts as damaged when this many probes have found it lost or corrupt.
+const DAMAGED_PROBES_REPORTED: u32 = 3;
 /// The removal of a deleted slice's pins is attempted for about a day. A later backup run removes any that remain.
 pub(super) const UNPIN_ATTEMPTS_MAX: u32 = 2880;
 
@@ -97,6 +99,9 @@ pub(super) struct S3Slice {
     probe_at: Option<Moment>,
     /// Set while the slice is proved to be readable.
     proved_until: Option<Moment>,
+    /// The number of probes that have found the current record lost or corrupt since it was last read. It is not saved,
+    /// because the slice reads the record again after a restart.
+    damaged_probes: u32,
     /// The backups that this process has pinned for the slice.
     pinned: BTreeSet<BackupJob>,
     /// The number of attempts in a row that have failed.
@@ -118,6 +123,7 @@ impl S3Slice {
             settled: None,
             probe_at: None,
             proved_until: None,
+            damaged_probes: 0,
             pinned: BTreeSet::new(),
             failures: 0,
             retry_at: None,
@@ -138,7 +144,12 @@ impl S3Slice {
         self.proved_until.is_some()
     }
 
+    pub(super) const fn is_damaged(&self) -> bool {
+        self.saved.damaged_object.is_some() || self.damaged_probes >= DAMAGED_PROBES_REPORTED
+    }
+
     const fn on_proved(&mut self, now: Moment) {
+        self.damaged_probes = 0;
         self.probe_at = Some(now.plus_ms(PROBE_AFTER_MS));
         self.proved_until = Some(now.plus_ms(PROOF_MS));
     }
@@ -190,7 +201,7 @@ impl S3Slice {
         self.local = local;
         self.saved.removed &= local.is_none();
         self.pinned.clear();
-        self.failures = 0;
+        (self.failures, self.damaged_probes) = (0, 0);
         (self.next, self.settled, self.retry_at) = (None, None, None);
         (self.probe_at, self.proved_until) = (None, None);
     }
@@ -295,6 +306,11 @@ impl S3Slice {
                 self.saved.removed = false;
                 return;
             }
+            Err(problem) if matches!(stage, Stage::Probe(_)) => {
+                let found = u32::from(problem.damaged_object.is_some());
+                self.damaged_probes = self.damaged_probes.saturating_add(found);
+                return self.on_problem(now, BucketProblem::new(problem.message));
+            }
             Err(problem) => return self.on_problem(now, problem),
         };
         match (stage, reply) {
@@ -374,6 +390,7 @@ impl S3Slice {
             (_, None) => {}
             (Ok(()), Some(local)) => {
                 local.offloaded = Some(plan.target);
+                self.damaged_probes = 0;
                 self.next = Some(self.after_offload(plan));
             }
             (Err(reason), Some(_)) => {

@@ -455,9 +455,20 @@ fn an_idle_slice_probes_the_bucket_and_its_proof_expires_while_a_probe_hangs() {
     assert!(!it.status().is_proved);
     it.opened(summary(4, &[2]));
     assert!(it.status().is_proved);
-    it.wait(slice::PROBE_AFTER_MS);
-    it.answer(Err(lost("record")));
-    assert!(it.status().damaged);
     it.restart(backup(4));
     assert!(!it.status().is_proved);
+}
+
+#[test]
+fn a_missing_record_is_damage_from_the_third_probe_until_a_probe_reads_it() {
+    let mut it = Fixture::offloaded();
+    for (delay_ms, damaged) in [(slice::PROBE_AFTER_MS, false), (1000, false), (2000, true)] {
+        it.wait(delay_ms);
+        it.answer(Err(lost("record")));
+        assert_eq!(it.problem(), "lost");
+        assert_eq!(it.status().damaged, damaged);
+    }
+    it.wait(4000);
+    it.opened(summary(4, &[2]));
+    it.assert_idle_at(4);
 }

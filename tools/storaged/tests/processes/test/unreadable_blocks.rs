@@ -98,7 +98,7 @@ fn an_unreadable_block_is_skipped_only_on_request_and_is_always_reported() {
 }
 
 #[test]
-fn a_lost_block_degrades_its_volume_and_the_last_copy_is_not_wiped() {
+fn a_corrupt_block_degrades_its_volume_and_the_last_copy_is_not_wiped() {
     run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         it.start().await;
@@ -117,9 +117,9 @@ fn a_lost_block_degrades_its_volume_and_the_last_copy_is_not_wiped() {
             &[LOST_OFFSET],
         )
         .await;
-        until_async("the lost block is explained", async || {
+        until_async("the corrupt block is explained", async || {
             let text = it.ctl("volume explain v").await;
-            text.contains("v is degraded") && text.contains("no replica can read at least 1 block")
+            text.contains("v is degraded") && text.contains("has 1 corrupt block")
         })
         .await;
 
