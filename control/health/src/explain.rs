@@ -3,8 +3,9 @@
 use crate::admission::{Admission, Lockout};
 use crate::assessment::{assess, awaited_by_growth, awaits_acceptance, blocking_growth, state};
 use crate::colocated_replicas::on_one_server;
-use crate::copies::{fewest_copies, lost_blocks, may_serve};
+use crate::copies::{fewest_copies, lost_blocks, why_unusable};
 use crate::free_space::{full_stores, gateway_limit_of_rollback, lacks_space};
+use crate::guards::discard::{depends_on, must_wait_for};
 use crate::guards::stop;
 use crate::listings::ClusterContext;
 use crate::operations::{
@@ -560,7 +561,8 @@ fn all_out_of_sync(v: &VolumeView, cluster: ClusterContext<'_>) -> impl Iterator
 /// Names the unreachable in-sync stores that block the resilver of a detached volume, and the remedy.
 ///
 /// To proceed without them, the leader would have to remove them from the in-sync set. That discards current replicas,
-/// so it waits for the operator or for their replacement timeout.
+/// so it waits for the operator or for their replacement timeout. If no other replica can supply their data, only the
+/// operator ends the wait.
 pub fn resilver_waits_for(v: &VolumeView, stores: &[StoreView]) -> Option<String> {
     if v.phase != Phase::Ready || !v.held_by.is_empty() || v.unverified.is_some() {
         return None;
@@ -570,18 +572,32 @@ pub fn resilver_waits_for(v: &VolumeView, stores: &[StoreView]) -> Option<String
             .iter()
             .any(|s| s.id == id && s.replaced_in_s == Some(0))
     };
-    let unreachable = v
+    let is_awaited = |s: &&SliceView| {
+        let id = s.store.real_id();
+        s.in_sync
+            && s.liveness >= Liveness::Suspect
+            && (!s.leaving && !is_replaced(id) || must_wait_for(v, id))
+    };
+    let awaited: BTreeSet<StoreId> = v
         .slices
         .iter()
-        .filter(|s| s.in_sync && !s.leaving && s.liveness >= Liveness::Suspect);
-    let mut awaited: BTreeSet<StoreId> = unreachable.map(|s| s.store.real_id()).collect();
-    awaited.retain(|id| !is_replaced(*id));
+        .filter(is_awaited)
+        .map(|s| s.store.real_id())
+        .collect();
     if awaited.is_empty() {
         return None;
     }
     let names: Vec<String> = awaited.iter().map(ToString::to_string).collect();
-    let remedy = if fewest_copies(v, |s| may_serve(v, s)) == 0 {
+    let remains = |s: &SliceView| !awaited.contains(&s.store.real_id());
+    let remedy = if fewest_copies(v, remains) == 0 {
         "some data has no other reachable replica, so restore access".to_owned()
+    } else if depends_on(v, &Vec::from_iter(awaited.iter().copied())) {
+        format!(
+            "some data has no other usable copy{}; restore access or repair that replica, or, if the offline data is \
+             permanently lost, end the wait with `ubsctl store give-up {} --yes`",
+            why_unusable(v, remains),
+            names.join(" ")
+        )
     } else {
         format!(
             "restore access, or, if the data there is permanently lost, end the wait with `ubsctl store give-up {}`",

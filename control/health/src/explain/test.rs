@@ -505,3 +505,22 @@ fn corrupt_and_lost_blocks_are_explained_and_only_corrupt_ones_keep_other_server
         assert_eq!(can_stop(&v, ServerId(1)), may_stop);
     }
 }
+
+#[test]
+fn a_replaced_or_leaving_store_is_awaited_while_no_other_replica_can_supply_its_data() {
+    for leaving in [false, true] {
+        let mut v = volume([false, true, true]);
+        v.held_by.clear();
+        (v.slices[2].liveness, v.slices[2].leaving) = (Liveness::Offline, leaving);
+        let mut stores = [crate::fixtures::store(50, 0)];
+        stores[0].replaced_in_s = (!leaving).then_some(0);
+        assert_eq!(resilver_waits_for(&v, &stores), None);
+        v.slices[1].restore_blocked = true;
+        let text = resilver_waits_for(&v, &stores).unwrap();
+        assert!(text.contains("store-2 on s2 cannot fetch"), "{text}");
+        assert!(
+            text.contains("`ubsctl store give-up store-3 --yes`"),
+            "{text}"
+        );
+    }
+}
