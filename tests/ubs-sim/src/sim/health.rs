@@ -75,16 +75,15 @@ impl Sim {
                 || is_recent(self.without_bucket_since_ns(server), PROOF_MS + notice_ms))
     }
 
-    /// Returns whether a storaged knows of corrupt blocks in the volume, which is then not healthy.
+    /// Returns whether a storaged knows of corrupt blocks in an in-sync slice that the volume reads.
     pub(crate) fn has_known_corruption(&self, id: VolumeId) -> bool {
-        let stats = self.servers.iter().flat_map(|server| server.stats.iter());
-        let mut damaged = stats.flat_map(|stats| stats.damage().into_keys());
-        damaged.any(|nsid| {
-            self.metad
-                .state
-                .slices
-                .get(&nsid)
-                .is_some_and(|slice| slice.volume == id)
+        let mut slices = self
+            .volume_view(id)
+            .into_iter()
+            .flat_map(|view| view.slices);
+        slices.any(|slice| {
+            let mut stats = self.servers[self.bay_of(slice.store).server].stats.iter();
+            slice.in_sync && stats.any(|stats| stats.damage().contains_key(&slice.nsid))
         })
     }
 

@@ -3,7 +3,8 @@
 //!
 //! 1. Without an operator, every volume becomes ready and fully replicated, except those for which the manual
 //!    prescribes a command. The leader reports volumes that have lost data as unavailable.
-//! 2. After these commands, every volume that still has its data becomes fully replicated and is reported as healthy.
+//! 2. After these commands, every volume that still has its data becomes fully replicated and is reported as healthy,
+//!    or as degraded if it has known corrupt blocks.
 //! 3. The operator can delete the other volumes and remove the lost stores, servers and hosts.
 //!
 //! New machines with new identities then take the place of the lost ones, and the checks of every seed read all data.
@@ -48,8 +49,9 @@ impl Sim {
         self.check_replicated("after the forced detaches", Self::is_destroyed);
         self.check_reported_health(|sim, id| match sim.is_destroyed(id) {
             true => Some(Health::Unavailable),
-            false => (!sim.needs_operator(id) && !sim.has_known_corruption(id))
-                .then_some(Health::Healthy),
+            false if sim.needs_operator(id) => None,
+            false if sim.has_known_corruption(id) => Some(Health::Degraded),
+            false => Some(Health::Healthy),
         });
         self.losses().flap_every_s = None;
         self.delete_destroyed_volumes();
