@@ -6,7 +6,7 @@ use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
-use crate::output::{print_success, size, time};
+use crate::output::{eprint_line, print_success, size, time};
 use control_api::VolumeView;
 use control_health::text::seconds;
 use control_state::{Command, VolumeChange};
@@ -77,6 +77,7 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
     let mut awaited = Vec::new();
     for (volume, (command, sentence)) in volumes.iter().zip(plans) {
         let is_awaited = args.wait && matches!(command, Some(Command::DeleteVolume { .. }));
+        let is_skipped = args.now && command.is_none();
         if let Some(command) = command {
             if args.keep_snapshots {
                 crate::snapshot::owner::keep_scheduled(context, volume.id).await?;
@@ -85,6 +86,8 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
         }
         if is_awaited {
             awaited.push((volume.id, &volume.name));
+        } else if is_skipped {
+            eprint_line(&format!("ubsctl: no space was freed: {sentence}"));
         } else {
             print_success(context.format, &sentence);
         }

@@ -157,3 +157,21 @@ fn shells_complete_the_names_of_volumes() {
     let address = free_address();
     assert_eq!(complete(&address).trim(), "");
 }
+
+#[test]
+fn delete_now_warns_that_a_name_does_not_delete_a_volume_in_the_trash() {
+    let lab = Lab::start();
+    let created = lab.json(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
+    let remedy = format!(
+        "`ubsctl volume delete {} --now --yes`",
+        created["id"].as_str().unwrap()
+    );
+    lab.ok(&["volume", "rm", "v", "--yes", "--keep-for", "7d"]);
+    let output = lab.ctl(&["volume", "rm", "v", "--yes", "--now", "-o", "json"]);
+    let warning = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{warning}");
+    assert!(
+        warning.contains("no space was freed") && warning.contains(&remedy),
+        "{warning}"
+    );
+}
