@@ -337,8 +337,9 @@ fn bucket_failure(volume: &Volume, s3: &S3Replica) -> String {
 fn checked_damage(s3: &S3Replica, gateways: &[Gateway<'_>]) -> Option<String> {
     let reads_damaged =
         |g: &Gateway<'_>| g.in_sync && (Generation(1)..s3.damaged_below).contains(&g.offloaded());
-    let text = "a check has found a lost or corrupt object; `ubsctl events` names it";
-    (s3.awaits_full_backup() || gateways.iter().any(reads_damaged)).then(|| text.to_owned())
+    let text = "a backup is damaged or outdated; `ubsctl events` has the reason";
+    let is_newest_damaged = s3.newest.is_some() && s3.awaits_full_backup();
+    (is_newest_damaged || gateways.iter().any(reads_damaged)).then(|| text.to_owned())
 }
 
 fn is_unproved(gateway: &Gateway<'_>) -> bool {

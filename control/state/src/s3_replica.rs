@@ -21,17 +21,17 @@ pub struct S3Replica {
     /// Why a scheduler could not use the bucket. Empty once a check or a backup has succeeded.
     #[serde(with = "Since::<14>")]
     pub bucket_failure: String,
-    /// The volume's head when a check last found damage. The backups of older snapshots may need the damaged object.
+    /// The volume's head when a check last found damage, or a block was guessed without the backups (rule I7). The
+    /// backups of older snapshots may need the damaged object, or differ from the guess.
     #[serde(with = "Since::<14>")]
     pub damaged_below: Generation,
 }
 
 impl S3Replica {
-    /// Returns whether a check has found damage that no backup has repaired yet.
+    /// Returns whether there is damage that no backup has repaired yet.
     pub fn awaits_full_backup(&self) -> bool {
-        self.newest
-            .as_ref()
-            .is_some_and(|newest| newest.generation < self.damaged_below)
+        let newest = self.newest.as_ref().map(|newest| newest.generation);
+        newest.unwrap_or_default() < self.damaged_below
     }
 }
 

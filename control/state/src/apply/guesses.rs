@@ -43,6 +43,7 @@ impl Step<'_> {
             guesses.reported_unix_ms = self.at_unix_ms;
             self.state.volumes.get_mut(&id).expect("just read").guesses = guesses;
         }
+        self.outdate_backups_after_guess(id);
         Ok(Reply::Done)
     }
 

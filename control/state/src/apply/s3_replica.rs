@@ -86,10 +86,37 @@ impl Step<'_> {
             }
         };
         self.emit(Change::VolumeChanged(id, event));
+        if self.state.volumes[&id].guesses.revision > 0 {
+            self.outdate_backups_after_guess(id);
+        }
         self.set_idle(id, false);
         self.ensure_s3_schedule(id);
         self.wake_holders(id); // the removal of a full replica may pause or resume
         self.touch(id);
+    }
+
+    /// Requires a full backup if a shard has no S3 slice that a healer could have asked before it guessed (rule I7).
+    /// Incremental backups would keep the earlier content, and the S3 replica would differ from the full replicas.
+    pub(super) fn outdate_backups_after_guess(&mut self, id: VolumeId) {
+        let volume = self.state.volumes.get_mut(&id).expect("checked before");
+        let has_slice = |group| volume.map.stores_of_group(group).next().is_some();
+        let is_placed = volume.s3_groups().all(has_slice);
+        let Some(s3) = volume
+            .s3_replica
+            .as_mut()
+            .filter(|s3| !is_placed && !s3.removing)
+        else {
+            return;
+        };
+        let is_known = s3.awaits_full_backup();
+        s3.damaged_below = volume.head;
+        if !is_known {
+            let text = format!(
+                "the S3 replica of volume {} needs a full backup: its guessed blocks may differ from earlier backups",
+                volume.name
+            );
+            self.emit(Change::Noted(Subject::Volume(id), text));
+        }
     }
 
     /// Deletes the record of a removed S3 replica once it has no slices.

@@ -428,3 +428,44 @@ fn fsck_finds_s3_slices_without_a_backup() {
         "volume v has S3 slices, but no backup for them"
     );
 }
+
+fn report_guess(it: &mut TestCluster) {
+    let (_, _, nsid) = volume_of(it).slices_by_slot().next().unwrap();
+    let ranges = vec![GuessedRange {
+        start: 7,
+        blocks: 1,
+        is_approximate: false,
+    }];
+    assert_eq!(
+        it.run(change(VOL, VolumeChange::ReportGuesses { nsid, ranges })),
+        Reply::Done
+    );
+}
+
+fn awaits_full_backup(it: &TestCluster) -> bool {
+    volume_of(it)
+        .s3_replica
+        .as_ref()
+        .unwrap()
+        .awaits_full_backup()
+}
+
+#[test]
+fn a_guess_requires_a_full_backup_only_until_the_s3_slices_exist() {
+    let mut it = TestCluster::awaiting_backup(2);
+    it.back_up(VOL);
+    report_guess(&mut it);
+    assert!(awaits_full_backup(&it));
+    it.back_up(VOL);
+    it.settle(&PlanInput::default());
+    report_guess(&mut it);
+    assert!(!awaits_full_backup(&it));
+}
+
+#[test]
+fn an_s3_replica_that_is_added_after_a_guess_begins_with_a_full_backup() {
+    let mut it = with_replicas(2, 1);
+    report_guess(&mut it);
+    assert_eq!(it.run(set_s3_replica(VOL, BUCKET)), Reply::Done);
+    assert!(awaits_full_backup(&it));
+}
