@@ -74,7 +74,7 @@ impl JobStates {
             Object::Hold(..) => seen.reader = true,
             Object::Checkpoint(_) => seen.checkpoint = true,
             Object::Void => seen.void = true,
-            Object::Heartbeat(_) | Object::Map(_) | Object::Pack(_) => {}
+            Object::Heartbeat(_) | Object::Map(_) | Object::Pack(_) | Object::Voiding => {}
         }
     }
 

@@ -4,13 +4,16 @@
 //! other, and a job that sees another withdraws its claim. The holder writes a new heartbeat object at intervals, and
 //! is considered dead after a minute without one. The protocol compares no clocks and needs no conditional writes.
 //!
+//! A job that takes over writes [`Object::Voiding`] and then looks for the holder's record. The holder writes its record
+//! and then looks for that object. At least one sees the other, so a takeover never deletes a successful backup.
+//!
 //! A full bucket accepts no claim. A job that only deletes then works without one: it removes backups by deleting their
 //! claims, and frees their data only if a later listing shows no running job. A job that starts after that listing
 //! cannot see the removed backups, so it does not build on them.
 
 use super::claim::Claim;
 use super::job_states::{JobState, JobStates};
-use super::listing::{exists, fingerprint, get_listed};
+use super::listing::{exists, fingerprint, get_listed, next_page};
 use super::record::{self, ClaimRecord};
 use super::{BackupError, Cipher, Job, Object, VolumePrefix};
 use crate::mechanism::{Mechanism, enabled};
@@ -245,11 +248,23 @@ impl<'a, B: Bucket> Lease<'a, B> {
     /// Checks that no other job has taken over the lease.
     pub async fn confirm(&self) -> Result<(), BackupError> {
         let began = self.clock.now();
-        if self.has_claim && !is_valid_job(self.bucket, &self.prefix, self.job).await? {
+        if self.has_claim && !self.is_held().await? {
             return Err(BackupError::TakenOver);
         }
         self.state().confirmed = began;
         Ok(())
+    }
+
+    /// Like [`is_valid_job`], but also returns false if another job has only begun to take over.
+    async fn is_held(&self) -> Result<bool, Fault> {
+        let name = |object| self.prefix.name(self.job, object);
+        let markers = [Object::Void, Object::Voiding].map(name);
+        let page = next_page(self.bucket, &markers[0], "").await?;
+        let is_marked = page
+            .objects
+            .iter()
+            .any(|found| markers.contains(&found.name));
+        Ok(!is_marked && exists(self.bucket, &name(Object::Claim)).await?)
     }
 
     /// Confirms the lease unless that was done recently. This precedes every deletion.
@@ -449,15 +464,27 @@ async fn take_over(
         None if is_open().await? => Claim::unreadable(),
         None => return Ok(()),
     };
-    let is_alive = !clock.is_dead(&claim) && {
+    let has_exited = clock.is_dead(&claim);
+    let is_alive = !has_exited && {
         clock.report_waiting_for(&claim);
         has_heartbeat(bucket, &prefix.job_path(other), clock).await?
     };
-    match (is_open().await?, is_alive) {
-        (false, _) => Ok(()),
-        (true, true) => Err(BackupError::Busy(Box::new(claim))),
-        // Listing all jobs takes time, in which the job may have committed.
-        (true, false) if exists(bucket, &prefix.name(other, Object::Record)).await? => Ok(()),
-        (true, false) => Ok(mark_void(bucket, prefix, other).await?),
+    if !is_open().await? {
+        return Ok(());
     }
+    if is_alive {
+        return Err(BackupError::Busy(Box::new(claim)));
+    }
+    if !has_exited {
+        let name = prefix.name(other, Object::Voiding);
+        match bucket.put(&name, marker(prefix)).await {
+            // A deletion must continue in a full bucket, which does not accept the other job's record either.
+            Err(Fault::Full(_)) => {}
+            written => written?,
+        }
+    }
+    if !exists(bucket, &prefix.name(other, Object::Record)).await? {
+        mark_void(bucket, prefix, other).await?;
+    }
+    Ok(())
 }

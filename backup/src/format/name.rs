@@ -77,6 +77,9 @@ pub enum Object {
     Checkpoint(u32),
     /// The job has failed, or its backup was deleted.
     Void,
+    /// Another job considers this one dead, and makes it void unless it finds the record. The name begins with that of
+    /// [`Self::Void`], so that one listing finds both.
+    Voiding,
 }
 
 impl fmt::Display for Object {
@@ -90,6 +93,7 @@ impl fmt::Display for Object {
             Self::Hold(reader_id, number) => write!(f, "r{reader_id:016x}-{number:08}"),
             Self::Checkpoint(number) => write!(f, "s{number:08}"),
             Self::Void => write!(f, "void"),
+            Self::Voiding => write!(f, "voiding"),
         }
     }
 }
@@ -108,6 +112,7 @@ impl FromStr for Object {
             ("claim", _) => Some(Self::Claim),
             ("point", _) => Some(Self::Record),
             ("void", _) => Some(Self::Void),
+            ("voiding", _) => Some(Self::Voiding),
             (_, Some(b'b')) => number().map(Self::Heartbeat),
             (_, Some(b'm')) => number().map(Self::Map),
             (_, Some(b'p')) => number().map(Self::Pack),
@@ -233,6 +238,7 @@ mod test {
             Object::Hold(u64::MAX, 0),
             Object::Checkpoint(2),
             Object::Void,
+            Object::Voiding,
         ];
         let jobs = [(1, u64::MAX), (2, 0), (16, 7), (u32::MAX, 1)];
         let jobs = jobs.map(|(number, random)| Job { number, random });

@@ -50,7 +50,7 @@ impl RetainedSet {
             Object::Pack(number) => may_be_needed || self.needed.has_pack(job, number),
             Object::Heartbeat(_) | Object::Checkpoint(_) => false,
             // A complete job may have become void since the listing, and must stay void.
-            Object::Claim | Object::Record | Object::Hold(..) | Object::Void => {
+            Object::Claim | Object::Record | Object::Hold(..) | Object::Void | Object::Voiding => {
                 state == JobState::Complete || self.being_read.contains(&job)
             }
         }
@@ -64,7 +64,7 @@ fn phase(object: Object) -> usize {
         Object::Heartbeat(_) | Object::Checkpoint(_) | Object::Map(_) | Object::Pack(_) => 0,
         Object::Claim | Object::Hold(..) => 0,
         Object::Record => 1,
-        Object::Void => 2,
+        Object::Void | Object::Voiding => 2,
     }
 }
 

@@ -5,6 +5,7 @@ mod disk;
 mod hold;
 mod pin;
 mod race;
+mod takeover;
 
 use super::*;
 use bucket::memory::{Faults, MemoryBucket};

@@ -2,6 +2,7 @@
 //! backup record, which commits the backup.
 
 use super::checkpoint::Checkpoint;
+use super::lease::is_valid_job;
 use super::map::{Entry, Piece};
 use super::record::{BackupRecord, Layer, Snapshot, SnapshotBackup, Usage, Volume};
 use super::upload_queue::{LayerWriter, UploadQueue, put};
@@ -251,7 +252,11 @@ impl<'a, B: Bucket> BackupWriter<'a, B> {
             Ok(()) | Err(BackupError::Bucket(Fault::Unreachable(_)))
         );
         match lease.confirm().await {
-            Err(BackupError::TakenOver) => Err(BackupError::Deleted),
+            Err(BackupError::TakenOver)
+                if !is_valid_job(lease.bucket, &lease.prefix, lease.job).await? =>
+            {
+                Err(BackupError::Deleted)
+            }
             confirmed => written.and(confirmed).map(|()| record),
         }
     }
