@@ -23,6 +23,7 @@ struct SecurityChange {      # a `key` is the ID of a cluster key
     setWire @11 :WireMode;
     recoverRevocations :group { server @12 :Control.Uuid; revoked @13 :List(RevokedCertificate); isLast @14 :Bool; }
     allowStoreMove :group { store @15 :UInt32; server @16 :UInt32; }
+    revokeToken :group { id @17 :Control.Uuid; expiresUnixMs @18 :UInt64; }  # from level 14
   }
 }
 

@@ -387,6 +387,7 @@ impl<'a> Rules<'a> {
             | SecurityChange::SetWire(_)
             | SecurityChange::AllowStoreMove { .. }
             | SecurityChange::Revoke { .. }
+            | SecurityChange::RevokeToken { .. }
             | SecurityChange::FinishRekey { .. }
             | SecurityChange::GiveToCsi { .. } => self.has(Role::Admin),
             // Only the leader proposes these, after checking a token, a certificate, a report or the members' keys.

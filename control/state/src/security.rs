@@ -6,6 +6,7 @@
 use crate::data_path::RevokedCertificate;
 use crate::limits;
 use serde::{Deserialize, Serialize};
+use shardmap::level::Since;
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -115,6 +116,9 @@ pub struct Security {
     /// For each name, the time up to which its tokens were used or cancelled, in milliseconds since 1970. Unlike the
     /// identity's record, this outlasts a removal or a rename.
     pub spent_tokens: BTreeMap<(Role, String), u64>,
+    /// The IDs of the revoked join tokens, each with its expiry time in milliseconds since 1970.
+    #[serde(with = "Since::<14>")]
+    pub revoked_tokens: BTreeMap<Uuid, u64>,
 }
 
 /// A person or machine that was issued a certificate.
@@ -234,6 +238,8 @@ pub enum SecurityChange {
     },
     /// Let a server register a store that belongs to another server, once.
     AllowStoreMove { store: StoreId, server: ServerId },
+    /// Refuse a join token from now on. Available from level 14.
+    RevokeToken { id: Uuid, expires_unix_ms: u64 },
 }
 
 /// The fields of a certificate that was verified in a TLS handshake.
@@ -270,6 +276,7 @@ static OFF: Security = Security {
     revocations_recovered_from: BTreeSet::new(),
     allowed_store_moves: BTreeMap::new(),
     spent_tokens: BTreeMap::new(),
+    revoked_tokens: BTreeMap::new(),
 };
 
 impl Security {

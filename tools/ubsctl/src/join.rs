@@ -65,7 +65,7 @@ pub(crate) struct JoinArgs {
 }
 
 /// Reads one token, or several that are separated by commas.
-fn read_tokens(argument: &str) -> Result<Vec<Token>, Failure> {
+pub(crate) fn read_tokens(argument: &str) -> Result<Vec<Token>, Failure> {
     let mut input = Vec::new();
     let text = if argument == "-" {
         let mut stdin = std::io::stdin().take(INPUT_BYTES_MAX);

@@ -18,7 +18,7 @@ use control_api::{Filter, SecurityView};
 use control_state::{Role, SecurityChange, SecurityMode, WireMode};
 use serde_json::json;
 use std::path::PathBuf;
-use trust::{ClusterKey, KeyRing};
+use trust::{ClusterKey, KeyRing, Token};
 use uuid::Uuid;
 
 /// The number of volumes that `revoke` lists by name.
@@ -93,6 +93,11 @@ enum Verb {
         #[arg(long, value_parser = token::role_parser())]
         role: Option<trust::Role>,
     },
+    /// Revoke a join token. The identities that have joined with it stay valid.
+    RevokeToken {
+        /// The token from `ubsctl token`, or - to read it from standard input.
+        token: String,
+    },
     /// Rotate the cluster key: add a new key, and later remove the old one with --finish.
     #[command(
         after_help = "Daemons renew their certificates without a restart. People run `ubsctl security renew`. \
@@ -151,6 +156,9 @@ pub(crate) async fn run(args: Args, globals: &Globals) -> Result<(), Failure> {
         }
         Verb::Wire { setting } => set_wire(&context()?, setting).await,
         Verb::Revoke { name, role } => revoke(&context()?, &name, role.map(token::wire_role)).await,
+        Verb::RevokeToken { token } => {
+            revoke_tokens(&context()?, &crate::join::read_tokens(&token)?).await
+        }
         Verb::Rekey { finish: false, .. } => rekey(&context()?).await,
         Verb::Rekey { force, .. } => finish_rekey(&context()?, force).await,
         Verb::Renew => renew(&context()?).await,
@@ -325,6 +333,31 @@ async fn revoke(context: &Context, name: &str, role: Option<Role>) -> Result<(),
         done += &effect;
     }
     report(context, &done).await
+}
+
+async fn revoke_tokens(context: &Context, tokens: &[Token]) -> Result<(), Failure> {
+    let keys = fetch(context).await?.keys;
+    for token in tokens {
+        let claims = token.claims();
+        if claims.role == trust::Role::Metad {
+            return Err(Failure::usage(format!(
+                "only the member that created a token for metad knows it; restart metad at {} to revoke it",
+                claims.members.join(", ")
+            )));
+        }
+        if keys.iter().all(|key| key.0 != token.key_id().0) {
+            return Err(Failure::usage(
+                "the token is from another cluster, or a key rotation has already invalidated it; check --metad",
+            ));
+        }
+        let change = SecurityChange::RevokeToken {
+            id: claims.id,
+            expires_unix_ms: claims.expires_at.saturating_mul(1_000),
+        };
+        context.client.change_security(change).await?;
+    }
+    let done = "the token is revoked\nnext: check `ubsctl security` for identities that have already joined with it";
+    report(context, done).await
 }
 
 async fn rekey(context: &Context) -> Result<(), Failure> {

@@ -162,6 +162,15 @@ impl Node {
         public_key: Vec<u8>,
     ) -> Result<Issued, Failure> {
         let claims = verify(&self.signing_ring()?, token)?;
+        if self
+            .machine
+            .state()
+            .security()
+            .revoked_tokens
+            .contains_key(&claims.id)
+        {
+            return Err(refuse_token("the token was revoked", claims.role).into());
+        }
         let (role, is_named) = (role_of(claims.role), !claims.name.is_empty());
         if role == Role::Metad || is_named && claims.name != name {
             let reason = match role == Role::Metad {

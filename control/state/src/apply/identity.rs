@@ -163,6 +163,31 @@ impl Step<'_> {
         Ok(())
     }
 
+    /// Records a revoked token. Only a full list drops the expired ones, because a clock may be wrong.
+    pub(super) fn revoke_token(&mut self, id: Uuid, expires_unix_ms: u64) -> Result<(), Refusal> {
+        let now = self.at_unix_ms;
+        let revoked = &mut self.security_mut().revoked_tokens;
+        if revoked
+            .get(&id)
+            .is_some_and(|known| *known >= expires_unix_ms)
+        {
+            return Ok(());
+        }
+        if revoked.len() >= limits::REVOCATIONS_MAX {
+            revoked.retain(|_, expires| *expires > now);
+        }
+        if revoked.len() >= limits::REVOCATIONS_MAX {
+            return Err(Refusal::new(
+                RefusalCode::Limit,
+                format!("the cluster has {} revoked tokens", revoked.len()),
+                "rotate the cluster key with `ubsctl security rekey`, which invalidates all tokens",
+            ));
+        }
+        revoked.insert(id, expires_unix_ms);
+        self.security_event("TokenRevoked", format!("join token {id} was revoked"));
+        Ok(())
+    }
+
     /// Revokes the certificates of a server or host that is being removed, and frees its name.
     pub(super) fn remove_identity(&mut self, role: Role, uuid: Uuid) -> Result<(), Refusal> {
         if self.state.security().mode != SecurityMode::Off && !uuid.is_nil() {

@@ -71,6 +71,10 @@ impl Step<'_> {
             SecurityChange::Require { force } => self.require_security(force)?,
             SecurityChange::Relax => self.set_mode(SecurityMode::Optional),
             SecurityChange::Revoke { uuid } => self.revoke(uuid)?,
+            SecurityChange::RevokeToken {
+                id,
+                expires_unix_ms,
+            } => self.revoke_token(id, expires_unix_ms)?,
             SecurityChange::AddKey { key } => self.add_key(key)?,
             SecurityChange::FinishRekey { force } => self.finish_rekey(force)?,
             SecurityChange::GiveToCsi { volume } => self.give_to_csi(volume)?,

@@ -94,3 +94,27 @@ fn a_revoked_host_is_disconnected_and_can_join_again() {
     cluster.ok("host rm dev");
     cluster.fails("volume ls --identity c/clientd/identity.pem", 1, "revoked");
 }
+
+#[test]
+fn a_revoked_token_is_refused_and_other_credentials_stay_valid() {
+    let cluster = DevCluster::start("--secure --metads 1 --storageds 1 --no-clientd");
+    let (leaked, other) = (cluster.ok("token backup"), cluster.ok("token backup"));
+    let join =
+        |token: &str, name: &str| format!("join {token} --name {name} --identity {name}.pem");
+    cluster.ok(&join(&leaked, "early"));
+    let revoke = format!("security revoke-token {leaked}");
+    cluster.fails(&format!("{revoke} --identity early.pem"), 1, "may not");
+    cluster.ok(&revoke);
+    cluster.restart();
+    cluster.fails(&join(&leaked, "late"), 2, "the token was revoked");
+    cluster.ok(&revoke);
+    cluster.ok(&join(&other, "late"));
+    cluster.ok("volume ls --identity early.pem");
+
+    let of_member = cluster.ok("token metad --for 2");
+    cluster.fails(
+        &format!("security revoke-token {of_member}"),
+        2,
+        "restart metad",
+    );
+}
