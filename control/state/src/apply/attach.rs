@@ -87,6 +87,7 @@ impl Step<'_> {
         let volume = self.volume(id)?;
         if let Some(host) = volume.desired.take() {
             self.emit(Change::DesiredAttachment(id, None));
+            self.end_reads_of_lost_lineages(id);
             self.wake_host(host);
         }
         Ok(Reply::Done)
@@ -135,6 +136,7 @@ impl Step<'_> {
         volume.attachment = Some(Attachment { host, epoch, since });
         if since == epoch {
             self.begin_read(id);
+            self.end_reads_of_lost_lineages(id);
         }
         self.emit(Change::Attached(id, host, epoch));
         self.on_new_holder(id, epoch);
@@ -223,6 +225,7 @@ impl Step<'_> {
         }
         if let Some(host) = desired {
             self.emit(Change::DesiredAttachment(id, None));
+            self.end_reads_of_lost_lineages(id);
             self.wake_host(host);
         }
         Ok(Reply::Done)

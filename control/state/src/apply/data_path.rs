@@ -6,6 +6,7 @@ use crate::data_path::RevokedCertificate;
 use crate::desired_state::LOG_INDEX_BITS;
 use crate::indexes::VolumeKey;
 use crate::security::{Role, SecurityMode, WireMode};
+use shardmap::level::Level;
 use shardmap::units::VolumeId;
 use uuid::Uuid;
 
@@ -66,6 +67,32 @@ impl Step<'_> {
             owner.reads.lowest = owner.reads.last + 1;
         }
         self.on_access_changed(shown.map_or(id, |shown| shown.volume));
+    }
+
+    /// Ends the read tickets from before a restore of metad, for a volume or for the one that a view shows. Their numbers
+    /// are not known, so they end together: when the volume is verified, and no host may still use such a ticket for a
+    /// view that is assigned to it.
+    pub(super) fn end_reads_of_lost_lineages(&mut self, id: VolumeId) {
+        let lineage = self.state.lineage();
+        if self.state.level() < Level(14) || lineage <= 1 || !self.is_secured() {
+            return;
+        }
+        let id = self.state.volumes[&id]
+            .origin
+            .map_or(id, |shown| shown.volume);
+        let floor = u64::from(lineage) << LOG_INDEX_BITS;
+        let volumes = &self.state.volumes;
+        let is_due = volumes
+            .get(&id)
+            .is_some_and(|v| v.verified && v.reads.lowest < floor);
+        let is_needed = volumes
+            .by_key(VolumeKey::Origin(id))
+            .any(|(_, v)| v.origin.is_some() && v.desired.is_some() && v.reads.last < floor);
+        if is_due && !is_needed {
+            let owner = self.state.volumes.get_mut(&id).expect("just read");
+            owner.reads.lowest = floor;
+            self.on_access_changed(id);
+        }
     }
 
     /// Updates the floors of the volumes that a daemon holds, after it was revoked or has joined again.

@@ -214,6 +214,7 @@ impl Step<'_> {
         self.confirm_in_sync_slices(id);
         self.adopt_size(id, found.size_blocks);
         self.adopt_unfinished(id, found.unfinished);
+        self.end_reads_of_lost_lineages(id);
         let isr = isr.into_iter().collect();
         let seq = new_seq;
         self.wake_stores(id);

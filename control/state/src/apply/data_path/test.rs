@@ -170,6 +170,27 @@ fn a_restore_of_metad_locks_out_no_holder_and_reuses_no_read_number() {
 }
 
 #[test]
+fn a_read_ticket_from_before_a_restore_ends_when_no_assigned_view_needs_it() {
+    for last_step in 0..3 {
+        let mut it = secured();
+        let [first, second] = attach_views(&mut it);
+        let (old, volume) = (read_number(&it, &second), second.volume);
+        it.run(Command::BeginLineage { lineage: 2 });
+        for step in 1..=3 {
+            assert!(access(&it).admits_read(old));
+            match (last_step + step) % 3 {
+                0 => it.verify(VOL, &[1, 2, 3]),
+                1 => drop(it.attach_volume(first.volume, 2)),
+                _ => assert_eq!(it.run(Command::ForceDetach { volume }), Reply::Done),
+            }
+        }
+        assert!(!access(&it).admits_read(old), "last step {last_step}");
+        assert!(!access(&it).admits_read(old + 100), "a forgotten view");
+        assert!(access(&it).admits_read(read_number(&it, &first)));
+    }
+}
+
+#[test]
 fn a_slice_names_the_servers_of_its_volume_and_whether_csi_manages_it() {
     let mut it = secured();
     assert_eq!(access(&it).peers, [1, 2, 3].map(Uuid::from_u128).into());

@@ -125,7 +125,7 @@ impl Claim {
     /// that it had to already; a restore of metad must not undo that.
     ///
     /// A restored metad does not know the holders of a volume, so it ends no holder's ticket until it has verified
-    /// the volume. It does not end the tickets of the views that it has forgotten (ADR 0051).
+    /// the volume. The tickets of views may end later still, and below level 14 not at all.
     pub(super) fn is_void(&self, state: &State, policy: &DataPathPolicy, before: bool) -> bool {
         let volume = &state.volumes[&VOLUME];
         match self.case {
