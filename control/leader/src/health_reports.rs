@@ -40,6 +40,8 @@ const REPORT_S3_SLICES_MAX: usize = 65_536;
 const REPORT_RESERVATIONS_MAX: usize = 16_384;
 /// The longest text of one report item, in bytes.
 const REPORT_TEXT_MAX: usize = 512;
+/// How many refused processes the leader remembers for one identity.
+const DUPLICATES_MAX: usize = 64;
 /// How many ended resilvers the leader remembers.
 const RESILVER_HISTORY_MAX: usize = 256;
 
@@ -106,8 +108,8 @@ pub(crate) struct HealthReports {
     since: Moment,
     reports: BTreeMap<Reporter, LastReport>,
     programs: BTreeMap<Reporter, Rc<Program>>,
-    /// The last process that was refused for using the identity of each live daemon.
-    duplicates: BTreeMap<Reporter, ClientId>,
+    /// The processes that were refused for using the identity of a live daemon, each with its first refusal.
+    duplicates: BTreeMap<Reporter, VecDeque<(ClientId, Moment)>>,
     history: VecDeque<ResilverReport>,
     /// When each store last reported that it was reverted to an old image.
     reverted: BTreeMap<StoreId, Moment>,
@@ -307,6 +309,9 @@ impl HealthReports {
 
     /// Refuses a process while another one with the same identity is alive, as happens when a machine was copied. The
     /// error holds the milliseconds since that one last reported, and an event if the refusal is new.
+    ///
+    /// A process that has run beside the other one is a copy, not its successor. It is refused until the daemon is
+    /// offline, so that the original can restart.
     pub(crate) fn admit(
         &mut self,
         now: Moment,
@@ -317,10 +322,26 @@ impl HealthReports {
             return Ok(());
         };
         let other = last.client.is_some_and(|known| known != client);
-        if !other || last.liveness != Liveness::Online {
+        if !other {
             return Ok(());
         }
-        let is_new = self.duplicates.insert(of, client) != Some(client);
+        let refused = self.duplicates.entry(of).or_default();
+        let since = refused
+            .iter()
+            .find_map(|(known, at)| (*known == client).then_some(*at));
+        // The margin allows for a delayed report of a process that has exited.
+        let is_copy = since.is_some_and(|at| last.at >= at.plus_ms(self.suspect_after_ms));
+        let is_taken =
+            last.liveness == Liveness::Online || is_copy && last.liveness == Liveness::Suspect;
+        if !is_taken {
+            refused.retain(|(known, _)| *known != client);
+            return Ok(());
+        }
+        let is_new = since.is_none();
+        if is_new {
+            refused.truncate(DUPLICATES_MAX - 1);
+            refused.push_front((client, now));
+        }
         let silent_ms = now.since_ns(last.at) / 1_000_000;
         Err((silent_ms, is_new.then_some(Event::DuplicateRefused(of))))
     }
@@ -789,6 +810,26 @@ mod test {
             Ok(()),
             "the original has disconnected"
         );
+    }
+
+    #[test]
+    fn a_copy_does_not_take_over_while_the_original_restarts() {
+        let mut health = HealthReports::new(10, 30);
+        let [third, restarted] = [9, 10].map(|id| ClientId(Uuid::from_u128(id)));
+        health.on_report(at_ms(0), 1, report(1, Some(ReportContents::default())));
+        for copy in [SECOND, third] {
+            health.admit(at_ms(1), A, copy).unwrap_err();
+        }
+        health.on_report(at_ms(11), 1, report(1, None));
+        health.admit(at_ms(11), A, restarted).unwrap_err();
+        health.on_report(at_ms(12), 1, report(1, None)); // delayed
+        health.on_connection_lost(1);
+        for copy in [SECOND, third] {
+            assert_eq!(health.admit(at_ms(13), A, copy), Err((1, None)));
+        }
+        assert_eq!(health.admit(at_ms(14), A, restarted), Ok(()));
+        health.on_time(at_ms(42));
+        assert_eq!(health.admit(at_ms(42), A, SECOND), Ok(()), "it is offline");
     }
 
     #[test]
