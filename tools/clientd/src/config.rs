@@ -27,6 +27,7 @@ pub(crate) struct ClientdConfig {
     pub(crate) name: String,
     /// Whether to take over `name` from an earlier installation of this machine. clientd then waits until that host is
     /// offline and has no volumes, and removes it. Otherwise clientd exits if another host has the name.
+    /// With a certificate, it waits for `ubsctl host rm` instead of removing the host.
     #[serde(default)]
     pub(crate) replace_offline_host: bool,
     /// The directory that holds `identity.toml` and `devices` (the device number of each volume). With

@@ -9,6 +9,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Removes the host that has the name of `new` and another identity. Waits until that host is offline and has no
 /// volumes. A standard NVMe host is never removed.
+///
+/// A certificate gives a host no rights over another one, so a clientd that has one waits for the operator instead.
 pub(crate) async fn remove(client: &MetadClient, new: &NewHost) -> Result<(), MetadError> {
     let is_earlier = |h: &HostView| h.name == new.name && h.uuid != new.uuid && !h.standard;
     let mut logged = String::new();
@@ -21,7 +23,13 @@ pub(crate) async fn remove(client: &MetadClient, new: &NewHost) -> Result<(), Me
         let Some(earlier) = hosts.into_iter().find(is_earlier) else {
             return Ok(());
         };
-        let reason = if earlier.liveness == Liveness::Offline {
+        let reason = if client.identity().is_some() {
+            format!(
+                "only an administrator can replace it; run `ubsctl host rm {0}`, or join again with a token from \
+                 `ubsctl token client --for {0}` and restart clientd",
+                new.name
+            )
+        } else if earlier.liveness == Liveness::Offline {
             match client.remove_host(earlier.id).await {
                 Ok(()) => {
                     tracing::warn!(

@@ -118,3 +118,35 @@ fn a_revoked_token_is_refused_and_other_credentials_stay_valid() {
         "restart metad",
     );
 }
+
+#[test]
+fn replace_offline_host_waits_for_the_administrator() {
+    let cluster = DevCluster::start("--secure --metads 1 --storageds 1");
+    let host = |key| cluster.column("host ls", "items", key).remove("dev");
+    let earlier = host("uuid");
+    cluster.ok("dev stop --dir c clientd");
+    until("the host is not online", || {
+        host("liveness").unwrap() != "online"
+    });
+    std::fs::remove_dir_all(cluster.path("c/clientd")).unwrap();
+    let token = cluster.ok("token client --for reinstalled");
+    cluster.ok(&format!("join {token} --data-dir c/clientd"));
+    let config = format!(
+        "replace_offline_host = true\n{}",
+        cluster.read("c/clientd.toml")
+    );
+    std::fs::write(cluster.path("c/clientd.toml"), config).unwrap();
+
+    let up = cluster.spawn("dev up --dir c");
+    until("clientd logs the remedy", || {
+        cluster
+            .read("c/clientd.log")
+            .contains("only an administrator can replace it")
+    });
+    assert_eq!(host("uuid"), earlier);
+    cluster.ok("host rm dev");
+    let output = up.wait_with_output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    until("the new host has registered", || host("uuid").is_some());
+    assert_ne!(host("uuid"), earlier);
+}
