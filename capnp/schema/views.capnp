@@ -48,6 +48,7 @@ struct MemberStatus @0xe6b6d2bc25853bb1 {
   bootId @19 :Uuid;          # identifies the machine until it reboots; nil: not reported
   makesMetadataBackups @20 :Bool;
   metadataBackupLagS @21 :UInt64;
+  isRelaxPending @22 :Bool;  # it refuses plaintext only because it is catching up
 }
 
 struct MemberView @0xaad4ca96b710f24d {

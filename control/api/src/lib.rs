@@ -165,6 +165,9 @@ pub struct MemberStatus {
     /// Whether it has a bucket for metadata backups. Releases up to 0.3 report false.
     #[serde(skip)]
     pub makes_metadata_backups: bool,
+    /// Whether it refuses plaintext only because it is catching up. Releases up to 0.3 report false.
+    #[serde(skip)]
+    pub is_relax_pending: bool,
     /// On the leader, the age of the oldest change that is in no metadata backup.
     #[serde(skip)]
     pub metadata_backup_lag_s: u64,

@@ -116,10 +116,14 @@ impl Node {
         self.keys.refresh(&self.machine.state(), is_behind);
     }
 
-    /// A member that was behind when it applied `relax` still refuses plaintext. `ubsctl security relax` relies on the
-    /// applied index in the member's status, so the member must catch up on this before it answers.
+    /// A member that was behind when it applied `relax` still refuses plaintext.
+    pub(super) fn is_relax_pending(&self) -> bool {
+        self.config.allows_plaintext && !self.accepts_plaintext() && !self.requires_tls()
+    }
+
+    /// Accepts plaintext if the member has caught up meanwhile. `ubsctl security relax` waits for this.
     pub(super) fn refresh_if_relaxed(&self) {
-        if self.config.allows_plaintext && !self.accepts_plaintext() && !self.requires_tls() {
+        if self.is_relax_pending() {
             self.refresh_keys();
         }
     }

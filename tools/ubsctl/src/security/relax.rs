@@ -13,23 +13,27 @@ pub(super) const DONE: &str = "the storage servers accept plaintext connections 
     allow_plaintext_network = true";
 
 /// A follower refuses plaintext until it has applied the change, and a refused `ubsctl` asks no other member. The
-/// command therefore waits for every member that answers.
+/// command therefore waits for every member.
 pub(super) async fn run(context: &Context) -> Result<(), Failure> {
     let client = &context.client;
     client.change_security(SecurityChange::Relax).await?;
-    let (index, began) = (client.cluster().await?.applied_index, Instant::now());
+    let (cluster, began) = (client.cluster().await?, Instant::now());
     loop {
-        let is_behind = |applied_index| applied_index < index;
-        let mut statuses = client.member_statuses().await.into_iter();
-        let Some((address, _)) =
-            statuses.find(|(_, status)| status.as_ref().is_ok_and(|s| is_behind(s.applied_index)))
-        else {
+        let statuses = client.member_statuses().await;
+        let has_applied = |id| {
+            let mut answers = statuses.iter().flat_map(|(_, status)| status);
+            answers.any(|s| {
+                s.info.id == id && s.applied_index >= cluster.applied_index && !s.is_relax_pending
+            })
+        };
+        let Some(member) = cluster.members.iter().find(|m| !has_applied(m.id)) else {
             return Ok(());
         };
+        let address = &member.address;
         if began.elapsed() >= APPLY_TIMEOUT {
             return Err(Failure::StillRunning(format!(
-                "security is relaxed, but after {APPLY_TIMEOUT:?} the member at {address} has not applied the change \
-                 and still refuses plaintext; see `ubsctl status`"
+                "security is relaxed, but after {APPLY_TIMEOUT:?} the member at {address} has not confirmed the change \
+                 and may still refuse plaintext; see `ubsctl status`"
             )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

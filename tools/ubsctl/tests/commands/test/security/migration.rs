@@ -126,3 +126,13 @@ fn an_offline_daemon_blocks_the_migration_and_joins_later_under_its_uuid() {
     cluster.restart();
     assert_eq!(cluster.column("server ls", "items", "uuid"), uuids);
 }
+
+#[test]
+fn relax_succeeds_only_when_every_member_has_confirmed_it() {
+    let cluster = DevCluster::start("--secure --metads 3 --storageds 1 --no-clientd");
+    cluster.ok("dev stop --dir c metad3");
+    cluster.fails("security relax", 4, "has not confirmed the change");
+    cluster.ok("dev up --dir c");
+    cluster.ok("security relax");
+    cluster.ok("volume ls --identity none");
+}
