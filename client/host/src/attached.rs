@@ -117,6 +117,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             Request::Ticket(ticket) => {
                 self.volumes_mut().set_ticket(io, volume, ticket);
             }
+            Request::FenceIfStalled { timeout_ms } => {
+                self.volumes_mut().fence_if_stalled(io, volume, timeout_ms);
+            }
             Request::KeepSlowReplicas(keep) => {
                 self.volumes_mut().set_remove_slow(io, volume, !keep);
             }

@@ -117,4 +117,8 @@ pub enum Request {
     Ticket(Vec<u8>),
     /// Whether to keep a replica that is much slower than the others. A new attachment does not.
     KeepSlowReplicas(bool),
+    /// Fail the device if an IO request has waited this long. metad has ended the attachment.
+    FenceIfStalled {
+        timeout_ms: u64,
+    },
 }

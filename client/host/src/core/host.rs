@@ -13,6 +13,11 @@ use shardmap::units::{Epoch, Moment, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 
+/// How long an IO request may wait after a forced detach.
+const STALL_TIMEOUT_MS: u64 = 120_000;
+/// The interval at which the host checks that timeout.
+const STALL_CHECK_MS: u64 = 10_000;
+
 /// The state of a client host since its process started.
 #[derive(Clone, Debug)]
 pub struct Host {
@@ -49,7 +54,10 @@ impl Host {
     /// Handles one event and appends its effects to `out`.
     pub fn step(&mut self, now: Moment, event: Event, out: &mut Vec<Effect>) {
         match event {
-            Event::Desired(desired) => self.on_desired(desired, out),
+            Event::Desired(desired) => {
+                self.on_desired(desired, out);
+                self.check_stalls(now, out);
+            }
             Event::Policy(policy) => self.security.on_policy(policy),
             Event::Certificate(certificate) => self.security.on_certificate(certificate),
             Event::Due => self.on_due(now, out),
@@ -82,7 +90,13 @@ impl Host {
     pub fn next_due(&self) -> Option<Moment> {
         let retries = self.volumes.values().filter_map(|state| state.due);
         let stop = self.stop.as_ref().and_then(PlannedStop::deadline);
-        retries.chain(stop).min()
+        let checks = self.volumes.values().filter_map(|state| {
+            let Stage::Attached(attachment) = &state.stage else {
+                return None;
+            };
+            attachment.stall_check
+        });
+        retries.chain(checks).chain(stop).min()
     }
 
     pub fn reports(&self) -> Vec<VolumeReport> {
@@ -375,6 +389,38 @@ impl Host {
             .collect();
         for volume in volumes {
             self.retry(volume, out);
+        }
+        self.check_stalls(now, out);
+    }
+
+    /// Limits the wait of requests after a forced detach. metad no longer sends such a volume new stores or addresses,
+    /// so its requests could wait forever, and would keep the device open.
+    ///
+    /// A volume that a restored metad still assigns to this host keeps waiting, because a restart of clientd can
+    /// complete its requests.
+    fn check_stalls(&mut self, now: Moment, out: &mut Vec<Effect>) {
+        for (volume, state) in &mut self.volumes {
+            let Some(attachment) = state.attachment() else {
+                continue;
+            };
+            let epoch = attachment.epoch;
+            let is_forced = self
+                .desired
+                .get(volume)
+                .is_none_or(|d| d.has_ended(epoch) && d.newest.lineage() == epoch.lineage());
+            attachment.stall_check = match attachment.stall_check {
+                _ if !is_forced || attachment.failed => None,
+                None => Some(now.plus_ms(STALL_TIMEOUT_MS)),
+                Some(due) if now < due => Some(due),
+                Some(_) => {
+                    let timeout_ms = STALL_TIMEOUT_MS;
+                    out.push(Effect::Request(
+                        *volume,
+                        Request::FenceIfStalled { timeout_ms },
+                    ));
+                    Some(now.plus_ms(STALL_CHECK_MS))
+                }
+            };
         }
     }
 

@@ -407,6 +407,28 @@ fn a_volume_that_was_detached_by_force_and_is_wanted_again_is_detached_first() {
 }
 
 #[test]
+fn stalled_requests_time_out_after_a_forced_detach_but_not_after_a_restore() {
+    let mut fixture = Fixture::serving();
+    fixture.desired.wanted = false;
+    fixture.send_desired();
+    assert_eq!(fixture.host.next_due(), None, "an ordinary detach");
+    fixture.step(Event::Desired(Vec::new()));
+    let check = [Request::FenceIfStalled {
+        timeout_ms: 120_000,
+    }];
+    assert_eq!(requests(fixture.pause(120_000)), check);
+    assert_eq!(requests(fixture.pause(10_000)), check);
+    fixture.on(VolumeEvent::Failed("fenced".into()));
+    assert_eq!(fixture.pause(10_000), []);
+    assert_eq!(fixture.host.next_due(), None);
+
+    let mut fixture = Fixture::serving();
+    (fixture.desired.epoch, fixture.desired.newest) = (None, Epoch::new(2, 0).unwrap());
+    assert_eq!(requests(fixture.send_desired()), [Request::Detach]);
+    assert_eq!(fixture.host.next_due(), None);
+}
+
+#[test]
 fn a_volume_that_metad_gave_to_another_host_is_detached() {
     let mut fixture = Fixture::serving();
     assert_eq!(

@@ -68,6 +68,8 @@ pub(crate) struct Attachment {
     pub(crate) full_stores: BTreeSet<ReplicaId>,
     /// The device returns errors, regardless of the state of the stores.
     pub(crate) failed: bool,
+    /// When the host next checks for stalled requests, once metad has ended the attachment.
+    pub(crate) stall_check: Option<Moment>,
     /// Why the detach was refused, for as long as it is still wanted.
     pub(crate) refusal: Option<String>,
     /// Why the device could not be resized. It is reported when there is no other note.
@@ -87,6 +89,7 @@ impl Attachment {
             slow_stores: BTreeSet::new(),
             full_stores: BTreeSet::new(),
             failed: false,
+            stall_check: None,
             refusal: None,
             not_grown: None,
         }

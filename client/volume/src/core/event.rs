@@ -273,6 +273,8 @@ pub enum Event {
     /// Releases the volume at once, as a crash would. Outstanding writes may or may not have been applied, and the
     /// write-intent bits cover their regions.
     Abandon,
+    /// Fails the device, because metad has ended its attachment.
+    Fence,
     /// The process is about to exit. Holds back new requests and clears the write-intent bits, if that is allowed now.
     /// Ends in [`TraceEvent::ReadyToExit`]. It is ignored while requests are already being held back.
     PrepareExit,

@@ -133,6 +133,7 @@ impl Replicator {
             Event::Detach => self.on_detach(step),
             Event::Finished => self.on_finished(step),
             Event::Abandon => self.on_abandon(step),
+            Event::Fence => self.fail(super::FailReason::Fenced, step),
             Event::PrepareExit => self.on_prepare_exit(step),
         }
     }

@@ -192,6 +192,7 @@ impl View {
             | Event::Generations(_)
             | Event::Grown { .. }
             | Event::Finished
+            | Event::Fence
             | Event::RemoveSlow(_) => {
                 unreachable!("a view receives no updates from metad")
             }

@@ -472,6 +472,25 @@ impl Volumes {
         true
     }
 
+    /// Fails a volume whose attachment has ended, if a request has waited for `timeout_ms`. The result is then
+    /// [`VolumeEvent::Failed`]. Does nothing for an unknown volume or a view.
+    pub fn fence_if_stalled(&mut self, io: &mut dyn Driver, volume: VolumeId, timeout_ms: u64) {
+        let Some((entry, _)) = self.replicator(volume) else {
+            return;
+        };
+        let now = Moment(io.now_ns());
+        let is_stalled = entry
+            .calls
+            .values()
+            .any(|call| call.submitted.plus_ms(timeout_ms) <= now);
+        if is_stalled {
+            tracing::error!(%volume, timeout_ms, "a request has timed out, and metad has ended the attachment");
+            let slot = self.by_id[&volume];
+            self.close_space_queue(io, slot);
+            self.step(io, slot, Event::Fence);
+        }
+    }
+
     /// Prepares a volume for a planned exit of the process: holds back new requests and clears the write-intent bits.
     /// The result is [`crate::TraceEvent::ReadyToExit`]. Returns false for an unknown volume.
     pub fn prepare_exit(&mut self, io: &mut dyn Driver, volume: VolumeId) -> bool {

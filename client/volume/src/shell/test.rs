@@ -194,3 +194,36 @@ fn a_detached_volume_leaves_nothing_behind() {
     let in_use = cluster.world.on(client, |io| io.arena().in_use_bytes());
     assert_eq!(in_use, 0);
 }
+
+#[test]
+fn an_ended_attachment_fails_only_when_a_request_has_stalled() {
+    let mut cluster = Cluster::attached(1);
+    let is_serving_after_check = |cluster: &mut Cluster| {
+        cluster.world.run_for(6 * SECOND_NS);
+        let (app, client) = (cluster.app.clone(), cluster.client);
+        cluster.world.on(client, |io| {
+            app.borrow_mut()
+                .volumes
+                .fence_if_stalled(io, VOLUME, 10_000);
+        });
+        app.borrow().volumes.status(VOLUME).unwrap().serving
+    };
+    assert!(is_serving_after_check(&mut cluster), "it is idle");
+    for node in cluster.servers.clone() {
+        cluster.world.crash(node);
+    }
+    let op = cluster.write_op(0, 1, 1);
+    cluster.begin(VOLUME, 1, op);
+    assert!(is_serving_after_check(&mut cluster), "the write is recent");
+    assert!(!is_serving_after_check(&mut cluster));
+    cluster.wait(|e| {
+        matches!(
+            e,
+            VolumeEvent::HostDone {
+                id: 1,
+                result: Err(_),
+                ..
+            }
+        )
+    });
+}
