@@ -7,12 +7,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The heading of each table, and the models whose mechanisms the table lists.
-const TABLES: [(&str, &[&str]); 12] = [
+const TABLES: [(&str, &[&str]); 13] = [
     ("## Replication", &["ReplicatedShard", "ResilverRecovery"]),
     ("## Checksums and crash recovery", &["CrashIntegrity"]),
     ("## Full stores", &["FullStores"]),
     ("## Volumes that move", &["MetadShardDispatcher"]),
     ("## The leader and its log", &[]),
+    ("## Adoption after a restore of metad", &["Adoption"]),
     ("## Members of metad", &["MetadRaftRecover"]),
     ("## Backups of an S3 replica", &[]),
     ("## The ublk device", &["UblkDrv"]),
