@@ -40,6 +40,7 @@ pub fn plan(
     let mut declared = state
         .volumes
         .get(&id)
+        .filter(|v| !v.awaits_inventory())
         .into_iter()
         .flat_map(|v| &v.declared_lost);
     let keeps_record =

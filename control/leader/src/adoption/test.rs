@@ -405,3 +405,26 @@ fn an_unassigned_nsid_of_this_lineage_shows_a_reverted_metad() {
         assert_eq!(check.loss().is_some(), is_reverted);
     }
 }
+
+#[test]
+fn a_store_that_was_declared_lost_in_the_backup_does_not_end_the_wait() {
+    let mut lab = Lab::restored();
+    lab.it.run(Command::DeclareStoreLost { store: StoreId(1) });
+    lab.it.restore(3);
+    assert_eq!(lab.plan(&[]), []);
+}
+
+#[test]
+fn the_operator_can_keep_the_record_after_declaring_its_store_lost() {
+    let mut lab = Lab::moved();
+    lab.it.run(Command::DeclareStoreLost { store: StoreId(1) });
+    lab.report(&[2, 3]);
+    assert_eq!(lab.members(VOL), None);
+    let change = VolumeChange::DeclareLost(ReplicaId(1));
+    lab.it.run(Command::ChangeVolume {
+        volume: VOL,
+        change,
+    });
+    lab.report(&[]);
+    assert_eq!(lab.members(VOL), Some(vec![1, 2, 3]));
+}

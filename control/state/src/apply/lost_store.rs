@@ -64,6 +64,9 @@ impl Step<'_> {
             ));
         }
         volume.declared_lost.insert(store);
+        if volume.awaits_inventory() {
+            self.end_inventory_check(id); // the operator has chosen the recorded stores
+        }
         self.retry_offline_resilver(id);
         Ok(Reply::Done)
     }
