@@ -60,6 +60,18 @@ fn check(holdings: &Holdings<'_>, adoption: &Adoption) -> Result<(), Obstacle> {
     check_adoption(holdings.state, adoption).map_err(|refusal| Obstacle::Refused(refusal.sentence))
 }
 
+/// Refuses an epoch or stamp that metad cannot have issued. Incrementing it could overflow.
+fn check_counters(holdings: &Holdings<'_>, id: VolumeId) -> Result<(), Obstacle> {
+    let limit = Epoch::new(holdings.state.lineage(), 1 << 47).expect("the counter has 48 bits");
+    let mut slices = holdings.slices_of(id).iter().map(|found| found.slice);
+    match slices.any(|slice| slice.epoch.0.max(slice.stamp.seq.0) > limit.0) {
+        true => Err(Obstacle::Refused(
+            "a slice has an epoch or stamp that is invalid or from a later lineage of metad".into(),
+        )),
+        false => Ok(()),
+    }
+}
+
 /// Plans a volume without a record, as a rebuild does.
 fn plan_new(
     holdings: &Holdings<'_>,
@@ -70,6 +82,7 @@ fn plan_new(
     let Some(stamp) = newest_stamp(all)? else {
         return Ok(None);
     };
+    check_counters(holdings, id)?;
     holdings.await_all_stores(consent)?;
     all.iter()
         .try_for_each(|found| holdings.await_parent(*found))?;

@@ -428,3 +428,17 @@ fn the_operator_can_keep_the_record_after_declaring_its_store_lost() {
     lab.report(&[]);
     assert_eq!(lab.members(VOL), Some(vec![1, 2, 3]));
 }
+
+#[test]
+fn a_slice_with_an_exhausted_counter_is_not_adopted() {
+    let edits: [fn(&mut Slice); 2] = [
+        |slice| slice.stamp.seq = MembershipSeq(u64::MAX),
+        |slice| slice.epoch = Epoch::new(2, (1 << 48) - 1).unwrap(),
+    ];
+    for edit in edits {
+        let mut lab = Lab::with_new_volume(10);
+        lab.disks.iter_mut().for_each(|(_, slice)| edit(slice));
+        assert_eq!(lab.plan(&ALL), []);
+        assert!(!lab.adopt(NEW, true) && lab.delete(NEW, None));
+    }
+}
