@@ -9,7 +9,7 @@ use control_state::desired_state::slices_of_server;
 use control_state::fixtures::{TestCluster, VOL, replicas, requests, server, store};
 use control_state::inventory::{InventoryPage, Slice, Stamp};
 use control_state::limits::NSIDS_SKIPPED;
-use control_state::{ClientId, Reply, SecurityChange, VolumeChange};
+use control_state::{ClientId, Origin, Reply, SecurityChange, VolumeChange};
 use shardmap::units::{Epoch, Generation, MembershipSeq, Moment, Nsid, ReplicaId, ServerId};
 use std::rc::Rc;
 
@@ -25,8 +25,13 @@ struct Lab {
 impl Lab {
     /// The backup has [`VOL`] in slots 0 to 2 on stores 1 to 3, and two more stores.
     fn restored() -> Self {
+        Self::restored_after(|_| ())
+    }
+
+    fn restored_after(prepare: impl FnOnce(&mut TestCluster)) -> Self {
         let mut it = TestCluster::with_servers(3);
         it.ready_volume();
+        prepare(&mut it);
         for number in [4, 5] {
             it.run(server(number));
             it.run(store(number, number));
@@ -441,4 +446,28 @@ fn a_slice_with_an_exhausted_counter_is_not_adopted() {
         assert_eq!(lab.plan(&ALL), []);
         assert!(!lab.adopt(NEW, true) && lab.delete(NEW, None));
     }
+}
+
+#[test]
+fn a_parent_is_adopted_although_the_slot_of_its_lost_store_was_reused() {
+    let mut lab = Lab::restored_after(|it| {
+        let epoch = it.attach(1).epoch;
+        it.run(requests::snapshot(&[VOL], "mon"));
+        it.run(requests::complete(VOL, epoch, 1));
+        it.run(Command::CreateClone {
+            id: NEW,
+            name: "clone".into(),
+            origin: Origin {
+                volume: VOL,
+                generation: Generation(1),
+            },
+            avoid: [].into(),
+        });
+        it.confirm_all();
+    });
+    assert!(lab.it.state.volumes[&NEW].clone_of.is_some());
+    lab.put(VOL, 9, &[(4, 20, 0), (2, 2, 1), (3, 3, 2)]);
+    lab.it.run(Command::DeclareStoreLost { store: StoreId(1) });
+    lab.report(&[2, 3, 4, 5]);
+    assert_eq!(lab.members(VOL), Some(vec![2, 3, 4]));
 }

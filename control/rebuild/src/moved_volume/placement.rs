@@ -100,7 +100,8 @@ fn new_alias(record: &Volume, map: &VolumeMap, store: StoreId) -> Option<Replica
 }
 
 /// Keeps a recorded slice that no longer exists, if the record of a clone is beside it or a shard has no other store.
-/// Its store creates it again as an out-of-sync replica, in another slot if its own was reused.
+/// Its store creates it again as an out-of-sync replica, in another slot if its own was reused. The store may also
+/// be lost, and then has sent no inventory.
 fn keep_needed_slots(
     holdings: &Holdings<'_>,
     id: VolumeId,
@@ -110,7 +111,10 @@ fn keep_needed_slots(
 ) {
     for (slot, store, nsid) in record.slices_by_slot() {
         let group = record.map.group_of_slot(slot);
-        if !holdings.lacks(store.real_id(), nsid) || group.replica_set.is_s3() {
+        let mut reported = holdings.slices_of(id).iter();
+        let exists =
+            reported.any(|found| (found.store, found.slice.nsid) == (store.real_id(), nsid));
+        if exists || map.slot_of(store).is_some() || group.replica_set.is_s3() {
             continue;
         }
         let mut clones = holdings.state.clones_of(id, None);
