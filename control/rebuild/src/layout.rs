@@ -83,14 +83,23 @@ fn assign(map: &mut VolumeMap, found: Found<'_>, replica_set: ReplicaSet) {
     map.assign_slot(found.slice.slot, alias, replica_set);
 }
 
+/// Returns the strides of these slices. Their number is limited, because a map's period is their common multiple.
+pub(crate) fn checked_strides(slices: &[Found<'_>]) -> Result<BTreeSet<u16>, Obstacle> {
+    let strides: BTreeSet<u16> = slices
+        .iter()
+        .map(|found| found.slice.shape.stride)
+        .collect();
+    if strides.len() > STRIDES_MAX {
+        return Err(SHAPES_DIFFER);
+    }
+    Ok(strides)
+}
+
 /// Returns the shape of the first replica set. Later sets have one replica and the ring layout, so any other shape is
 /// that of the first set. Without one, the first set may be gone, and any stride that divides all others will do.
 fn first_shape(slices: &[Found<'_>]) -> Result<Shape, Obstacle> {
     let shapes = || slices.iter().map(|found| found.slice.shape);
-    let strides: BTreeSet<u16> = shapes().map(|shape| shape.stride).collect();
-    if strides.len() > STRIDES_MAX {
-        return Err(SHAPES_DIFFER);
-    }
+    let strides = checked_strides(slices)?;
     if let Some(first) = shapes().find(|s| s.replicas > 1 || s.layout != Layout::Ring) {
         return Ok(first);
     }

@@ -51,6 +51,7 @@ pub(crate) fn recover<'a>(
             .collect()
     };
     let (members, stale) = (usable(&membership.members), usable(&membership.stale));
+    layout::checked_strides(&members)?;
     let (in_sync, lagging) = choose_in_sync(&members, &membership).map_err(|shard| {
         let holds = |m: &&Found<'_>| m.slice.shape.holds(m.slice.slot, shard);
         match membership.members.iter().find(holds).map(|m| m.slice) {

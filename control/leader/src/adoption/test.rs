@@ -10,6 +10,7 @@ use control_state::fixtures::{TestCluster, VOL, replicas, requests, server, stor
 use control_state::inventory::{InventoryPage, Slice, Stamp};
 use control_state::limits::NSIDS_SKIPPED;
 use control_state::{ClientId, Origin, Reply, SecurityChange, VolumeChange};
+use shardmap::map::Layout;
 use shardmap::units::{Epoch, Generation, MembershipSeq, Moment, Nsid, ReplicaId, ServerId};
 use std::rc::Rc;
 
@@ -470,4 +471,17 @@ fn a_parent_is_adopted_although_the_slot_of_its_lost_store_was_reused() {
     lab.it.run(Command::DeclareStoreLost { store: StoreId(1) });
     lab.report(&[2, 3, 4, 5]);
     assert_eq!(lab.members(VOL), Some(vec![2, 3, 4]));
+}
+
+#[test]
+fn a_recorded_volume_does_not_adopt_slices_of_five_strides() {
+    let mut lab = Lab::restored();
+    let mut members = vec![(1, 1, 0), (2, 2, 1), (3, 3, 2)];
+    members.extend((3..8u16).map(|slot| (4, 10 + u32::from(slot), slot)));
+    lab.put(VOL, 3, &members);
+    for (_, Slice { shape, slot, .. }) in &mut lab.disks[3..] {
+        (shape.stride, shape.replicas, shape.layout) = (3 * (*slot - 2), 1, Layout::Ring);
+    }
+    assert_eq!(lab.plan(&ALL), []);
+    assert_eq!(lab.states(), [LeftoverState::Blocked]);
 }

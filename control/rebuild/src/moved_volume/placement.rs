@@ -26,6 +26,7 @@ pub(super) fn adoption(
     record: &Volume,
     replicas: &Replicas<'_>,
 ) -> Result<Adoption, Obstacle> {
+    layout::checked_strides(&replicas.added)?;
     let state = holdings.state;
     let parent = replicas
         .clone_of
