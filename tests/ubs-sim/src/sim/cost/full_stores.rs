@@ -58,7 +58,8 @@ impl Sim {
     /// Writes these blocks until a write fails. Returns how many were tried.
     fn fill_stores(&mut self, blocks: &[u64], mut fault: FillFault) -> Option<usize> {
         let mut tried = 0;
-        for batch in blocks.chunks(DEPTH) {
+        // A power cut can undo so many allocations that the remaining blocks fit.
+        for batch in blocks.chunks(DEPTH).chain(blocks.chunks(DEPTH)) {
             let host = self.wait_for_holder()?;
             for block in batch {
                 self.must_start(host, WRITE, (*block, block + 1))?;
