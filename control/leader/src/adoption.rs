@@ -156,6 +156,11 @@ impl LeaderView<'_> {
                 LeftoverState::Waiting,
                 format!("the volume is not verified yet; see `ubsctl volume explain {id}`"),
             ),
+            // No stamp shows which slice of such a volume is the newer one.
+            Ok(None) if state.volumes.get(&id).is_some_and(|v| v.open_access) => (
+                LeftoverState::Blocked,
+                "these slices may have the data of the open-access volume; check the volume before you delete them".into(),
+            ),
             Ok(None) => (
                 LeftoverState::Unused,
                 format!(
