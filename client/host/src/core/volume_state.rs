@@ -37,6 +37,7 @@ impl Backoff {
 
 /// The stage of a volume on this host, which says what the host is waiting for.
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "nearly every volume is attached")]
 pub(crate) enum Stage {
     /// The host has asked metad for the volume and waits for the grant.
     Requesting,
