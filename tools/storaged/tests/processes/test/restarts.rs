@@ -1,11 +1,12 @@
 //! Tests restarts of storaged. It waits for a store that the previous process still holds, and registers again with a
 //! metad that was restored. If it finds both a disk and a copy of that disk, it serves the one that it served last.
 
+use control_api::client::{ClientConfig, MetadClient};
 use control_api::{Filter, Liveness, StoreHealth, StoreView};
 use control_node::NodeConfig;
 use control_state::{Command, NewServer, NewStore, RefusalCode};
 use std::fs::File;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use testcluster::metad::Metad;
 use testcluster::run_in_dir;
 use testcluster::storaged::Storaged;
@@ -72,7 +73,12 @@ fn servers_and_stores_register_again_with_a_restored_metad() {
             subsystem_nqn: server.subsystem_nqn.clone(),
             labels: [("rack".to_owned(), "old".to_owned())].into(),
         };
-        while let Err(refused) = client.register_server(old.clone()).await {
+        // A process that was refused beside the storaged counts as a copy, so each attempt has a new client ID.
+        let new_client =
+            || MetadClient::new(ClientConfig::new(vec![metad.address.clone()], "test"));
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while let Err(refused) = new_client().register_server(old.clone()).await {
+            assert!(Instant::now() < deadline, "{refused}");
             assert_eq!(refused.refusal(), Some(RefusalCode::StillUsed), "{refused}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
