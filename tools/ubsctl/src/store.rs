@@ -122,6 +122,7 @@ pub(crate) enum Verb {
     )]
     Adopt {
         /// UUID of the volume.
+        #[arg(value_parser = store_leftovers::parse_volume_id)]
         volume: Uuid,
         /// Continue although a missing replica may have newer data. Use it only if that replica is permanently lost.
         #[arg(long)]
@@ -130,6 +131,7 @@ pub(crate) enum Verb {
     /// Delete the leftover slices of a volume permanently. The replicas that the volume uses are kept.
     DeleteLeftovers {
         /// UUID of the volume.
+        #[arg(value_parser = store_leftovers::parse_volume_id)]
         volume: Uuid,
         /// Delete only the slices on this store.
         #[arg(long, add = complete::stores())]

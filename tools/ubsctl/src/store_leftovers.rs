@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, Row, eprint_line, or_dash, print_list, print_success, size};
-use control_api::{LeftoverState, LeftoverView, Leftovers};
+use control_api::{LeftoverState, LeftoverView, Leftovers, Liveness};
 use control_state::{Adoption, Command, RecoveryChange, Refusal};
 use serde_json::json;
 use shardmap::level::Level;
@@ -18,6 +18,11 @@ async fn fetch(context: &Context, volume: Option<Uuid>) -> Result<Leftovers, Fai
         ));
     }
     Ok(context.client.leftovers(volume).await?)
+}
+
+pub(crate) fn parse_volume_id(text: &str) -> Result<Uuid, &'static str> {
+    let id = Uuid::parse_str(text).ok().filter(|id| !id.is_nil());
+    id.ok_or("expected the UUID of a volume; `ubsctl store leftovers` lists them")
 }
 
 fn names(stores: impl Iterator<Item = StoreId>) -> String {
@@ -97,14 +102,25 @@ pub(crate) async fn adopt(context: &Context, id: Uuid, accept_stale: bool) -> Re
         accept_stale,
     };
     context.client.command(Command::Recovery(change)).await?;
-    let name = context.volume(&id.to_string()).await?.name;
+    let adopted = context.volume(&id.to_string()).await?;
+    let name = &adopted.name;
     let mut sentence = format!("adopted the slices of volume {name}, which is verified next");
-    if name == Adoption::name_of(volume) {
+    if *name == Adoption::name_of(volume) {
         sentence.push_str(
             "; set its name, labels, sector size and S3 replica again before you attach it",
         );
     }
     print_success(context.format, &sentence);
+    let offline = adopted
+        .slices
+        .iter()
+        .filter(|s| s.liveness >= Liveness::Suspect);
+    let offline = names(offline.map(|s| s.store.real_id()));
+    if !offline.is_empty() {
+        eprint_line(&format!(
+            "ubsctl: the verification may wait for these offline stores: {offline}; see `ubsctl volume explain {name}`"
+        ));
+    }
     Ok(())
 }
 

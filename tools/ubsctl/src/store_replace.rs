@@ -49,6 +49,7 @@ pub(crate) async fn run(
     discard::check_not_last_replica(old, &volumes).map_err(Failure::Unsafe)?;
     if !checks.yes {
         discard::check_others_usable(old.id, &volumes).map_err(Failure::Unsafe)?;
+        discard::check_no_leftovers(old).map_err(Failure::Unsafe)?;
         check_may_wipe(context, path, &options).await?;
     }
     let servers = context.client.servers(named("")).await?.list;
@@ -139,6 +140,7 @@ pub(crate) async fn declare_lost(
         discard::check_is_lost(&store).map_err(Failure::Unsafe)?;
         if !confirmed {
             discard::check_others_usable(store.id, &volumes).map_err(Failure::Unsafe)?;
+            discard::check_no_leftovers(&store).map_err(Failure::Unsafe)?;
         }
         steps.push((
             Command::DeclareStoreLost { store: store.id },

@@ -121,14 +121,37 @@ pub fn check_others_usable(store: StoreId, volumes: &[VolumeView]) -> Result<(),
     ))
 }
 
+/// Returns whether a store last reported slices that metad has no record of. They may be all that is left of a volume.
+pub fn has_leftovers(store: &StoreView) -> bool {
+    store.report.as_ref().is_some_and(|r| r.unknown_slices > 0)
+}
+
+/// Refuses to discard a store that has leftover slices.
+pub fn check_no_leftovers(store: &StoreView) -> Result<(), String> {
+    if !has_leftovers(store) {
+        return Ok(());
+    }
+    Err(format!(
+        "{} has slices that metad has no record of, which may be the only copy of a volume; put the store back into \
+         service and see `ubsctl store leftovers`, or add --yes to discard them",
+        store.id
+    ))
+}
+
 /// Refuses to erase the disk of a store on which a volume depends. While the store is served, a disk that can be erased
 /// is only a copy of it.
 pub fn check_may_wipe(store: &StoreView, volumes: &[VolumeView]) -> Result<(), String> {
+    if is_served(store) {
+        return Ok(());
+    }
+    check_no_leftovers(store)?;
+    // An unverified volume may have moved to a store that has not reported.
+    let may_be_here = |v: &VolumeView| v.unverified.is_some() && store.report.is_none();
     let at_stake: Vec<&VolumeView> = volumes
         .iter()
-        .filter(|v| depends_on(v, &[store.id]))
+        .filter(|v| depends_on(v, &[store.id]) || may_be_here(v))
         .collect();
-    if is_served(store) || at_stake.is_empty() {
+    if at_stake.is_empty() {
         return Ok(());
     }
     Err(format!(

@@ -5,7 +5,7 @@
 use crate::failure::Failure;
 use crate::store_replace::check_size;
 use control_api::{StoreView, VolumeView};
-use control_health::guards::discard::{depends_on, is_served};
+use control_health::guards::discard::{depends_on, has_leftovers, is_served};
 use control_health::text::some_names;
 use std::cmp::Reverse;
 use std::path::Path;
@@ -29,6 +29,12 @@ pub(super) fn choose<'a>(
     };
     if let Some(store) = missing.iter().find(|store| is_served(store)) {
         return Err(refuse(format!("{} is still online", store.id)));
+    }
+    if let Some(store) = missing.iter().find(|store| has_leftovers(store)) {
+        return Err(refuse(format!(
+            "{} has slices that `ubsctl store leftovers` lists",
+            store.id
+        )));
     }
     if missing.iter().filter(|store| store.slices > 0).count() > empty.len() {
         return Err(refuse(

@@ -2,7 +2,7 @@
 
 use super::false_health::{copy_metad, recover, revert};
 use super::rebuild::{content, create, lose_metad, rebuild, recovered, settled, write};
-use control_api::{LeftoverState, Leftovers, StoreView};
+use control_api::{LeftoverState, Leftovers, Liveness, StoreView};
 use shardmap::units::VolumeId;
 use testcluster::programs::Programs;
 use testcluster::{run_in_dir, until_async};
@@ -91,6 +91,52 @@ fn an_added_replica_and_a_new_volume_are_adopted_when_the_last_server_returns() 
             assert_eq!(settled(&it, &name).await.map.replicas(), 3);
             assert!(content(&it, &name).await == before, "{name}");
         }
+    });
+}
+
+#[test]
+fn a_store_with_leftovers_is_not_discarded_without_confirmation() {
+    run_in_dir(async |dir| {
+        let mut it = Programs::new(dir);
+        it.start().await;
+        copy_metad(&mut it);
+        it.metad
+            .stores_until(|all| all.iter().all(|store| store.report.is_some()))
+            .await;
+        create(&it, "new", "--replicas 1 --stride 3").await;
+        it.stop("s3"); // the adoption waits for it
+        revert(&mut it);
+        recover(&mut it);
+        let has_leftovers = |store: &StoreView| {
+            store.server_name == "s1" && store.report.as_ref().is_some_and(|r| r.unknown_slices > 0)
+        };
+        let stores = it
+            .metad
+            .stores_until(|all| all.iter().any(has_leftovers))
+            .await;
+        let id = stores.into_iter().find(has_leftovers).unwrap().id;
+        it.stop("s1");
+        let is_offline = |store: &StoreView| store.id == id && store.liveness == Liveness::Offline;
+        it.metad
+            .stores_until(|all| all.iter().any(is_offline))
+            .await;
+        for (line, code) in [
+            (format!("store prepare --wipe {}", it.store(1).display()), 3),
+            (
+                format!("store replace {id} {}", it.path("new.img").display()),
+                3,
+            ),
+            (format!("store give-up {id}"), 3),
+            (format!("store delete-leftovers {}", VolumeId([0; 16])), 2),
+        ] {
+            let output = it.try_ctl(&line).await;
+            let has_remedy = String::from_utf8_lossy(&output.stderr).contains("store leftovers");
+            assert!(
+                output.status.code() == Some(code) && has_remedy,
+                "{line}: {output:?}"
+            );
+        }
+        it.ctl(&format!("store give-up {id} --yes")).await;
     });
 }
 
