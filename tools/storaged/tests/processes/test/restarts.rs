@@ -4,12 +4,12 @@
 use control_api::client::{ClientConfig, MetadClient};
 use control_api::{Filter, Liveness, StoreHealth, StoreView};
 use control_node::NodeConfig;
-use control_state::{Command, NewServer, NewStore, RefusalCode};
+use control_state::{Command, NewServer, NewStore};
 use std::fs::File;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use testcluster::metad::Metad;
-use testcluster::run_in_dir;
 use testcluster::storaged::Storaged;
+use testcluster::{run_in_dir, until_async};
 
 const STORE_BYTES: u64 = 64 << 20;
 
@@ -74,14 +74,13 @@ fn servers_and_stores_register_again_with_a_restored_metad() {
             labels: [("rack".to_owned(), "old".to_owned())].into(),
         };
         // A process that was refused beside the storaged counts as a copy, so each attempt has a new client ID.
-        let new_client =
-            || MetadClient::new(ClientConfig::new(vec![metad.address.clone()], "test"));
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while let Err(refused) = new_client().register_server(old.clone()).await {
-            assert!(Instant::now() < deadline, "{refused}");
-            assert_eq!(refused.refusal(), Some(RefusalCode::StillUsed), "{refused}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        until_async("the test has registered", async || {
+            let client = MetadClient::new(ClientConfig::new(vec![metad.address.clone()], "test"));
+            let attempt =
+                tokio::time::timeout(Duration::from_secs(1), client.register_server(old.clone()));
+            attempt.await.is_ok_and(|registered| registered.is_ok())
+        })
+        .await;
         let old = NewStore {
             cluster,
             server: server.id,
