@@ -426,14 +426,12 @@ impl Evidence {
     /// Returns whether an out-of-sync replica has other, proven content. A resilver may have copied that before the local
     /// block was damaged, and would then let it join beside a different guess. If the content is outdated instead, the
     /// resilver records it as lost (rule S7). An S3 slice is not awaited, because it may need a backup of this block.
+    /// A peer that has already deleted the snapshot counts too, because its next generation may have the same block.
     fn awaits_resilver(&self, nth: usize) -> bool {
         let contradicts = |peer: &Peer| {
             !peer.replica.s3
                 && peer.has(nth, BlockState::Proven)
                 && peer.digest(nth) != Some(self.local.blocks[nth].content.digest)
-                && peer
-                    .report()
-                    .is_some_and(|it| it.generation <= self.local.generation)
         };
         self.is_local_in_sync() && self.peers.iter().any(contradicts)
     }

@@ -535,6 +535,13 @@ fn a_lost_checksum_is_not_guessed_while_a_replica_is_offline() {
 }
 
 #[test]
+fn a_lost_checksum_is_not_guessed_beside_a_target_that_has_deleted_the_snapshot_first() {
+    let mut it = Rig::new([(ChecksumLost, 10), (Proven, 20), (Lost, 0)]).degraded(0b101);
+    it.slices[1].generation.0 += 1;
+    assert_eq!(it.run(0), Nothing);
+}
+
+#[test]
 fn a_lost_checksum_is_not_guessed_while_a_resilver_may_have_copied_the_right_content() {
     let blocks = [(ChecksumLost, 10), (Proven, 20), (Lost, 0)];
     for (after_resilver, done) in [((Proven, 20), Copied(1, Current)), ((Lost, 0), Guessed)] {
