@@ -41,6 +41,7 @@ mod moves;
 mod offline_resilver;
 mod pagination;
 mod periodic_duties;
+mod report_limits;
 mod reservations;
 mod retained_snapshots;
 mod reverted_stores;
@@ -160,7 +161,7 @@ impl Leader {
         connection: Connection<'_>,
         mut report: Report,
     ) -> Result<bool, Refusal> {
-        HealthReports::check(&report)
+        report_limits::check(&report)
             .map_err(|reason| Refusal::invalid(reason, "send a smaller report"))?;
         if let Some(client) = report.client {
             self.admit_process(state, now, report.from, client)?;

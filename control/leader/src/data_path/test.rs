@@ -103,7 +103,7 @@ fn security_is_not_required_while_a_storaged_has_plaintext_peers() {
     assert!(check(&health, 0).unwrap_err().sentence.ends_with(": h1"));
 
     data_path.plaintext_peers = vec![peer; DataPathReport::PEERS_MAX + 1];
-    assert!(HealthReports::check(&report(2, data_path)).is_err());
+    assert!(crate::report_limits::check(&report(2, data_path)).is_err());
 }
 
 #[test]

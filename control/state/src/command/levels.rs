@@ -1,0 +1,59 @@
+//! Decides which commands a cluster accepts at each level.
+
+use super::Command;
+use crate::model::AdminState;
+use serde::Serialize;
+use shardmap::level::{self, Level};
+
+/// The number of [`Command`] variants at level 11.
+const COMMANDS_AT_11: u8 = 35;
+/// The number of [`Command`] variants at level 12.
+const COMMANDS_AT_12: u8 = 45;
+/// The number of `VolumeChange` variants at level 12.
+const VOLUME_CHANGES_AT_12: u8 = 19;
+/// The numbers of variants of [`Command`], `VolumeChange` and `SecurityChange` at level 13.
+const COMMANDS_AT_13: u8 = 50;
+const VOLUME_CHANGES_AT_13: u8 = 35;
+const SECURITY_CHANGES_AT_13: u8 = 13;
+
+/// Returns the index of an enum's variant, which is the first byte of its encoding. Returns `None` if a field has a
+/// value that cannot be encoded at this level.
+fn variant_at(level: Level, value: &impl Serialize) -> Option<u8> {
+    let record = level::at(level, || postcard::to_stdvec(value)).ok()?;
+    record.first().copied()
+}
+
+impl Command {
+    /// Returns whether a member that supports only this level can decode the command: the variant exists at the level,
+    /// and no field has a value that a later level added.
+    pub fn is_known_at(&self, level: Level) -> bool {
+        let Some(variant) = variant_at(level, self) else {
+            return false;
+        };
+        match (level.0, self) {
+            (..=11, Self::SetServerAdminState { admin_state, .. }) => {
+                *admin_state != AdminState::Draining
+            }
+            (..=11, _) => variant < COMMANDS_AT_11,
+            (12, Self::ChangeVolume { change, .. }) => {
+                variant_at(level, change).is_some_and(|change| change < VOLUME_CHANGES_AT_12)
+            }
+            (12, _) => variant < COMMANDS_AT_12,
+            (13, Self::ChangeVolume { change, .. }) => {
+                variant_at(level, change).is_some_and(|change| change < VOLUME_CHANGES_AT_13)
+            }
+            (13, Self::Security(change)) => {
+                variant_at(level, change).is_some_and(|change| change < SECURITY_CHANGES_AT_13)
+            }
+            (13, _) => variant < COMMANDS_AT_13,
+            (14.., _) => true,
+        }
+    }
+
+    /// Returns the lowest level at which a cluster accepts the command.
+    pub fn required_level(&self) -> Level {
+        let mut earlier = (Level::FIRST.0..Level::NEWEST.0).map(Level);
+        let found = earlier.find(|level| self.is_known_at(*level));
+        found.unwrap_or(Level::NEWEST)
+    }
+}

@@ -1,0 +1,222 @@
+//! The commands that change the record of one volume.
+
+use crate::guesses::GuessedRange;
+use crate::model::{Content, Domain, HostId, Rollback};
+use crate::reservation::Reservation;
+use crate::s3_replica::{S3Backup, S3Check};
+use crate::schedule::{RunOutcome, SnapshotOwner};
+use serde::{Deserialize, Serialize};
+use shardmap::device::{SectorSize, Via};
+use shardmap::map::ShardGroup;
+use shardmap::units::{Epoch, Generation, Nsid, ReplicaId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+use ubs_capnp::Wire;
+
+/// The change that [`crate::Command::ChangeVolume`] makes. Append new variants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
+pub enum VolumeChange {
+    /// Rename the volume.
+    Rename(String),
+    /// Set these labels. A label with an empty value is removed.
+    Label(BTreeMap<String, String>),
+    /// Move the volume to the trash.
+    Trash {
+        /// Its snapshots enter and leave the trash with it. Otherwise the command is refused if the volume has any.
+        with_snapshots: bool,
+        /// The retention, in seconds.
+        keep_s: u64,
+    },
+    /// Restore a deleted volume under this name. An empty name means its previous name.
+    Restore(String),
+    /// Delete the volume, but keep its snapshots as long as they or their clones are needed. The volume itself can be
+    /// restored during the cluster's trash retention.
+    Retire,
+    /// Hold IO while a shard has fewer in-sync replicas than this.
+    MinInSync(u8),
+    /// Request an attachment on this host on behalf of an orchestrator, such as the CSI driver.
+    Publish(HostId),
+    /// Undo [`Self::Publish`], if the volume is on the given host.
+    Release {
+        /// The host to release the volume from. `None` means any host.
+        host: Option<HostId>,
+        /// Force the detach, because the host does not respond.
+        force: bool,
+    },
+    /// Record what the volume will contain, before its host lets applications write to it.
+    Content {
+        /// The sender's epoch.
+        epoch: Epoch,
+        content: Content,
+    },
+    /// Move a replica to another store. A volume that is being created is placed again instead.
+    Move {
+        /// A store of the volume.
+        from: ReplicaId,
+        /// A store that has no replica of the same shards, named by any of its replica IDs. metad chooses the ID of the
+        /// new replica.
+        to: ReplicaId,
+    },
+    /// Set the number of replicas, their failure domain and the stride.
+    #[wire(name = Copies)]
+    Replication {
+        /// The number of replicas of each shard.
+        replicas: u8,
+        /// The failure domain that must differ between the replicas of a shard.
+        domain: Domain,
+        /// The number of stores that each replica set is spread over. 0 keeps the current stride.
+        stride: u16,
+    },
+    /// Add a missing replica.
+    #[wire(name = Fill)]
+    AddReplica {
+        /// A shard group that has no store.
+        #[wire(flat(replica_set = layer, position))]
+        shard_group: ShardGroup,
+        /// The store that receives the replica, named as in [`Self::Move`].
+        to: ReplicaId,
+    },
+    /// Remove a replica whose shards all have enough other replicas. A volume that is being created only stops waiting
+    /// for the store.
+    #[wire(name = Spare)]
+    RemoveReplica(ReplicaId),
+    /// Schedule automatic backups to a bucket.
+    Schedule {
+        /// The name of the bucket's configuration file.
+        bucket: String,
+        /// The interval between backups, in seconds. 0 ends the schedule.
+        every_s: u64,
+        /// The number of backups to retain. 0 retains all.
+        keep: u32,
+    },
+    /// Record a new backup of the volume.
+    BackedUp {
+        /// The name of the bucket's configuration file.
+        bucket: String,
+        /// The number of the backup.
+        point: u32,
+        /// When the backup's snapshot was taken, in milliseconds since 1970.
+        at_unix_ms: u64,
+    },
+    /// For an unverified volume: stop waiting for this store, and for stores that joined its shard group after the
+    /// metadata backup and that the restored metad therefore does not know.
+    #[wire(name = GiveUp)]
+    DeclareLost(ReplicaId),
+    /// Delete this snapshot, but retain its data because a resilver is copying it.
+    #[wire(name = DeleteLater)]
+    DeleteAndRetain(Generation),
+    /// Drop a retained snapshot that no resilver needs any more.
+    #[wire(name = DropKept)]
+    DropRetained(Generation),
+    /// Move some of a store's shards to another store, because no single store can take all of them.
+    Split {
+        /// A store of the volume.
+        from: ReplicaId,
+        /// A shard group that has no store.
+        #[wire(flat(replica_set = layer, position))]
+        shard_group: ShardGroup,
+        /// A store that has no replica of these shards, named as in [`Self::Move`].
+        to: ReplicaId,
+    },
+    /// Like [`crate::Command::SetDesiredAttachment`], with a specific front end.
+    AttachVia { host: HostId, via: Via },
+    /// Change the logical sector size of a volume that is not in use.
+    SectorSize(SectorSize),
+    /// Like [`crate::Command::CreateSnapshot`] for one volume, with an owner.
+    OwnedSnapshot { name: String, owner: SnapshotOwner },
+    /// Change the owner of a snapshot.
+    SnapshotOwner {
+        generation: Generation,
+        owner: SnapshotOwner,
+    },
+    /// A scheduler asks for the lease on a run. If it is granted, the run has the next version.
+    BeginRun {
+        schedule: String,
+        /// The version of the run record on which the scheduler based its decision.
+        version: u64,
+        machine: String,
+    },
+    /// The scheduler is still working on the run of this version.
+    RenewRun { schedule: String, version: u64 },
+    /// The run of this version has ended.
+    EndRun {
+        schedule: String,
+        version: u64,
+        outcome: RunOutcome,
+    },
+    /// Accept what the stores have after a replica was reverted to an old image: delete these snapshots, which it
+    /// lacks. The volume counts as reverted until [`Self::EndRevert`].
+    AcceptReverted(BTreeSet<Generation>),
+    /// The reverted replica has reached the volume's generation, so the volume can be attached again.
+    EndRevert,
+    /// The holder reports that this out-of-sync store has dropped a snapshot. If the snapshot has clones or views,
+    /// replace the store's replica with an empty one.
+    RecreateReplica {
+        epoch: Epoch,
+        store: ReplicaId,
+        generation: Generation,
+    },
+    /// Give the volume an S3 replica, and a backup schedule for its bucket unless there is one.
+    S3Replica {
+        /// The name of the bucket's configuration file. An empty name removes the S3 replica.
+        bucket: String,
+    },
+    /// Record a backup that the S3 replica can read from, because it lists the backups of all older snapshots.
+    S3BackedUp { bucket: String, backup: S3Backup },
+    /// Apply [`Self::Replication`] and [`Self::S3Replica`] in one step. The failure domains need to suffice only for
+    /// the result, and no replica is removed between the two changes.
+    ReplicationWithS3 {
+        replicas: u8,
+        domain: Domain,
+        bucket: String,
+    },
+    /// The leader records what the gateways report about the S3 replica, whenever that changes.
+    S3Status {
+        /// Why a gateway cannot use the bucket or a backup, or empty.
+        problem: String,
+        /// The newest backup has all of the volume's data.
+        idle: bool,
+    },
+    /// Make a clone independent of its parent. Does nothing if the volume is not a clone.
+    Flatten,
+    /// A storaged reports that this slice of a clone has no parent.
+    SliceFlattened(Nsid),
+    /// Choose whether the volume keeps a replica that is much slower than the others.
+    KeepSlowReplicas(bool),
+    /// Allow the use of a volume whose rollback, import or restore did not finish.
+    AcceptUnfinished,
+    /// A storaged reports blocks that this slice has kept although nothing could verify them.
+    ReportGuesses {
+        nsid: Nsid,
+        ranges: Vec<GuessedRange>,
+    },
+    /// Clear the record of guessed blocks, if it still has this revision.
+    ClearGuesses(u64),
+    /// Start an offline resilver of a detached volume that has an unchecked slice. The leader proposes this.
+    CheckAfterCrash,
+    /// Like [`crate::Command::CompleteRollback`], for a rollback that has recorded unreadable blocks as lost.
+    RolledBackWithLoss {
+        epoch: Epoch,
+        #[wire(flat(to, before))]
+        rollback: Rollback,
+        lost_bytes: u64,
+    },
+    /// Like [`Self::SliceFlattened`], for a slice that has recorded unreadable blocks as lost.
+    SliceFlattenedWithLoss { nsid: Nsid, lost_bytes: u64 },
+    /// Set the space that the stores keep for the volume.
+    Reserve(Reservation),
+    /// Record the result of a check of the S3 replica's backups.
+    S3Checked { bucket: String, outcome: S3Check },
+}
+
+/// The requested replication of a volume: the number of replicas, their failure domain and the stride.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Replication {
+    /// The number of replicas of each shard.
+    pub replicas: u8,
+    /// The volume to change.
+    pub volume: VolumeId,
+    /// The failure domain that must differ between the replicas of a shard.
+    pub domain: Domain,
+    /// The number of stores that each replica set is spread over. 0 keeps the current stride.
+    pub stride: u16,
+}
