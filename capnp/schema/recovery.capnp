@@ -46,11 +46,18 @@ struct RecoveryChange {
   union {
     adoptLeftovers :group { volume @0 :Uuid; acceptStale @1 :Bool; }
     deleteLeftovers :group { volume @2 :Uuid; store @3 :UInt32; }  # store 0: all
-    keepRecords @4 :List(Uuid);  # sent by the leader, like all that follow
+    keepRecords @4 :List(Approval);  # sent by the leader, like all that follow
     adopt @5 :Adoption;
     skipNsids @6 :UInt32;
     discard :group { volume @7 :Uuid; slices @8 :List(LeftoverSlice); }
+    replaceSlice @9 :UInt32;
   }
+}
+
+struct Approval {
+  volume @0 :Uuid;
+  seq @1 :UInt64;
+  members @2 :List(UInt32);  # NSIDs
 }
 
 struct Adoption {

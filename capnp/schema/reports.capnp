@@ -43,6 +43,14 @@ struct StoreReport @0xe3a789858999be47 {
   corruptSlices @21 :List(CorruptSlice);
   hasInventory @22 :Bool;
   inventory @23 :Recovery.InventoryPage;
+  counters @24 :List(SliceCounters);  # of the slices that were opened or stamped last
+}
+
+struct SliceCounters {
+  nsid @0 :UInt32;
+  volume @1 :Uuid;
+  epoch @2 :UInt64;
+  seq @3 :UInt64;
 }
 
 struct CorruptSlice {

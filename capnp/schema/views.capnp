@@ -124,6 +124,7 @@ struct StoreView @0xde7b7fc3e3ddb721 {
   isSlow @16 :Bool;          # `slow` is set
   slow @17 :Faults.SlowStoreView;
   largest @18 :List(VolumeOnStore);  # a few volumes, the largest first
+  pendingAdoptions @19 :UInt32;  # volumes that may still adopt leftover slices on it
 }
 
 struct VolumeOnStore {
@@ -263,6 +264,7 @@ struct VolumeDoubt @0xccfd36e563af040a {
   awaited @0 :List(UInt32);
   users @1 :List(Text);
   adoption @2 :Text;         # why its record cannot be matched with the stores: "cause; remedy", or empty
+  absent @3 :List(UInt32);   # the NSIDs of in-sync slices whose stores do not have their data
 }
 
 struct BackupView @0x9ce8e26eaed5ccab {

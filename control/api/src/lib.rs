@@ -27,6 +27,7 @@ mod upgrade;
 pub mod wall_clock;
 mod wire;
 
+pub use control_state::{CorruptSlice, SliceCounters};
 pub use flatten::{FlattenReport, FlattenView};
 pub use guesses::GuessesView;
 pub use health_summary::HealthSummary;
@@ -289,16 +290,9 @@ pub struct StoreReport {
     #[serde(skip)]
     #[wire(flag = has_inventory)]
     pub inventory: Option<InventoryPage>,
-}
-
-/// The blocks of a slice that cannot be read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
-pub struct CorruptSlice {
-    pub nsid: Nsid,
-    /// The number of blocks that another replica may have.
-    pub corrupt_blocks: u32,
-    /// The number of blocks that no replica has.
-    pub lost_blocks: u32,
+    /// The slices that were opened or stamped last.
+    #[serde(skip)]
+    pub counters: Vec<SliceCounters>,
 }
 
 /// The space that one slice uses or reserves on its store.
@@ -492,6 +486,8 @@ pub struct StoreView {
     pub slow: Option<SlowStoreView>,
     /// The few volumes that take the most space on it, the largest first.
     pub largest: Vec<VolumeOnStore>,
+    /// The number of volumes that may still adopt leftover slices on it.
+    pub pending_adoptions: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
@@ -656,6 +652,9 @@ pub struct VerificationBlockers {
     pub users: Vec<String>,
     /// Why the record cannot be matched with the inventories of the stores, and the remedy. It may be empty.
     pub adoption: String,
+    /// The slices that are recorded as in sync, and that their stores report as missing or incomplete.
+    #[serde(skip)]
+    pub absent: BTreeSet<Nsid>,
 }
 
 /// The schedule and the latest backup of a volume in one bucket.

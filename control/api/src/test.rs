@@ -172,3 +172,61 @@ fn the_age_of_a_backup_ignores_a_time_that_a_wrong_clock_recorded() {
     backups.last_unix_ms = 100_000;
     assert_eq!(backups.age_ms(39_999), 38_999, "since it was scheduled");
 }
+
+#[test]
+fn the_inventories_of_a_server_with_a_hundred_full_stores_fit_into_a_message() {
+    use control_state::inventory::{Slice, Stamp};
+    let (stores, slices) = (100, 16_384);
+    let slice = Slice {
+        nsid: Nsid(1),
+        volume: Uuid::from_u128(1),
+        size_blocks: 1024,
+        shape: Shape::single(1024),
+        slot: 0,
+        open_access: false,
+        parent: None,
+        restoring: false,
+        s3: false,
+        incomplete: false,
+        epoch: Epoch(1),
+        stamp: Stamp::default(),
+        head: Generation(30),
+        snapshots: (1..30).map(Generation).collect(),
+        pending_snapshots: [].into(),
+    };
+    let counters = SliceCounters {
+        nsid: slice.nsid,
+        volume: VolumeId([1; 16]),
+        epoch: slice.epoch,
+        seq: MembershipSeq(1),
+    };
+    let pages = InventoryPage::count(slices, stores);
+    let page = InventoryPage {
+        pages,
+        slices: vec![slice; slices / usize::from(pages)],
+        ..InventoryPage::default()
+    };
+    assert!(page.is_valid());
+    let store = StoreReport {
+        inventory: Some(page),
+        counters: vec![counters; SliceCounters::REPORTED_MAX],
+        ..StoreReport::default()
+    };
+    let contents = ReportContents {
+        stores: vec![store; stores],
+        ..ReportContents::default()
+    };
+    let question = Question::Report(Report {
+        from: Reporter::Server(ServerId(1)),
+        run: Uuid::nil(),
+        client: None,
+        boot_id: Uuid::nil(),
+        version: 1,
+        contents: Some(contents),
+    });
+    let mut message = Builder::new_default();
+    question.write(message.init_root());
+    let segments = message.get_segments_for_output();
+    let received = Reader::new(SegmentArray::new(&segments), link::server_reader_options());
+    assert!(Question::read(received.get_root().unwrap()).unwrap() == question);
+}

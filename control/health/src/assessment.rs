@@ -2,7 +2,7 @@
 //! show.
 
 use crate::copies::{
-    Defect, defect, fewest_copies, has_problem, in_sync_replicas, lost_blocks, may_serve,
+    Defect, defect, fewest_copies, has_problem, in_sync_replicas, is_absent, lost_blocks, may_serve,
 };
 use control_api::{
     BackupView, HealthSummary, Liveness, S3ReplicaState, SliceView, VolumeHealth, VolumeReport,
@@ -146,17 +146,18 @@ pub fn assess(volume: &VolumeView) -> Option<Assessment> {
         return None;
     }
     let wanted = volume.map.replicas();
-    let fewest = |counts: fn(&SliceView) -> bool| {
+    let fewest = |counts: &dyn Fn(&SliceView) -> bool| {
         let fewest = in_sync_replicas(volume, |s| !s.layer.is_s3() && counts(s))
             .min()
             .unwrap_or(0);
         u8::try_from(fewest).unwrap_or(u8::MAX).min(wanted)
     };
-    let available = fewest(|slice| slice.liveness == Liveness::Online);
+    let available =
+        fewest(&|s: &SliceView| s.liveness == Liveness::Online && !is_absent(volume, s));
     // After an election or a restart, a store that has not been reported yet is known neither to answer nor to be
     // offline.
     let possible = match available < wanted {
-        true => fewest(|slice| slice.liveness < Liveness::Suspect),
+        true => fewest(&|s: &SliceView| s.liveness < Liveness::Suspect),
         false => available,
     };
     let usable = match possible {

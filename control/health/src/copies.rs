@@ -90,6 +90,14 @@ pub fn may_serve(volume: &VolumeView, slice: &SliceView) -> bool {
     defect(volume, slice).is_none_or(|defect| defect >= Defect::NotReported)
 }
 
+/// Returns whether a restored metad records a copy whose store has reported that it does not have the data.
+pub(crate) fn is_absent(volume: &VolumeView, slice: &SliceView) -> bool {
+    volume
+        .unverified
+        .as_ref()
+        .is_some_and(|blockers| blockers.absent.contains(&slice.nsid))
+}
+
 /// Returns a lower bound for the number of blocks that no replica can read.
 pub fn lost_blocks(volume: &VolumeView) -> u32 {
     let in_sync = volume.slices.iter().filter(|s| s.in_sync);

@@ -129,6 +129,7 @@ pub fn store(used_percent: u64, metadata_percent: u8) -> StoreView {
         replaced_in_s: None,
         slow: None,
         largest: Vec::new(),
+        pending_adoptions: 0,
     }
 }
 

@@ -3,6 +3,7 @@
 
 use crate::admission::Admission;
 use crate::assessment::{adoption_problem, verification_failure};
+use crate::copies::is_absent;
 use crate::findings::{Finding, Level};
 use crate::listings::Listings;
 use crate::problem::Problem;
@@ -83,6 +84,15 @@ pub(crate) fn verification_problems(v: &VolumeView, admission: &Admission) -> Ve
         let what = "its verification after the restore of metad has not finished";
         problems.push(Problem::new(what, remedy));
     }
+    problems.extend(v.slices.iter().filter(|s| is_absent(v, s)).map(|s| {
+        let (store, server) = (s.store.real_id(), &s.server_name);
+        let what =
+            format!("{store} on {server} does not have the replica that the metadata backup lists");
+        Problem::new(
+            what,
+            "if the replica has moved, `ubsctl store leftovers` lists it",
+        )
+    }));
     problems
 }
 
@@ -304,6 +314,7 @@ mod test {
     fn the_remaining_steps_after_a_recovery_are_listed_in_order() {
         let named = |name: &str, awaited: &[u32], users: &[&str]| {
             let doubt = VerificationBlockers {
+                absent: [].into(),
                 adoption: String::new(),
                 awaited: awaited.iter().copied().map(StoreId).collect(),
                 users: users.iter().map(ToString::to_string).collect(),
@@ -367,6 +378,7 @@ mod test {
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].remedy.contains("`ubsctl volume restore before`"));
         listings.volumes[1].unverified = Some(VerificationBlockers {
+            absent: [].into(),
             adoption: String::new(),
             awaited: Vec::new(),
             users: Vec::new(),

@@ -1,50 +1,86 @@
 //! Adopts what the stores hold after a restore of metad, and lists, adopts and deletes leftover slices for the operator
 //! (ADR 0065). `control_rebuild` plans each volume.
 
-use crate::LeaderView;
-use crate::inventories::Inventories;
-use control_api::{LeftoverState, LeftoverView, Leftovers};
-use control_rebuild::{Consent, Hold, Holdings, plan};
+use crate::inventories::AdoptionStatus;
+use crate::{LeaderView, Page};
+use control_api::{LeftoverState, LeftoverView, Leftovers, Liveness};
+use control_health::guards::stop;
+use control_rebuild::{Consent, Hold, Holdings, approval, plan};
 use control_state::{
     Command, LeftoverSlice, Phase, RecoveryChange, Refusal, RefusalCode, State, Volume,
+    check_slice_replacement,
 };
 use shardmap::level::Level;
-use shardmap::units::{BLOCK_BYTES, StoreId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use shardmap::units::{BLOCK_BYTES, ServerId, StoreId, VolumeId};
+use std::collections::BTreeSet;
 use uuid::Uuid;
 
 const ADOPTED_PER_ROUND: usize = 256;
-/// The maximum number of volumes in one command or listing.
-const BATCH_MAX: usize = 2048;
+/// The maximum number of volumes in a listing.
+const LISTED_MAX: usize = 2048;
+/// This many approvals of 64 slices each fit into a log entry of 64 KiB.
+const APPROVALS_PER_COMMAND: usize = 128;
+/// The maximum number of slices that one command deletes. They fit into a log entry.
+const DISCARDS_PER_COMMAND: usize = 1024;
 
-/// Plans every volume that is unverified or unknown, and returns the commands that need no operator.
-pub(crate) fn adopt_volumes(inventories: &mut Inventories, state: &State) -> Vec<Command> {
+/// Plans every volume that is unverified or unknown. Returns the commands that need no operator.
+pub(crate) fn adopt_volumes(view: LeaderView<'_>) -> (Vec<Command>, AdoptionStatus) {
+    let (state, mut status) = (view.state, AdoptionStatus::default());
     if state.level() < Level(14) || state.lineage() == 1 {
-        return Vec::new();
+        return (Vec::new(), status);
     }
-    let holdings = inventories.holdings(state);
+    let holdings = view.holdings();
     let unverified = state.volumes.iter().filter(|(_, v)| is_undecided(v));
     let ids: BTreeSet<VolumeId> = unverified
         .map(|(id, _)| *id)
         .chain(holdings.volumes())
         .collect();
-    let mut changes = Vec::from_iter(holdings.nsids_to_skip().map(RecoveryChange::SkipNsids));
-    let (mut unchanged, mut holds) = (Vec::new(), BTreeMap::new());
+    let (mut changes, mut approvals) = (avoid_nsids_of_leftovers(&holdings, state), Vec::new());
     for id in ids {
-        let record = state.volumes.get(&id);
-        match plan(&holdings, id, Consent::None) {
-            Ok(None) => {
-                unchanged.extend(record.is_some_and(Volume::awaits_inventory).then_some(id))
+        let record = state.volumes.get(&id).filter(|v| is_undecided(v));
+        let planned = plan(&holdings, id, Consent::None);
+        if record.is_some()
+            || planned
+                .as_ref()
+                .map_or_else(|hold| !hold.is_final(), Option::is_some)
+        {
+            for (store, _) in holdings.leftovers(id) {
+                status.pending.entry(store).or_default().insert(id);
             }
-            Ok(Some(adoption)) => changes.push(RecoveryChange::Adopt(Box::new(adoption))),
-            Err(hold) => holds.extend(record.map(|_| (id, hold))),
+        }
+        status.absent.extend(
+            record
+                .into_iter()
+                .flat_map(|record| holdings.absent_members(id, record)),
+        );
+        match (planned, record) {
+            (Ok(Some(adoption)), _) => changes.push(RecoveryChange::Adopt(Box::new(adoption))),
+            (Ok(None), Some(record)) if record.inventory_check.needs_approval() => {
+                let new = approval(&holdings, id, record);
+                if record.inventory_check.approval() != Some(&new) {
+                    approvals.push(new);
+                }
+            }
+            (Err(hold), Some(_)) => {
+                status.holds.insert(id, hold);
+            }
+            (Ok(None), _) | (Err(_), None) => {}
         }
     }
-    inventories.holds = holds;
     changes.truncate(ADOPTED_PER_ROUND);
-    let batches = unchanged.chunks(BATCH_MAX);
-    changes.extend(batches.map(|ids| RecoveryChange::KeepRecords(ids.iter().copied().collect())));
-    changes.into_iter().map(Command::Recovery).collect()
+    let batches = approvals.chunks(APPROVALS_PER_COMMAND);
+    changes.extend(batches.map(|batch| RecoveryChange::KeepRecords(batch.to_vec())));
+    (changes.into_iter().map(Command::Recovery).collect(), status)
+}
+
+/// Raises the NSID counter above the leftovers, and then replaces the new slices that have got one of their NSIDs.
+fn avoid_nsids_of_leftovers(holdings: &Holdings<'_>, state: &State) -> Vec<RecoveryChange> {
+    let mut colliding = holdings.colliding_nsids();
+    colliding.retain(|nsid| check_slice_replacement(state, *nsid).is_ok());
+    let skip = holdings.nsids_to_skip().map(RecoveryChange::SkipNsids);
+    skip.into_iter()
+        .chain(colliding.into_iter().map(RecoveryChange::ReplaceSlice))
+        .collect()
 }
 
 /// Returns whether the volume may still adopt slices.
@@ -67,10 +103,33 @@ fn leftovers_of(holdings: &Holdings<'_>, id: VolumeId) -> Vec<LeftoverSlice> {
 }
 
 impl LeaderView<'_> {
+    fn holdings(&self) -> Holdings<'_> {
+        let is_online = |server| self.server_liveness(server) == Liveness::Online;
+        self.health.inventories.holdings(self.state, is_online)
+    }
+
+    /// Counts the volumes that may still adopt leftovers on this store.
+    pub(crate) fn pending_adoptions(&self, store: StoreId) -> u32 {
+        let volumes = self.health.inventories.status.pending.get(&store);
+        u32::try_from(volumes.map_or(0, BTreeSet::len)).unwrap_or(u32::MAX)
+    }
+
+    /// Refuses maintenance mode for a server whose leftovers an adoption may need.
+    pub(crate) fn check_no_pending_adoption(&self, server: ServerId) -> Result<(), Refusal> {
+        let (stores, _) = self.stores("", Page::ALL).unwrap_or_default();
+        stop::adoption_objection(&stores, &[server]).map_or(Ok(()), |reason| {
+            Err(Refusal::new(
+                RefusalCode::LastReplica,
+                reason,
+                "adopt or delete them first",
+            ))
+        })
+    }
+
     /// Returns why a recorded volume is held back, a semicolon and the remedy, or an empty text. A store in `awaited` is
     /// not named again.
     pub(crate) fn adoption_problem(&self, id: VolumeId, awaited: &BTreeSet<StoreId>) -> String {
-        let hold = self.health.inventories.holds.get(&id);
+        let hold = self.health.inventories.status.holds.get(&id);
         let hold =
             hold.filter(|hold| !matches!(hold, Hold::Silent(store) if awaited.contains(store)));
         hold.map_or_else(String::new, |hold| {
@@ -80,7 +139,7 @@ impl LeaderView<'_> {
 
     /// Lists the leftover slices of one volume, or of all.
     pub fn leftovers(&self, of: Option<Uuid>) -> Leftovers {
-        let holdings = self.health.inventories.holdings(self.state);
+        let holdings = self.holdings();
         let mut list: Vec<_> = holdings
             .volumes()
             .filter_map(|id| self.leftover(&holdings, id))
@@ -98,8 +157,8 @@ impl LeaderView<'_> {
             }));
         }
         list.retain(|view| of.is_none_or(|id| id.into_bytes() == view.volume.0));
-        let omitted = u32::try_from(list.len().saturating_sub(BATCH_MAX)).unwrap_or(u32::MAX);
-        list.truncate(BATCH_MAX);
+        let omitted = u32::try_from(list.len().saturating_sub(LISTED_MAX)).unwrap_or(u32::MAX);
+        list.truncate(LISTED_MAX);
         Leftovers {
             list,
             omitted,
@@ -173,7 +232,7 @@ impl LeaderView<'_> {
     /// Replaces the operator's request with the change that carries it out. A request that matches no slice stays as it
     /// is, so that a retry gets the reply to the first attempt.
     pub(crate) fn resolve_leftovers(&self, change: &mut RecoveryChange) -> Result<(), Refusal> {
-        let holdings = self.health.inventories.holdings(self.state);
+        let holdings = self.holdings();
         if let RecoveryChange::AdoptLeftovers {
             volume,
             accept_stale,
@@ -209,6 +268,16 @@ impl LeaderView<'_> {
         slices: &[LeftoverSlice],
         is_picked: bool,
     ) -> Result<(), Refusal> {
+        if slices.len() > DISCARDS_PER_COMMAND {
+            let count = slices.len();
+            return Err(Refusal::new(
+                RefusalCode::Limit,
+                format!(
+                    "volume {id} has {count} leftover slices, and one command deletes at most {DISCARDS_PER_COMMAND}"
+                ),
+                "delete them on one store at a time, with --store",
+            ));
+        }
         if let Some(clone) = slices
             .iter()
             .find_map(|s| holdings.reader_of(s.store, s.nsid))

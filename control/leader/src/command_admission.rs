@@ -40,6 +40,13 @@ impl Leader {
         if let Command::ReportReverted { store } | Command::RecordOpenId { store, .. } = command {
             self.health.waiting_reverted.remove(store);
         }
+        if let Command::ChangeVolume {
+            change: VolumeChange::DeclareLost(_),
+            ..
+        } = command
+        {
+            self.schedule.adopt_soon(now); // the verification needs an approval
+        }
         self.expiry_guard.admit(state, now, command)?;
         let view = self.view(state, now);
         view.check(command)?;
@@ -98,6 +105,14 @@ impl LeaderView<'_> {
         } = command
         {
             self.check_forced_release(*volume, *host)?;
+        }
+        if let Command::SetMaintenanceMode {
+            server,
+            until_unix_ms: 1..,
+            ..
+        } = command
+        {
+            self.check_no_pending_adoption(*server)?;
         }
         self.check_reservation(command)
     }

@@ -12,7 +12,10 @@ use crate::inventories::Inventories;
 use crate::move_progress::MoveProgress;
 use crate::slow_time::SlowTime;
 use crate::store_outages::Outages;
-use control_api::{DataPathPeer, Liveness, Report, ReportContents, Reporter, ResilverReport, SlowReplica, VolumeReport};
+use control_api::{
+    DataPathPeer, Liveness, Report, ReportContents, Reporter, ResilverReport, SlowReplica,
+    VolumeReport,
+};
 use control_state::{ClientId, HostId};
 use resilvers::resilver_events;
 use shardmap::units::{Generation, Moment, ReplicaId, ServerId, StoreId, VolumeId};
@@ -138,6 +141,7 @@ impl HealthReports {
         };
         contents.data_path.revoked = None; // only `recovered_revocations` reads them
         for store in &mut contents.stores {
+            store.counters = Vec::new(); // only `HistoryCheck` reads them
             // These lists are searched by NSID.
             store.s3_slices.sort_unstable_by_key(|slice| slice.nsid);
             store.held.sort_unstable_by_key(|slice| slice.nsid);
@@ -150,7 +154,7 @@ impl HealthReports {
             }
             events.extend(resilver_events(&before.contents, &contents));
         }
-self.record_resilvers(now, &contents);
+        self.record_resilvers(now, &contents);
         let liveness = Liveness::Online;
         let same_run = before.filter(|before| before.run == run);
         let began = same_run.map_or(now, |before| before.began);

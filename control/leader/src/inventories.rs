@@ -4,28 +4,53 @@ use control_api::{Report, Reporter, StoreHealth};
 use control_rebuild::{Hold, Holdings};
 use control_state::State;
 use control_state::inventory::{InventoryPage, Slice};
-use shardmap::units::{StoreId, VolumeId};
-use std::collections::BTreeMap;
+use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The inventory of one store. A page is `None` until it has arrived.
+type Pages = Vec<Option<Vec<Slice>>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Inventories {
-    /// The pages of each store. A page is `None` until it has arrived.
-    stores: BTreeMap<StoreId, Vec<Option<Vec<Slice>>>>,
-    /// The recorded volumes that the last planning has held back.
+    /// The stores that had an inventory in the last report of each server.
+    servers: BTreeMap<ServerId, BTreeMap<StoreId, Pages>>,
+    pub(crate) status: AdoptionStatus,
+}
+
+/// What the last planning has found, for the listings.
+#[derive(Debug, Default)]
+pub(crate) struct AdoptionStatus {
+    /// The recorded volumes that are held back.
     pub(crate) holds: BTreeMap<VolumeId, Hold>,
+    /// See [`Holdings::absent_members`].
+    pub(crate) absent: BTreeSet<Nsid>,
+    /// The volumes that may still adopt leftovers on each store.
+    pub(crate) pending: BTreeMap<StoreId, BTreeSet<VolumeId>>,
+}
+
+impl AdoptionStatus {
+    /// Counts the recorded volumes about which the operator must decide.
+    pub(crate) fn blocked(&self) -> usize {
+        self.holds.values().filter(|hold| !hold.is_wait()).count()
+    }
 }
 
 impl Inventories {
-    /// Takes the pages out of a report. Returns whether one of them is new.
+    /// Takes the pages out of a report, and forgets the server's other stores. Returns whether a page is new.
     pub(crate) fn take_from(&mut self, state: &State, report: &mut Report) -> bool {
-        let mut has_changed = false;
-        for reported in report.contents.iter_mut().flat_map(|c| &mut c.stores) {
+        let Some(contents) = &mut report.contents else {
+            return false;
+        };
+        let Reporter::Server(server) = report.from else {
+            contents.stores.iter_mut().for_each(|s| s.inventory = None);
+            return false;
+        };
+        let stores = self.servers.entry(server).or_default();
+        let (mut before, mut has_changed) = (std::mem::take(stores), false);
+        for reported in &mut contents.stores {
             let (id, page) = (reported.store, reported.inventory.take());
-            let Some(store) = state
-                .stores
-                .get(&id)
-                .filter(|s| Reporter::Server(s.server) == report.from)
-            else {
+            let own = state.stores.get(&id).filter(|s| s.server == server);
+            let Some(store) = own.filter(|_| reported.health == StoreHealth::Online) else {
                 continue;
             };
             // After a restore, a storaged may still use the IDs and the desired state of the lost lineage.
@@ -35,41 +60,37 @@ impl Inventories {
                     && page.is_valid()
             };
             if let Some(page) = page.filter(is_current) {
-                has_changed |= self.insert(id, page);
-            } else if state.lineage() == 1
-                && reported.health == StoreHealth::Online
-                && reported.unknown_slices == 0
-            {
-                self.stores.insert(id, Vec::new());
-            } else {
-                self.stores.remove(&id);
+                let mut pages = before.remove(&id).unwrap_or_default();
+                has_changed |= insert(&mut pages, page);
+                stores.insert(id, pages);
+            } else if state.lineage() == 1 && reported.unknown_slices == 0 {
+                stores.insert(id, Vec::new());
             }
         }
         has_changed
     }
 
-    fn insert(&mut self, store: StoreId, page: InventoryPage) -> bool {
-        let pages = self.stores.entry(store).or_default();
-        if pages.len() != usize::from(page.pages) {
-            *pages = vec![None; page.pages.into()];
-        }
-        let known = &mut pages[usize::from(page.page)];
-        known.replace(page.slices) != *known
-    }
-
-    /// Counts the recorded volumes about which the operator must decide.
-    pub(crate) fn blocked(&self) -> usize {
-        self.holds.values().filter(|hold| !hold.is_wait()).count()
-    }
-
-    pub(crate) fn holdings<'a>(&'a self, state: &'a State) -> Holdings<'a> {
-        let stores = self.stores.iter();
-        let complete = stores.filter(|(id, pages)| {
-            state.stores.contains_key(id) && pages.iter().all(Option::is_some)
+    /// Returns the complete inventories of the servers that are online. Those of the others are only kept because a
+    /// server that reconnects sends a heartbeat, and not its report.
+    pub(crate) fn holdings<'a>(
+        &'a self,
+        state: &'a State,
+        is_online: impl Fn(ServerId) -> bool,
+    ) -> Holdings<'a> {
+        let current = state.stores.iter().filter_map(|(id, store)| {
+            let pages = self.servers.get(&store.server)?.get(id)?;
+            let counts = is_online(store.server) && pages.iter().all(Option::is_some);
+            counts.then(|| (*id, Vec::from_iter(pages.iter().flatten().flatten())))
         });
-        Holdings::new(
-            state,
-            complete.map(|(id, pages)| (*id, pages.iter().flatten().flatten().collect())),
-        )
+        Holdings::new(state, current)
     }
+}
+
+/// Returns whether the page differs from the one that it replaces.
+fn insert(pages: &mut Pages, page: InventoryPage) -> bool {
+    if pages.len() != usize::from(page.pages) {
+        *pages = vec![None; page.pages.into()];
+    }
+    let known = &mut pages[usize::from(page.page)];
+    known.replace(page.slices) != *known
 }

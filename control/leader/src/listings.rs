@@ -170,6 +170,7 @@ impl LeaderView<'_> {
                 address: self.state.address_of(s),
                 replaced_in_s: replaced_in_ns.get(&id).map(|ns| ns.div_ceil(1_000_000_000)),
                 slow: self.slow_store_view(id, &slow_reports),
+                pending_adoptions: self.pending_adoptions(id),
                 largest: self
                     .health
                     .reported_store(s.server, id)

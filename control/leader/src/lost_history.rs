@@ -3,10 +3,11 @@
 //!
 //! When a daemon watches its desired state, it sends the log index of the last version that it received. Only committed
 //! versions are sent, so an up-to-date leader can have an older version only if committed entries were lost.
+//! The same holds for the NSIDs, epochs and stamps that the stores report.
 
 use crate::events::daemon_name;
-use control_api::{Report, Reporter};
-use control_state::{Command, State};
+use control_api::{Report, Reporter, SliceCounters, StoreReport};
+use control_state::{Command, SecurityMode, State};
 use shardmap::units::{Moment, ServerId};
 use std::collections::BTreeSet;
 
@@ -55,15 +56,16 @@ impl HistoryCheck {
         }
     }
 
-    /// Whether a store has a slice that this lineage has attached, with an NSID that the state has not assigned yet.
+    /// Whether a store has an NSID, an epoch or a stamp of this lineage that the state has not issued (rule T24).
     pub fn is_report_ahead(state: &State, report: &Report) -> bool {
-        let stores = report.contents.iter().flat_map(|contents| &contents.stores);
-        let mut slices = stores
-            .flat_map(|store| &store.inventory)
-            .flat_map(|page| &page.slices);
+        let mut stores = report.contents.iter().flat_map(|contents| &contents.stores);
         matches!(report.from, Reporter::Server(_))
-            && slices.any(|s| {
-                s.nsid.0 > state.last_ids.nsid && s.epoch.lineage() == u64::from(state.lineage())
+            && stores.any(|store| {
+                has_unassigned_nsid(state, store)
+                    || store
+                        .counters
+                        .iter()
+                        .any(|slice| exceeds_record(state, slice))
             })
     }
 
@@ -93,6 +95,27 @@ impl HistoryCheck {
             commands.retain(|command| !matches!(command, Command::DeleteVolume { .. }));
         }
     }
+}
+
+fn has_unassigned_nsid(state: &State, store: &StoreReport) -> bool {
+    let mut slices = store.inventory.iter().flat_map(|page| &page.slices);
+    slices
+        .any(|s| s.nsid.0 > state.last_ids.nsid && s.epoch.lineage() == u64::from(state.lineage()))
+}
+
+/// Compares only recorded slices, because a leftover may belong to an earlier volume with the same ID.
+fn exceeds_record(state: &State, slice: &SliceCounters) -> bool {
+    let volume = state.volumes.get(&slice.volume);
+    let Some(volume) = volume.filter(|v| v.slices.contains(&slice.nsid)) else {
+        return false;
+    };
+    let lineage = u64::from(state.lineage());
+    let has_later_epoch = slice.epoch.lineage() == lineage && slice.epoch > volume.epoch;
+    // A seq has no lineage until the volume is verified, so only the epoch shows which lineage has used the slice.
+    let has_later_stamp =
+        volume.verified && slice.epoch.lineage() == lineage && slice.seq > volume.seq;
+    // A ticket proves an epoch, but a host can write any stamp, and must not be able to stop a secure cluster.
+    has_later_epoch || has_later_stamp && state.security().mode == SecurityMode::Off
 }
 
 fn describe(state: &State, daemon: Reporter) -> String {

@@ -207,7 +207,14 @@ impl LeaderView<'_> {
         let users = self
             .possible_users(id, volume)
             .filter(|_| volume.attachment.is_none());
+        let absent = &self.health.inventories.status.absent;
         Some(VerificationBlockers {
+            absent: volume
+                .slices
+                .iter()
+                .copied()
+                .filter(|nsid| absent.contains(nsid))
+                .collect(),
             adoption: self.adoption_problem(id, &awaited),
             awaited: awaited.into_iter().collect(),
             users: users.map(|host| self.state.host_name(host)).collect(),

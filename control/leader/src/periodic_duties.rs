@@ -168,14 +168,14 @@ impl Leader {
     }
 
     fn adopt_volumes(&mut self, state: &State, now: Moment) -> Vec<Command> {
-        let inventories = &mut self.health.inventories;
-        let blocked = inventories.blocked();
-        let mut commands = adoption::adopt_volumes(inventories, state);
+        let (mut commands, status) = adoption::adopt_volumes(self.view(state, now));
+        let count = status.blocked();
+        let before = std::mem::replace(&mut self.health.inventories.status, status);
         if !commands.is_empty() {
             self.schedule.adopt_soon(now); // clones follow their parents
         }
-        if inventories.blocked() > blocked {
-            let (subject, count) = (Subject::Cluster, inventories.blocked());
+        if count > before.blocked() {
+            let subject = Subject::Cluster;
             let text =
                 format!("restored volumes that need the operator: {count}; run `ubsctl doctor`");
             commands.push(Command::Note { subject, text });

@@ -4,7 +4,7 @@ use crate::hold::{Consent, Hold};
 use crate::inventory::Slice;
 use crate::survey::Found;
 use control_state::limits::NSIDS_SKIPPED;
-use control_state::{SecurityMode, State};
+use control_state::{SecurityMode, State, Volume};
 use shardmap::units::{Nsid, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,13 +80,8 @@ impl<'a> Holdings<'a> {
     /// Returns how far the NSID counter must be raised, after an earlier restore from the same backup. An NSID that no
     /// lineage can have reached is ignored, so that a false report cannot use up the rest.
     pub fn nsids_to_skip(&self) -> Option<Nsid> {
-        let reach = (2 * NSIDS_SKIPPED).saturating_mul(self.state.lineage().into());
-        let reach = self
-            .state
-            .recovery()
-            .backup_last_nsid?
-            .0
-            .saturating_add(reach);
+        self.state.recovery().backup_last_nsid?;
+        let reach = self.state.highest_plausible_nsid().0;
         let highest = self
             .owners
             .keys()
@@ -94,6 +89,63 @@ impl<'a> Holdings<'a> {
             .filter(|nsid| *nsid <= reach)
             .max()?;
         (highest > self.state.last_ids.nsid).then(|| Nsid(highest + NSIDS_SKIPPED))
+    }
+
+    /// Returns the recorded slices that have the NSID of another volume's leftover.
+    pub fn colliding_nsids(&self) -> BTreeSet<Nsid> {
+        let colliding = self.owners.iter().filter_map(|((_, nsid), owner)| {
+            (self.state.slices.get(nsid)?.volume != *owner).then_some(*nsid)
+        });
+        colliding.collect()
+    }
+
+    /// Returns the slices that an unverified volume records as in sync, and that their stores report as missing or
+    /// incomplete.
+    pub fn absent_members(&self, id: VolumeId, record: &Volume) -> Vec<Nsid> {
+        let absent = record.slices_by_slot().filter(|(_, store, nsid)| {
+            let mut intact = self
+                .slices_of(id)
+                .iter()
+                .filter(|found| !found.slice.incomplete);
+            record.isr.contains(store)
+                && self.reported.contains(&store.real_id())
+                && !intact.any(|found| (found.store, found.slice.nsid) == (store.real_id(), *nsid))
+        });
+        absent.map(|(.., nsid)| nsid).collect()
+    }
+
+    /// Returns the stores that have or had a slice in these slots. Stamps name no stores, so for a slot that is neither
+    /// reported nor recorded, these are all stores without an inventory.
+    pub(crate) fn stores_of_slots(&self, id: VolumeId, slots: &BTreeSet<u16>) -> BTreeSet<StoreId> {
+        let recorded = self
+            .state
+            .volumes
+            .get(&id)
+            .into_iter()
+            .flat_map(|v| v.map.slots());
+        let mut known: Vec<_> = recorded
+            .map(|(slot, store)| (slot, store.real_id()))
+            .collect();
+        known.extend(
+            self.slices_of(id)
+                .iter()
+                .map(|found| (found.slice.slot, found.store)),
+        );
+        known.retain(|(slot, _)| slots.contains(slot));
+        let has_unknown = slots
+            .iter()
+            .any(|slot| known.iter().all(|(other, _)| other != slot));
+        let unreported = self
+            .state
+            .stores
+            .keys()
+            .copied()
+            .filter(|store| has_unknown && !self.reported.contains(store));
+        known
+            .into_iter()
+            .map(|(_, store)| store)
+            .chain(unreported)
+            .collect()
     }
 
     pub(crate) fn slices_of(&self, id: VolumeId) -> &[Found<'a>] {
@@ -155,6 +207,10 @@ impl<'a> Holdings<'a> {
                 || self.state.should_remove_slices(id)
                 || !parent.awaits_inventory() && parent.slices.contains(&below.nsid) && has_snapshot
         });
-        is_settled.then_some(()).ok_or(Hold::Parent(id))
+        let clone = VolumeId(slice.volume.into_bytes());
+        is_settled.then_some(()).ok_or(Hold::Parent {
+            parent: id,
+            is_required: self.state.volumes.contains_key(&clone),
+        })
     }
 }

@@ -18,6 +18,7 @@ mod membership;
 mod moved_volume;
 mod record;
 mod report;
+pub mod stamps;
 mod survey;
 mod volume;
 
@@ -25,6 +26,7 @@ pub use adoption::plan;
 pub use hold::{Consent, Hold};
 pub use holdings::Holdings;
 pub use inventory::{Inventory, InventoryError};
+pub use moved_volume::approval;
 pub use report::{Doubt, LeftOut, Obstacle, Recovered, Refused, Report};
 pub use survey::{InputError, InventoryFile};
 
@@ -58,7 +60,15 @@ pub fn rebuild(files: &[InventoryFile], options: &Options) -> Result<Rebuilt, In
     let mut state = cluster::register(&survey, options)?;
     let mut report = survey.empty_report();
     for (id, slices) in survey.volumes() {
-        let plan = volume::recover(&state, survey.has_gaps, &slices, options.accept_stale);
+        let plan = volume::origin_of(&state, &slices).and_then(|origin| {
+            volume::recover(
+                &state,
+                survey.has_gaps,
+                &slices,
+                origin,
+                options.accept_stale,
+            )
+        });
         let adopted = plan.and_then(|plan| {
             cluster::adopt(record::adoption_of(&state, id, &plan), &mut state, options)?;
             Ok(record::summary(&state, id, plan))

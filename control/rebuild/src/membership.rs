@@ -6,6 +6,7 @@
 
 use crate::inventory::{Slice, Stamp};
 use crate::report::{Doubt, Obstacle};
+use crate::stamps::{Freshness, InSyncSet, freshness};
 use crate::survey::Found;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,9 +64,10 @@ impl<'a> Membership<'a> {
 
 pub(crate) fn newest_stamp<'a>(slices: &[Found<'a>]) -> Result<Option<&'a Stamp>, Obstacle> {
     let stamps = || slices.iter().map(|found| &found.slice.stamp);
-    let newest = stamps().max_by_key(|s| s.seq);
+    let newest = stamps().max_by_key(|s| InSyncSet::from(*s).recency());
     if newest
-        .is_some_and(|stamp| stamps().any(|s| s.seq == stamp.seq && s.in_sync != stamp.in_sync))
+        .map(InSyncSet::from)
+        .is_some_and(|set| stamps().any(|s| set.contradicts(s.into())))
     {
         return Err(Obstacle::Contradiction("in-sync sets of the same version"));
     }
@@ -81,6 +83,13 @@ pub(crate) fn claims<'a>(
     let slices = slices.iter().copied();
     slices.filter(move |Found { slice, .. }| {
         slice.slot == slot && slice.stamp.seq == stamp.seq && !slice.incomplete
+    })
+}
+
+/// Returns whether no holder can have written to these slices. Only an open-access volume is written without a stamp.
+pub(crate) fn were_never_attached(slices: &[Found<'_>]) -> bool {
+    slices.iter().all(|Found { slice, .. }| {
+        slice.stamp.seq.0 == 0 && !slice.open_access && (!slice.incomplete || slice.epoch.0 == 0)
     })
 }
 
@@ -114,13 +123,12 @@ fn one_per_slot<'a>(slices: &[Found<'a>], newest: &Stamp) -> Vec<Found<'a>> {
     by_slot.into_values().collect()
 }
 
-/// Returns whether a slice is the one that the newest stamp lists as in sync.
-///
-/// A member can lack that stamp if the holder stopped while it was stamping. A slice that lags further behind may be
-/// an earlier occupant of the slot, or a reverted disk. So may one that was never stamped, unless the last holder has
-/// opened it.
+/// Returns whether a slice is the one that the newest stamp lists as in sync. A slice that was never stamped may be an
+/// earlier occupant of the slot, unless the last holder has opened it.
 fn is_member(slice: &Slice, newest: &Stamp, has_newest_epoch: bool) -> bool {
-    let (ours, is_listed) = (slice.stamp.seq.0, newest.in_sync.contains(&slice.slot));
-    let is_next = ours + 1 == newest.seq.0 && (ours > 0 || has_newest_epoch);
-    !slice.incomplete && (newest.seq.0 == 0 || is_listed && (ours == newest.seq.0 || is_next))
+    match freshness(slice, newest) {
+        Freshness::Current => true,
+        Freshness::OneBehind => slice.stamp.seq.0 > 0 || has_newest_epoch,
+        Freshness::Outdated | Freshness::NotInSync => false,
+    }
 }

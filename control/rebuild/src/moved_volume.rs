@@ -1,4 +1,5 @@
-//! Decides whether a recorded volume has got other replicas since the metadata backup (rules T20 and T21).
+//! Decides whether a recorded volume has got other replicas since the metadata backup (rules T20 and T21), and
+//! which of its recorded slices the verification may count (rule T23).
 //!
 //! Epochs play no part here, because a failed verification raises them on the recorded stores only.
 
@@ -7,13 +8,14 @@ mod placement;
 use crate::hold::{Consent, Hold, NOT_ALL_USABLE, UNTRUSTED};
 use crate::holdings::Holdings;
 use crate::inventory::Stamp;
-use crate::membership::{claims, may_have_diverged, newest_stamp};
+use crate::membership::{claims, may_have_diverged, newest_stamp, were_never_attached};
 use crate::report::Doubt;
+use crate::stamps::{Freshness, freshness};
 use crate::survey::Found;
 use crate::volume::is_usable;
-use control_state::{Adoption, Volume};
+use control_state::{Adoption, Approval, Volume};
 use placement::Replicas;
-use shardmap::units::{MembershipSeq, VolumeId};
+use shardmap::units::{MembershipSeq, Nsid, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What the inventories show about an in-sync slot of the newest membership.
@@ -44,15 +46,13 @@ pub(crate) fn plan(
         .map(|slot| Ok((*slot, occupant(holdings, record, all, &stamp, *slot)?)));
     let occupants: BTreeMap<u16, Occupant<'_>> = occupants.collect::<Result<_, Hold>>()?;
     let bases = bases_of_clones(holdings, all, &stamp);
-    let recorded: BTreeSet<u16> = record.map.slots().map(|(slot, _)| slot).collect();
-    let is_as_recorded = occupants
-        .values()
-        .all(|it| matches!(it, Occupant::Recorded));
-    if !is_as_recorded || !bases.is_empty() || !stamp.members.is_subset(&recorded) {
+    if !bases.is_empty() || !is_as_recorded(record, all, &stamp, &occupants) {
         holdings.await_all_stores(consent)?;
     }
     let is_settled = |it: &Occupant<'_>| matches!(it, Occupant::Recorded | Occupant::Missing);
-    if bases.is_empty() && occupants.values().all(is_settled) {
+    if is_half_created(record, all, &occupants) {
+        check_half_created(record, all, &occupants, consent)?;
+    } else if bases.is_empty() && occupants.values().all(is_settled) {
         return Ok(None); // the verification waits for a missing member (rule T2)
     }
     let has_stamp =
@@ -93,6 +93,102 @@ pub(crate) fn plan(
     }))
 }
 
+/// Returns whether the record can be kept without the inventories of other stores.
+fn is_as_recorded(
+    record: &Volume,
+    all: &[Found<'_>],
+    newest: &Stamp,
+    occupants: &BTreeMap<u16, Occupant<'_>>,
+) -> bool {
+    let recorded: BTreeSet<u16> = record.map.slots().map(|(slot, _)| slot).collect();
+    // A replica that fails to join loses its slot without a new version (rule V7).
+    let was_joining = |Found { slice, .. }: &Found<'_>| {
+        newest.seq > record.seq
+            && freshness(slice, newest) == Freshness::OneBehind
+            && !slice.stamp.in_sync.contains(&slice.slot)
+    };
+    occupants
+        .values()
+        .all(|it| matches!(it, Occupant::Recorded))
+        && newest.members.is_subset(&recorded)
+        && !all.iter().any(was_joining)
+}
+
+/// Returns whether no slice is stamped, and the verification would wait forever for one that may never have existed.
+fn is_half_created(
+    record: &Volume,
+    all: &[Found<'_>],
+    occupants: &BTreeMap<u16, Occupant<'_>>,
+) -> bool {
+    let mut awaited = record
+        .map
+        .slots()
+        .filter(|(_, store)| !record.declared_lost.contains(store));
+    all.iter().all(|found| found.slice.stamp.seq.0 == 0)
+        && awaited.any(|(slot, _)| matches!(occupants.get(&slot), Some(Occupant::Missing)))
+}
+
+/// Allows such a volume to continue with the slices that exist. The operator must accept that, because a host may have
+/// used only the missing ones.
+fn check_half_created(
+    record: &Volume,
+    all: &[Found<'_>],
+    occupants: &BTreeMap<u16, Occupant<'_>>,
+    consent: Consent,
+) -> Result<(), Hold> {
+    let map = &record.map;
+    let has_slice = |shard| {
+        occupants.iter().any(|(slot, it)| {
+            matches!(it, Occupant::Recorded) && map.holds(map.group_of_slot(*slot), shard)
+        })
+    };
+    if were_never_attached(all) && !map.existing_period().all(has_slice) {
+        Err(Hold::NeverCreated { is_recorded: true })
+    } else if consent < Consent::AcceptStale {
+        Err(Hold::MayBeStale(Doubt::NeverStamped))
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns what the verification of a volume whose record is kept may find.
+pub fn approval(holdings: &Holdings<'_>, id: VolumeId, record: &Volume) -> Approval {
+    let Ok((seq, mut members)) = apparent_members(holdings, id, record) else {
+        return Approval::empty(id);
+    };
+    members.retain(|_, is_proved| *is_proved);
+    Approval {
+        volume: id,
+        seq,
+        members: members.into_keys().collect(),
+    }
+}
+
+/// Returns whether a holder would count a slice that [`approval`] leaves out.
+pub(crate) fn has_unproved_member(holdings: &Holdings<'_>, id: VolumeId, record: &Volume) -> bool {
+    !apparent_members(holdings, id, record)
+        .is_ok_and(|(_, members)| members.values().all(|is_proved| *is_proved))
+}
+
+/// Returns the version that a holder finds on the recorded slices that have reported, and the slices that it counts as
+/// members, each with whether the inventories prove that.
+fn apparent_members(
+    holdings: &Holdings<'_>,
+    id: VolumeId,
+    record: &Volume,
+) -> Result<(MembershipSeq, BTreeMap<Nsid, bool>), Hold> {
+    let all = holdings.slices_of(id);
+    let mut recorded = all.to_vec();
+    recorded.retain(|found| holdings.is_recorded(*found));
+    let stamp = newest_membership(record, &recorded)?;
+    recorded.retain(|found| freshness(found.slice, &stamp) != Freshness::NotInSync);
+    let members = recorded.iter().map(|Found { slice, .. }| {
+        let found = occupant(holdings, record, all, &stamp, slice.slot);
+        (slice.nsid, matches!(found, Ok(Occupant::Recorded)))
+    });
+    Ok((stamp.seq, members.collect()))
+}
+
 /// Returns the newest membership among the record and the intact slices, as the verification does.
 fn newest_membership(record: &Volume, all: &[Found<'_>]) -> Result<Stamp, Hold> {
     let mut newer = all.to_vec();
@@ -130,24 +226,19 @@ fn occupant<'a>(
         [found] => found,
         _ => return Err(Hold::Ambiguous(slot)),
     };
-    // It takes two versions for one slice to leave a slot and for another to join in it.
-    let is_recent = |seq: MembershipSeq| seq.0.saturating_add(1) >= newest.seq.0;
+    let is_recent = freshness(found.slice, newest) <= Freshness::OneBehind;
+    let is_record_recent = record.seq.0.saturating_add(1) >= newest.seq.0;
     let was_member = record
         .isr
         .iter()
         .any(|store| record.map.slot_of(*store) == Some(slot));
-    Ok(
-        match (
-            holdings.is_recorded(found),
-            is_recent(found.slice.stamp.seq),
-        ) {
-            (true, true) => Occupant::Recorded,
-            (true, false) if was_member && is_recent(record.seq) => Occupant::Recorded,
-            (true, false) => Occupant::Lagging,
-            (false, true) => Occupant::New(found),
-            (false, false) => Occupant::Missing,
-        },
-    )
+    Ok(match (holdings.is_recorded(found), is_recent) {
+        (true, true) => Occupant::Recorded,
+        (true, false) if was_member && is_record_recent => Occupant::Recorded,
+        (true, false) => Occupant::Lagging,
+        (false, true) => Occupant::New(found),
+        (false, false) => Occupant::Missing,
+    })
 }
 
 /// Returns the unrecorded out-of-sync slices that clones read from. Other out-of-sync slices remain leftovers.

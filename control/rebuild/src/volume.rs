@@ -11,6 +11,8 @@ use shardmap::unfinished::Unfinished;
 use shardmap::units::{Epoch, MembershipSeq, ShardIndex};
 use std::collections::BTreeSet;
 
+pub(crate) const PARENTS_DIFFER: Obstacle = Obstacle::Contradiction("parents");
+
 /// Everything that the stores show about a volume that can be recovered.
 #[derive(Debug)]
 pub(crate) struct Plan<'a> {
@@ -39,10 +41,10 @@ pub(crate) fn recover<'a>(
     state: &State,
     has_gaps: bool,
     all: &[Found<'a>],
+    clone_of: Option<Origin>,
     accept_stale: bool,
 ) -> Result<Plan<'a>, Obstacle> {
     let membership = Membership::of(all)?;
-    let clone_of = origin_of(state, all)?;
     let parent = clone_of.map(|origin| &state.volumes[&origin.volume]);
     let usable = |slices: &[Found<'a>]| -> Vec<Found<'a>> {
         let slices = slices.iter().copied();
@@ -119,7 +121,7 @@ pub(crate) fn is_usable(state: &State, Found { store, slice }: Found<'_>, is_clo
 
 /// Returns the snapshot that a clone starts from, or `None` if the volume is not a clone. One slice without a parent
 /// shows that a flatten has begun. The storageds then flatten the others, and keep their parents until then.
-fn origin_of(state: &State, all: &[Found<'_>]) -> Result<Option<Origin>, Obstacle> {
+pub(crate) fn origin_of(state: &State, all: &[Found<'_>]) -> Result<Option<Origin>, Obstacle> {
     let full = || all.iter().filter(|found| !found.slice.s3);
     if full().next().is_none() || full().any(|found| found.slice.parent.is_none()) {
         return Ok(None);
@@ -132,7 +134,7 @@ fn origin_of(state: &State, all: &[Found<'_>]) -> Result<Option<Origin>, Obstacl
         });
     let mut origins: BTreeSet<_> = origins.collect();
     if origins.len() > 1 {
-        return Err(Obstacle::Contradiction("parents"));
+        return Err(PARENTS_DIFFER);
     }
     let (volume, generation) = origins
         .pop_first()

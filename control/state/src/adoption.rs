@@ -1,12 +1,11 @@
 //! The commands with which metad adopts or deletes the slices that it has no record of (ADR 0065).
 
-use crate::model::{Domain, Origin};
+use crate::model::{Approval, Domain, Origin};
 use serde::{Deserialize, Serialize};
 use shardmap::generations::VolumeGenerations;
 use shardmap::map::VolumeMap;
 use shardmap::unfinished::Unfinished;
 use shardmap::units::{Epoch, MembershipSeq, Nsid, StoreId, VolumeId};
-use std::collections::BTreeSet;
 use ubs_capnp::Wire;
 
 /// The change that `Command::Recovery` makes. The operator sends the first two, and only the leader proposes the
@@ -24,7 +23,7 @@ pub enum RecoveryChange {
         store: Option<StoreId>,
     },
     /// The inventories require no change to the records of these volumes, so their verification may begin.
-    KeepRecords(BTreeSet<VolumeId>),
+    KeepRecords(Vec<Approval>),
     Adopt(Box<Adoption>),
     /// Never assign the NSIDs up to this one.
     SkipNsids(Nsid),
@@ -33,6 +32,8 @@ pub enum RecoveryChange {
         volume: VolumeId,
         slices: Vec<LeftoverSlice>,
     },
+    /// Replace a new slice that has the NSID of a leftover, as can happen after a second restore from one backup.
+    ReplaceSlice(Nsid),
 }
 
 /// A volume as the stores have it.

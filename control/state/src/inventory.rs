@@ -26,15 +26,28 @@ pub struct InventoryPage {
 
 impl InventoryPage {
     /// The average number of slices on a page is at most this.
-    pub const SLICES: usize = 1024;
-    /// No store has more slices than this many pages hold.
-    pub const PAGES_MAX: u16 = 16;
+    const SLICES: usize = 1024;
+    /// The same limit for all pages of one report together, which must fit into a message.
+    const SLICES_PER_REPORT: usize = 8192;
+    /// This suffices for the fullest store of a server with 128 stores.
+    const PAGES_MAX: u16 = 256;
+    /// Limits the leader's memory for one store. It allows for very uneven pages.
+    const SLICES_PER_STORE_MAX: usize = 1 << 18;
+
+    /// Returns the number of pages for this many slices, on one of the `stores` that share a report.
+    pub fn count(slices: usize, stores: usize) -> u16 {
+        let per_page = (Self::SLICES_PER_REPORT / stores.max(1)).clamp(1, Self::SLICES);
+        let pages = slices.div_ceil(per_page).next_power_of_two();
+        u16::try_from(pages)
+            .unwrap_or(u16::MAX)
+            .min(Self::PAGES_MAX)
+    }
 
     /// Returns whether a store can have produced this page.
     pub fn is_valid(&self) -> bool {
         self.page < self.pages
             && self.pages <= Self::PAGES_MAX
-            && self.slices.len() <= Self::SLICES * usize::from(Self::PAGES_MAX)
+            && self.slices.len() * usize::from(self.pages) <= Self::SLICES_PER_STORE_MAX
             && self.slices.iter().all(|s| s.invalid_value().is_none())
     }
 }

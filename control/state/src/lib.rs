@@ -30,6 +30,7 @@ mod s3_replica;
 mod schedule;
 mod security;
 mod sequence;
+mod slice_reports;
 pub mod table;
 mod wire;
 mod wording;
@@ -37,7 +38,7 @@ mod wording;
 pub use adoption::{AdoptedSlice, Adoption, LeftoverSlice, RecoveryChange};
 pub use apply::{
     Woken, apply, apply_and_wake, apply_restore, check_adoption, check_labels_of, check_name,
-    list_names, recreation_obstacle, unfinished_remedy,
+    check_slice_replacement, list_names, recreation_obstacle, unfinished_remedy,
 };
 pub use command::{
     AttachGrant, Change, ClientId, Command, Envelope, EventRecord, NewHost, NewServer,
@@ -50,11 +51,11 @@ pub use fsck::{Finding, fsck};
 pub use guesses::{GuessedRange, Guesses};
 pub use indexes::{SliceKey, VolumeKey};
 pub use model::{
-    AdminState, Attachment, Backups, CLIENTD_NQN_PREFIX, Cluster, Content,
+    AdminState, Approval, Attachment, Backups, CLIENTD_NQN_PREFIX, Cluster, Content,
     DISCOVERED_SNAPSHOT_PREFIX, DesiredMember, Domain, Host, HostId, InstantRestore,
-    OfflineResilver, Origin, Phase, READER_HOST_NQN_PREFIX, Rollback, STORAGED_HOST_NQN_PREFIX,
-    Server, SetId, Slice, Snapshot, SpaceLimits, State, Store, StrideSet, Trash, Volume,
-    reader_host_nqn, storaged_host_nqn,
+    InventoryCheck, OfflineResilver, Origin, Phase, READER_HOST_NQN_PREFIX, Rollback,
+    STORAGED_HOST_NQN_PREFIX, Server, SetId, Slice, Snapshot, SpaceLimits, State, Store, StrideSet,
+    Trash, Volume, reader_host_nqn, storaged_host_nqn,
 };
 pub use refusal::{Refusal, RefusalCode};
 pub use reservation::Reservation;
@@ -68,6 +69,7 @@ pub use security::{
     SecurityMode, WireMode,
 };
 pub use sequence::Sequence;
+pub use slice_reports::{CorruptSlice, SliceCounters};
 
 // `test/commands.rs` is shared with the tests of the other control crates, so it uses this name.
 #[cfg(test)]

@@ -7,7 +7,7 @@ mod recovery;
 mod volume;
 
 pub use ids::{HostId, SetId};
-pub use recovery::{InventoryCheck, Recovery};
+pub use recovery::{Approval, InventoryCheck, Recovery};
 pub use volume::{
     Attachment, Backups, Content, DISCOVERED_SNAPSHOT_PREFIX, GroupPart, GroupStep, InstantRestore,
     OfflineResilver, Origin, Phase, Snapshot, Trash, Volume,

@@ -318,7 +318,7 @@ impl DesiredSlices {
         if !slice.remove {
             let reason = format!(
                 "{nsid} of volume {} cannot be created, because a replica of volume {owner} from before a restore of metad \
-                 has that id; delete the new volume and create it again",
+                 has that id; if metad does not assign another one, delete the new volume and create it again",
                 slice.volume
             );
             self.refused.insert(nsid, (slice.store, reason));

@@ -24,8 +24,9 @@ pub use self::steps::{FetchResult, Inspection, Step};
 
 use self::evidence::OTHER_GUESSES;
 use self::repair::{Repair, Results};
+use control_state::CorruptSlice;
 use shardmap::canary::{Mechanism, enabled};
-use shardmap::units::{Blocks, Lba, Moment, Nsid, VolumeId};
+use shardmap::units::{Blocks, Lba, Moment, VolumeId};
 use slice::recovery::{BlockState, INSPECT_BLOCKS_MAX};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::{BadBlock, HealOutcome, HealSource};
@@ -137,15 +138,6 @@ impl Finding {
     fn is_irreparable(&self, now: Moment) -> bool {
         self.has_no_source && now >= self.found_at.plus_ms(UNREADABLE_WAIT_MS.1)
     }
-}
-
-/// The blocks of a slice that cannot be read. A block counts once, in however many snapshots it was found.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SliceDamage {
-    /// The number of blocks that another replica may have.
-    pub corrupt_blocks: u32,
-    /// The number of blocks that no replica has.
-    pub lost_blocks: u32,
 }
 
 #[derive(Debug)]
@@ -301,7 +293,7 @@ impl Healing {
     }
 
     /// Returns the slices of a store that have blocks which are known to be corrupt.
-    pub fn damage_of(&self, store_index: usize) -> BTreeMap<Nsid, SliceDamage> {
+    pub fn damage_of(&self, store_index: usize) -> Vec<CorruptSlice> {
         let here = self
             .findings
             .iter()
@@ -309,13 +301,17 @@ impl Healing {
         let blocks: BTreeSet<_> = here
             .map(|((_, at), finding)| (at.nsid, at.lba, finding.is_lost))
             .collect();
-        let mut slices = BTreeMap::<Nsid, SliceDamage>::new();
+        let mut slices = BTreeMap::new();
         for (nsid, _, is_lost) in blocks {
-            let damage = slices.entry(nsid).or_default();
+            let damage = slices.entry(nsid).or_insert(CorruptSlice {
+                nsid,
+                corrupt_blocks: 0,
+                lost_blocks: 0,
+            });
             damage.lost_blocks += u32::from(is_lost);
             damage.corrupt_blocks += u32::from(!is_lost);
         }
-        slices
+        slices.into_values().collect()
     }
 
     /// Returns a number that changes whenever the result of [`Self::damage_of`] may have changed.

@@ -74,13 +74,7 @@ impl InventoryReports {
         };
         for (&store_index, &store) in &self.trusted {
             let mut unsettled = slices.unsettled(store_index);
-            let pages = unsettled
-                .len()
-                .div_ceil(InventoryPage::SLICES)
-                .next_power_of_two();
-            let pages = u16::try_from(pages)
-                .unwrap_or(u16::MAX)
-                .min(InventoryPage::PAGES_MAX);
+            let pages = InventoryPage::count(unsettled.len(), self.trusted.len());
             let page = InventoryPage {
                 store,
                 lineage,

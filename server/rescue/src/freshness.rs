@@ -6,6 +6,7 @@
 //! and none has a newer one (rule T2).
 
 use crate::catalog::{Replica, Volume};
+use control_rebuild::stamps::{Freshness, InSyncSet};
 use serde::{Deserialize, Serialize};
 use slice::members::{Members, Position};
 
@@ -57,16 +58,17 @@ pub(crate) enum Proof {
 pub(crate) struct Membership<'a> {
     /// A replica that has the stamp. An incomplete replica has no usable data, but its stamp is still evidence.
     pub(crate) witness: &'a Replica,
-    in_sync: Members,
 }
 
 fn slot(replica: &Replica) -> Members {
     Members::one(Position::new(replica.slice.spec.position.into()))
 }
 
-/// Returns whether the volume has never been attached while this replica was online.
-fn is_unstamped(replica: &Replica) -> bool {
-    replica.slice.stamp.isr.is_empty()
+const fn stamp_of(replica: &Replica) -> InSyncSet {
+    InSyncSet {
+        seq: replica.slice.stamp.seq,
+        slots: replica.slice.stamp.isr.0,
+    }
 }
 
 impl<'a> Membership<'a> {
@@ -75,29 +77,23 @@ impl<'a> Membership<'a> {
             let slice = &r.slice;
             // An open-access volume has one replica and no stamps. Any earlier slice was abandoned at its creation.
             let attempt = slice.spec.open_access.then_some(slice.spec.nsid);
-            (attempt, slice.stamp.seq, !is_unstamped(r), slice.epoch)
+            (attempt, stamp_of(r).recency(), slice.epoch)
         };
         let witness = volume.replicas.iter().max_by_key(age);
         let witness = witness.expect("a volume has a replica");
-        let in_sync = if is_unstamped(witness) {
-            let slots = volume.replicas.iter().map(slot);
-            slots.fold(Members::EMPTY, Members::or)
-        } else {
-            witness.slice.stamp.isr
-        };
-        Self { witness, in_sync }
+        Self { witness }
     }
 
-    /// Returns whether a replica has this stamp, and is a complete member of its in-sync set. A member with an older
-    /// stamp does not count: it may be a former occupant of the same slot (rule V5).
+    /// Returns whether a replica has this stamp, and is a complete member of its in-sync set. A member that is one
+    /// stamp behind does not count, because no verification follows an export.
     pub(crate) fn includes(&self, replica: &Replica) -> bool {
         let spec = self.witness.slice.spec;
         if spec.open_access && replica.slice.spec.nsid != spec.nsid {
             return false;
         }
-        let (own, newest) = (replica.slice.stamp, self.witness.slice.stamp);
-        let is_member = !self.in_sync.and(slot(replica)).is_empty();
-        !replica.slice.incomplete && is_member && (own.seq, own.isr) == (newest.seq, newest.isr)
+        let (slice, newest) = (&replica.slice, stamp_of(self.witness));
+        newest.freshness_of(slice.spec.position, stamp_of(replica), slice.incomplete)
+            == Freshness::Current
     }
 
     pub(crate) fn version_of(&self, replica: &Replica) -> Version {
@@ -105,16 +101,19 @@ impl<'a> Membership<'a> {
         let in_sync = if stamp.seq == self.witness.slice.stamp.seq {
             self.includes(replica)
         } else {
-            is_unstamped(replica) || !stamp.isr.and(slot(replica)).is_empty()
+            stamp_of(replica).lists(replica.slice.spec.position)
         };
         let seq = stamp.seq.0;
         Version { seq, in_sync }
     }
 
     pub(crate) fn proof(&self, volume: &Volume) -> Proof {
-        let newest = self.witness.slice.stamp;
-        let mut stamps = volume.replicas.iter().map(|r| r.slice.stamp);
-        if stamps.any(|s| s.seq == newest.seq && !s.isr.is_empty() && s.isr != newest.isr) {
+        let newest = stamp_of(self.witness);
+        if volume
+            .replicas
+            .iter()
+            .any(|r| newest.contradicts(stamp_of(r)))
+        {
             return Proof::Conflict;
         }
         let members = || volume.replicas.iter().filter(|r| self.includes(r));
@@ -122,7 +121,7 @@ impl<'a> Membership<'a> {
             return Proof::Unconfirmed(Doubt::LostWrite);
         }
         let witness = &self.witness.slice;
-        if is_unstamped(self.witness) {
+        if !newest.is_stamped() {
             // An open-access volume never moves, so a slice with data is its only replica.
             return match witness.spec.open_access && witness.used_blocks > 0 {
                 true => Proof::Current,
@@ -131,8 +130,8 @@ impl<'a> Membership<'a> {
         }
         let present = members().map(slot).fold(Members::EMPTY, Members::or);
         let epochs = || members().map(|r| r.slice.epoch);
-        if present != self.in_sync {
-            let (present, in_sync) = (present.count(), self.in_sync.count());
+        if present != witness.stamp.isr {
+            let (present, in_sync) = (present.count(), witness.stamp.isr.count());
             Proof::Unconfirmed(Doubt::AbsentMembers { present, in_sync })
         } else if epochs().min() != epochs().max() {
             Proof::Unconfirmed(Doubt::MissedAttachment)

@@ -1,11 +1,11 @@
 //! The usage and scrub statistics of a store, which the reactor shares with the control thread.
 
-use shardmap::units::Nsid;
+use control_state::{CorruptSlice, SliceCounters};
 use slice::StoreSpace;
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
-use storaged_core::heal::{Healing, SliceDamage};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use storaged_core::RecentCounters;
+use storaged_core::heal::Healing;
 use store::{ScrubCounters, StoreUsage};
 
 /// A store's usage statistics. The reactor publishes them as they change, and the control thread reads them for its
@@ -23,8 +23,10 @@ pub struct StoreStats {
     is_space_announced: AtomicBool,
     corrupt_blocks: AtomicU64,
     /// The reactor takes this lock only when the revision of its healer has changed.
-    damage: Mutex<BTreeMap<Nsid, SliceDamage>>,
+    damage: Mutex<Vec<CorruptSlice>>,
     damage_revision: AtomicU64,
+    /// The reactor takes this lock only when a slice is opened or stamped.
+    counters: Mutex<RecentCounters>,
     /// The number of the store's device while the store relies on it being write-through, and otherwise zero.
     write_through_device: AtomicU64,
     s3_activity: AtomicU64,
@@ -94,8 +96,17 @@ impl StoreStats {
         }
     }
 
+    pub(crate) fn recent_counters(&self) -> MutexGuard<'_, RecentCounters> {
+        self.counters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the epochs and stamps of the slices that changed last.
+    pub fn slice_counters(&self) -> Vec<SliceCounters> {
+        self.recent_counters().report()
+    }
+
     /// Returns the slices with corrupt blocks that are not healed yet.
-    pub fn damage(&self) -> BTreeMap<Nsid, SliceDamage> {
+    pub fn corrupt_slices(&self) -> Vec<CorruptSlice> {
         self.damage
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

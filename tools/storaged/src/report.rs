@@ -7,9 +7,7 @@ use crate::serial;
 use crate::slice_usage::SliceUsage;
 use backup::s3_replica::slice_reports;
 use control_api::wall_clock::unix_ms;
-use control_api::{
-    CorruptSlice, FlattenReport, FreeSpace, HeldSlice, ScrubReport, StoreHealth, StoreReport,
-};
+use control_api::{FlattenReport, FreeSpace, HeldSlice, ScrubReport, StoreHealth, StoreReport};
 use shardmap::units::{BLOCK_BYTES, OpenId};
 use slice::StoreSpace;
 use std::collections::BTreeSet;
@@ -177,7 +175,8 @@ impl Reports {
                 checksum_journal: stats.has_checksum_journal(),
                 space: free_space(stats),
                 reserved_free_bytes: stats.reserved_free_bytes(),
-                corrupt_slices: corrupt_slices(stats),
+                corrupt_slices: stats.corrupt_slices(),
+                counters: stats.slice_counters(),
                 reservations: reservations.collect(),
                 inventory: server.inventory(index).cloned(),
             }
@@ -233,16 +232,4 @@ fn scrub_report(stats: &StoreStats, passes: &mut Passes) -> ScrubReport {
 /// Truncates a message to the length that a report allows.
 pub(crate) fn truncate_note(reason: &str) -> String {
     reason[..reason.floor_char_boundary(NOTE_BYTES_MAX)].to_owned()
-}
-
-fn corrupt_slices(stats: &StoreStats) -> Vec<CorruptSlice> {
-    let slices = stats
-        .damage()
-        .into_iter()
-        .map(|(nsid, damage)| CorruptSlice {
-            nsid,
-            corrupt_blocks: damage.corrupt_blocks,
-            lost_blocks: damage.lost_blocks,
-        });
-    slices.collect()
 }

@@ -119,15 +119,18 @@ pub(crate) async fn can_stop(
     }
     let servers = context.client.servers(named("")).await?.list;
     let volumes = context.client.volumes(named("")).await?.list;
+    let stores = context.client.stores(named("")).await?.list;
 
     let ids: Vec<ServerId> = stopped.iter().map(|s| s.id).collect();
     let paused = servers.iter().filter(|s| s.maintenance_until_unix_ms > 0);
     let unavailable: Vec<ServerId> = ids.iter().copied().chain(paused.map(|s| s.id)).collect();
     let concerned = stop::affected(&volumes, &ids);
-    let mut objections: Vec<String> = concerned
-        .clone()
-        .filter_map(|v| stop::objection(v, &unavailable))
-        .collect();
+    let mut objections = Vec::from_iter(stop::adoption_objection(&stores, &ids));
+    objections.extend(
+        concerned
+            .clone()
+            .filter_map(|v| stop::objection(v, &unavailable)),
+    );
     objections.extend(quorum_objection(context, &servers, &unavailable, options).await);
     if objections.is_empty() {
         let single: Vec<&VolumeView> = concerned

@@ -2,8 +2,8 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Format, Row, eprint_line, or_dash, print_list, print_success, size};
-use control_api::{LeftoverState, LeftoverView, Leftovers, Liveness};
+use crate::output::{Format, Row, document, eprint_line, or_dash, print_list, print_success, size};
+use control_api::{LeftoverState, LeftoverView, Leftovers};
 use control_state::{Adoption, Command, RecoveryChange, Refusal};
 use serde_json::json;
 use shardmap::level::Level;
@@ -62,6 +62,15 @@ pub(crate) async fn list(context: &Context) -> Result<(), Failure> {
         omitted,
         silent,
     } = fetch(context, None).await?;
+    if context.format == Format::Json {
+        let body = json!({
+            "items": Vec::from_iter(list.iter().map(|view| row(view).json)),
+            "omitted": omitted,
+            "silentStores": Vec::from_iter(silent.iter().map(ToString::to_string)),
+        });
+        document("LeftoverList", body);
+        return Ok(());
+    }
     let columns = ["VOLUME", "NAME", "SIZE", "STORES", "STATE"];
     print_list(
         context.format,
@@ -111,16 +120,6 @@ pub(crate) async fn adopt(context: &Context, id: Uuid, accept_stale: bool) -> Re
         );
     }
     print_success(context.format, &sentence);
-    let offline = adopted
-        .slices
-        .iter()
-        .filter(|s| s.liveness >= Liveness::Suspect);
-    let offline = names(offline.map(|s| s.store.real_id()));
-    if !offline.is_empty() {
-        eprint_line(&format!(
-            "ubsctl: the verification may wait for these offline stores: {offline}; see `ubsctl volume explain {name}`"
-        ));
-    }
     Ok(())
 }
 

@@ -345,6 +345,7 @@ fn an_unverified_volume_in_the_trash_names_the_command_that_deletes_it() {
     let mut v = volume([true; 3]);
     v.retired = true;
     v.unverified = Some(control_api::VerificationBlockers {
+        absent: [].into(),
         adoption: String::new(),
         awaited: Vec::new(),
         users: Vec::new(),
@@ -446,6 +447,7 @@ fn a_replica_that_no_store_can_take_is_reported_once() {
 fn the_cause_of_an_unverified_volume_is_stated_once() {
     let mut v = volume([true; 3]);
     v.unverified = Some(control_api::VerificationBlockers {
+        absent: [].into(),
         adoption: String::new(),
         awaited: vec![StoreId(1), StoreId(2)],
         users: vec!["other".into()],

@@ -1,7 +1,8 @@
 //! Decides whether volumes stay available while servers are stopped.
 
 use crate::copies::{fewest_copies, fewest_for_io, is_usable, why_unusable};
-use control_api::{SliceView, VolumeView};
+use crate::text::count_of;
+use control_api::{SliceView, StoreView, VolumeView};
 use control_state::Phase;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::ServerId;
@@ -33,6 +34,18 @@ pub fn objection(v: &VolumeView, stopped: &[ServerId]) -> Option<String> {
             "some data of volume {name} would have {left} in-sync replicas, and needs {needed}{why}"
         )
     })
+}
+
+/// Returns a reason if one of these servers has leftover slices that a restored metad may still adopt.
+pub fn adoption_objection(stores: &[StoreView], stopped: &[ServerId]) -> Option<String> {
+    let store = stores
+        .iter()
+        .find(|s| stopped.contains(&s.server) && s.pending_adoptions > 0)?;
+    let (id, server) = (store.id, &store.server_name);
+    let volumes = count_of(store.pending_adoptions as usize, "volume");
+    Some(format!(
+        "{id} on {server} has slices of {volumes} that metad has not adopted yet (`ubsctl store leftovers`)"
+    ))
 }
 
 /// Returns whether some data of a replicated volume would have no redundancy without these servers.

@@ -1,10 +1,15 @@
 //! Tests a restored leader with stores that report hand-made inventories. Store N is on server N.
 
+mod approvals;
+mod limits;
+mod new_volumes;
+mod operator;
+
 use super::*;
 use crate::access::{Caller, may};
 use crate::fixtures::{KEY, server_report};
 use crate::{Config, Connection, HistoryCheck, Leader, Program};
-use control_api::{Question, Report, StoreReport};
+use control_api::{Question, Report, SliceCounters, StoreReport, VolumeView};
 use control_state::desired_state::slices_of_server;
 use control_state::fixtures::{TestCluster, VOL, replicas, requests, server, store};
 use control_state::inventory::{InventoryPage, Slice, Stamp};
@@ -33,6 +38,10 @@ impl Lab {
         let mut it = TestCluster::with_servers(3);
         it.ready_volume();
         prepare(&mut it);
+        Self::restored_from(it)
+    }
+
+    fn restored_from(mut it: TestCluster) -> Self {
         for number in [4, 5] {
             it.run(server(number));
             it.run(store(number, number));
@@ -117,15 +126,19 @@ impl Lab {
     }
 
     fn send(&mut self, number: u32, edit: impl FnOnce(&mut InventoryPage)) {
-        let (report, program) = (
-            self.report_of(number, edit),
-            &Rc::new(Program::new("storaged/test".into(), 14)),
-        );
+        self.deliver(number, self.report_of(number, edit));
+    }
+
+    fn deliver(&mut self, number: u32, report: Report) {
+        let program = &Rc::new(Program::new("storaged/test".into(), 14));
         self.leader
             .on_report(
                 &self.it.state,
                 Moment(0),
-                Connection { id: 1, program },
+                Connection {
+                    id: number.into(),
+                    program,
+                },
                 report,
             )
             .unwrap();
@@ -133,7 +146,22 @@ impl Lab {
 
     fn plan(&mut self, stores: &[u32]) -> Vec<Command> {
         stores.iter().for_each(|number| self.send(*number, |_| ()));
-        adopt_volumes(&mut self.leader.health.inventories, &self.it.state)
+        let (commands, status) = adopt_volumes(self.view());
+        self.leader.health.inventories.status = status;
+        commands
+    }
+
+    fn view(&self) -> LeaderView<'_> {
+        self.leader.view(&self.it.state, Moment(0))
+    }
+
+    fn listed(&self) -> VolumeView {
+        self.view().volume(VOL, &self.it.state.volumes[&VOL])
+    }
+
+    /// Returns what the operator reads about the first leftover.
+    fn note(&self) -> String {
+        self.view().leftovers(None).list.remove(0).note
     }
 
     fn report(&mut self, stores: &[u32]) {
@@ -413,6 +441,41 @@ fn an_unassigned_nsid_of_this_lineage_shows_a_reverted_metad() {
 }
 
 #[test]
+fn an_epoch_or_stamp_that_this_lineage_has_not_issued_shows_a_reverted_metad() {
+    let mut lab = Lab::restored();
+    lab.put(VOL, 2, &[(1, 1, 0), (2, 2, 1), (3, 3, 2)]);
+    lab.report(&ALL);
+    let is_reverted = |lab: &Lab, nsid, epoch, seq| {
+        let counters = vec![SliceCounters {
+            nsid: Nsid(nsid),
+            volume: VOL,
+            epoch,
+            seq: MembershipSeq(seq),
+        }];
+        let report = StoreReport {
+            store: StoreId(1),
+            counters,
+            ..StoreReport::default()
+        };
+        let mut check = HistoryCheck::new(0);
+        check.on_report(&lab.it.state, &server_report(1, vec![report]));
+        check.loss().is_some()
+    };
+    let epoch = lab.it.attach(1).epoch;
+    assert!(!is_reverted(&lab, 1, epoch, 9), "it is being verified");
+    lab.it.verify(VOL, &[1, 2, 3]);
+    let Volume { epoch, seq, .. } = lab.it.state.volumes[&VOL];
+    assert!(!is_reverted(&lab, 1, epoch, seq.0));
+    assert!(!is_reverted(&lab, 1, Epoch::new(1, 99).unwrap(), 99));
+    assert!(!is_reverted(&lab, 9, epoch.next(), seq.0), "a leftover");
+    assert!(is_reverted(&lab, 1, epoch, seq.0 + 1));
+    lab.it
+        .run(Command::Security(SecurityChange::Begin { key: KEY }));
+    assert!(!is_reverted(&lab, 1, epoch, seq.0 + 1));
+    assert!(is_reverted(&lab, 1, epoch.next(), seq.0));
+}
+
+#[test]
 fn a_store_that_was_declared_lost_in_the_backup_does_not_end_the_wait() {
     let mut lab = Lab::restored();
     lab.it.run(Command::DeclareStoreLost { store: StoreId(1) });
@@ -433,6 +496,7 @@ fn the_operator_can_keep_the_record_after_declaring_its_store_lost() {
     });
     lab.report(&[]);
     assert_eq!(lab.members(VOL), Some(vec![1, 2, 3]));
+    lab.it.verify(VOL, &[2, 3]);
 }
 
 #[test]
@@ -467,7 +531,12 @@ fn a_parent_is_adopted_although_the_slot_of_its_lost_store_was_reused() {
         it.confirm_all();
     });
     assert!(lab.it.state.volumes[&NEW].clone_of.is_some());
+    lab.put(VOL, 1, &[(1, 1, 0)]);
+    lab.disks[0].1.stamp.in_sync = [0, 1, 2].into();
     lab.put(VOL, 9, &[(4, 20, 0), (2, 2, 1), (3, 3, 2)]);
+    lab.report(&ALL);
+    assert_eq!(lab.members(VOL), None, "the clone needs the old slice");
+    lab.leader.on_disconnect(1);
     lab.it.run(Command::DeclareStoreLost { store: StoreId(1) });
     lab.report(&[2, 3, 4, 5]);
     assert_eq!(lab.members(VOL), Some(vec![2, 3, 4]));

@@ -2,7 +2,7 @@
 
 use super::model::{Model, SERVERS};
 use super::options;
-use crate::{Consent, Doubt, Holdings, Rebuilt, plan, rebuild};
+use crate::{Consent, Doubt, Holdings, Rebuilt, approval, plan, rebuild};
 use control_state::fixtures::VOL;
 use control_state::placement::moves::{PlanInput, moves};
 use control_state::{Command, RecoveryChange, Reply, State};
@@ -91,9 +91,11 @@ fn check_adoption(model: &mut Model, backup: State) {
                 .filter(|stored| stored.store == store.0);
             (*store, here.map(|stored| &stored.slice).collect())
         });
-        let adoption = plan(&Holdings::new(state, inventories), id, Consent::Adopt).unwrap();
+        let holdings = Holdings::new(state, inventories);
+        let adoption = plan(&holdings, id, Consent::Adopt).unwrap();
+        let kept = vec![approval(&holdings, id, &state.volumes[&id])];
         let is_adopted = adoption.is_some();
-        let change = adoption.map_or(RecoveryChange::KeepRecords([id].into()), |it| {
+        let change = adoption.map_or(RecoveryChange::KeepRecords(kept), |it| {
             RecoveryChange::Adopt(it.into())
         });
         assert_eq!(model.it.run(Command::Recovery(change)), Reply::Done);
@@ -108,6 +110,11 @@ fn check_adoption(model: &mut Model, backup: State) {
                 .all(|nsid| model.volume(id).slices.contains(nsid))
         );
         assert!(had == has || !is_adopted, "{had:?} {has:?}");
+        let approved = model.volume(id).inventory_check.approval().unwrap();
+        assert!(
+            had.iter().all(|nsid| approved.members.contains(nsid)),
+            "{had:?} {approved:?}"
+        );
     }
 }
 

@@ -7,12 +7,14 @@ use crate::adoption::Adoption;
 use crate::command::{Change, Subject, VolumeEvent};
 use crate::limits::{SNAPSHOTS_CLUSTER_MAX, VOLUMES_MAX};
 use crate::model::{
-    Content, DISCOVERED_SNAPSHOT_PREFIX, Origin, Phase, SetId, Slice, Snapshot, State, Volume,
+    Approval, Content, DISCOVERED_SNAPSHOT_PREFIX, InventoryCheck, Origin, Phase, SetId, Slice,
+    Snapshot, State, Volume,
 };
 use crate::query::{bytes_at, shard_without};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::schedule::SnapshotOwner;
 use shardmap::generations::SnapshotState;
+use shardmap::map::SLOTS_MAX;
 use shardmap::units::{Generation, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 
@@ -38,6 +40,8 @@ fn checked_record(state: &State, adoption: &Adoption, now_unix_ms: u64) -> Resul
         Some(record) => {
             let is_same = (record.seq, record.epoch) == (adoption.recorded_seq, adoption.epoch)
                 && record.map.size_blocks == adoption.map.size_blocks
+                && record.map.shape == adoption.map.shape
+                && record.seq <= adoption.seq
                 && (adoption.clone_of.is_none() || adoption.clone_of == record.clone_of);
             let is_open = record.awaits_verification() && record.phase != Phase::Deleting;
             ensure(
@@ -87,6 +91,15 @@ fn snapshot_of(state: &State, Origin { volume, generation }: Origin) -> Option<&
 
 fn check_slices(state: &State, adoption: &Adoption) -> Result<(), Refusal> {
     let Adoption { map, slices, .. } = adoption;
+    ensure(
+        map.stores.len() <= usize::from(SLOTS_MAX),
+        "the volume has too many replica slots",
+    )?;
+    let limit = state.highest_plausible_nsid().0.max(state.last_ids.nsid);
+    ensure(
+        slices.iter().all(|slice| slice.nsid.0 <= limit),
+        "a slice of the volume has an NSID that metad cannot have assigned",
+    )?;
     let nsids: BTreeSet<_> = slices.iter().map(|slice| slice.nsid).collect();
     let is_one_each = nsids.len() == slices.len() && slices.len() == map.slots().count();
     ensure(is_one_each, "two slices of the volume have the same NSID")?;
@@ -218,7 +231,13 @@ impl Step<'_> {
             self.remove_parent(id, VolumeEvent::Flattened);
         }
         self.touched.extend(origin.map(|origin| origin.volume)); // it may have kept a slice for this clone
-        self.end_inventory_check(id);
+        let members = adoption.slices.iter().filter(|slice| slice.in_sync);
+        let approval = Approval {
+            volume: id,
+            seq: adoption.seq,
+            members: members.map(|slice| slice.nsid).collect(),
+        };
+        self.allow_verification(id, InventoryCheck::Approved(approval));
         Ok(())
     }
 

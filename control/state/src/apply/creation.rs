@@ -15,6 +15,7 @@ use super::super::refusal::Refusal;
 use super::Step;
 use crate::query::{may_place_again, may_start_without, may_take, next_free_slot, no_free_slot};
 use shardmap::level::Level;
+use shardmap::map::ShardGroup;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
 
 impl Step<'_> {
@@ -48,8 +49,21 @@ impl Step<'_> {
         } else {
             self.slot_for(id, shard_group, to)?
         };
+        self.replace_empty_slice(id, from, slot, shard_group, to);
+        Ok(Reply::Done)
+    }
+
+    /// Gives a new volume an in-sync slice in this free slot, instead of the one on `from`.
+    pub(super) fn replace_empty_slice(
+        &mut self,
+        id: VolumeId,
+        from: ReplicaId,
+        slot: u16,
+        shard_group: ShardGroup,
+        to: StoreId,
+    ) {
         let to = self.assign_slot(id, slot, shard_group, to);
-        let volume = self.volume(id)?;
+        let volume = self.volume(id).expect("just read");
         volume.isr.insert(to);
         if let Some(instant_restore) = &mut volume.instant_restore {
             instant_restore.stores.insert(to);
@@ -61,7 +75,6 @@ impl Step<'_> {
             VolumeEvent::PlacedAgain(from, to),
         ));
         self.wake_holders(id);
-        Ok(Reply::Done)
     }
 
     pub(super) fn start_without(

@@ -3,8 +3,8 @@
 use super::{Step, check_limit};
 use crate::adoption::{LeftoverSlice, RecoveryChange};
 use crate::command::{Change, Reply, Subject};
-use crate::limits::VOLUMES_MAX;
-use crate::model::{InventoryCheck, Recovery, State, Volume};
+use crate::limits::{NSIDS_SKIPPED, VOLUMES_MAX};
+use crate::model::{Approval, InventoryCheck, Recovery, State};
 use crate::refusal::{Refusal, RefusalCode};
 use shardmap::units::{Nsid, StoreId, VolumeId};
 
@@ -22,21 +22,15 @@ impl Step<'_> {
                     "`ubsctl store leftovers` lists them",
                 ));
             }
-            RecoveryChange::KeepRecords(volumes) => {
-                for id in volumes {
-                    if self
-                        .state
-                        .volumes
-                        .get(&id)
-                        .is_some_and(Volume::awaits_inventory)
-                    {
-                        self.end_inventory_check(id);
-                    }
-                }
+            RecoveryChange::KeepRecords(approvals) => {
+                approvals
+                    .into_iter()
+                    .for_each(|approval| self.keep_record(approval));
             }
             RecoveryChange::Adopt(adoption) => self.adopt(&adoption)?,
             RecoveryChange::SkipNsids(last) => self.skip_nsids(last),
             RecoveryChange::Discard { volume, slices } => self.discard(volume, &slices)?,
+            RecoveryChange::ReplaceSlice(nsid) => self.replace_slice(nsid)?,
         }
         Ok(Reply::Done)
     }
@@ -50,13 +44,29 @@ impl Step<'_> {
             .recovery
     }
 
+    /// Raises the NSID counter, unless no lineage can have come near this NSID.
     pub(super) fn skip_nsids(&mut self, last: Nsid) {
-        self.state.last_ids.nsid = self.state.last_ids.nsid.max(last.0);
+        if last.0 <= self.state.highest_plausible_nsid().0 + NSIDS_SKIPPED {
+            self.state.last_ids.nsid = self.state.last_ids.nsid.max(last.0);
+        }
+    }
+
+    fn keep_record(&mut self, approval: Approval) {
+        let id = approval.volume;
+        let check = match self.state.volumes.get(&id).map(|v| &v.inventory_check) {
+            Some(InventoryCheck::Awaited | InventoryCheck::Approved(_)) => {
+                InventoryCheck::Approved(approval)
+            }
+            Some(InventoryCheck::RecordChosen(_)) => InventoryCheck::RecordChosen(approval),
+            Some(InventoryCheck::NotNeeded | InventoryCheck::Done) | None => return,
+        };
+        self.allow_verification(id, check);
+        self.retry_offline_resilver(id);
     }
 
     /// Lets the stores create the volume's missing slices, and a holder verify it.
-    pub(super) fn end_inventory_check(&mut self, id: VolumeId) {
-        self.volume(id).expect("just read").inventory_check = InventoryCheck::Done;
+    pub(super) fn allow_verification(&mut self, id: VolumeId, check: InventoryCheck) {
+        self.volume(id).expect("just read").inventory_check = check;
         self.wake_stores(id);
         self.wake_holders(id);
     }

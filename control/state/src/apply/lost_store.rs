@@ -1,7 +1,7 @@
 //! Declares a store permanently lost (`ubsctl store give-up`), so that volumes no longer wait for it.
 
 use super::super::command::{Change, Reply, Subject};
-use super::super::model::{Phase, Volume};
+use super::super::model::{Approval, InventoryCheck, Phase, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use crate::query::shard_without;
@@ -64,8 +64,10 @@ impl Step<'_> {
             ));
         }
         volume.declared_lost.insert(store);
-        if volume.awaits_inventory() {
-            self.end_inventory_check(id); // the operator has chosen the recorded stores
+        if volume.inventory_check.needs_approval() {
+            let approval = volume.inventory_check.approval().cloned();
+            let approval = approval.unwrap_or(Approval::empty(id));
+            self.allow_verification(id, InventoryCheck::RecordChosen(approval));
         }
         self.retry_offline_resilver(id);
         Ok(Reply::Done)

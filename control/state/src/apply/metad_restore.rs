@@ -58,6 +58,51 @@ fn await_inventories(state: &mut State) {
     }
 }
 
+/// Returns whether the inventories support the membership that a holder has found. The holder knows a slice only by its
+/// slot, so it cannot tell a member from a former occupant that has opened late (rule T23).
+fn is_approved(volume: &Volume, seq: MembershipSeq, isr: &BTreeSet<ReplicaId>) -> bool {
+    volume.inventory_check.approval().is_none_or(|approval| {
+        let mut members = volume
+            .slices_by_slot()
+            .filter(|(_, store, _)| isr.contains(store));
+        seq <= approval.seq && members.all(|(.., nsid)| approval.members.contains(&nsid))
+    })
+}
+
+/// Refuses findings that the volume cannot have. Returns the generations that it gets.
+fn check_findings(
+    volume: &Volume,
+    found: &StoreFindings,
+    isr: &BTreeSet<ReplicaId>,
+) -> Result<VolumeGenerations, Refusal> {
+    check_members(volume, isr)?;
+    if let Some(shard) = shard_without(&volume.map, isr) {
+        return Err(Refusal::new(
+            RefusalCode::LastReplica,
+            format!("volume {}: {shard} has no replica in that set", volume.name),
+            "a membership covers every shard",
+        ));
+    }
+    let (seq, found_seq) = (volume.seq, found.seq);
+    if found_seq < seq {
+        return Err(Refusal::invalid(
+            format!("{found_seq} is older than the recorded {seq}"),
+            "the recorded membership is one of those found",
+        ));
+    }
+    let generations = volume.generations().merge_found(&found.generations);
+    if !generations.is_valid() {
+        return Err(Refusal::invalid(
+            format!("volume {} cannot have {generations:?}", volume.name),
+            "restore metad from a newer backup",
+        ));
+    }
+    if found.size_blocks > 0 {
+        size::check(&volume.name, found.size_blocks)?;
+    }
+    Ok(generations)
+}
+
 /// Returns an unused name for a snapshot whose original name or purpose is not known.
 fn restored_name(volume: &Volume, generation: Generation) -> String {
     let mut names = (0..).map(|n| match n {
@@ -167,7 +212,7 @@ impl Step<'_> {
         }
         // Exceed every stamp of an earlier lineage, including stamps on stores that did not respond.
         let new_seq = MembershipSeq(found_seq.0.saturating_add(1).max(u64::from(lineage) << 48));
-        if volume.verified || volume.seq != seq {
+        if volume.verified || volume.seq != seq || !is_approved(volume, found_seq, &isr) {
             let answered = volume.verified && volume.seq == new_seq && volume.isr == isr;
             return Ok(if answered {
                 Reply::IsrSet(new_seq)
@@ -178,29 +223,9 @@ impl Step<'_> {
                 }
             });
         }
-        check_members(volume, &isr)?;
-        if let Some(shard) = shard_without(&volume.map, &isr) {
-            return Err(Refusal::new(
-                RefusalCode::LastReplica,
-                format!("volume {}: {shard} has no replica in that set", volume.name),
-                "a membership covers every shard",
-            ));
-        }
-        if found_seq < seq {
-            return Err(Refusal::invalid(
-                format!("{found_seq} is older than the recorded {seq}"),
-                "the recorded membership is one of those found",
-            ));
-        }
-        let generations = volume.generations().merge_found(&found.generations);
-        if !generations.is_valid() {
-            return Err(Refusal::invalid(
-                format!("volume {} cannot have {generations:?}", volume.name),
-                "restore metad from a newer backup",
-            ));
-        }
-        if found.size_blocks > 0 {
-            size::check(&volume.name, found.size_blocks)?;
+        let generations = check_findings(volume, &found, &isr)?;
+        if volume.inventory_check.needs_approval() {
+            volume.inventory_check = InventoryCheck::Done;
         }
         volume.seq = new_seq;
         volume.isr.clone_from(&isr);

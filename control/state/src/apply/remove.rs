@@ -78,12 +78,15 @@ impl Step<'_> {
         for nsid in gone {
             self.drop_slice(nsid);
         }
+        let discarded = self.state.recovery().discarded.get(&id).cloned();
+        for nsid in discarded.unwrap_or_default().into_keys() {
+            self.end_discard(id, nsid);
+        }
         // Volumes that are still being deleted may lose their stride set here, which `fsck` allows.
         let is_on = |set: &StrideSet| set.stores.iter().any(|store| store.real_id() == id);
         self.state.sets.retain(|_, set| !is_on(set));
         self.state.stores.remove(&id);
         self.recovery_mut().lost_stores.remove(&id);
-        self.recovery_mut().discarded.remove(&id);
         self.security_mut().allowed_store_moves.remove(&id);
         self.emit(Change::StoreRemoved(id, name));
         Ok(Reply::Done)

@@ -4,6 +4,7 @@
 mod clones;
 mod data_path;
 mod move_checks;
+mod nsids;
 mod offline_resilver;
 mod replica_slots;
 pub mod reservations;

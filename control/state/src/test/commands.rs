@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::grant::StoreFindings;
-use shardmap::map::ShardGroup;
+use shardmap::map::{Layout, Shape, ShardGroup, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
 use shardmap::unfinished::Unfinished;
 use shardmap::units::{
@@ -72,6 +72,87 @@ fn any_restore() -> impl Strategy<Value = Command> {
     );
     let begin = (0u16..4).prop_map(|lineage| Command::BeginLineage { lineage });
     prop_oneof![verify, begin]
+}
+
+/// Generates the adoption of a new or recorded volume with two replicas.
+fn any_adoption() -> impl Strategy<Value = Adoption> {
+    let slice = (1u32..12, any::<bool>()).prop_map(|(nsid, in_sync)| AdoptedSlice {
+        nsid: Nsid(nsid),
+        size_blocks: 1 << 18,
+        in_sync,
+    });
+    let slices = proptest::collection::vec(slice, 2);
+    let parts = (0u8..4, 0u64..2, any_epoch(), 1u32..4, slices, any::<bool>());
+    parts.prop_map(|(id, seq, epoch, first, slices, may_be_stale)| Adoption {
+        volume: VolumeId([id; 16]),
+        recorded_seq: MembershipSeq(seq),
+        epoch,
+        seq: MembershipSeq(seq + 1),
+        map: VolumeMap {
+            size_blocks: 1 << 18,
+            shape: Shape {
+                shard_blocks: 1 << 14,
+                stride: 2,
+                replicas: 2,
+                layout: Layout::Ring,
+            },
+            stores: vec![ReplicaId(first), ReplicaId(first + 1)],
+            replica_sets: Vec::new(),
+            desired_replicas: 0,
+            desired_stride_factor: 0,
+        },
+        slices,
+        clone_of: None,
+        may_be_stale,
+        generations: VolumeGenerations::default(),
+        open_access: false,
+        unfinished: Unfinished::Nothing,
+        domain: Domain::Server,
+    })
+}
+
+/// Generates the commands that follow from the inventories of the stores.
+fn any_recovery() -> impl Strategy<Value = Command> {
+    let vol = || (0u8..4).prop_map(|i| VolumeId([i; 16]));
+    let nsid = || (1u32..12).prop_map(Nsid);
+    // These NSIDs do not raise the counter, so the other commands keep naming slices that exist.
+    let leftover = || {
+        (1u32..7).prop_map(|store| LeftoverSlice {
+            store: StoreId(store),
+            nsid: Nsid((1 << 31) + store),
+        })
+    };
+    let members = proptest::collection::btree_set(nsid(), 0..6);
+    let keep =
+        (vol(), (0u64..9).prop_map(MembershipSeq), members).prop_map(|(volume, seq, members)| {
+            RecoveryChange::KeepRecords(vec![Approval {
+                volume,
+                seq,
+                members,
+            }])
+        });
+    let discard = leftover().prop_map(|slice| RecoveryChange::Discard {
+        volume: VolumeId([9; 16]),
+        slices: vec![slice],
+    });
+    let adopt_request =
+        (vol(), any::<bool>()).prop_map(|(volume, accept_stale)| RecoveryChange::AdoptLeftovers {
+            volume,
+            accept_stale,
+        });
+    let delete_request = (vol(), proptest::option::of((1u32..7).prop_map(StoreId)))
+        .prop_map(|(volume, store)| RecoveryChange::DeleteLeftovers { volume, store });
+    let change = prop_oneof![
+        4 => any_adoption().prop_map(|adoption| RecoveryChange::Adopt(Box::new(adoption))),
+        2 => nsid().prop_map(RecoveryChange::ReplaceSlice),
+        1 => nsid().prop_map(RecoveryChange::SkipNsids),
+        1 => keep,
+        1 => discard,
+        1 => prop_oneof![adopt_request, delete_request],
+    ];
+    let gone = leftover()
+        .prop_map(|LeftoverSlice { store, nsid }| Command::ConfirmSliceGone { store, nsid });
+    prop_oneof![9 => change.prop_map(Command::Recovery), 1 => gone]
 }
 
 fn any_offline_resilver() -> impl Strategy<Value = Command> {
@@ -495,6 +576,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
             }
         }),
         any_restore(),
+        any_recovery(),
         any_snapshot(),
         any_rollback(),
         any_offline_resilver(),

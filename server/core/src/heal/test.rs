@@ -720,7 +720,8 @@ fn a_block_is_lost_only_after_six_minutes_and_stays_lost_while_a_replica_is_offl
     ] {
         rig.answers = answer.into_iter().map(|answer| (2, answer)).collect();
         assert_eq!(rig.run(now_ms), Nothing);
-        let damage = rig.healing.damage_of(0)[&Nsid(10)];
+        let damage = rig.healing.damage_of(0)[0];
+        assert_eq!(damage.nsid, Nsid(10));
         assert_eq!(
             (damage.lost_blocks, damage.corrupt_blocks),
             (lost, 1 - lost),

@@ -33,6 +33,8 @@ pub(super) struct Pending {
     pub(super) deallocation: Option<u64>,
     /// The slice, if this request may allow its deleted generations to be dropped.
     pub(super) completes: Option<Nsid>,
+    /// The slice, if this request may change its epoch or its stamp.
+    pub(super) opens_or_stamps: Option<Nsid>,
     /// For a read, the index of the store and the generation.
     pub(super) reads: Option<(usize, Generation)>,
     /// Set for an InspectReplica.

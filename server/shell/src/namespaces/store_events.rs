@@ -116,6 +116,11 @@ impl Slices {
     ) -> Option<AppEvent> {
         let pending = self.pending.remove(&id);
         let pending = pending.expect("a store answers each request once");
+        if let Some(slice) = pending.opens_or_stamps.and_then(|nsid| self.slice(nsid.0)) {
+            self.store_stats[index]
+                .recent_counters()
+                .on_opened_or_stamped(&slice);
+        }
         let growth = growth_of(&result);
         let trace = self.trace.as_mut();
         let executed = trace.and_then(|trace| trace.end(id, result.as_ref().err()));

@@ -129,6 +129,9 @@ impl Slices {
     /// Registers the slices of a store that has opened, replacing those that were known at its index before.
     pub(super) fn on_opened(&mut self, index: usize, slices: &[SliceState]) {
         self.recovery_reports.on_opened(index, slices);
+        self.store_stats[index]
+            .recent_counters()
+            .on_store_opened(slices);
         let gone = self
             .store_of_slice
             .extract_if(.., |_, store_index| *store_index == index);

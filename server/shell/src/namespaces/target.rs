@@ -119,6 +119,8 @@ impl Slices {
             vendor,
             deallocation: None,
             completes: completes.then_some(Nsid(nsid)),
+            opens_or_stamps: matches!(op, StoreOp::OpenSlice { .. } | StoreOp::Stamp(_))
+                .then_some(Nsid(nsid)),
             reads: read_generation(&op).map(|generation| (store_index, generation)),
             inspects,
             ahead_of_store: self.ahead_of_store.contains(&(association, nsid)),

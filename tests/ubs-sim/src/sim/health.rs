@@ -83,7 +83,8 @@ impl Sim {
             .flat_map(|view| view.slices);
         slices.any(|slice| {
             let mut stats = self.servers[self.bay_of(slice.store).server].stats.iter();
-            slice.in_sync && stats.any(|stats| stats.damage().contains_key(&slice.nsid))
+            slice.in_sync
+                && stats.any(|stats| stats.corrupt_slices().iter().any(|c| c.nsid == slice.nsid))
         })
     }
 

@@ -7,8 +7,8 @@ use crate::sim::Sim;
 use crate::sim::task::{Party, Task};
 use control_api::client::ResilverLog;
 use control_api::{
-    CorruptSlice, FreeSpace, HeldSlice, Report, ReportContents, Reporter, StoreHealth, StoreReport,
-    VolumeHealth, VolumeReport,
+    FreeSpace, HeldSlice, Report, ReportContents, Reporter, StoreHealth, StoreReport, VolumeHealth,
+    VolumeReport,
 };
 use control_leader::{Connection, Program};
 use host::Notice;
@@ -16,7 +16,7 @@ use shardmap::level::Level;
 use shardmap::units::{StoreId, VolumeId};
 use slice::StoreSpace;
 use std::rc::Rc;
-use storaged_shell::{OfflineResilverEvent, StoreStats};
+use storaged_shell::OfflineResilverEvent;
 use store::Cursor;
 use uuid::Uuid;
 use volume::{Progress, Resilvered, TraceEvent, VolumeEvent};
@@ -179,7 +179,8 @@ impl Sim {
                     StoreSpace::Full => FreeSpace::Full,
                 },
                 reserved_free_bytes: stats.reserved_free_bytes(),
-                corrupt_slices: corrupt_slices(stats),
+                corrupt_slices: stats.corrupt_slices(),
+                counters: stats.slice_counters(),
                 reservations: control
                     .reservations(disk)
                     .map(|(nsid, bytes)| HeldSlice { nsid, bytes })
@@ -274,16 +275,4 @@ fn log_progress(log: &mut ResilverLog, volume: VolumeId, progress: &Progress, un
 fn log_end(log: &mut ResilverLog, volume: VolumeId, record: &Resilvered, unix_ms: u64) {
     let moved = (record.bytes_moved, record.bytes_missed);
     log.complete((volume, record.store), moved, unix_ms);
-}
-
-fn corrupt_slices(stats: &StoreStats) -> Vec<CorruptSlice> {
-    let slices = stats
-        .damage()
-        .into_iter()
-        .map(|(nsid, damage)| CorruptSlice {
-            nsid,
-            corrupt_blocks: damage.corrupt_blocks,
-            lost_blocks: damage.lost_blocks,
-        });
-    slices.collect()
 }

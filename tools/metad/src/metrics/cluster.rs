@@ -242,6 +242,7 @@ mod test {
             admin_state: AdminState::Active,
             address: None,
             replaced_in_s: None,
+            pending_adoptions: 0,
             slow: None,
             largest: Vec::new(),
         }

@@ -94,6 +94,7 @@ mod test {
             admin_state: Default::default(),
             address: None,
             replaced_in_s: None,
+            pending_adoptions: 0,
             slow: None,
             largest: Vec::new(),
         };

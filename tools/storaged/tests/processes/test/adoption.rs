@@ -4,6 +4,7 @@ use super::false_health::{copy_metad, recover, revert};
 use super::rebuild::{content, create, lose_metad, rebuild, recovered, settled, write};
 use control_api::{LeftoverState, Leftovers, Liveness, StoreView};
 use shardmap::units::VolumeId;
+use std::path::Path;
 use testcluster::programs::Programs;
 use testcluster::{run_in_dir, until_async};
 
@@ -94,19 +95,33 @@ fn an_added_replica_and_a_new_volume_are_adopted_when_the_last_server_returns() 
     });
 }
 
+/// Recovers a metad that does not know the volume `new`, while the third server is stopped.
+pub(super) async fn with_pending_adoption(dir: &Path) -> Programs {
+    let mut it = Programs::new(dir);
+    it.start().await;
+    copy_metad(&mut it);
+    it.metad
+        .stores_until(|all| all.iter().all(|store| store.report.is_some()))
+        .await;
+    create(&it, "new", "--replicas 1 --stride 3").await;
+    it.stop("s3"); // the adoption waits for it
+    revert(&mut it);
+    recover(&mut it);
+    it.metad
+        .stores_until(|all| {
+            all.iter()
+                .filter(|store| store.pending_adoptions > 0)
+                .count()
+                == 2
+        })
+        .await;
+    it
+}
+
 #[test]
 fn a_store_with_leftovers_is_not_discarded_without_confirmation() {
     run_in_dir(async |dir| {
-        let mut it = Programs::new(dir);
-        it.start().await;
-        copy_metad(&mut it);
-        it.metad
-            .stores_until(|all| all.iter().all(|store| store.report.is_some()))
-            .await;
-        create(&it, "new", "--replicas 1 --stride 3").await;
-        it.stop("s3"); // the adoption waits for it
-        revert(&mut it);
-        recover(&mut it);
+        let mut it = with_pending_adoption(dir).await;
         let has_leftovers = |store: &StoreView| {
             store.server_name == "s1" && store.report.as_ref().is_some_and(|r| r.unknown_slices > 0)
         };
@@ -115,6 +130,12 @@ fn a_store_with_leftovers_is_not_discarded_without_confirmation() {
             .stores_until(|all| all.iter().any(has_leftovers))
             .await;
         let id = stores.into_iter().find(has_leftovers).unwrap().id;
+        let refused = it.try_ctl("server can-stop s1").await;
+        let has_reason = String::from_utf8_lossy(&refused.stderr).contains("not adopted yet");
+        assert!(
+            refused.status.code() == Some(3) && has_reason,
+            "{refused:?}"
+        );
         it.stop("s1");
         let is_offline = |store: &StoreView| store.id == id && store.liveness == Liveness::Offline;
         it.metad
@@ -189,5 +210,38 @@ fn the_leftovers_of_a_partial_rebuild_can_be_adopted_and_deleted() {
             settled(&it, &recovered(volume)).await;
             assert!(content(&it, &recovered(volume)).await == before);
         }
+    });
+}
+
+#[test]
+fn a_new_clone_keeps_its_data_although_its_snapshot_is_deleted_before_the_adoption() {
+    run_in_dir(async |dir| {
+        let mut it = Programs::new(dir);
+        it.start().await;
+        let data = create(&it, "data", "--replicas 1 --stride 1").await;
+        let server = settled(&it, "data").await.slices.remove(0).server_name;
+        copy_metad(&mut it);
+        write(&it, data, 1).await;
+        let clone = create_clone(&it, "data", "new").await;
+        write(&it, clone, 2).await;
+        let before = content(&it, "new").await;
+        let other = if server == "s3" { 2 } else { 3 };
+        it.stop(&format!("s{other}")); // the adoption waits for it
+        revert(&mut it);
+        recover(&mut it);
+        it.ctl("volume delete data --now --with-snapshots --yes")
+            .await;
+        it.start_server(other);
+        leftovers_until(&it, |found| {
+            found.list.iter().any(|view| view.note.contains("flatten"))
+        })
+        .await;
+        it.ctl(&format!("store adopt {clone}")).await;
+        // The store removes the parent only after it has flattened the clone.
+        it.metad
+            .stores_until(|all| all.iter().map(|store| store.slices).sum::<u32>() == 1)
+            .await;
+        settled(&it, &recovered(clone)).await;
+        assert!(content(&it, &recovered(clone)).await == before);
     });
 }

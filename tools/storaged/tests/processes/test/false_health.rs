@@ -1,6 +1,8 @@
 //! Tests that the cluster does not appear healthy after faults that are easy to miss: a truncated or deleted store
 //! file, or a metad whose data directory was reverted to an old copy.
 
+use super::client::Client;
+use super::rebuild::create;
 use control_api::{StoreHealth, StoreView, VolumeView};
 use control_health::assessment::{Cause, assess};
 use std::path::Path;
@@ -144,6 +146,29 @@ fn a_reverted_metad_stops_serving_even_if_the_servers_restart() {
         let has_grown = |v: &VolumeView| v.map.size_blocks == grown.map.size_blocks;
         it.metad.one_until("v", "grown again", has_grown).await;
     });
+}
+
+#[test]
+fn the_stamps_on_the_stores_stop_a_reverted_metad() {
+    for servers_restart in [false, true] {
+        run_in_dir(async |dir| {
+            let mut it = Programs::new(dir);
+            it.start().await;
+            let volume = create(&it, "v", "--replicas 3").await;
+            let mut host = Client::attach(&it.metad, volume, "h1").await;
+            copy_metad(&mut it);
+            // The removal of the third store changes the list of no server.
+            it.kill("s3");
+            host.write(0, 1).await;
+            revert(&mut it);
+            for number in (1..=2).filter(|_| servers_restart) {
+                it.stop(&format!("s{number}"));
+                it.start_server(number);
+            }
+            it.start_metad();
+            until_metad_asks_for_recovery(&it).await;
+        });
+    }
 }
 
 #[test]

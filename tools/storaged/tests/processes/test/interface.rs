@@ -1,6 +1,7 @@
 //! Checks that the interface for programs and scripts is compatible with earlier releases (`tests/interface`): the JSON
 //! documents of `ubsctl`, the metrics and the configuration keys.
 
+use super::adoption::with_pending_adoption;
 use super::client::{CHUNK_BLOCKS, Client};
 use super::healing::{corrupt, flipped};
 use super::s3_replica::is_offloaded;
@@ -396,6 +397,18 @@ fn documents_of_security_have_all_keys() {
             .await;
         reader.read(2, "token storage,client --for node4").await;
         assert_compatible("documents-security.txt", &reader.there);
+    });
+}
+
+#[test]
+fn the_list_of_leftovers_has_all_keys() {
+    run_in_dir(async |dir| {
+        let it = with_pending_adoption(dir).await;
+        let document = it.json("store leftovers").await;
+        assert_compatible(
+            "documents-leftovers.txt",
+            &keys("store leftovers", &document),
+        );
     });
 }
 

@@ -40,7 +40,12 @@ fn restore(it: &mut TestCluster) {
     let index = it.state.applied_index;
     assert_eq!(apply_restore(&mut it.state, index, begin).0, Reply::Done);
     if it.level >= Level(14) {
-        let all = it.state.volumes.keys().copied().collect();
+        let all = it.state.volumes.iter().map(|(id, volume)| crate::Approval {
+            volume: *id,
+            seq: volume.seq,
+            members: volume.slices.iter().copied().collect(),
+        });
+        let all = all.collect();
         it.run(Command::Recovery(crate::RecoveryChange::KeepRecords(all)));
     }
     assert_eq!(fsck(&it.state), []);

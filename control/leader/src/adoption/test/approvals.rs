@@ -1,0 +1,110 @@
+//! Tests that a verification counts only the slices that current inventories have proved to be members (rule T23).
+
+use super::*;
+use shardmap::grant::StoreFindings;
+
+/// Plays a holder that finds this membership. Returns whether metad accepts it.
+fn verifies(lab: &mut Lab, seq: u64, isr: &[u32]) -> bool {
+    let grant = lab.it.attach(1);
+    let found = StoreFindings {
+        seq: MembershipSeq(seq),
+        generations: grant.generations,
+        size_blocks: 0,
+        unfinished: lab.it.state.volumes[&VOL].unfinished,
+    };
+    let reply = lab.it.run(Command::VerifyMembership {
+        volume: VOL,
+        epoch: grant.epoch,
+        seq: grant.seq,
+        found,
+        isr: replicas(isr),
+    });
+    assert!(
+        matches!(reply, Reply::IsrSet(_) | Reply::Stale { .. }),
+        "{reply:?}"
+    );
+    lab.it.state.volumes[&VOL].verified
+}
+
+/// Slot 0 went from store 1, which still has its slice, to store 4.
+fn with_reused_slot() -> Lab {
+    let mut lab = Lab::restored();
+    lab.put(VOL, 1, &[(1, 1, 0), (2, 2, 1), (3, 3, 2)]);
+    lab.put(VOL, 3, &[(4, 4, 0), (2, 2, 1), (3, 3, 2)]);
+    lab
+}
+
+#[test]
+fn a_former_occupant_that_opens_during_the_verification_is_not_counted() {
+    let mut lab = with_reused_slot();
+    for store in [StoreId(1), StoreId(4)] {
+        lab.it.run(Command::DeclareStoreLost { store });
+    }
+    lab.report(&[2, 3, 5]);
+    assert!(!verifies(&mut lab, 3, &[1, 2, 3]), "before its inventory");
+    lab.report(&[1]);
+    assert!(!verifies(&mut lab, 3, &[1, 2, 3]), "after its inventory");
+    assert!(lab.adopt(VOL, true) && verifies(&mut lab, 4, &[2, 3]));
+}
+
+#[test]
+fn choosing_the_recorded_stores_does_not_approve_a_former_occupant() {
+    let (mut lab, change) = (with_reused_slot(), VolumeChange::DeclareLost(ReplicaId(1)));
+    lab.it.run(Command::ChangeVolume {
+        volume: VOL,
+        change,
+    });
+    assert!(!verifies(&mut lab, 3, &[1, 2, 3]));
+    lab.it.run(Command::DeclareStoreLost { store: StoreId(4) });
+    lab.report(&[1, 2, 3, 5]);
+    assert!(!verifies(&mut lab, 3, &[1, 2, 3]));
+    assert!(
+        lab.listed()
+            .unverified
+            .unwrap()
+            .adoption
+            .contains("--accept-stale")
+    );
+}
+
+#[test]
+fn a_late_member_and_a_late_stamp_count_once_they_are_reported() {
+    let mut lab = Lab::restored();
+    lab.put(VOL, 1, &[(1, 1, 0), (2, 2, 1), (3, 3, 2)]);
+    lab.it.run(Command::DeclareStoreLost { store: StoreId(1) });
+    lab.report(&[2, 3, 4, 5]);
+    assert!(!verifies(&mut lab, 1, &[1, 2, 3]));
+    lab.put(VOL, 2, &[(1, 1, 0), (2, 2, 1)]);
+    assert!(!verifies(&mut lab, 2, &[2]));
+    lab.report(&ALL);
+    assert!(verifies(&mut lab, 2, &[1, 2]));
+}
+
+#[test]
+fn a_replica_that_may_have_failed_to_join_is_not_approved_before_all_stores_have_reported() {
+    let mut lab = with_reused_slot();
+    let stamp = &mut lab.disks[0].1.stamp;
+    (stamp.seq, stamp.in_sync) = (MembershipSeq(2), [1, 2].into());
+    lab.report(&[1, 2, 3]);
+    assert_eq!(lab.members(VOL), None);
+    lab.report(&ALL);
+    assert_eq!(lab.members(VOL), Some(vec![2, 3, 4]));
+}
+
+#[test]
+fn an_inventory_counts_only_while_its_server_serves_the_store() {
+    let mut lab = Lab::moved();
+    let is_silent = |lab: &Lab| lab.view().leftovers(None).silent.contains(&StoreId(4));
+    assert_eq!(lab.plan(&ALL).len(), 1);
+    lab.leader.on_disconnect(4);
+    assert!(is_silent(&lab) && lab.plan(&[]).is_empty() && !lab.adopt(VOL, false));
+    let without_stores = server_report(4, Vec::new());
+    let heartbeat = Report {
+        contents: None,
+        ..without_stores.clone()
+    };
+    lab.deliver(4, heartbeat);
+    assert!(!is_silent(&lab));
+    lab.deliver(4, without_stores);
+    assert!(is_silent(&lab));
+}
