@@ -29,6 +29,8 @@ impl InventoryPage {
     const SLICES: usize = 1024;
     /// The same limit for all pages of one report together, which must fit into a message.
     const SLICES_PER_REPORT: usize = 8192;
+    /// The maximum number of snapshots on all pages of one report. They take 2 MiB.
+    const SNAPSHOTS_PER_REPORT: usize = 1 << 19;
     /// This suffices for the fullest store of a server with 128 stores.
     const PAGES_MAX: u16 = 256;
     /// Limits the leader's memory for one store. It allows for very uneven pages.
@@ -41,6 +43,16 @@ impl InventoryPage {
         u16::try_from(pages)
             .unwrap_or(u16::MAX)
             .min(Self::PAGES_MAX)
+    }
+
+    /// Returns whether the inventory needs more pages, because this one has too many snapshots for one of the `stores`
+    /// that share a report.
+    pub fn must_be_split(&self, stores: usize) -> bool {
+        let slices = self.slices.iter();
+        let snapshots: usize = slices
+            .map(|s| s.snapshots.len() + s.pending_snapshots.len())
+            .sum();
+        snapshots * stores > Self::SNAPSHOTS_PER_REPORT && self.pages < Self::PAGES_MAX
     }
 
     /// Returns whether a store can have produced this page.

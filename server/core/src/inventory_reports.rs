@@ -19,6 +19,8 @@ pub(crate) struct InventoryReports {
     /// The open stores that have passed the checks for a reverted disk, by index.
     trusted: BTreeMap<usize, Uuid>,
     pages: BTreeMap<usize, InventoryPage>,
+    /// The number of pages that a store needs because of its snapshots, which only a read reveals.
+    pages_min: BTreeMap<usize, u16>,
     /// The lineage of the last desired state.
     lineage: Option<u64>,
     is_outdated: bool,
@@ -34,6 +36,7 @@ impl InventoryReports {
 
     pub(crate) fn on_store_closed(&mut self, store_index: usize) {
         self.trusted.remove(&store_index);
+        self.pages_min.remove(&store_index);
         self.pages.remove(&store_index);
     }
 
@@ -43,7 +46,13 @@ impl InventoryReports {
 
     pub(crate) fn on_read(&mut self, now: Moment, store_index: usize, page: InventoryPage) {
         if self.trusted.get(&store_index) == Some(&page.store) {
-            self.pages.insert(store_index, page);
+            if page.must_be_split(self.trusted.len()) {
+                self.pages_min.insert(store_index, page.pages * 2);
+                self.pages.remove(&store_index);
+                self.is_outdated = true;
+            } else {
+                self.pages.insert(store_index, page);
+            }
             self.refresh_later(now);
         }
     }
@@ -74,7 +83,11 @@ impl InventoryReports {
         };
         for (&store_index, &store) in &self.trusted {
             let mut unsettled = slices.unsettled(store_index);
-            let pages = InventoryPage::count(unsettled.len(), self.trusted.len());
+            if unsettled.is_empty() {
+                self.pages_min.remove(&store_index);
+            }
+            let pages_min = self.pages_min.get(&store_index).copied().unwrap_or(1);
+            let pages = InventoryPage::count(unsettled.len(), self.trusted.len()).max(pages_min);
             let page = InventoryPage {
                 store,
                 lineage,

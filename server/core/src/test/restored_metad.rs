@@ -195,3 +195,37 @@ fn a_missing_slice_is_not_created_until_metad_has_read_the_inventories() {
         assert_eq!(effects.iter().any(touches_a_store), !awaits_inventory);
     }
 }
+
+#[test]
+fn a_page_with_too_many_snapshots_is_split_instead_of_reported() {
+    use control_state::inventory::{Slice, Stamp};
+    use shardmap::units::{Epoch, Generation};
+    let mut fixture = with_unknown_slice();
+    list(&mut fixture, 1, Vec::new());
+    let mut page =
+        inventory_read(fixture.store(0, StoreUpdate::OpenIdConfirmed(OpenId(5)))).unwrap();
+    let desired = slice(5, false);
+    let described = Slice {
+        nsid: desired.nsid,
+        volume: page.store,
+        size_blocks: 1024,
+        shape: desired.shape,
+        slot: 0,
+        open_access: false,
+        parent: None,
+        restoring: false,
+        s3: false,
+        incomplete: false,
+        epoch: Epoch(1),
+        stamp: Stamp::default(),
+        head: Generation(1001),
+        snapshots: (1..=1000).map(Generation).collect(),
+        pending_snapshots: [].into(),
+    };
+    page.slices = vec![described.clone(); 600];
+    let mut half = inventory_read(fixture.store(0, StoreUpdate::Inventory(page))).unwrap();
+    assert!(half.pages == 2 && fixture.server.inventory(0).is_none());
+    half.slices = vec![described; 300];
+    fixture.store(0, StoreUpdate::Inventory(half));
+    assert!(fixture.server.inventory(0).is_some());
+}
