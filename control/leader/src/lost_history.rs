@@ -8,7 +8,7 @@
 use crate::events::daemon_name;
 use control_api::{Report, Reporter, SliceCounters, StoreReport};
 use control_state::{Command, SecurityMode, State};
-use shardmap::units::{Moment, ServerId};
+use shardmap::units::{Moment, ServerId, StoreId};
 use std::collections::BTreeSet;
 
 /// What the watches of the daemons have shown since this member started. It outlives the member's terms.
@@ -65,7 +65,7 @@ impl HistoryCheck {
                     || store
                         .counters
                         .iter()
-                        .any(|slice| exceeds_record(state, slice))
+                        .any(|slice| exceeds_record(state, store.store, slice))
             })
     }
 
@@ -103,10 +103,14 @@ fn has_unassigned_nsid(state: &State, store: &StoreReport) -> bool {
         .any(|s| s.nsid.0 > state.last_ids.nsid && s.epoch.lineage() == u64::from(state.lineage()))
 }
 
-/// Compares only recorded slices, because a leftover may belong to an earlier volume with the same ID.
-fn exceeds_record(state: &State, slice: &SliceCounters) -> bool {
-    let volume = state.volumes.get(&slice.volume);
-    let Some(volume) = volume.filter(|v| v.slices.contains(&slice.nsid)) else {
+/// Compares only the recorded slices of this store, because a leftover may belong to an earlier volume with the same ID.
+/// An open-access volume proves nothing, because hosts use it without a grant.
+fn exceeds_record(state: &State, store: StoreId, slice: &SliceCounters) -> bool {
+    let volume = state.volumes.get(&slice.volume).filter(|v| {
+        let mut recorded = v.slices_by_slot();
+        !v.open_access && recorded.any(|(_, on, nsid)| (on.real_id(), nsid) == (store, slice.nsid))
+    });
+    let Some(volume) = volume else {
         return false;
     };
     let lineage = u64::from(state.lineage());

@@ -473,6 +473,9 @@ fn an_epoch_or_stamp_that_this_lineage_has_not_issued_shows_a_reverted_metad() {
         .run(Command::Security(SecurityChange::Begin { key: KEY }));
     assert!(!is_reverted(&lab, 1, epoch, seq.0 + 1));
     assert!(is_reverted(&lab, 1, epoch.next(), seq.0));
+    assert!(!is_reverted(&lab, 2, epoch.next(), seq.0), "another store");
+    lab.it.state.volumes.get_mut(&VOL).unwrap().open_access = true;
+    assert!(!is_reverted(&lab, 1, epoch.next(), seq.0));
 }
 
 #[test]
