@@ -132,9 +132,10 @@ impl LeaderView<'_> {
         let hold = self.health.inventories.status.holds.get(&id);
         let hold =
             hold.filter(|hold| !matches!(hold, Hold::Silent(store) if awaited.contains(store)));
-        hold.map_or_else(String::new, |hold| {
-            refusal_of(self.state, id, hold).to_string()
-        })
+        hold.map_or_else(
+            || self.verification_problem(id),
+            |hold| refusal_of(self.state, id, hold).to_string(),
+        )
     }
 
     /// Lists the leftover slices of one volume, or of all.

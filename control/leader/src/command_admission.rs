@@ -47,6 +47,7 @@ impl Leader {
         {
             self.schedule.adopt_soon(now); // the verification needs an approval
         }
+        self.admit_verification(state, now, command)?;
         self.expiry_guard.admit(state, now, command)?;
         let view = self.view(state, now);
         view.check(command)?;

@@ -15,6 +15,8 @@ pub(crate) struct Inventories {
     /// The stores that had an inventory in the last report of each server.
     servers: BTreeMap<ServerId, BTreeMap<StoreId, Pages>>,
     pub(crate) status: AdoptionStatus,
+    /// The volumes whose last verification the leader has rejected, each with the store of the unproved member.
+    pub(crate) rejected: BTreeMap<VolumeId, StoreId>,
 }
 
 /// What the last planning has found, for the listings.
@@ -70,6 +72,19 @@ impl Inventories {
         has_changed
     }
 
+    /// Iterates over the slices of a store, if all pages of its inventory have arrived.
+    pub(crate) fn slices(
+        &self,
+        server: ServerId,
+        store: StoreId,
+    ) -> Option<impl Iterator<Item = &Slice>> {
+        let pages = self.servers.get(&server)?.get(&store)?;
+        pages
+            .iter()
+            .all(Option::is_some)
+            .then(|| pages.iter().flatten().flatten())
+    }
+
     /// Returns the complete inventories of the servers that are online. Those of the others are only kept because a
     /// server that reconnects sends a heartbeat, and not its report.
     pub(crate) fn holdings<'a>(
@@ -78,9 +93,8 @@ impl Inventories {
         is_online: impl Fn(ServerId) -> bool,
     ) -> Holdings<'a> {
         let current = state.stores.iter().filter_map(|(id, store)| {
-            let pages = self.servers.get(&store.server)?.get(id)?;
-            let counts = is_online(store.server) && pages.iter().all(Option::is_some);
-            counts.then(|| (*id, Vec::from_iter(pages.iter().flatten().flatten())))
+            let slices = self.slices(store.server, *id)?;
+            is_online(store.server).then(|| (*id, Vec::from_iter(slices)))
         });
         Holdings::new(state, current)
     }

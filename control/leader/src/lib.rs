@@ -54,6 +54,7 @@ pub mod tickets;
 mod trash_expiry;
 mod unchecked_volumes;
 pub mod upgrade;
+mod verification_admission;
 
 pub use listings::{ClusterHealth, backup_view};
 pub use lost_history::HistoryCheck;

@@ -55,13 +55,14 @@ fn keeps_record(holdings: &Holdings<'_>, id: VolumeId) -> bool {
             InventoryCheck::RecordChosen(_) => {
                 !moved_volume::has_unproved_member(holdings, id, record)
             }
-            // metad was restored below level 14, and the verification needs no approval.
+            // metad was restored below level 14, so the record cannot hold the choice.
             InventoryCheck::NotNeeded => {
                 let lost = &holdings.state.recovery().lost_stores;
                 record
                     .declared_lost
                     .iter()
                     .any(|store| !lost.contains(&store.real_id()))
+                    && !moved_volume::has_unproved_member(holdings, id, record)
             }
             InventoryCheck::Awaited | InventoryCheck::Approved(_) | InventoryCheck::Done => false,
         })

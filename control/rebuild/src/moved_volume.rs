@@ -10,7 +10,7 @@ use crate::holdings::Holdings;
 use crate::inventory::Stamp;
 use crate::membership::{claims, may_have_diverged, newest_stamp, were_never_attached};
 use crate::report::Doubt;
-use crate::stamps::{Freshness, freshness};
+use crate::stamps::{Freshness, freshness, stamp_proves_member, was_joining};
 use crate::survey::Found;
 use crate::volume::is_usable;
 use control_state::{Adoption, Approval, Volume};
@@ -22,8 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Copy, Debug)]
 enum Occupant<'a> {
     Recorded,
-    /// The recorded slice has missed so many stamps that the slot may have been reused in between.
-    Lagging,
+    /// The slot may have been reused since this slice got its last stamp.
+    Lagging(Found<'a>),
     New(Found<'a>),
     Missing,
 }
@@ -46,7 +46,7 @@ pub(crate) fn plan(
         .map(|slot| Ok((*slot, occupant(holdings, record, all, &stamp, *slot)?)));
     let occupants: BTreeMap<u16, Occupant<'_>> = occupants.collect::<Result<_, Hold>>()?;
     let bases = bases_of_clones(holdings, all, &stamp);
-    if !bases.is_empty() || !is_as_recorded(record, all, &stamp, &occupants) {
+    if !bases.is_empty() || !is_as_recorded(record, &stamp, &occupants) {
         holdings.await_all_stores(consent)?;
     }
     let is_settled = |it: &Occupant<'_>| matches!(it, Occupant::Recorded | Occupant::Missing);
@@ -68,7 +68,13 @@ pub(crate) fn plan(
     let (mut missing, mut is_exact) = (BTreeSet::new(), true);
     for (slot, occupant) in &occupants {
         match occupant {
-            Occupant::Missing | Occupant::Lagging => missing.insert(*slot),
+            Occupant::Missing => missing.insert(*slot),
+            Occupant::Lagging(found) => {
+                if !holdings.is_recorded(*found) {
+                    replicas.added.push(*found);
+                }
+                missing.insert(*slot)
+            }
             Occupant::Recorded => replicas.in_sync.insert(*slot),
             Occupant::New(found) => {
                 replicas.added.push(*found);
@@ -78,7 +84,7 @@ pub(crate) fn plan(
         };
     }
     leave_out_unusable(holdings, record, &mut replicas)?;
-    keep_last_copies(record, all, &occupants, &mut replicas.in_sync);
+    keep_last_copies(holdings, record, all, &occupants, &mut replicas);
     if !missing.is_empty() && consent < Consent::AcceptStale {
         return Err(Hold::MayBeStale(Doubt::MissingMembers(missing)));
     }
@@ -96,22 +102,14 @@ pub(crate) fn plan(
 /// Returns whether the record can be kept without the inventories of other stores.
 fn is_as_recorded(
     record: &Volume,
-    all: &[Found<'_>],
     newest: &Stamp,
     occupants: &BTreeMap<u16, Occupant<'_>>,
 ) -> bool {
     let recorded: BTreeSet<u16> = record.map.slots().map(|(slot, _)| slot).collect();
-    // A replica that fails to join loses its slot without a new version (rule V7).
-    let was_joining = |Found { slice, .. }: &Found<'_>| {
-        newest.seq > record.seq
-            && freshness(slice, newest) == Freshness::OneBehind
-            && !slice.stamp.in_sync.contains(&slice.slot)
-    };
     occupants
         .values()
         .all(|it| matches!(it, Occupant::Recorded))
         && newest.members.is_subset(&recorded)
-        && !all.iter().any(was_joining)
 }
 
 /// Returns whether no slice is stamped, and the verification would wait forever for one that may never have existed.
@@ -226,19 +224,22 @@ fn occupant<'a>(
         [found] => found,
         _ => return Err(Hold::Ambiguous(slot)),
     };
-    let is_recent = freshness(found.slice, newest) <= Freshness::OneBehind;
-    let is_record_recent = record.seq.0.saturating_add(1) >= newest.seq.0;
-    let was_member = record
-        .isr
-        .iter()
-        .any(|store| record.map.slot_of(*store) == Some(slot));
-    Ok(match (holdings.is_recorded(found), is_recent) {
+    let is_proved = stamp_proves_member(found.slice, newest.seq);
+    Ok(match (holdings.is_recorded(found), is_proved) {
         (true, true) => Occupant::Recorded,
-        (true, false) if was_member && is_record_recent => Occupant::Recorded,
-        (true, false) => Occupant::Lagging,
+        (true, false) if record_proves_member(record, slot, newest.seq) => Occupant::Recorded,
         (false, true) => Occupant::New(found),
-        (false, false) => Occupant::Missing,
+        (false, false) if !was_joining(found.slice, newest.seq) => Occupant::Missing,
+        (_, false) => Occupant::Lagging(found),
     })
+}
+
+/// Returns whether the record proves that its slice in this slot is the member that version `seq` lists there. It takes
+/// two versions for one slice to leave and another to join.
+pub fn record_proves_member(record: &Volume, slot: u16, seq: MembershipSeq) -> bool {
+    let mut members = record.isr.iter();
+    record.seq.0.saturating_add(1) >= seq.0
+        && members.any(|store| record.map.slot_of(*store) == Some(slot))
 }
 
 /// Returns the unrecorded out-of-sync slices that clones read from. Other out-of-sync slices remain leftovers.
@@ -291,16 +292,21 @@ fn leave_out_unusable(
 
 /// Keeps a lagging slice in sync if one of its shards has no other member. The operator must accept that.
 fn keep_last_copies(
+    holdings: &Holdings<'_>,
     record: &Volume,
     all: &[Found<'_>],
     occupants: &BTreeMap<u16, Occupant<'_>>,
-    in_sync: &mut BTreeSet<u16>,
+    replicas: &mut Replicas<'_>,
 ) {
-    let map = &record.map;
-    for (slot, _) in occupants
-        .iter()
-        .filter(|(_, it)| matches!(it, Occupant::Lagging))
-    {
+    let (map, in_sync) = (&record.map, &mut replicas.in_sync);
+    for (slot, occupant) in occupants {
+        let Occupant::Lagging(found) = *occupant else {
+            continue;
+        };
+        let is_added = replicas.added.iter().any(|it| it.slice.slot == *slot);
+        if !is_added && !holdings.is_recorded(found) {
+            continue;
+        }
         let has_member = |shard| {
             all.iter().any(|Found { slice, .. }| {
                 in_sync.contains(&slice.slot) && slice.shape.holds(slice.slot, shard)
@@ -308,7 +314,7 @@ fn keep_last_copies(
         };
         if map
             .existing_period()
-            .any(|shard| map.holds(map.group_of_slot(*slot), shard) && !has_member(shard))
+            .any(|shard| found.slice.shape.holds(*slot, shard) && !has_member(shard))
         {
             in_sync.insert(*slot);
         }

@@ -74,6 +74,19 @@ pub(crate) fn freshness(slice: &Slice, newest: &Stamp) -> Freshness {
     InSyncSet::from(newest).freshness_of(slice.slot, (&slice.stamp).into(), slice.incomplete)
 }
 
+/// Returns whether a slice was about to join just before version `seq`. That version may name another slice in its slot,
+/// because a replica that fails to join loses the slot without a new version (rule V7).
+pub(crate) fn was_joining(slice: &Slice, seq: MembershipSeq) -> bool {
+    let own = InSyncSet::from(&slice.stamp);
+    own.seq.0.checked_add(1) == Some(seq.0) && !own.lists(slice.slot)
+}
+
+/// Returns whether its own stamp proves that a slice is the member that version `seq` lists in its slot.
+pub fn stamp_proves_member(slice: &Slice, seq: MembershipSeq) -> bool {
+    let missed = seq.0.checked_sub(slice.stamp.seq.0);
+    !slice.incomplete && matches!(missed, Some(0 | 1)) && !was_joining(slice, seq)
+}
+
 #[cfg(test)]
 mod test {
     use super::*;

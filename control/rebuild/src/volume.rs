@@ -3,6 +3,7 @@
 use crate::layout;
 use crate::membership::{Membership, slots_of};
 use crate::report::{Doubt, Obstacle};
+use crate::stamps::was_joining;
 use crate::survey::Found;
 use control_state::{Origin, State, Volume};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
@@ -81,6 +82,7 @@ pub(crate) fn recover<'a>(
 
     let never_attached = || doubt_without_stamps(&map, parent, has_gaps, &membership);
     let doubt = membership.doubt.clone().or_else(never_attached);
+    let doubt = doubt.or_else(|| doubt_about_joins(&membership).filter(|_| has_gaps));
     if let Some(doubt) = doubt.clone().filter(|_| !accept_stale) {
         return Err(Obstacle::MayBeStale(doubt));
     }
@@ -104,6 +106,13 @@ pub(crate) fn recover<'a>(
         doubt,
         unfinished,
     })
+}
+
+/// Returns the slots whose slices may have failed to join, so that the members are on stores that were not read.
+fn doubt_about_joins(membership: &Membership<'_>) -> Option<Doubt> {
+    let mut joining = membership.members.clone();
+    joining.retain(|found| was_joining(found.slice, membership.stamp.seq));
+    (!joining.is_empty()).then(|| Doubt::MissingMembers(slots_of(&joining)))
 }
 
 /// Returns whether the rebuilt metad can describe a slice to its store. It does not know the backups that an S3 slice

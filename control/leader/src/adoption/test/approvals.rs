@@ -5,6 +5,10 @@ use shardmap::grant::StoreFindings;
 
 /// Plays a holder that finds this membership. Returns whether metad accepts it.
 fn verifies(lab: &mut Lab, seq: u64, isr: &[u32]) -> bool {
+    try_verify(lab, seq, isr).unwrap()
+}
+
+fn try_verify(lab: &mut Lab, seq: u64, isr: &[u32]) -> Result<bool, Refusal> {
     let grant = lab.it.attach(1);
     let found = StoreFindings {
         seq: MembershipSeq(seq),
@@ -12,18 +16,22 @@ fn verifies(lab: &mut Lab, seq: u64, isr: &[u32]) -> bool {
         size_blocks: 0,
         unfinished: lab.it.state.volumes[&VOL].unfinished,
     };
-    let reply = lab.it.run(Command::VerifyMembership {
+    let mut command = Command::VerifyMembership {
         volume: VOL,
         epoch: grant.epoch,
         seq: grant.seq,
         found,
         isr: replicas(isr),
-    });
+    };
+    let client = ClientId(Uuid::nil());
+    lab.leader
+        .admit(&lab.it.state, Moment(0), client, &mut command)?;
+    let reply = lab.it.run(command);
     assert!(
         matches!(reply, Reply::IsrSet(_) | Reply::Stale { .. }),
         "{reply:?}"
     );
-    lab.it.state.volumes[&VOL].verified
+    Ok(lab.it.state.volumes[&VOL].verified)
 }
 
 /// Slot 0 went from store 1, which still has its slice, to store 4.
@@ -107,4 +115,61 @@ fn an_inventory_counts_only_while_its_server_serves_the_store() {
     assert!(!is_silent(&lab));
     lab.deliver(4, without_stores);
     assert!(is_silent(&lab));
+}
+
+#[test]
+fn a_replica_that_may_have_failed_to_join_does_not_stand_in_for_a_lost_member() {
+    // The slice is recorded, is unrecorded, or belongs to an unknown volume.
+    let mut moved = Lab::moved();
+    moved.disks.reverse();
+    for (mut lab, id) in [
+        (with_reused_slot(), VOL),
+        (moved, VOL),
+        (Lab::with_new_volume(10), NEW),
+    ] {
+        lab.disks.retain(|(store, it)| (*store, it.slot) != (4, 0));
+        for (_, slice) in &mut lab.disks {
+            slice.stamp.seq = MembershipSeq(3);
+        }
+        let stamp = &mut lab.disks[0].1.stamp;
+        (stamp.seq, stamp.in_sync) = (MembershipSeq(2), [1, 2].into());
+        lab.it.run(Command::DeclareStoreLost { store: StoreId(5) });
+        lab.report(&[1, 2, 3, 4]);
+        assert_eq!(lab.members(id), None);
+        assert!(!lab.adopt(id, false) && lab.adopt(id, true));
+        assert_eq!(lab.members(id), Some(vec![2, 3]));
+    }
+}
+
+fn with_reused_slot_at_level_13() -> Lab {
+    let mut it = TestCluster::at_level(Level(13), 3);
+    it.ready_volume();
+    Lab {
+        disks: with_reused_slot().disks,
+        ..Lab::restored_from(it)
+    }
+}
+
+#[test]
+fn a_former_occupant_is_not_counted_below_level_14() {
+    let mut lab = with_reused_slot_at_level_13();
+    let early = try_verify(&mut lab, 3, &[1, 2, 3]);
+    assert_eq!(early.unwrap_err().code, RefusalCode::NotReady);
+    lab.report(&ALL);
+    assert!(!verifies(&mut lab, 3, &[1, 2, 3]));
+    let problem = lab.listed().unverified.unwrap().adoption;
+    assert!(problem.contains("give-up store-1"), "{problem}");
+    assert!(verifies(&mut lab, 3, &[2, 3]));
+}
+
+#[test]
+fn a_recent_record_or_an_old_storaged_needs_no_inventory_below_level_14() {
+    assert!(verifies(&mut with_reused_slot_at_level_13(), 2, &[1, 2]));
+    let mut lab = with_reused_slot_at_level_13();
+    let old = Rc::new(Program::new("storaged/0.3.0".into(), 13));
+    lab.leader
+        .health
+        .on_program(control_api::Reporter::Server(ServerId(2)), &old);
+    lab.report(&[3]);
+    assert!(verifies(&mut lab, 3, &[2, 3]));
 }
