@@ -10,6 +10,10 @@ if [ -e "$into" ]; then
     echo "$into already exists; the stored data of a release must not change" >&2
     exit 3
 fi
+if [ -r /sys/class/dmi/id/product_uuid ]; then
+    echo "the daemons would bind the stored data to this machine; run this script as an unprivileged user" >&2
+    exit 3
+fi
 cargo=${CARGO:-cargo}
 "$cargo" build --workspace --bins
 UBS_STORED_INTO=$into "$cargo" test -p store -p storaged -p clientd-front-ends stored_data -- --ignored

@@ -1,6 +1,8 @@
 //! Stores a daemon's identity in its data directory, so that it survives restarts: the daemon's UUID, which is
 //! generated at the first start, and the cluster that it has joined.
 
+mod hardware;
+
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, Write};
@@ -35,14 +37,33 @@ pub enum IdentityError {
         path: PathBuf,
         source: Box<toml::de::Error>,
     },
+    #[error(
+        "the data directory belongs to the machine with the system UUID {recorded}, but this machine has {found}; \
+         if this machine is a clone, empty its data_dir and give it a different name; if you have moved the daemon to \
+         this hardware and it will not run on the old one again, delete {path}"
+    )]
+    OtherHardware {
+        path: PathBuf,
+        recorded: Uuid,
+        found: Uuid,
+    },
+    #[error("cannot read {path} ({reason}); unless this machine is a clone, delete the file")]
+    UnknownHardware { path: PathBuf, reason: String },
 }
 
 impl Identity {
-    /// Reads the identity from a data directory, or creates one if there is none.
+    /// Reads the identity from a data directory, or creates one if there is none. Fails on a cloned machine.
     pub fn load_or_create(data_dir: &Path) -> Result<Self, IdentityError> {
-        if let Some(identity) = Self::load(data_dir)? {
-            return Ok(identity);
-        }
+        Self::load_or_create_on(data_dir, Path::new(hardware::SYSTEM_UUID_FILE))
+    }
+
+    fn load_or_create_on(data_dir: &Path, system_uuid_file: &Path) -> Result<Self, IdentityError> {
+        let identity = Self::load(data_dir)?.map_or_else(|| Self::create(data_dir), Ok)?;
+        hardware::bind(data_dir, identity.uuid, system_uuid_file)?;
+        Ok(identity)
+    }
+
+    fn create(data_dir: &Path) -> Result<Self, IdentityError> {
         let identity = Self {
             uuid: Uuid::new_v4(),
             cluster: None,
@@ -72,23 +93,27 @@ impl Identity {
 
     /// Writes the identity atomically. It is durable when this returns.
     pub fn save(&self, data_dir: &Path) -> Result<(), IdentityError> {
-        let path = data_dir.join(FILE);
         let text = toml::to_string(self).expect("two UUIDs always serialise");
-        let keep = || -> io::Result<()> {
-            std::fs::create_dir_all(data_dir)?;
-            let draft = data_dir.join("identity.toml.new");
-            let mut file = File::create(&draft)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            std::fs::rename(&draft, &path)?;
-            File::open(data_dir)?.sync_all()
-        };
-        keep().map_err(|source| IdentityError::System {
-            what: "write",
-            path: path.clone(),
-            source,
-        })
+        write_durably(data_dir, FILE, &text)
     }
+}
+
+fn write_durably(data_dir: &Path, name: &str, text: &str) -> Result<(), IdentityError> {
+    let path = data_dir.join(name);
+    let write = || -> io::Result<()> {
+        std::fs::create_dir_all(data_dir)?;
+        let draft = data_dir.join(format!("{name}.new"));
+        let mut file = File::create(&draft)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        std::fs::rename(&draft, &path)?;
+        File::open(data_dir)?.sync_all()
+    };
+    write().map_err(|source| IdentityError::System {
+        what: "write",
+        path,
+        source,
+    })
 }
 
 #[cfg(test)]
