@@ -13,7 +13,7 @@ use shardmap::units::{Epoch, Moment, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 
-/// How long an IO request may wait after a forced detach.
+/// How long an IO request may wait after metad has ended the attachment.
 const STALL_TIMEOUT_MS: u64 = 120_000;
 /// The interval at which the host checks that timeout.
 const STALL_CHECK_MS: u64 = 10_000;
@@ -393,23 +393,17 @@ impl Host {
         self.check_stalls(now, out);
     }
 
-    /// Limits the wait of requests after a forced detach. metad no longer sends such a volume new stores or addresses,
-    /// so its requests could wait forever, and would keep the device open.
-    ///
-    /// A volume that a restored metad still assigns to this host keeps waiting, because a restart of clientd can
-    /// complete its requests.
+    /// Limits the wait of requests after a forced detach or a restore of metad. metad refuses the membership changes of
+    /// an ended attachment, so its requests could wait forever, and would keep the device open.
     fn check_stalls(&mut self, now: Moment, out: &mut Vec<Effect>) {
         for (volume, state) in &mut self.volumes {
             let Some(attachment) = state.attachment() else {
                 continue;
             };
             let epoch = attachment.epoch;
-            let is_forced = self
-                .desired
-                .get(volume)
-                .is_none_or(|d| d.has_ended(epoch) && d.newest.lineage() == epoch.lineage());
+            let has_ended = self.desired.get(volume).is_none_or(|d| d.has_ended(epoch));
             attachment.stall_check = match attachment.stall_check {
-                _ if !is_forced || attachment.failed => None,
+                _ if !has_ended || attachment.failed => None,
                 None => Some(now.plus_ms(STALL_TIMEOUT_MS)),
                 Some(due) if now < due => Some(due),
                 Some(_) => {

@@ -407,7 +407,7 @@ fn a_volume_that_was_detached_by_force_and_is_wanted_again_is_detached_first() {
 }
 
 #[test]
-fn stalled_requests_time_out_after_a_forced_detach_but_not_after_a_restore() {
+fn stalled_requests_time_out_after_a_forced_detach_or_a_restore() {
     let mut fixture = Fixture::serving();
     fixture.desired.wanted = false;
     fixture.send_desired();
@@ -425,7 +425,7 @@ fn stalled_requests_time_out_after_a_forced_detach_but_not_after_a_restore() {
     let mut fixture = Fixture::serving();
     (fixture.desired.epoch, fixture.desired.newest) = (None, Epoch::new(2, 0).unwrap());
     assert_eq!(requests(fixture.send_desired()), [Request::Detach]);
-    assert_eq!(fixture.host.next_due(), None);
+    assert_eq!(requests(fixture.pause(120_000)), check);
 }
 
 #[test]
