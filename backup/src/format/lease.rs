@@ -6,6 +6,7 @@
 //!
 //! A job that takes over writes [`Object::Voiding`] and then looks for the holder's record. The holder writes its record
 //! and then looks for that object. At least one sees the other, so a takeover never deletes a successful backup.
+//! [`Lease::confirm_commit`] covers the takeovers that do not write that object.
 //!
 //! A full bucket accepts no claim. A job that only deletes then works without one: it removes backups by deleting their
 //! claims, and frees their data only if a later listing shows no running job. A job that starts after that listing
@@ -85,6 +86,10 @@ pub struct Lease<'a, B> {
 pub(super) struct LeaseState {
     /// When the job last saw that it still has the lease.
     confirmed: (Instant, SystemTime),
+    /// When the job began to write its last heartbeat, or its claim.
+    renewed: (Instant, SystemTime),
+    /// Two renewals were so far apart that another job may have considered this one dead.
+    was_silent: bool,
     heartbeats: u32,
     pub(super) checkpoints: u32,
     pub(super) is_resumable: bool,
@@ -195,6 +200,8 @@ impl<'a, B: Bucket> Lease<'a, B> {
     ) -> Self {
         let state = LeaseState {
             confirmed,
+            renewed: confirmed,
+            was_silent: false,
             heartbeats: 0,
             checkpoints: 0,
             is_resumable: false,
@@ -231,6 +238,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
         if !self.has_claim {
             return Ok(());
         }
+        let began = self.clock.now();
         let number = self.state().heartbeats;
         let name = |number| self.prefix.name(self.job, Object::Heartbeat(number));
         match self.bucket.put(&name(number), marker(&self.prefix)).await {
@@ -238,7 +246,12 @@ impl<'a, B: Bucket> Lease<'a, B> {
             Err(Fault::Full(_)) => return self.confirm().await,
             written => written?,
         }
-        self.state().heartbeats += 1;
+        let was_silent = self.may_have_expired();
+        {
+            let mut state = self.state();
+            (state.renewed, state.was_silent) = (began, was_silent);
+            state.heartbeats += 1;
+        }
         if let Some(previous) = number.checked_sub(1) {
             delete_if_allowed(self.bucket, &name(previous)).await?;
         }
@@ -269,13 +282,34 @@ impl<'a, B: Bucket> Lease<'a, B> {
 
     /// Confirms the lease unless that was done recently. This precedes every deletion.
     pub(super) async fn confirm_if_stale(&self) -> Result<(), BackupError> {
-        let (monotonic, wall) = self.state().confirmed;
-        let (now, now_wall) = self.clock.now();
-        let by_wall = now_wall.duration_since(wall).unwrap_or(CONFIRMATION_VALID);
-        if now.duration_since(monotonic).max(by_wall) < CONFIRMATION_VALID {
+        let confirmed = self.state().confirmed;
+        if self.elapsed_since(confirmed) < CONFIRMATION_VALID {
             return Ok(());
         }
         self.confirm().await
+    }
+
+    /// Checks after the commit that no unannounced takeover deletes the backup. Releases up to 0.3 do not announce a
+    /// takeover, and no job can in a full bucket. Only a job that was silent is taken over, so only such a job waits.
+    pub async fn confirm_commit(&self, clock: &impl LeaseClock) -> Result<(), BackupError> {
+        if !self.may_have_expired() {
+            return Ok(());
+        }
+        clock.sleep_for(LEASE_TIMEOUT).await;
+        let is_valid = is_valid_job(self.bucket, &self.prefix, self.job).await?;
+        is_valid.then_some(()).ok_or(BackupError::Deleted)
+    }
+
+    fn may_have_expired(&self) -> bool {
+        let state = self.state();
+        state.was_silent || self.elapsed_since(state.renewed) >= LEASE_TIMEOUT
+    }
+
+    /// Returns the longer time by the two clocks. A wall clock that ran backwards counts as a timeout.
+    fn elapsed_since(&self, (monotonic, wall): (Instant, SystemTime)) -> Duration {
+        let (now, now_wall) = self.clock.now();
+        let by_wall = now_wall.duration_since(wall).unwrap_or(LEASE_TIMEOUT);
+        now.duration_since(monotonic).max(by_wall)
     }
 
     /// Returns the claim of another job, or `None` if it cannot be read.
@@ -478,7 +512,7 @@ async fn take_over(
     if !has_exited {
         let name = prefix.name(other, Object::Voiding);
         match bucket.put(&name, marker(prefix)).await {
-            // A deletion must continue in a full bucket, which does not accept the other job's record either.
+            // A deletion must continue in a full bucket. If the other job commits, `confirm_commit` protects it.
             Err(Fault::Full(_)) => {}
             written => written?,
         }

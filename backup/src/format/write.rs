@@ -231,7 +231,7 @@ impl<'a, B: Bucket> BackupWriter<'a, B> {
     }
 
     /// Commits the backup without checking the base. Jobs use [`super::upload()`], which does check it.
-    /// When this returns, the backup exists; the caller then calls [`Lease::finish`].
+    /// When this returns, the backup exists; the caller then calls [`Lease::confirm_commit`] and [`Lease::finish`].
     pub async fn finish(
         mut self,
         volume: Volume,

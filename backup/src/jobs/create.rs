@@ -16,6 +16,7 @@ use crate::format::{
 };
 use crate::mechanism::{Mechanism, enabled};
 use bucket::{Bucket, Fault};
+use futures::TryFutureExt as _;
 use futures::future::{Either, FutureExt as _, LocalBoxFuture, pending, ready, select};
 use shardmap::generations::SNAPSHOTS_MAX;
 use std::cell::{Cell, RefCell};
@@ -242,11 +243,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         let mut interrupt = std::mem::replace(&mut options.interrupt, pending().boxed_local());
         let (result, interrupted) = {
             let heartbeat = async || self.lease.heartbeat().await;
-            let work = pin!(with_heartbeats(
-                self.runtime,
-                heartbeat,
-                self.back_up(options)
-            ));
+            let backup = with_heartbeats(self.runtime, heartbeat, self.back_up(options));
+            let work = pin!(backup.and_then(|created| self.confirm_commit(created)));
             match select(work, &mut interrupt).await {
                 Either::Left((result, _)) => (result, false),
                 Either::Right(_) => (Err(self.interrupted_error()), true),
@@ -277,6 +275,16 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
                 Err(error)
             }
         }
+    }
+
+    async fn confirm_commit(
+        &self,
+        created: Option<CreatedBackup>,
+    ) -> Result<Option<CreatedBackup>, JobError> {
+        if created.is_some() {
+            self.lease.confirm_commit(self.runtime).await?;
+        }
+        Ok(created)
     }
 
     fn interrupted_error(&self) -> JobError {
