@@ -337,24 +337,31 @@ async fn revoke(context: &Context, name: &str, role: Option<Role>) -> Result<(),
 
 async fn revoke_tokens(context: &Context, tokens: &[Token]) -> Result<(), Failure> {
     let keys = fetch(context).await?.keys;
+    // One token that cannot be revoked must not leave the others valid.
+    let mut problems = Vec::new();
     for token in tokens {
         let claims = token.claims();
         if claims.role == trust::Role::Metad {
-            return Err(Failure::usage(format!(
+            problems.push(format!(
                 "only the member that created a token for metad knows it; restart metad at {} to revoke it",
                 claims.members.join(", ")
-            )));
-        }
-        if keys.iter().all(|key| key.0 != token.key_id().0) {
-            return Err(Failure::usage(
-                "the token is from another cluster, or a key rotation has already invalidated it; check --metad",
             ));
+        } else if keys.iter().all(|key| key.0 != token.key_id().0) {
+            let problem = "the token is from another cluster, or a key rotation has already invalidated it; check --metad";
+            problems.push(problem.to_owned());
+        } else {
+            let change = SecurityChange::RevokeToken {
+                id: claims.id,
+                expires_unix_ms: claims.expires_at.saturating_mul(1_000),
+            };
+            context.client.change_security(change).await?;
         }
-        let change = SecurityChange::RevokeToken {
-            id: claims.id,
-            expires_unix_ms: claims.expires_at.saturating_mul(1_000),
-        };
-        context.client.change_security(change).await?;
+    }
+    if !problems.is_empty() {
+        if problems.len() < tokens.len() {
+            problems.push("the other tokens are revoked".to_owned());
+        }
+        return Err(Failure::usage(problems.join("\n")));
     }
     let done = "the token is revoked\nnext: check `ubsctl security` for identities that have already joined with it";
     report(context, done).await

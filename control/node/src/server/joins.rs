@@ -162,6 +162,10 @@ impl Node {
         public_key: Vec<u8>,
     ) -> Result<Issued, Failure> {
         let claims = verify(&self.signing_ring()?, token)?;
+        // A new leader may not have applied the token's revocation yet.
+        if let Some(refused) = self.linearizable().await {
+            return Err(Failure(Box::new(refused)));
+        }
         if self
             .machine
             .state()

@@ -22,7 +22,7 @@ const KEYS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The answer to a request that was refused or cannot be served now.
 #[derive(Debug)]
-pub(super) struct Failure(Box<Answer>);
+pub(super) struct Failure(pub(super) Box<Answer>);
 
 impl Failure {
     pub(super) fn unavailable(reason: impl Into<String>) -> Self {

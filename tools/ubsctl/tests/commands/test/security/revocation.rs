@@ -113,10 +113,11 @@ fn a_revoked_token_is_refused_and_other_credentials_stay_valid() {
 
     let of_member = cluster.ok("token metad --for 2");
     cluster.fails(
-        &format!("security revoke-token {of_member}"),
+        &format!("security revoke-token {},{other}", of_member.trim()),
         2,
         "restart metad",
     );
+    cluster.fails(&join(&other, "last"), 2, "the token was revoked");
 }
 
 #[test]
@@ -149,4 +150,28 @@ fn replace_offline_host_waits_for_the_administrator() {
     assert!(output.status.success(), "{output:?}");
     until("the new host has registered", || host("uuid").is_some());
     assert_ne!(host("uuid"), earlier);
+}
+
+#[test]
+fn a_reinstalled_host_takes_over_its_name_with_a_token_for_that_name() {
+    let cluster = DevCluster::start("--secure --metads 1 --storageds 1");
+    let host = |key| cluster.column("host ls", "items", key).remove("dev");
+    let earlier = host("uuid");
+    cluster.ok("dev stop --dir c clientd");
+    until("the host is not online", || {
+        host("liveness").unwrap() != "online"
+    });
+    std::fs::remove_dir_all(cluster.path("c/clientd")).unwrap();
+    let token = cluster.ok("token client --for dev");
+    cluster.ok(&format!("join {token} --data-dir c/clientd"));
+    let config = format!(
+        "replace_offline_host = true\n{}",
+        cluster.read("c/clientd.toml")
+    );
+    std::fs::write(cluster.path("c/clientd.toml"), config).unwrap();
+    cluster.ok("dev up --dir c");
+    until("the host is online", || {
+        host("liveness").unwrap() == "online"
+    });
+    assert_eq!(host("uuid"), earlier);
 }
