@@ -23,7 +23,7 @@ pub(crate) async fn remove(client: &MetadClient, new: &NewHost) -> Result<(), Me
         let Some(earlier) = hosts.into_iter().find(is_earlier) else {
             return Ok(());
         };
-        let reason = if client.identity().is_some() {
+        let reason = if client.identity().is_some() && earlier.liveness != Liveness::Online {
             format!(
                 "only an administrator can replace it; run `ubsctl host rm {0}`, or join again with a token from \
                  `ubsctl token client --for {0}` and restart clientd",
