@@ -72,6 +72,24 @@ fn a_store_that_joined_stays_alone_if_the_older_member_has_lost_its_medium() {
     assert_eq!(script.answer_pings(asked), [ask(0, 3, &[1])]);
 }
 
+/// The previous host crashed right after the join, and the gateway then lost its disk.
+#[test]
+fn a_late_refusal_of_a_blank_s3_slice_ends_the_wait_for_an_older_member() {
+    let grant = Grant {
+        seq: MembershipSeq(3),
+        ..grant_with_s3(1, &[])
+    };
+    let mut script = Script::with(config(1), grant);
+    script.stores[0].stamp = (2, members(&[1]));
+    script.step(Event::Start);
+    assert_eq!(stamped(&script.open(0)), []);
+    let open = script.step(Event::PathUp(at(1)));
+    let sent = script.fault(sends(&open)[0].0, Fault::NotRestoredYet);
+    assert_eq!(stamped(&sent), [0], "no other store vouches");
+    let asked = script.serve(sent);
+    assert_eq!(script.answer_pings(asked), [ask(0, 3, &[0])]);
+}
+
 #[test]
 fn a_store_that_joined_stays_alone_if_the_older_member_is_a_blank_s3_slice() {
     let refused_with = |refusal| {
