@@ -4,7 +4,7 @@
 //! ```text
 //! Move:    B gets an empty replica slot in A's shard group
 //! SetIsr:  B is resilvered like any stale store, and joins the in-sync set
-//! Move:    A is leaving; this is final, because the holder stops keeping write-intent bits for it
+//! Move:    A is leaving; this is final for the holder, which stops keeping write-intent bits for it
 //! SetIsr:  the holder removes A from the in-sync set: its slot is freed, and its slice is deleted
 //! ```
 //!
@@ -330,14 +330,11 @@ impl Step<'_> {
         }
     }
 
-    /// Cancels the removal of surplus replicas that are needed again. This is safe only when the volume gets a new
+    /// Cancels the removal of leaving replicas that are needed again. This is safe only when the volume gets a new
     /// holder: the previous one could have removed these stores without keeping write-intent bits for them.
     pub(super) fn cancel_needed_removals(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
-        let is_needed = |store: &ReplicaId| {
-            let has_replacement = successor(volume, *store).is_some();
-            volume.isr.contains(store) && !has_replacement && !volume.can_spare(*store)
-        };
+        let is_needed = |store: &ReplicaId| self.state.is_needed_again(volume, *store);
         let needed: Vec<ReplicaId> = volume.leaving.iter().copied().filter(is_needed).collect();
         if needed.is_empty() {
             return;

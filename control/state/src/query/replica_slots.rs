@@ -3,7 +3,7 @@
 
 use crate::indexes::SliceKey;
 use crate::limits::S3_RESERVATION_DIVISOR;
-use crate::model::{Slice, State, Volume};
+use crate::model::{AdminState, Slice, State, Volume};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::level::Level;
 use shardmap::map::{SLOTS_MAX, ShardGroup, VolumeMap};
@@ -12,6 +12,17 @@ use shardmap::units::{Nsid, ReplicaId, ShardIndex, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
+    /// Returns whether the volume's next holder keeps a leaving store (rules V3 and V10). Clones can then return to it.
+    pub(crate) fn is_needed_again(&self, volume: &Volume, store: ReplicaId) -> bool {
+        let is_active = self
+            .store(store.real_id())
+            .is_some_and(|record| self.admin_state_of(record) == AdminState::Active);
+        let may_stay = is_active && self.level() >= Level(14);
+        let lacks_replacement =
+            successor(volume, store).is_none_or(|to| may_stay && !volume.isr.contains(&to));
+        volume.isr.contains(&store) && lacks_replacement && !volume.can_spare(store)
+    }
+
     /// Returns whether a slice of a volume is one of its [divergent](Volume::divergent) replicas.
     pub fn is_divergent(&self, slice: &Slice) -> bool {
         let volume = self.volumes.get(&slice.volume);

@@ -255,8 +255,7 @@ impl Model {
             work.extend(out.map(|store| Work::Join(*id, store)));
             let leaving = volume.leaving.iter().filter(|s| may_leave(volume, **s));
             work.extend(leaving.map(|store| Work::Leave(*id, *store)));
-            let is_needed =
-                |s: &ReplicaId| successor(volume, *s).is_none() && !volume.can_spare(*s);
+            let is_needed = |s: &ReplicaId| self.it.state.is_needed_again(volume, *s);
             work.extend(
                 volume
                     .leaving
@@ -552,6 +551,47 @@ fn at_level_12_split_clones_are_reported() {
     assert!(years.to_string().contains("are split between"), "{years}");
 }
 
+/// A volume with one clone has begun to move to a fourth store.
+fn rebalancing(replicas: u8) -> Model {
+    let mut it = lab_of(
+        3,
+        NewVolume {
+            replicas,
+            size_bytes: 8 << 30,
+            ..volume("v")
+        },
+    );
+    cloned_as(&mut it, &[]);
+    let mut years = Model {
+        it,
+        lost: BTreeSet::new(),
+    };
+    years.perform(&Operation::Clone(0));
+    // Of two stores with the same slices, the larger one is emptier.
+    years.it.run(server(4));
+    let Command::RegisterStore(new) = store(4, 4) else {
+        unreachable!()
+    };
+    years.it.run(Command::RegisterStore(NewStore {
+        size_bytes: 256 << 30,
+        ..new
+    }));
+    years.perform(&Operation::Rebalance(true));
+    assert!(years.work(0), "the rebalance begins");
+    years
+}
+
+#[test]
+fn clones_return_to_the_store_that_their_parent_was_leaving_if_the_target_is_lost() {
+    let mut years = rebalancing(2);
+    years.perform(&Operation::Clone(2));
+    years.perform(&Operation::Work(vec![0; 8]));
+    years.lose(StoreId(4));
+    let is_leaving = |volume: &Volume| !volume.leaving.is_empty();
+    assert!(years.it.state.volumes.values().any(is_leaving), "{years}");
+    years.end();
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: HISTORIES, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
@@ -583,16 +623,7 @@ proptest! {
         replicas in 2..=REPLICAS_MAX,
         history in prop::collection::vec(any_operation_with_rebalance(), 1..12),
     ) {
-        let mut it = lab_of(3, NewVolume { replicas, size_bytes: 8 << 30, ..volume("v") });
-        cloned_as(&mut it, &[]);
-        let mut years = Model { it, lost: BTreeSet::new() };
-        years.perform(&Operation::Clone(0));
-        // Of two stores with the same slices, the larger one is emptier.
-        years.it.run(server(4));
-        let Command::RegisterStore(new) = store(4, 4) else { unreachable!() };
-        years.it.run(Command::RegisterStore(NewStore { size_bytes: 256 << 30, ..new }));
-        years.perform(&Operation::Rebalance(true));
-        prop_assert!(years.work(0), "the rebalance begins");
+        let mut years = rebalancing(replicas);
         history.iter().for_each(|operation| years.perform(operation));
         years.end();
     }
