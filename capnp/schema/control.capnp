@@ -257,6 +257,7 @@ struct VolumeChange {
     sliceFlattenedWithLoss :group { nsid @74 :UInt32; lostBytes @75 :UInt64; }  # level 14
     reserve @76 :Reservation;          # level 14
     s3Checked :group { bucket @77 :Text; outcome @78 :Faults.S3Check; }  # level 14
+    sliceStamped :group { nsid @79 :UInt32; seq @80 :UInt64; }  # level 14
   }
 }
 
@@ -506,6 +507,7 @@ struct DesiredSlice {
   access @18 :Security.SliceAccess;
   reservedBytes @19 :UInt64; # its share of the volume's reservation
   awaitsInventory @20 :Bool; # do not create it if it is missing
+  awaitedStamp @21 :UInt64;  # not 0: postpone `remove`, or else report a stamp with at least this seq
 }
 
 struct DesiredAttachment {

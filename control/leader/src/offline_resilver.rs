@@ -66,7 +66,7 @@ impl LeaderView<'_> {
             let name = self.state.store_name(offline.real_id());
             return not_now(volume, &format!("in-sync {name} does not report"));
         }
-        if !volume.needs_only_resilver() {
+        if !volume.needs_only_resilver() || self.state.slices_awaiting_stamp(id).next().is_some() {
             return Ok(());
         }
         let mut behind = volume.out_of_sync().peekable();

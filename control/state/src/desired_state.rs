@@ -20,7 +20,9 @@ use serde::{Deserialize, Serialize};
 use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;
 use shardmap::map::Shape;
-use shardmap::units::{Epoch, Generation, Nsid, ReplicaId, ServerId, StoreId, VolumeId};
+use shardmap::units::{
+    Epoch, Generation, MembershipSeq, Nsid, ReplicaId, ServerId, StoreId, VolumeId,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use ubs_capnp::Wire;
@@ -93,6 +95,9 @@ pub struct DesiredSlice {
     pub reserved_bytes: u64,
     /// The slice must not be created if it is missing, because the volume may have left the store (rule T18).
     pub awaits_inventory: bool,
+    /// If not zero, a removal waits for a stamp with at least this seq (rule V23). The storaged keeps a slice that it
+    /// should `remove`, and reports when any other slice has the stamp.
+    pub awaited_stamp: MembershipSeq,
 }
 
 /// The snapshot that a clone's slice starts from: a complete snapshot of another slice on the same store.
@@ -201,6 +206,7 @@ fn removal(
             .unwrap_or_default(),
         reserved_bytes: 0,
         awaits_inventory: false,
+        awaited_stamp: MembershipSeq(0),
     }
 }
 
@@ -241,7 +247,7 @@ pub fn slices_changed_after(
     Some(slices)
 }
 
-/// Reads the slice, its store, its volume, and that volume's origin and clones. If it ever reads more,
+/// Reads the slice, its store, its volume, and that volume's origin, clones and dropped slices. If it reads more,
 /// [`slices_changed_after`] must follow. A command that changes other inputs of the access marks the volume as changed.
 fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Option<DesiredSlice> {
     let volume = state.volumes.get(&slice.volume)?;
@@ -271,11 +277,24 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
         independent: volume.clone_of.is_none() || volume.flatten.is_some(),
         access: state.slice_access(slice.volume, volume),
         awaits_inventory: volume.awaits_inventory(),
+        awaited_stamp: awaited_stamp(state, volume, slice),
         reserved_bytes: match slice.dropped {
             true => 0,
             false => volume.share_at(volume.reservation, volume.target_blocks(), slice.position),
         },
     })
+}
+
+fn awaited_stamp(state: &State, volume: &Volume, slice: &Slice) -> MembershipSeq {
+    if volume.phase == Phase::Deleting {
+        return MembershipSeq(0);
+    }
+    if slice.dropped {
+        return slice.awaited_stamp;
+    }
+    let waiting = state.slices_awaiting_stamp(slice.volume);
+    let oldest = waiting.map(|(_, dropped)| dropped.awaited_stamp).min();
+    oldest.unwrap_or(MembershipSeq(0))
 }
 
 /// Returns the backup that a store still has to fetch for an instant restore, or an empty string.

@@ -304,6 +304,9 @@ pub struct Slice {
     /// The volume has left the store, and the storaged should remove the slice.
     #[serde(with = "Since::<12>")]
     pub dropped: bool,
+    /// If not zero, the dropped slice is kept until an in-sync slice has a stamp with at least this seq (rule V23).
+    #[serde(with = "Since::<14>")]
+    pub awaited_stamp: MembershipSeq,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,10 +5,11 @@ use crate::event::{Request, SliceOutcome, SliceRestore};
 use crate::flatten::Flattens;
 use crate::guess_reports::{GuessReport, GuessReports};
 use crate::inventory::Inventory;
+use crate::stamp_reports::StampReports;
 use control_state::{Command, DesiredSlice};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::{FIRST_GENERATION, VolumeGenerations};
-use shardmap::units::{BLOCK_BYTES, Moment, Nsid, StoreId, VolumeId};
+use shardmap::units::{BLOCK_BYTES, MembershipSeq, Moment, Nsid, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use store::{FlattenProgress, GuessedRun, Parent, SliceSpec, SliceState};
 
@@ -53,6 +54,7 @@ pub(crate) struct DesiredSlices {
     reservations: BTreeMap<(usize, Nsid), u64>,
     pub(crate) flattens: Flattens,
     pub(crate) guesses: GuessReports,
+    pub(crate) stamps: StampReports,
     /// Whether metad has sent a list yet.
     has_list: bool,
     /// The new size in bytes of each volume that metad has refused to grow to the size of its slice, and the reason.
@@ -81,6 +83,7 @@ impl DesiredSlices {
 
     /// Records the slices that the store at this index had when it opened.
     pub(crate) fn opened(&mut self, store_index: usize, slices: &[SliceState]) {
+        self.stamps.on_store_opened(store_index, slices);
         self.reservations
             .retain(|(index, _), _| *index != store_index);
         for slice in slices {
@@ -193,6 +196,7 @@ impl DesiredSlices {
     pub(crate) fn retry(&mut self) {
         self.due.extend(self.refused.keys());
         self.due.extend(self.flattens.retry());
+        self.due.extend(self.stamps.retry());
         let growths = std::mem::take(&mut self.refused_growths).into_iter();
         let growths =
             growths.map(|(volume, (size_bytes, _))| Command::GrowVolume { volume, size_bytes });
@@ -238,6 +242,10 @@ impl DesiredSlices {
                 slice.has_blocks = slice.has_blocks.max(*confirmed_blocks);
             }
             self.review_flatten(&slice);
+            if let Some(store_index) = self.index_of(&slice) {
+                self.commands
+                    .extend(self.stamps.report(store_index, &slice));
+            }
             self.next = self.drop_request(&slice);
             let request = self.request_for(slice).or_else(|| self.next.take());
             if request.is_some() {
@@ -253,6 +261,17 @@ impl DesiredSlices {
         if let Some(store_index) = self.index_of(slice).filter(|_| is_known) {
             self.commands
                 .extend(self.flattens.review(slice, store_index));
+        }
+    }
+
+    pub(crate) fn on_stamped(&mut self, store_index: usize, nsid: Nsid, seq: MembershipSeq) {
+        self.stamps.on_stamped(store_index, nsid, seq);
+        if self
+            .desired
+            .get(&nsid)
+            .is_some_and(|slice| slice.awaited_stamp.0 > 0)
+        {
+            self.due.insert(nsid);
         }
     }
 
@@ -371,7 +390,9 @@ impl DesiredSlices {
             return None;
         }
         let nsid = slice.nsid;
-        if slice.remove && self.guesses.delays_removal((store_index, nsid)) {
+        if slice.remove
+            && (slice.awaited_stamp.0 > 0 || self.guesses.delays_removal((store_index, nsid)))
+        {
             return None;
         }
         let request = if slice.remove {
@@ -462,6 +483,7 @@ impl DesiredSlices {
             SliceOutcome::Reserved(bytes) => self.record_reservation((store_index, nsid), *bytes),
             SliceOutcome::Removed => {
                 self.inventory.remove(store_index, nsid);
+                self.stamps.on_removed(store_index, nsid);
                 self.record_reservation((store_index, nsid), 0);
                 self.flattens.observe(nsid, false, 0);
             }

@@ -8,7 +8,7 @@ use control_state::inventory::InventoryPage;
 use control_state::{Command, DataPathPolicy, DesiredSlice, NewServer, Reply};
 use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;
-use shardmap::units::{Generation, Nsid, OpenId, ServerId, StoreId};
+use shardmap::units::{Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -100,6 +100,11 @@ pub enum SliceUpdate {
     Flattened(Result<FlattenProgress, String>),
     /// The slice was unchecked when its store opened, and no longer is.
     Checked { store_index: usize },
+    /// The slice has durably recorded the stamp of this membership.
+    Stamped {
+        store_index: usize,
+        seq: MembershipSeq,
+    },
     /// The slice has guessed blocks. This is repeated only after an empty [`Self::Guesses`].
     HasGuesses { store_index: usize },
     /// The slice's guessed blocks, or none if its store is out of service. Completes [`Request::ReadGuesses`].

@@ -188,6 +188,7 @@ mod test {
         DesiredSlice {
             parent: Some(parent),
             awaits_inventory: false,
+            awaited_stamp: shardmap::units::MembershipSeq(0),
             independent,
             ..slice(nsid, false)
         }

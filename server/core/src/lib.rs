@@ -43,6 +43,7 @@ mod reopen;
 pub mod rollback;
 mod server;
 pub mod snapshot_gc;
+mod stamp_reports;
 #[cfg(test)]
 mod test;
 

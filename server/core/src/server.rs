@@ -338,6 +338,9 @@ impl Server {
                         .push_back(MetadRequest::ReportGuesses(report));
                 }
             }
+            SliceUpdate::Stamped { store_index, seq } => {
+                self.slices.on_stamped(store_index, nsid, seq)
+            }
             SliceUpdate::CloneWaits => self.slices.wait_for_parent(nsid),
             SliceUpdate::Changed => self.slices.parent_changed(nsid),
             SliceUpdate::Restored => {
@@ -469,6 +472,16 @@ impl Server {
             ) => self.slices.on_confirmed(nsid, size_blocks),
             (Command::ConfirmSliceGone { nsid, .. }, Answer::Refused(_)) => {
                 self.slices.forget_removal(nsid);
+            }
+            (
+                Command::ChangeVolume {
+                    change: VolumeChange::SliceStamped { nsid, seq },
+                    ..
+                },
+                _,
+            ) => {
+                self.slices.stamps.on_answer(nsid, seq);
+                self.retry_by(now.plus_ms(STORE_RETRY_MS));
             }
             (Command::GrowVolume { volume, size_bytes }, Answer::Refused(reason)) => {
                 self.slices.growth_refused(volume, size_bytes, &reason);

@@ -560,6 +560,7 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
         s3: None,
         independent: true,
         awaits_inventory: false,
+        awaited_stamp: shardmap::units::MembershipSeq(0),
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
     };

@@ -15,7 +15,7 @@ use crate::refusal::{Refusal, RefusalCode};
 use crate::schedule::SnapshotOwner;
 use shardmap::generations::SnapshotState;
 use shardmap::map::SLOTS_MAX;
-use shardmap::units::{Generation, ReplicaId, VolumeId};
+use shardmap::units::{Generation, MembershipSeq, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 
 /// Returns the refusal that the state machine would give to this adoption now.
@@ -257,6 +257,7 @@ impl Step<'_> {
                 confirmed: found.size_blocks >= map.size_blocks,
                 size_blocks: found.size_blocks.min(target_blocks),
                 dropped: false,
+                awaited_stamp: MembershipSeq(0),
             };
             self.state.slices.insert(found.nsid, slice);
             self.skip_nsids(found.nsid);

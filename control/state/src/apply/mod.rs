@@ -387,7 +387,7 @@ impl Step<'_> {
         }
     }
 
-    /// Wakes the storageds of all of the volume's stores.
+    /// Wakes the storageds of all of the volume's stores, and of those that keep a dropped slice (rule V23).
     fn wake_stores(&mut self, volume: VolumeId) {
         let stores = self
             .state
@@ -396,6 +396,11 @@ impl Step<'_> {
             .map(|v| v.map.stores.clone());
         for store in stores.unwrap_or_default() {
             self.wake_store(store.real_id());
+        }
+        let waiting = self.state.slices_awaiting_stamp(volume);
+        let former: Vec<StoreId> = waiting.map(|(_, slice)| slice.store.real_id()).collect();
+        for store in former {
+            self.wake_store(store);
         }
     }
 

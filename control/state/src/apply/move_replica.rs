@@ -5,7 +5,8 @@
 //! Move:    B gets an empty replica slot in A's shard group
 //! SetIsr:  B is resilvered like any stale store, and joins the in-sync set
 //! Move:    A is leaving; this is final for the holder, which stops keeping write-intent bits for it
-//! SetIsr:  the holder removes A from the in-sync set: its slot is freed, and its slice is deleted
+//! SetIsr:  the holder removes A from the in-sync set, and its slot is freed
+//! SliceStamped: a member has recorded that set, so the slice of A is deleted
 //! ```
 //!
 //! A move therefore never reduces the number of in-sync replicas of a shard. A is an ordinary member until B has
@@ -30,8 +31,9 @@ use crate::query::{
     joining_replacement, may_take, movable, next_free_slot, no_free_slot, replica_bytes, successor,
 };
 use crate::wording::text;
+use shardmap::level::Level;
 use shardmap::map::{FREE_SLOT, ShardGroup, VolumeMap};
-use shardmap::units::{ReplicaId, StoreId, VolumeId};
+use shardmap::units::{MembershipSeq, Nsid, ReplicaId, StoreId, VolumeId};
 
 impl Step<'_> {
     pub(super) fn move_slice(
@@ -344,7 +346,50 @@ impl Step<'_> {
         self.update_stride_set(id);
     }
 
+    /// Keeps the slice of a departing store until a member is stamped without it. A restored metad would otherwise
+    /// wait forever for the deleted slice (rule V23).
+    fn keep_until_stamped(&mut self, id: VolumeId, store: ReplicaId) {
+        let volume = &self.state.volumes[&id];
+        if self.state.level() < Level(14) || volume.joining.contains(&store) {
+            return;
+        }
+        let found = volume
+            .slices_by_slot()
+            .find(|(_, other, _)| *other == store);
+        let (_, _, nsid) = found.expect("the store has a replica slot");
+        let seq = volume.seq;
+        let slice = self.state.slices.get_mut(&nsid);
+        slice.expect("a volume's slice").awaited_stamp = seq;
+        self.wake_stores(id);
+    }
+
+    /// Lets the storageds delete the dropped slices that have waited for this stamp.
+    pub(super) fn slice_stamped(
+        &mut self,
+        id: VolumeId,
+        nsid: Nsid,
+        seq: MembershipSeq,
+    ) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        let is_member = volume
+            .slices_by_slot()
+            .any(|(_, store, other)| other == nsid && volume.isr.contains(&store));
+        let released: Vec<Nsid> = self
+            .state
+            .slices_awaiting_stamp(id)
+            .filter(|(_, slice)| is_member && slice.awaited_stamp <= seq)
+            .map(|(nsid, _)| *nsid)
+            .collect();
+        for nsid in released {
+            self.wake_stores(id);
+            let slice = self.state.slices.get_mut(&nsid);
+            slice.expect("just read").awaited_stamp = MembershipSeq(0);
+        }
+        Ok(Reply::Done)
+    }
+
     fn remove_replica(&mut self, id: VolumeId, store: ReplicaId) {
+        self.keep_until_stamped(id, store);
         self.free_slot_of(id, store);
         self.emit(Change::VolumeChanged(id, VolumeEvent::Moved(store)));
         self.wake_holders(id);

@@ -22,7 +22,7 @@ use shardmap::level::Level;
 use shardmap::map::VolumeMap;
 use shardmap::placement::{self, Candidate, Choice, KnownSet, PlacementError, PlacementRequest};
 use shardmap::units::{
-    BLOCK_BYTES, Nsid, ReplicaId, SHARD_BYTES_RANGE, StoreId, VolumeId, format_bytes,
+    BLOCK_BYTES, MembershipSeq, Nsid, ReplicaId, SHARD_BYTES_RANGE, StoreId, VolumeId, format_bytes,
 };
 use std::collections::BTreeSet;
 
@@ -358,6 +358,7 @@ impl Step<'_> {
             confirmed: false,
             size_blocks: 0,
             dropped: false,
+            awaited_stamp: MembershipSeq(0),
         };
         self.state.slices.insert(nsid, slice);
         nsid
@@ -537,6 +538,10 @@ impl Step<'_> {
             return;
         };
         let id = slice.volume;
+        if slice.awaited_stamp.0 > 0 {
+            self.touch(id); // an offline resilver may have been needed only for the stamp
+            self.wake_stores(id);
+        }
         let volume = self
             .state
             .volumes

@@ -8,7 +8,7 @@ use crate::schedule::{RunOutcome, SnapshotOwner};
 use serde::{Deserialize, Serialize};
 use shardmap::device::{SectorSize, Via};
 use shardmap::map::ShardGroup;
-use shardmap::units::{Epoch, Generation, Nsid, ReplicaId, VolumeId};
+use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use ubs_capnp::Wire;
 
@@ -206,6 +206,8 @@ pub enum VolumeChange {
     Reserve(Reservation),
     /// Record the result of a check of the S3 replica's backups.
     S3Checked { bucket: String, outcome: S3Check },
+    /// A storaged reports that this slice durably holds the stamp of this membership, or a newer one.
+    SliceStamped { nsid: Nsid, seq: MembershipSeq },
 }
 
 /// The requested replication of a volume: the number of replicas, their failure domain and the stride.

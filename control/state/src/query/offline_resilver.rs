@@ -47,6 +47,7 @@ pub(crate) fn needed_offline_resilver(
     let is_healthy = volume.verified
         && volume.out_of_sync().next().is_none()
         && volume.leaving.is_empty()
+        && state.slices_awaiting_stamp(id).next().is_none()
         && volume.reverted_stores.is_empty()
         && !volume.has_unfinished_snapshot()
         && volume.rollback.is_none();

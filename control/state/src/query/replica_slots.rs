@@ -12,6 +12,12 @@ use shardmap::units::{Nsid, ReplicaId, ShardIndex, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
+    /// Iterates over the volume's dropped slices that the newest stamp may still list as in sync (rule V23).
+    pub fn slices_awaiting_stamp(&self, id: VolumeId) -> impl Iterator<Item = (&Nsid, &Slice)> {
+        let dropped = self.slices.by_key(SliceKey::LeftBy(id));
+        dropped.filter(|(_, slice)| slice.awaited_stamp.0 > 0)
+    }
+
     /// Returns whether the volume's next holder keeps a leaving store (rules V3 and V10). Clones can then return to it.
     pub(crate) fn is_needed_again(&self, volume: &Volume, store: ReplicaId) -> bool {
         let is_active = self

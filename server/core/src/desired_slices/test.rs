@@ -1,5 +1,7 @@
 //! Tests the reconciliation of a server's slices with metad's desired state.
 
+mod departed_replicas;
+
 use super::*;
 use control_state::SliceParent;
 use shardmap::generations::SnapshotState;
@@ -39,6 +41,7 @@ fn desired(nsid: u32, confirmed: bool) -> DesiredSlice {
         s3: None,
         independent: true,
         awaits_inventory: false,
+        awaited_stamp: MembershipSeq(0),
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
     }

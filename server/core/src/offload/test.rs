@@ -46,6 +46,7 @@ fn desired(generation: u32, snapshots: &[u32]) -> DesiredSlice {
         backup: String::new(),
         independent: true,
         awaits_inventory: false,
+        awaited_stamp: shardmap::units::MembershipSeq(0),
         s3: Some(S3Backup {
             address: format!("site:{generation}"),
             generation: Generation(generation),

@@ -23,6 +23,7 @@ pub(crate) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
         s3: None,
         independent: true,
         awaits_inventory: false,
+        awaited_stamp: shardmap::units::MembershipSeq(0),
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
     }

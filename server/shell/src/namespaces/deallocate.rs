@@ -43,6 +43,7 @@ impl Slices {
                     vendor: None,
                     deallocation: Some(*deallocation),
                     completes: None,
+                    stamp: None,
                     opens_or_stamps: None,
                     reads: None,
                     inspects: None,

@@ -37,6 +37,7 @@ impl Slices {
             vendor: Some(reply_bytes_max),
             deallocation: None,
             completes: None,
+            stamp: None,
             opens_or_stamps: None,
             reads: None,
             inspects: None,

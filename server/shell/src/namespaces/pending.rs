@@ -3,7 +3,7 @@
 
 use nvmf::proto::status::Status;
 use nvmf::target::{AssociationId, CommandId};
-use shardmap::units::{BlockRange, Generation, Nsid};
+use shardmap::units::{BlockRange, Generation, MembershipSeq, Nsid};
 
 /// The fields that all parts of a command share.
 #[derive(Clone, Copy, Debug)]
@@ -33,6 +33,8 @@ pub(super) struct Pending {
     pub(super) deallocation: Option<u64>,
     /// The slice, if this request may allow its deleted generations to be dropped.
     pub(super) completes: Option<Nsid>,
+    /// For a Stamp, the slice and the seq that is durable once the store answers.
+    pub(super) stamp: Option<(Nsid, MembershipSeq)>,
     /// The slice, if this request may change its epoch or its stamp.
     pub(super) opens_or_stamps: Option<Nsid>,
     /// For a read, the index of the store and the generation.

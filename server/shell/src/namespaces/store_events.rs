@@ -121,6 +121,13 @@ impl Slices {
                 .recent_counters()
                 .on_opened_or_stamped(&slice);
         }
+        if let Some((nsid, seq)) = pending.stamp.filter(|_| result.is_ok()) {
+            let update = SliceUpdate::Stamped {
+                store_index: index,
+                seq,
+            };
+            self.app_events.push_back(AppEvent::Slice(nsid, update));
+        }
         let growth = growth_of(&result);
         let trace = self.trace.as_mut();
         let executed = trace.and_then(|trace| trace.end(id, result.as_ref().err()));

@@ -9,7 +9,9 @@ use nvmf::target::{
     Admission, AssociationId, Command, CommandKind, HostProof, NamespaceInfo, Namespaces,
 };
 use reactor::{Driver, PeerIdentity};
-use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Moment, Nsid, OpenId};
+use shardmap::units::{
+    BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, MembershipSeq, Moment, Nsid, OpenId,
+};
 use slice::wire::opcode::{GROW_STORE, INSPECT_REPLICA, OPEN_SLICE, SHOW_TICKET};
 use slice::wire::{KnownOpenIds, Opener};
 use storaged_core::StoreUpdate;
@@ -119,6 +121,7 @@ impl Slices {
             vendor,
             deallocation: None,
             completes: completes.then_some(Nsid(nsid)),
+            stamp: stamp_seq(&op).map(|seq| (Nsid(nsid), seq)),
             opens_or_stamps: matches!(op, StoreOp::OpenSlice { .. } | StoreOp::Stamp(_))
                 .then_some(Nsid(nsid)),
             reads: read_generation(&op).map(|generation| (store_index, generation)),
@@ -386,5 +389,13 @@ impl Namespaces for Slices {
             };
             self.submit(io, index, request);
         }
+    }
+}
+
+const fn stamp_seq(op: &StoreOp) -> Option<MembershipSeq> {
+    if let StoreOp::Stamp(stamp) = op {
+        Some(stamp.seq)
+    } else {
+        None
     }
 }
