@@ -13,7 +13,6 @@ const TAIL_LINES: usize = 60;
 pub(crate) struct Timeline {
     digest: Xxh3,
     show: bool,
-    line: String,
     tail: VecDeque<String>,
 }
 
@@ -23,23 +22,23 @@ impl Timeline {
         Self {
             digest: Xxh3::new(),
             show,
-            line: String::new(),
             tail: VecDeque::new(),
         }
     }
 
     pub(crate) fn log(&mut self, now_ns: u64, what: fmt::Arguments<'_>) {
-        self.line.clear();
+        let mut line = match self.tail.len() {
+            TAIL_LINES => self.tail.pop_front().expect("the tail is full"),
+            _ => String::new(),
+        };
+        line.clear();
         let (s, us) = (now_ns / 1_000_000_000, now_ns / 1_000 % 1_000_000);
-        write!(self.line, "{s:4}.{us:06} {what}").expect("writing to a String cannot fail");
+        write!(line, "{s:4}.{us:06} {what}").expect("writing to a String cannot fail");
         self.digest.update(&now_ns.to_le_bytes());
         if self.show {
-            println!("{}", self.line);
+            println!("{line}");
         }
-        if self.tail.len() == TAIL_LINES {
-            self.tail.pop_front();
-        }
-        self.tail.push_back(self.line.clone());
+        self.tail.push_back(line);
     }
 
     pub(crate) fn digest(&self) -> u64 {

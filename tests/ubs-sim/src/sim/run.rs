@@ -516,12 +516,11 @@ impl Sim {
         block: u64,
         generation: Generation,
     ) -> Result<Option<u64>, String> {
-        let bytes = self.peek_bytes((store, nsid), block, generation)?;
-        let bytes = bytes
-            .as_ref()
-            .filter(|bytes| !self.guesses.has_block(block, *bytes));
-        let value = bytes.map(|bytes| stamp::write_id_of(bytes, block, stamped));
-        value.transpose().map_err(|content| {
+        let mut bytes = [0; 4096];
+        if !self.peek_into((store, nsid), block, generation, &mut bytes)? || self.guesses.has_block(block, &bytes) {
+            return Ok(None);
+        }
+        stamp::write_id_of(&bytes, block, stamped).map(Some).map_err(|content| {
             format!(
                 "block {block} on server {} is {content}",
                 self.bay_of(store)
@@ -531,29 +530,29 @@ impl Sim {
 
     /// Reads the bytes of a block directly from a store's disk, or from the bucket if the block is offloaded.
     /// Returns `None` if this copy is damaged.
-    pub(crate) fn peek_bytes(
-        &self,
-        (store, nsid): (ReplicaId, Nsid),
-        block: u64,
-        generation: Generation,
-    ) -> Result<Option<[u8; 4096]>, String> {
+    pub(crate) fn peek_bytes(&self, slice: (ReplicaId, Nsid), block: u64, generation: Generation) -> Result<Option<[u8; 4096]>, String> {
+        let mut bytes = [0; 4096];
+        let is_intact = self.peek_into(slice, block, generation, &mut bytes)?;
+        Ok(is_intact.then_some(bytes))
+    }
+
+    /// Like `peek_bytes`, but fills a zeroed buffer. Returns false if this copy is damaged.
+    fn peek_into(&self, (store, nsid): (ReplicaId, Nsid), block: u64, generation: Generation, bytes: &mut [u8; 4096]) -> Result<bool, String> {
         if let Some(offloaded) = self.peek_offloaded((store, nsid), block, generation) {
-            return offloaded.map(Some);
+            *bytes = offloaded?;
+            return Ok(true);
         }
         let bay = self.bay_of(store);
         let location = self.with_store(store.real_id(), |it| {
             it.device_offset(nsid, Lba(block), generation)
         });
         let location = location.ok_or_else(|| format!("server {bay} has no store open"))?;
-        let mut bytes = [0; 4096];
         if let Some(offset) = location.map_err(|fault| format!("server {bay}: {fault}"))? {
             let medium = self.medium(bay);
-            medium.peek(offset, &mut bytes);
-            if medium.history(offset).is_damaged && !self.guesses.has_block(block, &bytes) {
-                return Ok(None);
-            }
+            medium.peek(offset, bytes);
+            return Ok(!medium.history(offset).is_damaged || self.guesses.has_block(block, bytes));
         }
-        Ok(Some(bytes))
+        Ok(true)
     }
 
     /// Checks that a clean detach leaves no write-intent bits.
