@@ -248,6 +248,8 @@ rare! {
     MoveLost = "a restore lost the removal of a replica", true;
     ReplicaAdopted = "a restored metad adopted newer replicas of a volume", true;
     VolumeAdopted = "a restored metad adopted a newer volume", true;
+    RestoredDuringAdoption = "metad restored while an adoption was pending", false;
+    StaleAccepted = "the operator adopted a volume with --accept-stale", false;
     LeftoversDeleted = "the operator deleted leftover slices", true;
     UntrashLost = "a restore put a volume that is in use back into the trash", true;
     DeletionLost = "a restore lost the deletion of a volume", true;

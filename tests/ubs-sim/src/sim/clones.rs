@@ -99,7 +99,7 @@ impl Clones {
 
     /// Stops using a volume that a restored metad does not know. Its model is kept if it `returns`.
     pub(crate) fn forget(&mut self, id: VolumeId, returns: bool) {
-        let model = self.all.remove(&id).or_else(|| self.forgotten.remove(&id));
+        let model = self.all.remove(&id);
         if let Some(model) = model.filter(|_| returns) {
             self.forgotten.insert(id, model);
         }

@@ -43,8 +43,10 @@ pub(crate) struct Backups {
     latest: Option<Backup>,
     /// The newest lineage so far.
     lineage: u16,
-    /// Each volume as it was just before the last restore.
+    /// The last verified record that each volume had before a restore.
     before: BTreeMap<VolumeId, Volume>,
+    /// How many members were known to have the stamp of that record.
+    stamped_members: BTreeMap<VolumeId, usize>,
     /// The operator has not seen an empty list of leftovers since the last restore.
     may_have_leftovers: bool,
 }
@@ -58,6 +60,7 @@ impl Backups {
             latest: None,
             lineage: 1,
             before: BTreeMap::new(),
+stamped_members: BTreeMap::new(),
             may_have_leftovers: false,
         })
     }
@@ -111,9 +114,12 @@ impl Sim {
         if !has_same_keys(&backup.state, state) {
             return self.back_up_for_restore(SHORT_AGE_NS);
         }
-        let is_recoverable =
-            |(id, volume): (&VolumeId, _)| self.membership_is_on_stores(*id, volume, &backup.state);
-        if self.has_forgotten_volumes() || !state.volumes.iter().all(is_recoverable) {
+        let is_recoverable = |(id, volume): (&VolumeId, &Volume)| {
+            // No holder changes the stores of a volume that waits for its adoption.
+            let volume = if volume.awaits_inventory() && volume.phase != Phase::Deleting { self.last_verified(*id, volume) } else { volume };
+            self.membership_is_on_stores(*id, volume, &backup.state)
+        };
+        if !state.volumes.iter().all(is_recoverable) {
             return self.schedule(RETRY_NS, Task::Restore);
         }
         self.restore();
@@ -138,7 +144,7 @@ impl Sim {
             .iter()
             .any(|nsid| !backup.slices.contains_key(nsid))
         {
-            return self.can_be_adopted(volume, backup);
+            return volume.phase != Phase::Creating && self.count_stamped(volume) == volume.isr.len() && self.can_be_adopted(volume, backup);
         }
         let is_in_backup = backup.volumes.get(&id).is_some_and(|v| v.seq == volume.seq);
         let stamped = |(_, store, nsid): (u16, ReplicaId, Nsid)| {
@@ -149,7 +155,7 @@ impl Sim {
             let is_current = intact.is_some_and(|s| s.stamp.seq == volume.seq || is_in_backup);
             !volume.isr.contains(&store) || is_current
         };
-        let is_created = |nsid: &Nsid| self.metad.state.slices[nsid].confirmed;
+        let is_created = |nsid: &Nsid| self.metad.state.slices.get(nsid).is_some_and(|it| it.confirmed);
         // A store that left the in-sync set of a new volume creates its slice as incomplete.
         let was_new = backup
             .volumes
@@ -176,8 +182,6 @@ impl Sim {
     fn restore(&mut self) {
         let backups = self.backups.as_mut().expect("metad has backups");
         let backup = backups.latest.take().expect("checked above");
-        backups.lineage += 1;
-        let lineage = backups.lineage;
         let idle_ns = backups.prng.within(IDLE_NS.0, IDLE_NS.1);
         let detaches = backups.prng.chance(1, 2);
         let age_ms = (self.world.now_ns() - backup.created_ns) / 1_000_000;
@@ -188,6 +192,16 @@ impl Sim {
         self.rare.note(Rare::MetadRestored);
         let is_secure = !backup.state.security().keys.is_empty();
         self.rare.add(Rare::SecureRestore, is_secure.into());
+        let is_adopting = self.has_forgotten_volumes() || self.metad.state.volumes.values().any(Volume::awaits_inventory);
+        self.rare.add(Rare::RestoredDuringAdoption, is_adopting.into());
+        self.revert_metad(backup);
+        self.begin_lineage();
+        if detaches || self.main_volume().desired.is_none() {
+            self.detach_for(idle_ns);
+        }
+    }
+
+    fn revert_metad(&mut self, backup: Backup) {
         let forgets = backup.state.volumes[&VOLUME].rollback.is_none();
         if forgets && self.main_volume().rollback.is_some() {
             self.on_rollback_change(RollbackEvent::Aborted);
@@ -199,15 +213,19 @@ impl Sim {
         self.forget_newer_volumes(&backup.state);
         (self.metad.state, self.metad.index) = (backup.state, backup.index);
         self.record_restore();
+    }
+
+    /// Starts metad on its current state in a new lineage, as `--restore`, `--recover` and `--rebuild` do.
+    fn begin_lineage(&mut self) {
+        let lineage = self.backups().lineage.max(self.metad.state.lineage()) + 1;
+        self.backups().lineage = lineage;
+        self.backups().may_have_leftovers = true;
         self.begin_term();
         let begun = self.execute(Command::BeginLineage { lineage });
         if begun != Reply::Done {
             return self.fail(format!("cannot begin lineage {lineage}: {begun:?}"));
         }
         self.repeat_deletions();
-        if detaches || self.main_volume().desired.is_none() {
-            self.detach_for(idle_ns);
-        }
     }
 
     /// Counts whether the membership found on the stores is the restored one or a newer one.

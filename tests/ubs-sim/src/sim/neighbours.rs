@@ -127,7 +127,7 @@ impl Neighbours {
 
     /// Stops using a volume that a restored metad does not know. Its model is kept if it `returns`.
     pub(crate) fn forget(&mut self, id: VolumeId, returns: bool) {
-        let model = self.all.remove(&id).or_else(|| self.forgotten.remove(&id));
+        let model = self.all.remove(&id);
         if let Some(mut model) = model.filter(|_| returns) {
             model.served = None;
             model.ops.clear();

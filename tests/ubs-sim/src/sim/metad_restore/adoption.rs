@@ -18,8 +18,15 @@ impl Sim {
         self.forgotten_volumes().next().is_some()
     }
 
-    /// Returns whether the manual promises an adoption without `--accept-stale`: all members are intact and stamped, and
-    /// no shard depends on a slice whose backup metad would not know.
+    /// Counts the open members that have the stamp of the record.
+    pub(super) fn count_stamped(&self, volume: &Volume) -> usize {
+        let members = volume.slices_by_slot().filter(|(_, store, _)| volume.isr.contains(store));
+        let slices = members.filter_map(|(_, store, nsid)| self.with_store(store.real_id(), |it| it.slice(nsid))?);
+        slices.filter(|slice| slice.stamp.seq == volume.seq).count()
+    }
+
+    /// Returns whether the manual promises an adoption: all members are intact, and no shard depends on a slice whose
+    /// backup metad would not know.
     pub(super) fn can_be_adopted(&self, volume: &Volume, backup: &State) -> bool {
         let mut usable = BTreeSet::new();
         for (_, store, nsid) in volume
@@ -29,7 +36,7 @@ impl Sim {
             let slice = self
                 .with_store(store.real_id(), |it| it.slice(nsid))
                 .flatten();
-            let Some(slice) = slice.filter(|s| !s.incomplete && s.stamp.seq == volume.seq) else {
+            let Some(slice) = slice.filter(|s| !s.incomplete) else {
                 return false;
             };
             if backup.slices.contains_key(&nsid) || !slice.spec.s3 && !slice.spec.restoring {
@@ -40,7 +47,6 @@ impl Sim {
             self.disk(self.bay_of(*store)).is_reverted
         });
         volume.verified
-            && volume.phase != Phase::Creating
             && !volume.isr.iter().any(is_reverted)
             && map
                 .period()
@@ -59,7 +65,7 @@ impl Sim {
             .map(|(id, v)| {
                 (
                     *id,
-                    v.origin.is_none() && v.phase == Phase::Ready && self.can_be_adopted(v, backup),
+                    v.origin.is_none() && v.phase != Phase::Deleting && self.can_be_adopted(self.last_verified(*id, v), backup),
                 )
             })
             .collect();
@@ -67,7 +73,6 @@ impl Sim {
             self.clones.forget(id, returns);
             self.neighbours.forget(id, returns);
         }
-        self.backups().may_have_leftovers = true;
     }
 
     /// If the command is an adoption, checks that it counts no stale slice as in sync, and returns its volume.
@@ -83,7 +88,8 @@ impl Sim {
             Rare::ReplicaAdopted
         });
         let is_wanted = self.is_in_use(id) || self.forgotten_volumes().any(|other| other == id);
-        if is_wanted && !adoption.may_be_stale {
+        // The members of an older stamp have every write until the next stamp reaches a store.
+        if is_wanted && (self.backups().stamped_members[&id] > 0 || !is_new && !adoption.may_be_stale) {
             let before = &self.backups().before[&id];
             let was_member = |nsid| {
                 before
@@ -115,18 +121,21 @@ impl Sim {
         }
     }
 
-    /// Returns whether the snapshot or a slice that a clone reads from was deleted while metad did not know the clone.
-    fn has_lost_its_parent(&self, id: VolumeId) -> bool {
-        let before = &self.backups.as_ref().expect("metad was restored").before;
-        before[&id].clone_of.is_some_and(|origin| {
-            let (then, now) = (
-                &before[&origin.volume],
-                &self.metad.state.volumes[&origin.volume],
-            );
-            let has_moved = then.slices.iter().any(|nsid| !now.slices.contains(nsid));
-            now.verified
-                && (has_moved || !now.generations().snapshots.contains_key(&origin.generation))
-        })
+    /// Follows a refusal that advises `--accept-stale` for a new volume. One whose members all had the stamp must be
+    /// adopted without that option.
+    fn accept_unstamped(&mut self, volume: VolumeId, reply: &Reply) {
+        let backups = self.backups();
+        let was_stamped = backups.stamped_members[&volume] == backups.before[&volume].isr.len();
+        if !was_stamped && matches!(reply, Reply::Refused(refusal) if refusal.to_string().contains("--accept-stale")) {
+            self.accept_stale(volume);
+        }
+    }
+
+    /// Runs `ubsctl store adopt --accept-stale`, which must succeed because the leader has just advised it.
+    fn accept_stale(&mut self, volume: VolumeId) {
+        self.log(format_args!("operator: adopts {volume} with --accept-stale"));
+        self.rare.note(Rare::StaleAccepted);
+        self.execute_or_fail(Command::Recovery(RecoveryChange::AdoptLeftovers { volume, accept_stale: true }));
     }
 
     /// Follows the leader's advice for a volume whose slices are all recorded, and one of which has missed two stamps.
@@ -139,13 +148,7 @@ impl Sim {
                 .all(|nsid| self.metad.state.slices.contains_key(nsid));
             let blockers = self.volume_view(volume).and_then(|view| view.unverified);
             if is_recorded && blockers.is_some_and(|it| it.adoption.contains("--accept-stale")) {
-                let reply = self.execute(Command::Recovery(RecoveryChange::AdoptLeftovers {
-                    volume,
-                    accept_stale: true,
-                }));
-                self.log(format_args!(
-                    "operator: accepts a lagging member of {volume}: {reply:?}"
-                ));
+self.accept_stale(volume);
             }
         }
     }
@@ -159,10 +162,10 @@ impl Sim {
             let volume = view.volume;
             let is_forgotten = self.forgotten_volumes().any(|other| other == volume);
             let is_wanted =
-                view.state == LeftoverState::Blocked && (is_forgotten || self.is_in_use(volume));
+                is_forgotten || view.state == LeftoverState::Blocked && self.is_in_use(volume);
             let change = match view.state {
                 LeftoverState::Waiting | LeftoverState::Deleting => continue,
-                LeftoverState::Blocked if is_wanted => RecoveryChange::AdoptLeftovers {
+                LeftoverState::Blocked | LeftoverState::Unused if is_wanted => RecoveryChange::AdoptLeftovers {
                     volume,
                     accept_stale: false,
                 },
@@ -180,8 +183,8 @@ impl Sim {
                 Rare::LeftoversDeleted,
                 (!is_wanted && reply == Reply::Done).into(),
             );
-            if reply != Reply::Done && is_forgotten && self.has_lost_its_parent(volume) {
-                self.clones.forget(volume, false);
+if is_forgotten {
+self.accept_unstamped(volume, &reply);
             }
         }
     }

@@ -108,8 +108,6 @@ impl Sim {
     /// is replaced.
     pub(super) fn note_lost_commands(&mut self, backup: &State) {
         let state = &self.metad.state;
-        let before = state.volumes.iter().map(|(id, v)| (*id, v.clone()));
-        let before = before.collect();
         for (id, then) in backup.volumes.iter() {
             let now = state.volumes.get(id).filter(|_| self.is_in_use(*id));
             let has_grown = now.is_some_and(|now| now.map.size_blocks > then.map.size_blocks);
@@ -125,7 +123,22 @@ impl Sim {
                 self.rare.add(rare, is_lost.into());
             }
         }
-        self.backups().before = before;
+        self.remember_volumes();
+    }
+
+    /// Saves the records that a recovery is compared with. Those of volumes that are not recovered yet stay.
+    pub(super) fn remember_volumes(&mut self) {
+        let verified = self.metad.state.volumes.iter().filter(|(_, v)| v.verified);
+        let records: Vec<_> = verified.map(|(id, v)| (*id, v.clone(), self.count_stamped(v))).collect();
+        for (id, volume, stamped) in records {
+            self.backups().before.insert(id, volume);
+            self.backups().stamped_members.insert(id, stamped);
+        }
+    }
+
+    pub(super) fn last_verified<'a>(&'a self, id: VolumeId, record: &'a Volume) -> &'a Volume {
+        let saved = self.backups.as_ref().and_then(|it| it.before.get(&id));
+        saved.filter(|_| !record.verified).unwrap_or(record)
     }
 
     /// Repeats the deletions that the restore has undone, and force-detaches the clones from their visitor.
