@@ -250,6 +250,10 @@ rare! {
     VolumeAdopted = "a restored metad adopted a newer volume", true;
     RestoredDuringAdoption = "metad restored while an adoption was pending", false;
     StaleAccepted = "the operator adopted a volume with --accept-stale", false;
+    MetadRebuilt = "metad rebuilt from the stores", true;
+    CloneRebuilt = "a rebuild recovered a clone", false;
+    MetadReverted = "a reverted metad stopped and was recovered", true;
+    RevertAccepted = "the operator accepted a reverted last replica", true;
     LeftoversDeleted = "the operator deleted leftover slices", true;
     UntrashLost = "a restore put a volume that is in use back into the trash", true;
     DeletionLost = "a restore lost the deletion of a volume", true;
@@ -383,6 +387,7 @@ rare! {
     Rekeyed = "key rotation finished", true;
     StoreMoveAllowed = "move of a disk confirmed", false;
     SecureRestore = "metad restored with security", true;
+    SecureRebuild = "metad rebuilt with security", true;
     HandshakeEncrypted = "handshake for an encrypted wire", true;
     HandshakeClear = "handshake for a clear wire", true;
     HandshakeFailed = "handshake failed", true;

@@ -1,6 +1,7 @@
 //! Holds the state of a simulation and runs its event loop: the simulated world, its machines, and the queue of events
 //! that are scheduled in virtual time (the *agenda*).
 
+mod accept_reverted;
 mod addresses;
 mod bay;
 mod clocks;
@@ -8,6 +9,7 @@ mod clones;
 mod corruption;
 mod cost;
 mod device;
+mod disasters;
 mod disk_failures;
 mod disks;
 mod failure_domains;
@@ -27,6 +29,7 @@ mod metad_restore;
 mod moves;
 mod neighbours;
 mod offline_resilver;
+mod probe;
 pub(crate) mod recorder;
 mod reports;
 mod reverted_disks;

@@ -23,6 +23,20 @@ pub fn check_all_answer(volume: &VolumeView) -> Result<(), String> {
     ))
 }
 
+/// Returns the generation to which a replica was reverted, unless the replica has advanced to `head` and completed that
+/// generation.
+pub fn stale_head(has: &VolumeGenerations, head: Generation) -> Option<Generation> {
+    match has.head < head {
+        true => Some(has.head),
+        false => has.pending().filter(|pending| *pending < head),
+    }
+}
+
+/// Returns whether a replica lacks a snapshot that is complete in metad.
+pub fn lacks_snapshot(has: &VolumeGenerations, snapshot: Generation) -> bool {
+    has.complete().all(|generation| generation != snapshot)
+}
+
 /// How far a replica has followed metad's record. A greater value means newer data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Progress {

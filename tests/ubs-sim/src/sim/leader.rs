@@ -119,15 +119,20 @@ impl Sim {
         result
     }
 
-    /// Checks that a daemon's message does not make metad stop as reverted. It is only ever restored properly here.
+    /// Stops metad if a daemon's message shows that it was reverted. That must not happen to any other metad.
     pub(crate) fn check_history(
         &mut self,
         observe: impl FnOnce(&mut HistoryCheck, &State, Moment),
     ) {
         let mut check = HistoryCheck::new(0);
         observe(&mut check, &self.metad.state, self.time().now);
-        if let Some(loss) = check.loss() {
-            self.fail(format!("false alarm: {loss}"));
+        match check.loss() {
+            None => {}
+            Some(loss) if self.metad.is_reverted => {
+                self.log(format_args!("metad: {loss}"));
+                self.metad.up = false;
+            }
+            Some(loss) => self.fail(format!("false alarm: {loss}")),
         }
     }
 

@@ -18,6 +18,8 @@ use uuid::Uuid;
 pub(crate) struct Metad {
     pub(crate) state: State,
     pub(crate) up: bool,
+    /// The state is an old copy, and no new lineage has begun.
+    pub(crate) is_reverted: bool,
     pub(crate) lossy: bool,
     pub(crate) unreachable_from: BTreeSet<Party>,
     pub(crate) index: u64,

@@ -8,6 +8,7 @@
 mod adoption;
 mod lost_commands;
 mod rebuild;
+mod reverted;
 
 use crate::rare_paths::Rare;
 use crate::sim::Sim;

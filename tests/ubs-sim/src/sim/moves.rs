@@ -186,13 +186,18 @@ impl Sim {
             let plan = self.plan_of_moves();
             self.fail(format!("the moves do not finish: {plan:?}"));
         }
+        self.cordon_after_moves();
+        was_pending
+    }
+
+    /// Keeps the leader from moving replicas during the final checks.
+    pub(crate) fn cordon_after_moves(&mut self) {
         if self.has_moves() {
             for store in self.metad.state.stores.keys().copied().collect::<Vec<_>>() {
                 let admin_state = AdminState::Cordoned;
                 self.execute(Command::SetStoreAdminState { store, admin_state });
             }
         }
-        was_pending
     }
 
     /// Runs until no move is pending, or until the timeout. Returns false if no move was pending.

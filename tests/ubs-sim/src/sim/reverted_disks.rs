@@ -122,7 +122,12 @@ impl Sim {
         ));
         self.rare.note(Rare::StoreReverted);
         self.wiped_at_seq = Some(seq);
-        self.medium_mut(bay).revert_to(&image);
+        self.revert_disk(bay, &image);
+    }
+
+    /// Reverts a disk of a stopped server.
+    pub(crate) fn revert_disk(&mut self, bay: Bay, image: &Image) {
+        self.medium_mut(bay).revert_to(image);
         self.disk_mut(bay).ledger.on_reverted();
         self.disk_mut(bay).capacity_bytes = 0;
         self.disk_mut(bay).is_reverted = true;

@@ -5,6 +5,7 @@ use crate::args::Record;
 use crate::plan::index;
 use crate::rare_paths::{Counts, Rare};
 use crate::sim::Sim;
+use crate::sim::disasters::Disasters;
 use crate::sim::metad::{VOLUME, replicas_of};
 use crate::sim::recorder::Recorder;
 use crate::sim::task::{FaultEnd, Party, Task};
@@ -55,7 +56,7 @@ pub(crate) fn run(seed: u64, show: bool) -> Outcome {
     let mut sim = Sim::new(seed, show);
     match sim.plan.cost {
         Some(scenario) => run_with_faults(&mut sim, |sim| sim.run_cost_seed(scenario)),
-        None => run_with_faults(&mut sim, run_and_check),
+        None => run_with_faults(&mut sim, |sim| run_and_check(sim, Disasters::draw(seed))),
     }
     let outcome = Outcome {
         seed,
@@ -121,7 +122,7 @@ fn run_with_faults(sim: &mut Sim, what: impl FnOnce(&mut Sim)) {
 }
 
 /// Runs the ten minutes of faults, and all final checks.
-fn run_and_check(sim: &mut Sim) {
+fn run_and_check(sim: &mut Sim, disasters: Disasters) {
     let large = u64::from(sim.plan.replicas > 3);
     sim.rare.add(Rare::LargeCluster, large);
     let several = u64::from(sim.disk_layout.has_several());
@@ -158,10 +159,16 @@ fn run_and_check(sim: &mut Sim) {
     sim.check_clean_detach();
     sim.check_rebuild();
     sim.check_power_cut_loses_nothing();
+    // A rebuild forgets the S3 replica, whose removal must be checked first.
+    let rebuilds_early = sim.s3.is_none();
+    sim.recover_if(disasters.reverts_metad, Sim::check_reverted_metad);
+    sim.recover_if(disasters.rebuilds && rebuilds_early, Sim::rebuild_metad);
     sim.check_clones_at_end();
     sim.check_s3_replica_is_removed();
+    sim.recover_if(disasters.rebuilds && !rebuilds_early, Sim::rebuild_metad);
     sim.check_space_is_reclaimed();
     sim.check_log_is_quiet();
+    sim.recover_if(disasters.reverts_last_replica, Sim::check_accept_reverted);
     sim.note_handshakes();
     sim.bays().into_iter().for_each(|bay| sim.note_counts(bay));
     (0..sim.servers.len()).for_each(|server| sim.note_healing(server));

@@ -7,7 +7,6 @@ mod cases;
 mod identities;
 mod intruder;
 mod metad_access;
-mod probe;
 
 pub(crate) use self::identities::Machine;
 
@@ -109,6 +108,16 @@ impl Sim {
         self.metad.init(command);
         if self.security.is_some() {
             self.register_intruder();
+        }
+    }
+
+    /// Makes a rebuilt state require security under the cluster key, as `metad --rebuild` does.
+    pub(crate) fn install_cluster_key(&mut self) {
+        if let Some((security, cluster)) = self.security.as_ref().zip(self.metad.state.cluster.as_mut()) {
+            cluster.security.mode = SecurityMode::Required;
+            cluster.security.wire = WireMode::Encrypted;
+            cluster.security.keys = vec![security.newest_key()];
+            self.rare.note(Rare::SecureRebuild);
         }
     }
 

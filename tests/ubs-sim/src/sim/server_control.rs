@@ -331,6 +331,9 @@ impl Sim {
         self.check_history(|check, state, now| {
             check.on_watch(state, now, Reporter::Server(id), seen)
         });
+        if !self.metad.up {
+            return self.send_desired_soon(Party::Server(index));
+        }
         let policy = policy_of_server(&self.metad.state, id);
         let slices = slices_of_server(&self.metad.state, id);
         self.note_policy_heard(index, &policy, &slices);

@@ -13,10 +13,10 @@ use crate::output::print_success;
 use backup::jobs::JobError;
 use backup::snapshot_reader::Connector;
 use control_api::VolumeView;
-use control_health::guards::reverted::{Progress, check_all_answer, check_no_newer_replica};
+use control_health::guards::reverted::{Progress, check_all_answer, check_no_newer_replica, lacks_snapshot, stale_head};
 use control_state::{Command, VolumeChange};
 use nvmf::initiator::{OneShotError, Reply};
-use shardmap::generations::{SnapshotState, VolumeGenerations};
+use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Generation, Nsid};
 use slice::Response;
 use slice::wire::Opener;
@@ -119,15 +119,6 @@ async fn end_revert(context: &Context, volume: &VolumeView) -> Result<(), Failur
     Ok(context.client.run::<()>(command).await?)
 }
 
-/// Returns the generation to which a replica was reverted, unless the replica has advanced to `head` and completed that
-/// generation.
-fn stale_head(has: &VolumeGenerations, head: Generation) -> Option<Generation> {
-    match has.head < head {
-        true => Some(has.head),
-        false => has.pending().filter(|pending| *pending < head),
-    }
-}
-
 fn run_names(volume: &VolumeView) -> RunNames {
     RunNames::new("accept", &volume.name)
 }
@@ -161,9 +152,7 @@ async fn release_earlier_run(context: &Context, volume: &VolumeView) -> Result<(
 
 /// Returns whether a replica lacks a snapshot that is complete in metad.
 fn is_lost(snapshot: Generation, replicas: &[Replica]) -> bool {
-    let lacks =
-        |replica: &Replica| replica.has.snapshots.get(&snapshot) != Some(&SnapshotState::Complete);
-    replicas.iter().any(lacks)
+    replicas.iter().any(|replica| lacks_snapshot(&replica.has, snapshot))
 }
 
 /// Attaches the volume for the duration of the change, which keeps hosts and storageds away from it.
@@ -352,7 +341,7 @@ fn invalid_answer(storaged: &Storaged) -> Failure {
 #[cfg(test)]
 mod test {
     use super::*;
-    use SnapshotState::{Complete, Pending};
+    use shardmap::generations::SnapshotState::{Complete, Pending};
     use control_health::fixtures::volume;
 
     #[test]

@@ -1,12 +1,13 @@
-//! Checks that `metad --rebuild` would recover the main volume from the disks that a run with restores has left.
+//! Runs `metad --rebuild` on the disks that a run with restores has left, as a dry run or with the whole procedure.
 
 use crate::plan::CLUSTER;
+use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::metad::VOLUME;
 use control_rebuild::inventory::{FORMAT, Server, Store, VERSION};
 use control_rebuild::{Inventory, InventoryFile, Options, rebuild};
-use control_state::Volume;
-use shardmap::units::{Nsid, ServerId};
+use control_state::{State, Volume};
+use shardmap::units::{Nsid, ServerId, VolumeId};
 use std::collections::BTreeSet;
 use storaged_core::describe_slice;
 
@@ -20,9 +21,65 @@ fn full_members(volume: &Volume) -> BTreeSet<Nsid> {
 impl Sim {
     /// Must be called while the volume is fully replicated and detached. The result is not installed.
     pub(crate) fn check_rebuild(&mut self) {
-        if self.backups.is_none() || self.finding.is_some() {
-            return;
+        if self.backups.is_some() && self.finding.is_none() {
+            self.rebuilt_state(&[VOLUME]);
         }
+    }
+
+    /// Follows the procedure of docs/operating/rebuild-metad.md.
+    pub(crate) fn rebuild_metad(&mut self) -> Option<()> {
+        self.backups.as_ref()?;
+        self.detach_and_wait()?;
+        self.await_step("the clones are fully replicated", |sim| {
+            let mut volumes = sim.metad.state.volumes.values();
+            sim.clones_are_replicated() && volumes.all(|v| v.offline_resilver.is_none())
+        })?;
+        self.log_fault(format_args!("metad is lost with all its backups"));
+        self.metad.up = false;
+        self.run_for(1); // the stores finish their writes, so the inventories describe the disks
+        let volumes = self.metad.state.volumes.keys().copied();
+        let in_use: Vec<_> = volumes.filter(|id| self.is_in_use(*id)).collect();
+        let state = self.rebuilt_state(&in_use)?;
+        let snapshots = self.deletable_snapshots();
+        self.remember_volumes();
+        (0..self.hosts.len()).for_each(|host| self.crash_host(host, true));
+        (0..self.servers.len()).for_each(|server| self.crash_server(server));
+        self.run_for(1); // no message to the lost metad reaches the new one
+        self.install_rebuilt_state(state);
+        (0..self.servers.len()).for_each(|server| self.boot_server(server));
+        (0..self.hosts.len()).for_each(|host| self.boot_host(host));
+        self.await_step("the daemons register", Self::all_are_registered)?;
+        self.attach_and_read()?;
+        self.check_restore_is_complete();
+        self.write_sample()?;
+        self.rare.note(Rare::MetadRebuilt);
+        self.rare.add(Rare::CloneRebuilt, self.clones.count());
+        let found = &self.main_volume().snapshots;
+        let has_all = snapshots.iter().all(|it| found.contains_key(it));
+        self.require_that(has_all, "the rebuilt metad has every snapshot")
+    }
+
+    /// Starts metad on a state in which the servers, stores and hosts have new IDs.
+    fn install_rebuilt_state(&mut self, state: State) {
+        for server in &mut self.servers {
+            server.id = None;
+            for disk in &mut server.disks {
+                let found = state.stores.iter().find(|(_, it)| it.uuid == disk.uuid);
+                disk.store = found.map(|(id, _)| *id);
+            }
+        }
+        self.hosts.iter_mut().for_each(|host| host.id = None);
+        (self.metad.index, self.metad.up) = (state.applied_index, true);
+        self.metad.state = state;
+        self.install_cluster_key();
+        self.begin_lineage();
+        self.reconnect_certified_machines();
+        self.allow_clones();
+        self.cordon_after_moves();
+    }
+
+    /// Rebuilds the state, and checks that it has the sizes and the members of these volumes.
+    fn rebuilt_state(&mut self, volumes: &[VolumeId]) -> Option<State> {
         let files: Vec<_> = self
             .metad
             .state
@@ -32,24 +89,24 @@ impl Sim {
             .collect();
         let options = Options {
             cluster_name: "sim".into(),
-            partial: true,
+            now_unix_ms: self.time().unix_ms,
+partial: true,
             ..Options::default()
         };
         let rebuilt = match rebuild(&files, &options) {
             Ok(rebuilt) => rebuilt,
-            Err(error) => return self.fail(format!("a rebuild would fail: {error}")),
+            Err(error) => { self.fail(format!("a rebuild would fail: {error}")); return None; }
         };
         let essence = |v: &Volume| (v.map.size_blocks, full_members(v));
-        let found = rebuilt
-            .state
-            .ok()
-            .and_then(|state| state.volumes.get(&VOLUME).map(essence));
-        if found != Some(essence(self.main_volume())) {
-            self.fail(format!(
-                "a rebuild would find {found:?}: {}",
-                rebuilt.report
-            ));
+        let state = rebuilt.state.ok();
+        for id in volumes {
+            let found = state.as_ref().and_then(|state| state.volumes.get(id).map(essence));
+            if found != Some(essence(&self.metad.state.volumes[id])) {
+                self.fail(format!("a rebuild would find {found:?} of {id}: {}", rebuilt.report));
+                return None;
+            }
         }
+        state
     }
 
     fn inventory_of(&self, id: ServerId) -> InventoryFile {

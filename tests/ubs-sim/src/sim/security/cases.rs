@@ -3,7 +3,7 @@
 
 use super::draw_key;
 use super::identities::Machine;
-use super::probe::ProbeCommand;
+use crate::sim::probe::ProbeCommand;
 use crate::plan::{CLUSTER, index};
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
@@ -100,7 +100,7 @@ impl Case {
             ProbeCommand::ReadGenerations | ProbeCommand::Read(_) => {
                 !matches!(self, Self::MadeUpEpoch)
             }
-            ProbeCommand::Open(..) | ProbeCommand::Flush => true,
+            ProbeCommand::Open(..) | ProbeCommand::Flush | ProbeCommand::BeginGeneration(_) | ProbeCommand::CompleteGeneration(_) | ProbeCommand::Close => true,
         }
     }
 }

@@ -189,6 +189,17 @@ impl Sim {
         }
     }
 
+    /// Lets a rebuilt metad record the certificates of the daemons, as it does when they connect.
+    pub(crate) fn reconnect_certified_machines(&mut self) {
+        if self.security.is_some() {
+            let servers = (0..self.servers.len()).map(Party::Server);
+            for party in servers.chain((0..self.hosts.len()).map(Party::Host)) {
+                self.update_certificates(&self.machine_of(party));
+            }
+            self.register_intruder();
+        }
+    }
+
     fn is_connected(&self, party: Party) -> bool {
         let is_running = match party {
             Party::Server(index) => self.servers[index].is_registered(),

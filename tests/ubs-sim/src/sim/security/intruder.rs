@@ -6,7 +6,7 @@
 
 use super::cases::{Case, Claim};
 use super::identities::Machine;
-use super::probe::{Attempt, Probe, ProbeCommand};
+use crate::sim::probe::{Attempt, Probe, ProbeCommand};
 use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;

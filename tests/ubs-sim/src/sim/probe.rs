@@ -1,4 +1,4 @@
-//! The intruder's program: the real NVMe/TCP initiator, which sends given commands to one slice and records the answers.
+//! Sends given commands to one slice with the real NVMe/TCP initiator, and records the answers.
 
 use nvmf::initiator::{AssociationId, Config, Failure, Initiator, InitiatorEvent, Request};
 use nvmf::proto::host::LostReason;
@@ -21,6 +21,9 @@ pub(super) enum ProbeCommand {
     Read(Generation),
     Open(VolumeId, Epoch),
     Flush,
+    BeginGeneration(Generation),
+    CompleteGeneration(Generation),
+    Close,
 }
 
 #[derive(Clone, Debug)]
@@ -92,6 +95,9 @@ impl Probe {
             }
             ProbeCommand::ShowTicket(ticket) => slice::show_ticket::encode_request(ticket),
             ProbeCommand::ReadGenerations => frame_of(slice::Command::ReadGenerations),
+ProbeCommand::BeginGeneration(it) => frame_of(slice::Command::BeginGeneration(*it)),
+ProbeCommand::CompleteGeneration(it) => frame_of(slice::Command::CompleteGeneration(*it)),
+ProbeCommand::Close => frame_of(slice::Command::CloseSlice),
             ProbeCommand::Open(volume, epoch) => {
                 let mut frame = frame_of(slice::Command::OpenSlice { epoch: *epoch });
                 let opener = Opener {

@@ -1,0 +1,152 @@
+//! Reverts the disks of the only replica of the main volume, and runs the steps of `ubsctl volume accept-reverted`
+//! (rule B7). The volume must then have exactly the data and the snapshots of the images.
+
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::bay::Bay;
+use crate::sim::host::{nqn, volumes_config};
+use crate::sim::metad::VOLUME;
+use crate::sim::probe::{Attempt, Probe, ProbeCommand};
+use crate::sim::security::Machine;
+use control_health::assessment::Health;
+use control_health::guards::reverted::{Progress, check_all_answer, check_no_newer_replica, lacks_snapshot, stale_head};
+use control_state::{Command, Domain, NewHost, Reply, Role, VolumeChange};
+use reactor::sim::NodeId;
+use shardmap::generations::VolumeGenerations;
+use shardmap::units::{Nsid, ReplicaId};
+use std::collections::{BTreeMap, BTreeSet};
+use uuid::Uuid;
+
+const ADMINISTRATOR: Uuid = Uuid::from_u128(0xc1_ffe0);
+const TEMPORARY_HOST: Uuid = Uuid::from_u128(0xc1_ffe1);
+
+/// A slice, and the generations that its store has.
+type Replica = (ReplicaId, Nsid, VolumeGenerations);
+
+impl Sim {
+    /// Must be called when the main volume is the only one, and has no snapshots.
+    pub(crate) fn check_accept_reverted(&mut self) -> Option<()> {
+        self.keep_one_replica()?;
+        self.write_sample()?;
+        let kept = self.snapshot_and_wait()?;
+        let in_images = self.write_sample()?;
+        let mut images = BTreeMap::new();
+        self.with_stopped_disks(|sim, bay| drop(images.insert(bay, sim.medium(bay).image())))?;
+        self.attach_and_read()?;
+        self.write_sample()?;
+        self.snapshot_and_wait()?;
+        self.log_fault(format_args!("the disks of the only replica are reverted"));
+        self.with_stopped_disks(|sim, bay| sim.revert_disk(bay, &images[&bay]))?;
+        self.await_step("the reverted stores are online", |sim| {
+            sim.volume_view(VOLUME).is_some_and(|view| check_all_answer(&view).is_ok())
+        })?;
+        let is_unavailable = self.reported_health(VOLUME) == Some(Health::Unavailable);
+        self.require_that(is_unavailable, "a reverted volume is reported as unavailable")?;
+        self.accept_reverted()?;
+        self.on_generations_found();
+        for (block, value) in in_images {
+            let (issued, completed) = (self.oracle.tick(), self.oracle.tick());
+            self.oracle.write_issued(block, value, issued);
+            self.oracle.write_completed(block, issued, completed, true);
+        }
+        self.attach_and_read()?;
+        self.write_sample()?;
+        self.rare.note(Rare::RevertAccepted);
+        self.require_that(self.deletable_snapshots() == [kept], "only the snapshot in the images remains")
+    }
+
+    fn change_main_volume(&mut self, change: VolumeChange) {
+        self.execute_or_fail(Command::ChangeVolume { volume: VOLUME, change });
+    }
+
+    fn keep_one_replica(&mut self) -> Option<()> {
+        self.detach_and_wait()?;
+        self.change_main_volume(VolumeChange::MinInSync(1));
+        self.change_main_volume(VolumeChange::Replication { replicas: 1, domain: Domain::Store, stride: 0 });
+        self.attach_and_read()?;
+        self.await_step("the volume has one replica", |sim| {
+            let map = &sim.main_volume().map;
+            map.period().all(|shard| map.stores_of(shard).count() == 1) && sim.all_members_are_in_sync()
+        })
+    }
+
+    /// Detaches the volume, and restarts each of its servers cleanly. Calls `act` for its disks while they are unused.
+    fn with_stopped_disks(&mut self, mut act: impl FnMut(&mut Self, Bay)) -> Option<()> {
+        self.detach_and_wait()?;
+        let slots = self.main_volume().map.slots();
+        let bays: BTreeSet<Bay> = slots.map(|(_, store)| self.bay_of(store)).collect();
+        let servers: BTreeSet<usize> = bays.iter().map(|bay| bay.server).collect();
+        if let Some(reverts) = &mut self.reverts {
+            reverts.forget_images();
+        }
+        for server in servers {
+            self.stop_server(server);
+            self.await_step("a server stops", |sim| !sim.servers[server].is_up())?;
+            for bay in bays.iter().filter(|bay| bay.server == server) {
+                act(self, *bay);
+            }
+        }
+        self.await_step("the stores open", |sim| {
+            sim.open_replicas().is_some() && bays.iter().all(|bay| !sim.disk(*bay).is_reverted && sim.servers[bay.server].is_registered())
+        })
+    }
+
+    fn open_replicas(&self) -> Option<Vec<Replica>> {
+        let slices = self.main_volume().slices_by_slot();
+        slices.map(|(_, store, nsid)| Some((store, nsid, self.generations_of(store, nsid)?))).collect()
+    }
+
+    fn accept_reverted(&mut self) -> Option<()> {
+        self.await_step("the stores open", |sim| sim.open_replicas().is_some())?;
+        let (replicas, known) = (self.open_replicas()?, self.main_volume().generations());
+        let complete: Vec<_> = known.complete().collect();
+        let progress = replicas.iter().map(|(_, nsid, has)| (*nsid, Progress::of(has, known.head, &complete)));
+        let view = self.volume_view(VOLUME).expect("the volume exists");
+        if let Err(refusal) = check_no_newer_replica(&view, &progress.collect()) {
+            self.fail(format!("accept-reverted: {refusal}"));
+        }
+        let (node, volume) = (self.world.add_node(), VOLUME);
+        let machine = Machine { role: Role::Admin, uuid: ADMINISTRATOR, name: "administrator".into() };
+        self.secure_tool(&machine, node);
+        let reply = self.execute(Command::RegisterHost(NewHost { uuid: TEMPORARY_HOST, name: "accept".into(), host_nqn: nqn(TEMPORARY_HOST) }));
+        let Reply::Host(host) = reply else {
+            self.fail(format!("the temporary host is not registered: {reply:?}"));
+            return None;
+        };
+        self.execute_or_fail(Command::SetDesiredAttachment { volume, host });
+        let reply = self.execute(Command::Attach { volume, host });
+        self.require_that(matches!(reply, Reply::Granted(_)), &format!("{reply:?} is a grant"))?;
+        self.run_for(1); // the servers learn of the host
+        let lost = known.complete().filter(|it| replicas.iter().any(|(.., has)| lacks_snapshot(has, *it)));
+        self.change_main_volume(VolumeChange::AcceptReverted(lost.collect()));
+        for replica in &replicas {
+            self.advance_replica(node, replica)?;
+        }
+        self.execute_or_fail(Command::ForceDetach { volume });
+        self.execute_or_fail(Command::RemoveHost { host });
+        self.change_main_volume(VolumeChange::EndRevert);
+        Some(())
+    }
+
+    /// Begins the volume's head on a slice.
+    fn advance_replica(&mut self, node: NodeId, (store, nsid, has): &Replica) -> Option<()> {
+        let (head, epoch) = (self.main_volume().head, self.main_volume().epoch);
+        let old_head = stale_head(has, head).expect("the image precedes a snapshot");
+        let complete = ProbeCommand::CompleteGeneration(old_head);
+        let commands = [ProbeCommand::Open(VOLUME, epoch), ProbeCommand::BeginGeneration(head), complete.clone(), ProbeCommand::Close];
+        let count = commands.len();
+        let (address, server) = self.target_of(self.bay_of(*store));
+        let config = volumes_config(&self.plan, TEMPORARY_HOST, 0).initiator;
+        let subsystem = storaged_shell::subsystem_nqn(server);
+        let probe = self.world.boot(node, |io| Probe::connect(io, config, (address, &subsystem), *nsid));
+        probe.borrow_mut().queued.extend(commands.map(|command| Attempt { command, is_forbidden: false }));
+        self.await_step("a reverted store answers", |_| probe.borrow().is_idle() || probe.borrow().lost.is_some())?;
+        self.world.crash(node);
+        // The store may drop its old head at any time, because metad has no such snapshot.
+        let now = self.generations_of(*store, *nsid);
+        let is_dropped = now.is_some_and(|it| !it.snapshots.contains_key(&old_head));
+        let answers = std::mem::take(&mut probe.borrow_mut().answers);
+        let done = answers.iter().filter(|(sent, result)| result.is_ok() || is_dropped && sent.command == complete);
+        self.require_that(done.count() == count, &format!("{nsid} advances: {answers:?}"))
+    }
+}
