@@ -4,6 +4,7 @@
 //! the blocks of volumes, and the other modules derive from it what the code under test may do.
 
 mod accepted_damage;
+mod expected_reports;
 mod guesses;
 mod healing;
 mod ledger;

@@ -122,6 +122,9 @@ impl Sim {
             contents: is_new.then(|| reporting.contents.clone()),
         };
         self.check_history(|check, state, _| check.on_report(state, &report));
+        if !self.metad.up {
+return;
+}
         self.recover_revocations(party, &report);
         let name = match from {
             Reporter::Server(_) => "storaged/sim",

@@ -186,6 +186,10 @@ impl Sim {
 
     /// Checks and counts a store's event, before the control thread receives it.
     fn check_store_event(&mut self, bay: Bay, event: &StoreUpdate) {
+        if matches!(event, StoreUpdate::Failed(..) | StoreUpdate::Poisoned(_)) {
+            let now_ns = self.world.now_ns();
+            self.disk_mut(bay).failed_since_ns.get_or_insert(now_ns);
+        }
         match event {
             StoreUpdate::Opened(status) => {
                 self.log(format_args!(
@@ -195,6 +199,8 @@ impl Sim {
                     status.slices.len(),
                     status.replayed
                 ));
+self.disk_mut(bay).failed_since_ns = None;
+self.disk_mut(bay).ledger.refused_ns.clear();
                 self.check_capacity(bay, status.capacity_bytes);
             }
             StoreUpdate::Failed(fault, reason) => {

@@ -173,7 +173,7 @@ impl Sim {
         })
     }
 
-    fn has_bad_copy(
+    pub(super) fn has_bad_copy(
         &self,
         slice @ (store, nsid): (ReplicaId, Nsid),
         block: u64,

@@ -63,6 +63,8 @@ pub(crate) struct DiskLedger {
     /// The store has been seen with all the protection that an upgrade brings.
     pub(super) is_protected: bool,
     pub(super) settles: BTreeMap<Nsid, Settles>,
+    /// When the store has refused to read each corrupt block of a head, since it was opened.
+    pub(crate) refused_ns: BTreeMap<(Nsid, u64), u64>,
     pub(super) was_corrupted: bool,
     /// The offsets and checksums of the damaged pages that the store has accepted.
     pub(super) accepted: BTreeSet<(u64, u32)>,
@@ -272,6 +274,9 @@ impl Sim {
         {
             let now_ns = self.world.now_ns();
             self.corruption.answers.on_bad_block(nsid, block, now_ns);
+            if self.is_provably_corrupt(slice, block, HEAD) {
+                self.disk_mut(copy.bay).ledger.refused_ns.insert((nsid, block), now_ns);
+            }
         }
     }
 

@@ -50,7 +50,7 @@ impl Sim {
         self.check_reported_health(|sim, id| match sim.is_destroyed(id) {
             true => Some(Health::Unavailable),
             false if sim.needs_operator(id) => None,
-            false if sim.has_known_corruption(id) => Some(Health::Degraded),
+            false if sim.has_reportable_corruption(id) => Some(Health::Degraded),
             false => Some(Health::Healthy),
         });
         self.losses().flap_every_s = None;
