@@ -9,7 +9,9 @@ use crate::sim::metad::VOLUME;
 use crate::sim::probe::{Attempt, Probe, ProbeCommand};
 use crate::sim::security::Machine;
 use control_health::assessment::Health;
-use control_health::guards::reverted::{Progress, check_all_answer, check_no_newer_replica, lacks_snapshot, stale_head};
+use control_health::guards::reverted::{
+    Progress, check_all_answer, check_no_newer_replica, lacks_snapshot, stale_head,
+};
 use control_state::{Command, Domain, NewHost, Reply, Role, VolumeChange};
 use reactor::sim::NodeId;
 use shardmap::generations::VolumeGenerations;
@@ -38,10 +40,14 @@ impl Sim {
         self.log_fault(format_args!("the disks of the only replica are reverted"));
         self.with_stopped_disks(|sim, bay| sim.revert_disk(bay, &images[&bay]))?;
         self.await_step("the reverted stores are online", |sim| {
-            sim.volume_view(VOLUME).is_some_and(|view| check_all_answer(&view).is_ok())
+            sim.volume_view(VOLUME)
+                .is_some_and(|view| check_all_answer(&view).is_ok())
         })?;
         let is_unavailable = self.reported_health(VOLUME) == Some(Health::Unavailable);
-        self.require_that(is_unavailable, "a reverted volume is reported as unavailable")?;
+        self.require_that(
+            is_unavailable,
+            "a reverted volume is reported as unavailable",
+        )?;
         self.accept_reverted()?;
         self.on_generations_found();
         for (block, value) in in_images {
@@ -52,21 +58,32 @@ impl Sim {
         self.attach_and_read()?;
         self.write_sample()?;
         self.rare.note(Rare::RevertAccepted);
-        self.require_that(self.deletable_snapshots() == [kept], "only the snapshot in the images remains")
+        self.require_that(
+            self.deletable_snapshots() == [kept],
+            "only the snapshot in the images remains",
+        )
     }
 
     fn change_main_volume(&mut self, change: VolumeChange) {
-        self.execute_or_fail(Command::ChangeVolume { volume: VOLUME, change });
+        self.execute_or_fail(Command::ChangeVolume {
+            volume: VOLUME,
+            change,
+        });
     }
 
     fn keep_one_replica(&mut self) -> Option<()> {
         self.detach_and_wait()?;
         self.change_main_volume(VolumeChange::MinInSync(1));
-        self.change_main_volume(VolumeChange::Replication { replicas: 1, domain: Domain::Store, stride: 0 });
+        self.change_main_volume(VolumeChange::Replication {
+            replicas: 1,
+            domain: Domain::Store,
+            stride: 0,
+        });
         self.attach_and_read()?;
         self.await_step("the volume has one replica", |sim| {
             let map = &sim.main_volume().map;
-            map.period().all(|shard| map.stores_of(shard).count() == 1) && sim.all_members_are_in_sync()
+            map.period().all(|shard| map.stores_of(shard).count() == 1)
+                && sim.all_members_are_in_sync()
         })
     }
 
@@ -87,37 +104,57 @@ impl Sim {
             }
         }
         self.await_step("the stores open", |sim| {
-            sim.open_replicas().is_some() && bays.iter().all(|bay| !sim.disk(*bay).is_reverted && sim.servers[bay.server].is_registered())
+            sim.open_replicas().is_some()
+                && bays.iter().all(|bay| {
+                    !sim.disk(*bay).is_reverted && sim.servers[bay.server].is_registered()
+                })
         })
     }
 
     fn open_replicas(&self) -> Option<Vec<Replica>> {
         let slices = self.main_volume().slices_by_slot();
-        slices.map(|(_, store, nsid)| Some((store, nsid, self.generations_of(store, nsid)?))).collect()
+        slices
+            .map(|(_, store, nsid)| Some((store, nsid, self.generations_of(store, nsid)?)))
+            .collect()
     }
 
     fn accept_reverted(&mut self) -> Option<()> {
         self.await_step("the stores open", |sim| sim.open_replicas().is_some())?;
         let (replicas, known) = (self.open_replicas()?, self.main_volume().generations());
         let complete: Vec<_> = known.complete().collect();
-        let progress = replicas.iter().map(|(_, nsid, has)| (*nsid, Progress::of(has, known.head, &complete)));
+        let progress = replicas
+            .iter()
+            .map(|(_, nsid, has)| (*nsid, Progress::of(has, known.head, &complete)));
         let view = self.volume_view(VOLUME).expect("the volume exists");
         if let Err(refusal) = check_no_newer_replica(&view, &progress.collect()) {
             self.fail(format!("accept-reverted: {refusal}"));
         }
         let (node, volume) = (self.world.add_node(), VOLUME);
-        let machine = Machine { role: Role::Admin, uuid: ADMINISTRATOR, name: "administrator".into() };
+        let machine = Machine {
+            role: Role::Admin,
+            uuid: ADMINISTRATOR,
+            name: "administrator".into(),
+        };
         self.secure_tool(&machine, node);
-        let reply = self.execute(Command::RegisterHost(NewHost { uuid: TEMPORARY_HOST, name: "accept".into(), host_nqn: nqn(TEMPORARY_HOST) }));
+        let reply = self.execute(Command::RegisterHost(NewHost {
+            uuid: TEMPORARY_HOST,
+            name: "accept".into(),
+            host_nqn: nqn(TEMPORARY_HOST),
+        }));
         let Reply::Host(host) = reply else {
             self.fail(format!("the temporary host is not registered: {reply:?}"));
             return None;
         };
         self.execute_or_fail(Command::SetDesiredAttachment { volume, host });
         let reply = self.execute(Command::Attach { volume, host });
-        self.require_that(matches!(reply, Reply::Granted(_)), &format!("{reply:?} is a grant"))?;
+        self.require_that(
+            matches!(reply, Reply::Granted(_)),
+            &format!("{reply:?} is a grant"),
+        )?;
         self.run_for(1); // the servers learn of the host
-        let lost = known.complete().filter(|it| replicas.iter().any(|(.., has)| lacks_snapshot(has, *it)));
+        let lost = known
+            .complete()
+            .filter(|it| replicas.iter().any(|(.., has)| lacks_snapshot(has, *it)));
         self.change_main_volume(VolumeChange::AcceptReverted(lost.collect()));
         for replica in &replicas {
             self.advance_replica(node, replica)?;
@@ -133,20 +170,40 @@ impl Sim {
         let (head, epoch) = (self.main_volume().head, self.main_volume().epoch);
         let old_head = stale_head(has, head).expect("the image precedes a snapshot");
         let complete = ProbeCommand::CompleteGeneration(old_head);
-        let commands = [ProbeCommand::Open(VOLUME, epoch), ProbeCommand::BeginGeneration(head), complete.clone(), ProbeCommand::Close];
+        let commands = [
+            ProbeCommand::Open(VOLUME, epoch),
+            ProbeCommand::BeginGeneration(head),
+            complete.clone(),
+            ProbeCommand::Close,
+        ];
         let count = commands.len();
         let (address, server) = self.target_of(self.bay_of(*store));
         let config = volumes_config(&self.plan, TEMPORARY_HOST, 0).initiator;
         let subsystem = storaged_shell::subsystem_nqn(server);
-        let probe = self.world.boot(node, |io| Probe::connect(io, config, (address, &subsystem), *nsid));
-        probe.borrow_mut().queued.extend(commands.map(|command| Attempt { command, is_forbidden: false }));
-        self.await_step("a reverted store answers", |_| probe.borrow().is_idle() || probe.borrow().lost.is_some())?;
+        let probe = self.world.boot(node, |io| {
+            Probe::connect(io, config, (address, &subsystem), *nsid)
+        });
+        probe
+            .borrow_mut()
+            .queued
+            .extend(commands.map(|command| Attempt {
+                command,
+                is_forbidden: false,
+            }));
+        self.await_step("a reverted store answers", |_| {
+            probe.borrow().is_idle() || probe.borrow().lost.is_some()
+        })?;
         self.world.crash(node);
         // The store may drop its old head at any time, because metad has no such snapshot.
         let now = self.generations_of(*store, *nsid);
         let is_dropped = now.is_some_and(|it| !it.snapshots.contains_key(&old_head));
         let answers = std::mem::take(&mut probe.borrow_mut().answers);
-        let done = answers.iter().filter(|(sent, result)| result.is_ok() || is_dropped && sent.command == complete);
-        self.require_that(done.count() == count, &format!("{nsid} advances: {answers:?}"))
+        let done = answers
+            .iter()
+            .filter(|(sent, result)| result.is_ok() || is_dropped && sent.command == complete);
+        self.require_that(
+            done.count() == count,
+            &format!("{nsid} advances: {answers:?}"),
+        )
     }
 }

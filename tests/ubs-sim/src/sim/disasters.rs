@@ -25,7 +25,11 @@ pub(crate) struct Disasters {
 impl Disasters {
     pub(crate) fn draw(seed: u64) -> Self {
         let mut prng = Prng::new(seed ^ DISASTER_SALT);
-        Self { reverts_metad: prng.chance(1, 4), rebuilds: prng.chance(1, 3), reverts_last_replica: prng.chance(1, 8) }
+        Self {
+            reverts_metad: prng.chance(1, 4),
+            rebuilds: prng.chance(1, 3),
+            reverts_last_replica: prng.chance(1, 8),
+        }
     }
 }
 
@@ -52,31 +56,47 @@ impl Sim {
     }
 
     pub(crate) fn detach_and_wait(&mut self) -> Option<()> {
-        self.operator.todo.push_back(Command::ClearDesiredAttachment { volume: VOLUME });
+        self.operator
+            .todo
+            .push_back(Command::ClearDesiredAttachment { volume: VOLUME });
         self.operate();
         self.await_step("the volume is detached", |sim| {
-            sim.operator.todo.is_empty() && sim.holder().is_none() && sim.is_replicated_and_detached()
+            sim.operator.todo.is_empty()
+                && sim.holder().is_none()
+                && sim.is_replicated_and_detached()
         })
     }
 
     pub(crate) fn attach_and_read(&mut self) -> Option<()> {
         self.move_volume_to(self.operator.target_host, false);
-        self.await_step("the operator's commands are done", |sim| sim.operator.todo.is_empty())?;
+        self.await_step("the operator's commands are done", |sim| {
+            sim.operator.todo.is_empty()
+        })?;
         self.check_becomes_healthy("the volume is attached and healthy");
         self.finding.is_none().then_some(())
     }
 
     /// Durably overwrites a few blocks of the workload, the same ones each time. Returns each block with its value.
     pub(crate) fn write_sample(&mut self) -> Option<Vec<(u64, u64)>> {
-        self.await_step("a host has attached the volume", |sim| sim.holder().is_some())?;
+        self.await_step("a host has attached the volume", |sim| {
+            sim.holder().is_some()
+        })?;
         let (host, failed) = (self.holder()?, self.failed_requests);
         let blocks: Vec<u64> = self.write_log.touched().collect();
         let mut written = Vec::new();
         for &block in blocks.iter().step_by(blocks.len() / BLOCKS_MAX + 1) {
             written.push((block, self.next_op));
-            let is_accepted = self.start_io(host, self.oracle.era(), Kind::Write { fua: true }, (block, block + 1));
+            let is_accepted = self.start_io(
+                host,
+                self.oracle.era(),
+                Kind::Write { fua: true },
+                (block, block + 1),
+            );
             self.await_step("a write completes", |sim| sim.hosts[host].ops.is_empty())?;
-            self.require_that(is_accepted && self.failed_requests == failed, "a write to a healthy volume succeeds")?;
+            self.require_that(
+                is_accepted && self.failed_requests == failed,
+                "a write to a healthy volume succeeds",
+            )?;
         }
         Some(written)
     }

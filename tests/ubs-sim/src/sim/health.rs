@@ -63,7 +63,7 @@ impl Sim {
     /// Returns whether a copy can be read, or could until so recently that the leader need not know better.
     fn is_readable_copy(&self, volume: &Volume, store: ReplicaId) -> bool {
         let bay = self.bay_of(store);
-let server = bay.server;
+        let server = bay.server;
         let notice_ms = self.leader.config.suspect_after_ms + LATE_MS;
         let is_recent = |since_ns: Option<u64>, ms: u64| {
             since_ns.is_none_or(|at| self.world.now_ns() < at + ms * 1_000_000)
@@ -71,8 +71,12 @@ let server = bay.server;
         volume.isr.contains(&store)
             && !volume.reverted_stores.contains(&store)
             && is_recent(self.servers[server].down_since_ns, notice_ms)
-&& is_recent(self.disk(bay).failed_since_ns, notice_ms)
-&& !self.has_refused_block(volume, store, self.world.now_ns().saturating_sub(notice_ms * 1_000_000))
+            && is_recent(self.disk(bay).failed_since_ns, notice_ms)
+            && !self.has_refused_block(
+                volume,
+                store,
+                self.world.now_ns().saturating_sub(notice_ms * 1_000_000),
+            )
             && (volume.s3_replica.is_none()
                 || !volume.map.is_s3_store(store)
                 || is_recent(self.without_bucket_since_ns(server), PROOF_MS + notice_ms))

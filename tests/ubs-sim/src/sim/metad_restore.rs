@@ -61,7 +61,7 @@ impl Backups {
             latest: None,
             lineage: 1,
             before: BTreeMap::new(),
-stamped_members: BTreeMap::new(),
+            stamped_members: BTreeMap::new(),
             may_have_leftovers: false,
         })
     }
@@ -117,7 +117,11 @@ impl Sim {
         }
         let is_recoverable = |(id, volume): (&VolumeId, &Volume)| {
             // No holder changes the stores of a volume that waits for its adoption.
-            let volume = if volume.awaits_inventory() && volume.phase != Phase::Deleting { self.last_verified(*id, volume) } else { volume };
+            let volume = if volume.awaits_inventory() && volume.phase != Phase::Deleting {
+                self.last_verified(*id, volume)
+            } else {
+                volume
+            };
             self.membership_is_on_stores(*id, volume, &backup.state)
         };
         if !state.volumes.iter().all(is_recoverable) {
@@ -145,7 +149,9 @@ impl Sim {
             .iter()
             .any(|nsid| !backup.slices.contains_key(nsid))
         {
-            return volume.phase != Phase::Creating && self.count_stamped(volume) == volume.isr.len() && self.can_be_adopted(volume, backup);
+            return volume.phase != Phase::Creating
+                && self.count_stamped(volume) == volume.isr.len()
+                && self.can_be_adopted(volume, backup);
         }
         let is_in_backup = backup.volumes.get(&id).is_some_and(|v| v.seq == volume.seq);
         let stamped = |(_, store, nsid): (u16, ReplicaId, Nsid)| {
@@ -156,7 +162,13 @@ impl Sim {
             let is_current = intact.is_some_and(|s| s.stamp.seq == volume.seq || is_in_backup);
             !volume.isr.contains(&store) || is_current
         };
-        let is_created = |nsid: &Nsid| self.metad.state.slices.get(nsid).is_some_and(|it| it.confirmed);
+        let is_created = |nsid: &Nsid| {
+            self.metad
+                .state
+                .slices
+                .get(nsid)
+                .is_some_and(|it| it.confirmed)
+        };
         // A store that left the in-sync set of a new volume creates its slice as incomplete.
         let was_new = backup
             .volumes
@@ -193,8 +205,15 @@ impl Sim {
         self.rare.note(Rare::MetadRestored);
         let is_secure = !backup.state.security().keys.is_empty();
         self.rare.add(Rare::SecureRestore, is_secure.into());
-        let is_adopting = self.has_forgotten_volumes() || self.metad.state.volumes.values().any(Volume::awaits_inventory);
-        self.rare.add(Rare::RestoredDuringAdoption, is_adopting.into());
+        let is_adopting = self.has_forgotten_volumes()
+            || self
+                .metad
+                .state
+                .volumes
+                .values()
+                .any(Volume::awaits_inventory);
+        self.rare
+            .add(Rare::RestoredDuringAdoption, is_adopting.into());
         self.revert_metad(backup);
         self.begin_lineage();
         if detaches || self.main_volume().desired.is_none() {

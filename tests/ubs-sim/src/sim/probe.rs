@@ -95,9 +95,11 @@ impl Probe {
             }
             ProbeCommand::ShowTicket(ticket) => slice::show_ticket::encode_request(ticket),
             ProbeCommand::ReadGenerations => frame_of(slice::Command::ReadGenerations),
-ProbeCommand::BeginGeneration(it) => frame_of(slice::Command::BeginGeneration(*it)),
-ProbeCommand::CompleteGeneration(it) => frame_of(slice::Command::CompleteGeneration(*it)),
-ProbeCommand::Close => frame_of(slice::Command::CloseSlice),
+            ProbeCommand::BeginGeneration(it) => frame_of(slice::Command::BeginGeneration(*it)),
+            ProbeCommand::CompleteGeneration(it) => {
+                frame_of(slice::Command::CompleteGeneration(*it))
+            }
+            ProbeCommand::Close => frame_of(slice::Command::CloseSlice),
             ProbeCommand::Open(volume, epoch) => {
                 let mut frame = frame_of(slice::Command::OpenSlice { epoch: *epoch });
                 let opener = Opener {

@@ -123,8 +123,8 @@ impl Sim {
         };
         self.check_history(|check, state, _| check.on_report(state, &report));
         if !self.metad.up {
-return;
-}
+            return;
+        }
         self.recover_revocations(party, &report);
         let name = match from {
             Reporter::Server(_) => "storaged/sim",

@@ -524,27 +524,42 @@ impl Sim {
         generation: Generation,
     ) -> Result<Option<u64>, String> {
         let mut bytes = [0; 4096];
-        if !self.peek_into((store, nsid), block, generation, &mut bytes)? || self.guesses.has_block(block, &bytes) {
+        if !self.peek_into((store, nsid), block, generation, &mut bytes)?
+            || self.guesses.has_block(block, &bytes)
+        {
             return Ok(None);
         }
-        stamp::write_id_of(&bytes, block, stamped).map(Some).map_err(|content| {
-            format!(
-                "block {block} on server {} is {content}",
-                self.bay_of(store)
-            )
-        })
+        stamp::write_id_of(&bytes, block, stamped)
+            .map(Some)
+            .map_err(|content| {
+                format!(
+                    "block {block} on server {} is {content}",
+                    self.bay_of(store)
+                )
+            })
     }
 
     /// Reads the bytes of a block directly from a store's disk, or from the bucket if the block is offloaded.
     /// Returns `None` if this copy is damaged.
-    pub(crate) fn peek_bytes(&self, slice: (ReplicaId, Nsid), block: u64, generation: Generation) -> Result<Option<[u8; 4096]>, String> {
+    pub(crate) fn peek_bytes(
+        &self,
+        slice: (ReplicaId, Nsid),
+        block: u64,
+        generation: Generation,
+    ) -> Result<Option<[u8; 4096]>, String> {
         let mut bytes = [0; 4096];
         let is_intact = self.peek_into(slice, block, generation, &mut bytes)?;
         Ok(is_intact.then_some(bytes))
     }
 
     /// Like `peek_bytes`, but fills a zeroed buffer. Returns false if this copy is damaged.
-    fn peek_into(&self, (store, nsid): (ReplicaId, Nsid), block: u64, generation: Generation, bytes: &mut [u8; 4096]) -> Result<bool, String> {
+    fn peek_into(
+        &self,
+        (store, nsid): (ReplicaId, Nsid),
+        block: u64,
+        generation: Generation,
+        bytes: &mut [u8; 4096],
+    ) -> Result<bool, String> {
         if let Some(offloaded) = self.peek_offloaded((store, nsid), block, generation) {
             *bytes = offloaded?;
             return Ok(true);

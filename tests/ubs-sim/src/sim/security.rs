@@ -113,7 +113,11 @@ impl Sim {
 
     /// Makes a rebuilt state require security under the cluster key, as `metad --rebuild` does.
     pub(crate) fn install_cluster_key(&mut self) {
-        if let Some((security, cluster)) = self.security.as_ref().zip(self.metad.state.cluster.as_mut()) {
+        if let Some((security, cluster)) = self
+            .security
+            .as_ref()
+            .zip(self.metad.state.cluster.as_mut())
+        {
             cluster.security.mode = SecurityMode::Required;
             cluster.security.wire = WireMode::Encrypted;
             cluster.security.keys = vec![security.newest_key()];

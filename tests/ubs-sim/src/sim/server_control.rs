@@ -199,8 +199,8 @@ impl Sim {
                     status.slices.len(),
                     status.replayed
                 ));
-self.disk_mut(bay).failed_since_ns = None;
-self.disk_mut(bay).ledger.refused_ns.clear();
+                self.disk_mut(bay).failed_since_ns = None;
+                self.disk_mut(bay).ledger.refused_ns.clear();
                 self.check_capacity(bay, status.capacity_bytes);
             }
             StoreUpdate::Failed(fault, reason) => {

@@ -13,7 +13,9 @@ use crate::output::print_success;
 use backup::jobs::JobError;
 use backup::snapshot_reader::Connector;
 use control_api::VolumeView;
-use control_health::guards::reverted::{Progress, check_all_answer, check_no_newer_replica, lacks_snapshot, stale_head};
+use control_health::guards::reverted::{
+    Progress, check_all_answer, check_no_newer_replica, lacks_snapshot, stale_head,
+};
 use control_state::{Command, VolumeChange};
 use nvmf::initiator::{OneShotError, Reply};
 use shardmap::generations::VolumeGenerations;
@@ -152,7 +154,9 @@ async fn release_earlier_run(context: &Context, volume: &VolumeView) -> Result<(
 
 /// Returns whether a replica lacks a snapshot that is complete in metad.
 fn is_lost(snapshot: Generation, replicas: &[Replica]) -> bool {
-    replicas.iter().any(|replica| lacks_snapshot(&replica.has, snapshot))
+    replicas
+        .iter()
+        .any(|replica| lacks_snapshot(&replica.has, snapshot))
 }
 
 /// Attaches the volume for the duration of the change, which keeps hosts and storageds away from it.
@@ -341,8 +345,8 @@ fn invalid_answer(storaged: &Storaged) -> Failure {
 #[cfg(test)]
 mod test {
     use super::*;
-    use shardmap::generations::SnapshotState::{Complete, Pending};
     use control_health::fixtures::volume;
+    use shardmap::generations::SnapshotState::{Complete, Pending};
 
     #[test]
     fn a_replica_has_advanced_only_when_its_old_head_is_complete() {

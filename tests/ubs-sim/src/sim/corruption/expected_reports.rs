@@ -9,27 +9,49 @@ use store::Store;
 
 impl Sim {
     /// Returns whether a slice's own copy is damaged, and neither a crash nor a missing checksum can hide that.
-    pub(super) fn is_provably_corrupt(&self, slice @ (store, nsid): (ReplicaId, Nsid), block: u64, generation: Generation) -> bool {
+    pub(super) fn is_provably_corrupt(
+        &self,
+        slice @ (store, nsid): (ReplicaId, Nsid),
+        block: u64,
+        generation: Generation,
+    ) -> bool {
         let has_checksum = |it: &Store| {
-            it.generation_that_wrote(nsid, Lba(block), generation).is_some() && it.known_checksum(nsid, Lba(block), generation).is_some()
+            it.generation_that_wrote(nsid, Lba(block), generation)
+                .is_some()
+                && it.known_checksum(nsid, Lba(block), generation).is_some()
         };
         self.copy_of(slice, block, generation).is_some_and(|copy| {
-            self.is_damaged(copy) && self.is_settled(copy) && !self.may_lack_checksum(copy) && self.with_store(store.real_id(), has_checksum) == Some(true)
+            self.is_damaged(copy)
+                && self.is_settled(copy)
+                && !self.may_lack_checksum(copy)
+                && self.with_store(store.real_id(), has_checksum) == Some(true)
         })
     }
 
     /// Returns whether a store refused to read a block before `before_ns` that is still corrupt there, and good on
     /// another member.
-    pub(crate) fn has_refused_block(&self, volume: &Volume, store: ReplicaId, before_ns: u64) -> bool {
+    pub(crate) fn has_refused_block(
+        &self,
+        volume: &Volume,
+        store: ReplicaId,
+        before_ns: u64,
+    ) -> bool {
         let mut refused = self.disk(self.bay_of(store)).ledger.refused_ns.iter();
         refused.any(|(&(nsid, block), &at_ns)| {
             let slice = (store, nsid);
             at_ns < before_ns
-                && volume.slices_by_slot().any(|(_, store, nsid)| (store, nsid) == slice)
+                && volume
+                    .slices_by_slot()
+                    .any(|(_, store, nsid)| (store, nsid) == slice)
                 && block < volume.map.size_blocks
                 && self.is_provably_corrupt(slice, block, HEAD)
-                && self.copy_of(slice, block, HEAD).is_some_and(|copy| self.history_of(copy).written_ns < at_ns)
-                && replicas_of(volume, block).any(|other| self.good_copy(volume, other, (block, HEAD), at_ns).is_some())
+                && self
+                    .copy_of(slice, block, HEAD)
+                    .is_some_and(|copy| self.history_of(copy).written_ns < at_ns)
+                && replicas_of(volume, block).any(|other| {
+                    self.good_copy(volume, other, (block, HEAD), at_ns)
+                        .is_some()
+                })
         })
     }
 
@@ -38,17 +60,29 @@ impl Sim {
     pub(crate) fn has_reportable_corruption(&self, id: VolumeId) -> bool {
         let volume = &self.metad.state.volumes[&id];
         let is_reported = self.storaged_reports_corruption(id);
-        if !is_reported && !volume.isr.iter().any(|store| self.has_had_damage(self.bay_of(*store))) {
+        if !is_reported
+            && !volume
+                .isr
+                .iter()
+                .any(|store| self.has_had_damage(self.bay_of(*store)))
+        {
             return false;
         }
         let is_corrupt = |slice, block, generation| match is_reported {
-            true => self.has_bad_copy(slice, block, generation) || self.has_failed_in_chain(volume, slice, block, generation) == Ok(true),
+            true => {
+                self.has_bad_copy(slice, block, generation)
+                    || self.has_failed_in_chain(volume, slice, block, generation) == Ok(true)
+            }
             false => self.is_provably_corrupt(slice, block, generation),
         };
         let blocks = self.touched_blocks(id);
         let mut generations = volume.generations().snapshots.into_keys().chain([HEAD]);
-        generations.any(|generation| blocks.iter().any(|&block| {
-            replicas_of(volume, block).any(|slice| volume.isr.contains(&slice.0) && is_corrupt(slice, block, generation))
-        }))
+        generations.any(|generation| {
+            blocks.iter().any(|&block| {
+                replicas_of(volume, block).any(|slice| {
+                    volume.isr.contains(&slice.0) && is_corrupt(slice, block, generation)
+                })
+            })
+        })
     }
 }

@@ -275,7 +275,10 @@ impl Sim {
             let now_ns = self.world.now_ns();
             self.corruption.answers.on_bad_block(nsid, block, now_ns);
             if self.is_provably_corrupt(slice, block, HEAD) {
-                self.disk_mut(copy.bay).ledger.refused_ns.insert((nsid, block), now_ns);
+                self.disk_mut(copy.bay)
+                    .ledger
+                    .refused_ns
+                    .insert((nsid, block), now_ns);
             }
         }
     }

@@ -20,8 +20,12 @@ impl Sim {
 
     /// Counts the open members that have the stamp of the record.
     pub(super) fn count_stamped(&self, volume: &Volume) -> usize {
-        let members = volume.slices_by_slot().filter(|(_, store, _)| volume.isr.contains(store));
-        let slices = members.filter_map(|(_, store, nsid)| self.with_store(store.real_id(), |it| it.slice(nsid))?);
+        let members = volume
+            .slices_by_slot()
+            .filter(|(_, store, _)| volume.isr.contains(store));
+        let slices = members.filter_map(|(_, store, nsid)| {
+            self.with_store(store.real_id(), |it| it.slice(nsid))?
+        });
         slices.filter(|slice| slice.stamp.seq == volume.seq).count()
     }
 
@@ -65,7 +69,9 @@ impl Sim {
             .map(|(id, v)| {
                 (
                     *id,
-                    v.origin.is_none() && v.phase != Phase::Deleting && self.can_be_adopted(self.last_verified(*id, v), backup),
+                    v.origin.is_none()
+                        && v.phase != Phase::Deleting
+                        && self.can_be_adopted(self.last_verified(*id, v), backup),
                 )
             })
             .collect();
@@ -89,7 +95,9 @@ impl Sim {
         });
         let is_wanted = self.is_in_use(id) || self.forgotten_volumes().any(|other| other == id);
         // The members of an older stamp have every write until the next stamp reaches a store.
-        if is_wanted && (self.backups().stamped_members[&id] > 0 || !is_new && !adoption.may_be_stale) {
+        if is_wanted
+            && (self.backups().stamped_members[&id] > 0 || !is_new && !adoption.may_be_stale)
+        {
             let before = &self.backups().before[&id];
             let was_member = |nsid| {
                 before
@@ -126,16 +134,23 @@ impl Sim {
     fn accept_unstamped(&mut self, volume: VolumeId, reply: &Reply) {
         let backups = self.backups();
         let was_stamped = backups.stamped_members[&volume] == backups.before[&volume].isr.len();
-        if !was_stamped && matches!(reply, Reply::Refused(refusal) if refusal.to_string().contains("--accept-stale")) {
+        if !was_stamped
+            && matches!(reply, Reply::Refused(refusal) if refusal.to_string().contains("--accept-stale"))
+        {
             self.accept_stale(volume);
         }
     }
 
     /// Runs `ubsctl store adopt --accept-stale`, which must succeed because the leader has just advised it.
     fn accept_stale(&mut self, volume: VolumeId) {
-        self.log(format_args!("operator: adopts {volume} with --accept-stale"));
+        self.log(format_args!(
+            "operator: adopts {volume} with --accept-stale"
+        ));
         self.rare.note(Rare::StaleAccepted);
-        self.execute_or_fail(Command::Recovery(RecoveryChange::AdoptLeftovers { volume, accept_stale: true }));
+        self.execute_or_fail(Command::Recovery(RecoveryChange::AdoptLeftovers {
+            volume,
+            accept_stale: true,
+        }));
     }
 
     /// Follows the leader's advice for a volume whose slices are all recorded, and one of which has missed two stamps.
@@ -148,7 +163,7 @@ impl Sim {
                 .all(|nsid| self.metad.state.slices.contains_key(nsid));
             let blockers = self.volume_view(volume).and_then(|view| view.unverified);
             if is_recorded && blockers.is_some_and(|it| it.adoption.contains("--accept-stale")) {
-self.accept_stale(volume);
+                self.accept_stale(volume);
             }
         }
     }
@@ -165,10 +180,12 @@ self.accept_stale(volume);
                 is_forgotten || view.state == LeftoverState::Blocked && self.is_in_use(volume);
             let change = match view.state {
                 LeftoverState::Waiting | LeftoverState::Deleting => continue,
-                LeftoverState::Blocked | LeftoverState::Unused if is_wanted => RecoveryChange::AdoptLeftovers {
-                    volume,
-                    accept_stale: false,
-                },
+                LeftoverState::Blocked | LeftoverState::Unused if is_wanted => {
+                    RecoveryChange::AdoptLeftovers {
+                        volume,
+                        accept_stale: false,
+                    }
+                }
                 LeftoverState::Blocked | LeftoverState::Unused => RecoveryChange::DeleteLeftovers {
                     volume,
                     store: None,
@@ -183,8 +200,8 @@ self.accept_stale(volume);
                 Rare::LeftoversDeleted,
                 (!is_wanted && reply == Reply::Done).into(),
             );
-if is_forgotten {
-self.accept_unstamped(volume, &reply);
+            if is_forgotten {
+                self.accept_unstamped(volume, &reply);
             }
         }
     }

@@ -129,7 +129,9 @@ impl Sim {
     /// Saves the records that a recovery is compared with. Those of volumes that are not recovered yet stay.
     pub(super) fn remember_volumes(&mut self) {
         let verified = self.metad.state.volumes.iter().filter(|(_, v)| v.verified);
-        let records: Vec<_> = verified.map(|(id, v)| (*id, v.clone(), self.count_stamped(v))).collect();
+        let records: Vec<_> = verified
+            .map(|(id, v)| (*id, v.clone(), self.count_stamped(v)))
+            .collect();
         for (id, volume, stamped) in records {
             self.backups().before.insert(id, volume);
             self.backups().stamped_members.insert(id, stamped);

@@ -90,19 +90,27 @@ impl Sim {
         let options = Options {
             cluster_name: "sim".into(),
             now_unix_ms: self.time().unix_ms,
-partial: true,
+            partial: true,
             ..Options::default()
         };
         let rebuilt = match rebuild(&files, &options) {
             Ok(rebuilt) => rebuilt,
-            Err(error) => { self.fail(format!("a rebuild would fail: {error}")); return None; }
+            Err(error) => {
+                self.fail(format!("a rebuild would fail: {error}"));
+                return None;
+            }
         };
         let essence = |v: &Volume| (v.map.size_blocks, full_members(v));
         let state = rebuilt.state.ok();
         for id in volumes {
-            let found = state.as_ref().and_then(|state| state.volumes.get(id).map(essence));
+            let found = state
+                .as_ref()
+                .and_then(|state| state.volumes.get(id).map(essence));
             if found != Some(essence(&self.metad.state.volumes[id])) {
-                self.fail(format!("a rebuild would find {found:?} of {id}: {}", rebuilt.report));
+                self.fail(format!(
+                    "a rebuild would find {found:?} of {id}: {}",
+                    rebuilt.report
+                ));
                 return None;
             }
         }

@@ -11,7 +11,10 @@ const DETECTION_S: u64 = 2;
 impl Sim {
     pub(crate) fn check_reverted_metad(&mut self) -> Option<()> {
         self.backups.as_ref()?;
-        self.await_step("the clones are fully replicated", Self::clones_are_replicated)?;
+        self.await_step(
+            "the clones are fully replicated",
+            Self::clones_are_replicated,
+        )?;
         self.back_up();
         let backup = self.backups().latest.take().expect("just made");
         self.detach_and_wait()?;

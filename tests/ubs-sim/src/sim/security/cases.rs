@@ -3,12 +3,12 @@
 
 use super::draw_key;
 use super::identities::Machine;
-use crate::sim::probe::ProbeCommand;
 use crate::plan::{CLUSTER, index};
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::host::nqn;
 use crate::sim::metad::VOLUME;
+use crate::sim::probe::ProbeCommand;
 use control_state::desired_state::attachments_of_host;
 use control_state::{
     Command, DataPathPolicy, Origin, Reply, Role, SecurityChange, SecurityMode, State,
@@ -100,7 +100,11 @@ impl Case {
             ProbeCommand::ReadGenerations | ProbeCommand::Read(_) => {
                 !matches!(self, Self::MadeUpEpoch)
             }
-            ProbeCommand::Open(..) | ProbeCommand::Flush | ProbeCommand::BeginGeneration(_) | ProbeCommand::CompleteGeneration(_) | ProbeCommand::Close => true,
+            ProbeCommand::Open(..)
+            | ProbeCommand::Flush
+            | ProbeCommand::BeginGeneration(_)
+            | ProbeCommand::CompleteGeneration(_)
+            | ProbeCommand::Close => true,
         }
     }
 }

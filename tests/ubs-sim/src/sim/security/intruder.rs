@@ -6,12 +6,12 @@
 
 use super::cases::{Case, Claim};
 use super::identities::Machine;
-use crate::sim::probe::{Attempt, Probe, ProbeCommand};
 use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::host::{nqn, volumes_config};
 use crate::sim::metad::VOLUME;
+use crate::sim::probe::{Attempt, Probe, ProbeCommand};
 use crate::sim::task::{FaultEnd, Party, SecurityTask, Task};
 use control_state::{
     Command, DataPathPolicy, DesiredSlice, HostId, NewHost, Reply, Role, SecurityChange,
