@@ -4,6 +4,7 @@ use clap::Parser;
 use daemon::service;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 use ubs_csi::core::topology::TopologyKey;
 use ubs_csi::{Service, node};
 
@@ -23,13 +24,22 @@ struct Cli {
     /// Label the node with this topology key.
     #[arg(long, env = "UBS_TOPOLOGY_KEY", value_enum, default_value = "shared")]
     topology_key: TopologyKey,
+    /// Trim each mounted file system at this interval, which frees the space of deleted files. 0 disables this.
+    #[arg(
+        long,
+        env = "UBS_TRIM_INTERVAL",
+        value_name = "SECONDS",
+        default_value = "86400"
+    )]
+    trim_interval: u32,
 }
 
 fn main() -> ExitCode {
     service::abort_on_panic();
     let cli = Cli::parse();
+    let trim_interval = Duration::from_secs(cli.trim_interval.into());
     cli.service
-        .run(|| node::services(cli.host, cli.topology_key))
+        .run(|| node::services(cli.host, cli.topology_key, trim_interval))
 }
 
 #[cfg(test)]

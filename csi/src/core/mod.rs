@@ -16,6 +16,7 @@ pub mod publish;
 pub mod snapshot;
 pub mod stage;
 pub mod topology;
+pub mod trim;
 
 pub use tonic::Code;
 

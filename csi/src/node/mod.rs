@@ -6,6 +6,7 @@ mod mounts;
 mod operations;
 mod programs;
 mod staging;
+mod trim;
 
 use crate::call::{Deadline, is_block, is_single_pod, requested_fs, required};
 use crate::core::params::is_encrypted;
@@ -23,6 +24,7 @@ use staging::Staging;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::time::Duration;
 use tonic::transport::Server;
 use tonic::transport::server::Router;
 use tonic::{Request, Response, Status};
@@ -36,9 +38,14 @@ struct Node {
     topology_key: TopologyKey,
 }
 
-/// Builds the gRPC services of a node whose clientd listens at `host`. Must be called inside a `LocalSet`.
-pub fn services(host: PathBuf, topology_key: TopologyKey) -> Router {
-    let work = LocalExecutor::open(Rc::new(Operations::new(host)));
+/// Builds the gRPC services of a node whose clientd listens at `host`, and starts the periodic trim unless its interval
+/// is zero. Must be called inside a `LocalSet`.
+pub fn services(host: PathBuf, topology_key: TopologyKey, trim_interval: Duration) -> Router {
+    let operations = Rc::new(Operations::new(host));
+    if !trim_interval.is_zero() {
+        tokio::task::spawn_local(trim::run(Rc::clone(&operations), trim_interval));
+    }
+    let work = LocalExecutor::open(operations);
     Server::builder()
         .add_service(IdentityServer::new(Driver))
         .add_service(NodeServer::new(Node { work, topology_key }))

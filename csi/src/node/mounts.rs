@@ -143,6 +143,15 @@ impl Device {
         })
     }
 
+    /// Returns the number of sectors that were written, without discards, or `None` if the kernel does not count them.
+    pub(super) fn written_sectors(&self) -> Option<u64> {
+        let (major, minor) = self.number;
+        let counters =
+            std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
+        let written: u64 = counters.split_whitespace().nth(6)?.parse().ok()?;
+        (written > 0).then_some(written)
+    }
+
     pub(super) fn size_bytes(&self) -> io::Result<u64> {
         File::open(&self.path)?.seek(SeekFrom::End(0))
     }

@@ -16,6 +16,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -25,6 +26,8 @@ const CLIENTD_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a call waits for a device to grow. An attached device grows immediately, or, before Linux 6.16, not at all.
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an unmount waits for the current step of a trim, before kubelet has to retry.
+const TRIM_STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A request to publish a volume for a pod.
 #[derive(Clone, Debug)]
@@ -51,6 +54,8 @@ pub(super) struct Operations {
     host: PathBuf,
     /// The volumes for which a call is in progress.
     busy: RefCell<BTreeSet<String>>,
+    /// The mount that a step of a trim holds open. No step begins while a call for its volume is in progress.
+    pub(super) trimming: watch::Sender<Option<PathBuf>>,
 }
 
 /// A lock that reserves a volume for one call until it is dropped.
@@ -105,11 +110,16 @@ pub(super) fn mapped(volume: &str, below: Option<&Device>) -> Result<Option<Mapp
 }
 
 impl Operations {
-    pub(super) const fn new(host: PathBuf) -> Self {
+    pub(super) fn new(host: PathBuf) -> Self {
         Self {
             host,
             busy: RefCell::new(BTreeSet::new()),
+            trimming: watch::Sender::new(None),
         }
+    }
+
+    pub(super) fn is_busy(&self, volume: &str) -> bool {
+        self.busy.borrow().contains(volume)
     }
 
     fn lock_volume(&self, volume: &str) -> Result<VolumeLock<'_>, Status> {
@@ -191,10 +201,28 @@ impl Operations {
             return Ok(());
         }
         self.host().await?; // without clientd the unmount would hang
-        unmount_all(path).await?;
+        self.unmount_all(path).await?;
         match open {
             None => Ok(()),
             Some(open) => luks::close(&open.name).await,
+        }
+    }
+
+    /// Unmounts everything at a path. Mounts can be stacked there if two calls ran concurrently.
+    async fn unmount_all(&self, path: &Path) -> Result<(), Status> {
+        let mut trimming = self.trimming.subscribe();
+        loop {
+            let Some(mount) = mounts()?.at(path).cloned() else {
+                return Ok(());
+            };
+            let step_ended = trimming.wait_for(|open| open.as_ref() != Some(&mount.path));
+            if timeout(TRIM_STEP_TIMEOUT, step_ended).await.is_err() {
+                return Err(Status::aborted(format!(
+                    "a trim of {} is still running; if this persists, see `ubsctl volume explain`",
+                    path.display()
+                )));
+            }
+            programs::unmount(path).await?;
         }
     }
 
@@ -259,7 +287,7 @@ impl Operations {
     /// Unmounts and removes a pod's path. This needs only the mount table, so pods can terminate while clientd is down.
     pub(super) async fn unpublish(&self, volume: String, target: PathBuf) -> Result<(), Status> {
         let _lock = self.lock_volume(&volume)?;
-        unmount_all(&target).await?;
+        self.unmount_all(&target).await?;
         let removed = match fs::symlink_metadata(&target) {
             Ok(found) if found.is_dir() => fs::remove_dir(&target),
             Ok(_) => fs::remove_file(&target),
@@ -366,16 +394,6 @@ impl Operations {
 pub(super) fn device_of(held: &HeldVolume) -> Option<Device> {
     let path = Some(&held.report.device).filter(|path| path.starts_with('/'))?;
     Device::at(Path::new(path))
-}
-
-/// Unmounts everything at a path. Mounts can be stacked there if two calls ran concurrently.
-async fn unmount_all(path: &Path) -> Result<(), Status> {
-    loop {
-        if mounts()?.at(path).is_none() {
-            return Ok(());
-        }
-        programs::unmount(path).await?;
-    }
 }
 
 /// Creates an empty file as the mount point for a raw block device.

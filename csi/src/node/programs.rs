@@ -1,5 +1,5 @@
-//! Runs the external programs that create, check, grow and mount file systems. Each runs to completion on a blocking
-//! thread.
+//! Runs the external programs that create, check, grow, trim and mount file systems. Each runs to completion on a
+//! blocking thread.
 
 use crate::core::stage::Fs;
 use std::ffi::OsStr;
@@ -67,13 +67,13 @@ pub(super) async fn succeed(program: &str, args: &[&OsStr], input: &str) -> Resu
 }
 
 /// Creates a file system, which destroys any data on the device. The discard pass is skipped, because the volume has no
-/// data to discard.
+/// data to discard. ext4 reserves no blocks for root, so that a pod of any user can fill its claim.
 pub(super) async fn format(fs: Fs, device: &Path) -> Result<(), Status> {
-    let (program, options) = match fs {
-        Fs::Ext4 => ("mkfs.ext4", ["-F", "-Enodiscard"]),
-        Fs::Xfs => ("mkfs.xfs", ["-f", "-K"]),
+    let (program, options): (&str, &[&str]) = match fs {
+        Fs::Ext4 => ("mkfs.ext4", &["-F", "-Enodiscard", "-m0"]),
+        Fs::Xfs => ("mkfs.xfs", &["-f", "-K"]),
     };
-    let options = options.map(OsStr::new).into_iter();
+    let options = options.iter().map(OsStr::new);
     let args: Vec<&OsStr> = options.chain([device.as_os_str()]).collect();
     succeed(program, &args, "").await
 }
@@ -157,6 +157,19 @@ pub(super) async fn grow(kind: &str, device: &Path, at: &Path) -> Result<(), Sta
         "xfs" => succeed("xfs_growfs", &[at.as_os_str()], "").await,
         _ => Ok(()), // not a file system that the driver creates
     }
+}
+
+/// Discards the free blocks in a range of a mounted file system, or up to its end if there is no length. Gaps that are
+/// smaller than an extent of a store would free nothing, and are skipped.
+pub(super) async fn trim(at: &Path, offset: u64, length: Option<u64>) -> Result<(), Status> {
+    let mut options = vec!["--minimum=64KiB".to_owned(), format!("--offset={offset}")];
+    options.extend(length.map(|length| format!("--length={length}")));
+    let args: Vec<&OsStr> = options
+        .iter()
+        .map(OsStr::new)
+        .chain([at.as_os_str()])
+        .collect();
+    succeed("fstrim", &args, "").await
 }
 
 #[cfg(test)]

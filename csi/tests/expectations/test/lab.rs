@@ -8,6 +8,7 @@ use control_api::{Filter, Versioned, VolumeHealth, VolumeReport};
 use control_state::{Content, DesiredAttachment};
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 use tempfile::TempDir;
 use testcluster::metad::Metad;
 use testcluster::mock::{self, HostEvent, HostObserver};
@@ -117,7 +118,10 @@ impl Lab {
         }
         let controller = ubs_csi::controller::services(client(&address, &ring, CONTROLLER));
         let controller = program(&dir.path().join("controller.sock"), controller).await;
-        let node = ubs_csi::node::services(dir.path().join(SOCKET), TopologyKey::Shared);
+        // Trims run almost continuously, so that they overlap with the calls of every test that mounts a volume.
+        let trim_interval = Duration::from_millis(if has_disks { 10 } else { 0 });
+        let node =
+            ubs_csi::node::services(dir.path().join(SOCKET), TopologyKey::Shared, trim_interval);
         let node = program(&dir.path().join("node.sock"), node).await;
         let mut lab = Self {
             controller: ControllerClient::new(controller.clone()),

@@ -2,13 +2,17 @@
 //! `tests/vm/scripts/csi_failed_mounts.sh` covers the same on ublk devices, and with encryption.
 
 use super::lab::{GIB, Lab, refused, size, usage, with_disks};
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
 use tonic::Code;
 use ubs_csi::proto::volume_capability::access_mode::Mode;
 use ubs_csi::proto::volume_capability::{AccessType, MountVolume};
 use ubs_csi::proto::*;
 
 fn is_mounted(path: &str) -> bool {
-    let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
+    let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
     table.contains(&format!(" {path} "))
 }
 
@@ -36,6 +40,41 @@ async fn unstage(lab: &mut Lab, stage: &NodeStageVolumeRequest) {
 
 mod as_root {
     use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_deleted_file_returns_its_space() {
+        with_disks(async |lab| {
+            let stage = stage_new_volume(lab).await;
+            let root = Path::new(&stage.staging_target_path);
+            let image = lab.dir.path().join(format!("{}.img", stage.volume_id));
+            let allocated = || fs::metadata(&image).unwrap().blocks() * 512;
+            let sync = || rustix::fs::syncfs(File::open(root).unwrap()).unwrap();
+            fs::write(root.join("deleted"), vec![1_u8; 64 << 20]).unwrap();
+            sync();
+            let (full, began) = (allocated(), Instant::now());
+            fs::remove_file(root.join("deleted")).unwrap();
+            while allocated() > full - (32 << 20) {
+                assert!(began.elapsed() < Duration::from_secs(30), "no trim");
+                fs::write(root.join("busy"), "a pod keeps writing").unwrap();
+                sync();
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            unstage(lab, &stage).await;
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn ext4_reserves_no_blocks_for_root() {
+        with_disks(async |lab| {
+            let stage = stage_new_volume(lab).await;
+            let found = rustix::fs::statvfs(stage.staging_target_path.as_str()).unwrap();
+            // The kernel keeps up to 2 % for its own use. The default for root is another 5 %.
+            assert!(found.f_bfree - found.f_bavail < found.f_blocks * 3 / 100);
+            unstage(lab, &stage).await;
+        });
+    }
 
     #[test]
     #[ignore = "needs root"]
