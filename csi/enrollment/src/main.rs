@@ -7,10 +7,16 @@
 //! CertificateSigningRequest ◄─► issuer, node (in the pods of storaged and clientd)
 //! ```
 //!
-//! The module `policy` makes the decisions, and the other modules perform the IO.
+//! It also performs the chart's other tasks that need that API: it guards drains and rolling updates, and collects the
+//! inventories for a rebuild of metad.
+//!
+//! The modules `policy` and `drain_policy` make the decisions, and the other modules perform the IO.
 
 mod api;
 mod cluster_key;
+mod drain_guard;
+mod drain_policy;
+mod inventory;
 mod issuer;
 mod node;
 mod policy;
@@ -24,7 +30,7 @@ use daemon::service;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Distribute the cluster key and identities to the pods of the Helm chart.
+/// Distribute the cluster key and identities to the pods of the Helm chart, and guard node drains.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Cli {
@@ -61,6 +67,16 @@ enum Command {
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
     },
+    /// Make node drains and rolling updates wait while a volume or metad's quorum needs the pod.
+    DrainGuard(drain_guard::Options),
+    /// Store the inventory of a storage server in a Secret, for the Job that rebuilds metad.
+    Inventory {
+        /// The output of `ubs-rescue inventory`, compressed with gzip.
+        file: PathBuf,
+        /// The name of the Secret, which must exist.
+        #[arg(long, value_name = "NAME")]
+        secret: String,
+    },
 }
 
 async fn run(cli: Cli) -> Result<()> {
@@ -69,12 +85,14 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Key(member) => member.prepare(&api).await,
         Command::Issuer(options) => match issuer::run(&api, &options).await {},
         Command::Node { data_dir } => node::enroll(&api, &data_dir).await,
+        Command::DrainGuard(options) => match drain_guard::run(&api, &options).await? {},
+        Command::Inventory { file, secret } => inventory::store(&api, &file, &secret).await,
     }
 }
 
 fn run_until_stopped(cli: Cli) -> Result<()> {
     service::init_logging(&cli.log).map_err(anyhow::Error::msg)?;
-    let is_service = matches!(cli.command, Command::Issuer(_));
+    let is_service = matches!(cli.command, Command::Issuer(_) | Command::DrainGuard(_));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;

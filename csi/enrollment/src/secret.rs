@@ -32,7 +32,7 @@ impl SecretEntry {
     }
 
     /// Fails if the Secret has changed since it was read, so only one of several concurrent writers succeeds.
-    pub(crate) async fn replace(self, api: &Api, value: &str) -> Result<()> {
+    pub(crate) async fn replace(self, api: &Api, value: &impl AsRef<[u8]>) -> Result<()> {
         let patch = json!({
             "metadata": { "resourceVersion": self.version },
             "data": { self.entry: STANDARD.encode(value) },

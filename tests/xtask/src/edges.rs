@@ -312,7 +312,14 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     (
         "ubs-enroll",
-        &["trust", "daemon", "control-api", "control-state"],
+        &[
+            "shardmap",
+            "trust",
+            "daemon",
+            "control-api",
+            "control-health",
+            "control-state",
+        ],
     ),
     // For tests of programs only.
     ("xtask", &[]),
