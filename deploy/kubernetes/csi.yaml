@@ -224,6 +224,8 @@ spec:
               value: /run/ublkstor/clientd/host.sock
             - name: UBS_TOPOLOGY_KEY
               value: shared
+            - name: UBS_TRIM_INTERVAL
+              value: "86400"
           resources:
             requests:
               cpu: 10m

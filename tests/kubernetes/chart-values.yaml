@@ -11,9 +11,10 @@ storaged:
   nodes:
     node1:
       labels: {rack: a}
+      advertise: 198.51.100.1
       reactors: 2
       stores:
-        - device: /dev/disk/by-id/kept
+        - {device: /dev/disk/by-id/kept, checksumCache: 1GiB}
         - {device: /dev/disk/by-id/wiped, wipe: true}
     node2:
       stores:

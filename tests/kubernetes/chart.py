@@ -49,6 +49,15 @@ WRONG_VALUES: list[tuple[str, Any, str]] = [
     ("metad.storage.className", "local", "exactly one of"),
     ("metad.storage", {"nodes": [], "className": "ublkstor"}, "whose volumes need metad"),
     ("metad.restore.enabled", True, "set backups.metadataBucket"),
+    ("metad.recover.enabled", True, "set metad.recover.pod"),
+    ("metad.recover", {"enabled": True, "pod": "metad-3"}, "counted from 0"),
+    ("metad.reset.enabled", True, "set metad.reset.pods"),
+    ("metad.rebuild", {"enabled": True, "lostNodes": ["a"]}, "a node that is not lost"),
+    ("metad.rebuild", {"enabled": True, "excludeStores": {"x": []}}, "the node x, which is not in storaged.nodes"),
+    ("drainGuard.tolerations", [{"operator": "Exists"}], "return to a drained node"),
+    ("storaged.nodes.a.advertise", "192.0.2.0/24", "advertise"),
+    ("storaged.nodes.a.advertise", "127.0.0.1", "that the others can reach"),
+    ("storaged.nodes.a.stores", [{"device": "/dev/sdb", "checksumCache": "1MB"}], "at least 1MiB"),
     ("storaged.nodes", None, "nodes"),
     ("storaged.nodes.a.stores", [], "stores"),
     ("storaged.nodes.a.stores", [{"device": "sdb"}], "device"),
@@ -187,7 +196,7 @@ class ChartTest(unittest.TestCase):
     def test_security_can_be_disabled(self) -> None:
         objects = render(with_value(EVERYTHING, "security.enabled", False))
         self.assertTrue(config(objects, "metad")["allow_plaintext_network"])
-        for word in ["ubs-enroll", "UBS_IDENTITY", "cluster-key", "certificatesigningrequests"]:
+        for word in ["issuer", "identity", "UBS_IDENTITY", "cluster-key", "certificatesigningrequests"]:
             self.assertNotIn(word, json.dumps(objects))
         values = with_value(with_value(CLUSTER, "security.enabled", False), "metad.restore.newKey", True)
         self.assertIn("set security.enabled to true", helm_template(values).stderr)
@@ -257,6 +266,62 @@ class ChartTest(unittest.TestCase):
         claim = pod(objects, "Job/metad-restore-1")["volumes"][0]["persistentVolumeClaim"]
         self.assertEqual(claim, {"claimName": "data-metad-0"})
         self.assertNotIn("Job/metad-restore-1", self.everything)
+
+    def test_a_recovery_stops_its_member_and_keeps_others_running(self) -> None:
+        for ordinal, running in [(0, (1, 2)), (1, (2, 1)), (2, (0, 2))]:
+            values = with_value(CLUSTER, "metad.recover", {"enabled": True, "pod": f"metad-{ordinal}"})
+            objects = render(values)
+            members, job = objects["StatefulSet/metad"]["spec"], pod(objects, "Job/metad-recover-1")
+            self.assertEqual((members["ordinals"]["start"], members["replicas"]), running)
+            self.assertEqual(job["volumes"][0]["persistentVolumeClaim"]["claimName"], f"data-metad-{ordinal}")
+            self.assertEqual(variables(job["containers"][0])["UBS_METAD__NODE_ID"], str(ordinal + 1))
+            self.assertEqual(job["containers"][0]["command"][2:], ["--recover=ublkstor"])
+        self.assertIn("one at a time", helm_template(with_value(values, "metad.rebuild.enabled", True)).stderr)
+
+    def test_a_reset_touches_only_the_named_members(self) -> None:
+        objects = render(with_value(CLUSTER, "metad.reset", {"enabled": True, "pods": ["metad-0", "metad-2"]}))
+        jobs = [pod(objects, name) for name in objects if name.startswith("Job/")]
+        claims = [job["volumes"][0]["persistentVolumeClaim"]["claimName"] for job in jobs]
+        self.assertEqual(claims, ["data-metad-0", "data-metad-2"])
+        self.assertEqual(objects["StatefulSet/metad"]["spec"]["replicas"], 0)
+
+    def test_a_rebuild_stops_the_daemons_and_reads_an_inventory_of_each_remaining_node(self) -> None:
+        options = {"enabled": True, "partial": True, "lostNodes": ["node2"], "excludeStores": {"node3": ["store.img"]}}
+        objects = render(with_value(EVERYTHING, "metad.rebuild", options))
+        self.assertFalse({"DaemonSet/storaged", "DaemonSet/clientd"} & objects.keys())
+        rebuild, arguments = pod(objects, "Job/metad-rebuild-1"), {}
+        self.assertEqual(rebuild["containers"][0]["command"][4:], ["--partial"])
+        for source in rebuild["volumes"][-1]["projected"]["sources"]:
+            name = source["secret"]["name"]
+            job = pod(objects, f"Job/{name}")
+            arguments[job["nodeName"]] = job["containers"][0]["command"][4:]
+            self.assertEqual([rule["resourceNames"] for rule in objects[f"Role/{name}"]["rules"]], [[name]])
+        self.assertEqual(arguments, {"node1": [], "node3": ["--exclude=/var/lib/ublkstor/storaged/store.img"]})
+
+    def test_drains_are_guarded_without_the_new_values_and_metad_has_one_budget(self) -> None:
+        cases = [("drainGuard", None, True), ("drainGuard.enabled", False, False), ("image.tag", "0.3.0-dev", False)]
+        for key, value, is_guarded in cases:
+            objects = render(with_value(EVERYTHING, key, value))
+            for kind in ["Deployment", "PodDisruptionBudget", "ValidatingAdmissionPolicy"]:
+                self.assertEqual(f"{kind}/ubs-drain-guard" in objects, is_guarded)
+            self.assertEqual(sum("ubs-drain-lock" in name for name in objects), 3 * is_guarded)
+            self.assertEqual("PodDisruptionBudget/metad" in objects, not is_guarded)
+        single = with_value(CLUSTER, "metad", {"replicas": 1, "storage": {"nodes": ["a"]}})
+        self.assertNotIn("ubs-drain", json.dumps(render(single)))
+
+    def test_a_server_has_its_own_address_and_checksum_caches(self) -> None:
+        servers = config(self.everything, "storaged")["server"]
+        self.assertEqual([server.get("advertise") for server in servers], ["198.51.100.1", None, None])
+        self.assertEqual([store.get("checksum_cache_bytes") for store in servers[0]["store"]], ["1GiB", None])
+
+    def test_the_trim_can_be_disabled(self) -> None:
+        plugin = pod(render(with_value(CLUSTER, "csi.node.trimIntervalSeconds", 0)), "DaemonSet/ubs-csi-node")
+        self.assertEqual(variables(plugin["containers"][0])["UBS_TRIM_INTERVAL"], "0")
+
+    def test_velero_finds_the_snapshot_classes(self) -> None:
+        for kind in ["VolumeSnapshot", "VolumeGroupSnapshot"]:
+            labels = self.everything[f"{kind}Class/ublkstor"]["metadata"]["labels"]
+            self.assertEqual(labels, {f"velero.io/csi-{kind.lower()}-class": "true"})
 
     def test_a_changed_schedule_gets_a_new_job(self) -> None:
         changed = render(with_value(EVERYTHING, "backups.schedules.nightly.keep.daily", 8))

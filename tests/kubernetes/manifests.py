@@ -59,7 +59,7 @@ def check(file, one, there):
         selected = one["spec"].get("selector", {}).get("matchLabels", {})
         if not selected.items() <= template["metadata"]["labels"].items():
             faults.append(f"{where}: its selector does not find its pods")
-    if kind.endswith("Binding") and (one["roleRef"]["kind"], one["roleRef"]["name"]) not in there:
+    if kind.endswith("RoleBinding") and (one["roleRef"]["kind"], one["roleRef"]["name"]) not in there:
         faults.append(f"{where}: there is no {one['roleRef']['name']}")
 
 

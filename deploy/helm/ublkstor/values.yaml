@@ -50,7 +50,31 @@ metad:
     backup: ""
     # Restore a cluster whose key was lost. Every node then needs a new identity.
     newKey: false
-  # RollingUpdate restarts one member at a time, even if another one is down. Use OnDelete while a member is down.
+  # docs/kubernetes-recovery.md describes the next three tasks. Enable one task at a time, and disable it afterwards.
+  # After the quorum was lost permanently, a Job makes one member the only one.
+  recover:
+    enabled: false
+    # The pod that still has its data, such as metad-1.
+    pod: ""
+    # Proceed even if that member was removed from the cluster.
+    removedMember: false
+  # Stops metad-0, storaged and clientd. Jobs then rebuild the metadata from the stores.
+  rebuild:
+    enabled: false
+    # The options of `metad --rebuild` with these names.
+    dryRun: false
+    partial: false
+    acceptStale: false
+    newKey: false
+    # The nodes of storaged.nodes that cannot supply an inventory.
+    lostNodes: []
+    # The failed stores of each node, such as {node1: [/dev/disk/by-id/nvme-X]}.
+    excludeStores: {}
+  # Stops all members. Jobs then rename the data directories of these pods, so that they start empty.
+  reset:
+    enabled: false
+    pods: []
+  # RollingUpdate restarts one member at a time. The drain guard makes it wait while the quorum needs that member.
   updateStrategy: RollingUpdate
   # TOML text that is added to metad.toml.
   extraConfig: ""
@@ -65,9 +89,11 @@ storaged:
   # The nodes that run storaged, by node name. The chart touches no device that is not listed here.
   #   node1:
   #     labels: {rack: a}                   # failure domains
+  #     advertise: 192.0.2.1                # its address in a storage network; default: the node's address
   #     reactors: 2                         # IO threads, at most one for each store
   #     stores:
   #       - device: /dev/disk/by-id/nvme-X  # prepared only if it is blank
+  #         checksumCache: 256MiB           # default: 16 MiB, plus 16 MiB for each TiB
   #       - device: /dev/disk/by-id/nvme-Y
   #         wipe: true                      # erased once, unless it is already a ublkstor store
   #       - {file: store.img, size: 100GiB} # created in dataDir; the name ends in .img
@@ -135,6 +161,8 @@ csi:
   node:
     # The socket of clientd on the node, below /run/ublkstor.
     hostSocket: /run/ublkstor/clientd/host.sock
+    # How often each mounted file system is trimmed, which frees the space of deleted files. 0 disables this.
+    trimIntervalSeconds: 86400
     extraContainers: []
     extraVolumes: []
     resources:
@@ -218,6 +246,15 @@ backups:
 
 disruptionBudgets:
   enabled: true
+
+# Makes node drains and rolling updates wait while a volume or metad's quorum needs the node. It also needs
+# disruptionBudgets.enabled. See docs/kubernetes-drains.md.
+drainGuard:
+  enabled: true
+  # block or allow: the drain of a node that is needed even when everything is healthy, as for a volume with one replica.
+  withoutRedundancy: block
+  # The taints of the storage nodes, each by its key. Helm adds those that it finds, but `helm template` cannot.
+  tolerations: []
 
 # This policy lets only the chart's pods and the nodes connect to metad.
 networkPolicy:

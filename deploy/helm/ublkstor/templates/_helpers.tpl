@@ -173,3 +173,35 @@ readinessProbe:
   timeoutSeconds: 3
   failureThreshold: 3
 {{- end }}
+
+{{/* A short and unique form of a node's name, for the names of objects. */}}
+{{- define "ublkstor.nodeSuffix" -}}
+{{ replace "." "-" . | trunc 24 }}-{{ sha256sum . | trunc 6 }}
+{{- end }}
+
+{{/* Binds a role to the service account of the same name. Takes (list $ KIND NAME). */}}
+{{- define "ublkstor.binding" -}}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ index . 1 }}Binding
+metadata:
+  name: {{ index . 2 }}
+  {{- if eq (index . 1) "Role" }}
+  namespace: {{ (index . 0).Release.Namespace }}
+  {{- end }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: {{ index . 1 }}
+  name: {{ index . 2 }}
+subjects:
+  - kind: ServiceAccount
+    {{- include "ublkstor.metadata" (list (index . 0) (index . 2)) | nindent 4 }}
+{{- end }}
+
+{{/* Returns "true" if the drain guard runs. With one server and one member, there is nothing to wait for. */}}
+{{- define "ublkstor.guardsDrains" -}}
+{{- $servers := and .Values.storaged.enabled (gt (len .Values.storaged.nodes) 1) }}
+{{- $members := and .Values.metad.enabled (gt (int .Values.metad.replicas) 1) }}
+{{- $enabled := dig "enabled" true (.Values.drainGuard | default dict) }}
+{{- $imageLacksGuard := regexMatch "^v?0\\.3([.@-]|$)" .Values.image.tag }}
+{{- if and $enabled (not $imageLacksGuard) .Values.disruptionBudgets.enabled (or $servers $members) }}true{{ end }}
+{{- end }}

@@ -1,4 +1,4 @@
-{{/* What the members of metad and the Job that restores them share. */}}
+{{/* What the members of metad and the Jobs that recover them share. */}}
 
 {{- define "ublkstor.metad.config" -}}
 {{- $metad := .Values.metad -}}
@@ -83,5 +83,57 @@ volumeMounts:
 {{ include "ublkstor.bucketsVolume" . }}
 {{- if include "ublkstor.secure" . }}
 {{ include "ublkstor.accountVolume" . }}
+{{- end }}
+{{- end }}
+
+{{/* The recovery tasks that are enabled, separated by commas. checks.yaml allows at most one. */}}
+{{- define "ublkstor.metad.task" -}}
+{{- $tasks := list }}
+{{- range list "restore" "recover" "rebuild" "reset" }}
+  {{- if dig . "enabled" false $.Values.metad }}
+    {{- $tasks = append $tasks . }}
+  {{- end }}
+{{- end }}
+{{- join ", " $tasks }}
+{{- end }}
+
+{{/* The ordinals of the members on whose volumes that task works, as a JSON array. */}}
+{{- define "ublkstor.metad.taskOrdinals" -}}
+{{- $metad := .Values.metad }}
+{{- $pods := dict "restore" (list "metad-0") "rebuild" (list "metad-0") "recover" (list ($metad.recover).pod) "reset" ($metad.reset).pods }}
+{{- $ordinals := list }}
+{{- range get $pods (include "ublkstor.metad.task" .) | default list | compact }}
+  {{- $ordinals = append $ordinals (trimPrefix "metad-" . | atoi) }}
+{{- end }}
+{{- toJson $ordinals }}
+{{- end }}
+
+{{/*
+The members that run, for the StatefulSet. During a task, as many of the others as possible keep running, so that metad
+refuses the task if they have data. A StatefulSet can run only consecutive ordinals.
+*/}}
+{{- define "ublkstor.metad.runningMembers" -}}
+{{- $start := 0 }}
+{{- $count := int .Values.metad.replicas }}
+{{- if (.Values.metad.reset).enabled }}
+  {{- $count = 0 }}
+{{- else }}
+  {{- range include "ublkstor.metad.taskOrdinals" . | fromJsonArray }}
+    {{- $above := sub $count (add1 .) }}
+    {{- $start = ge $above (int .) | ternary (add1 .) 0 }}
+    {{- $count = max $above . }}
+  {{- end }}
+{{- end -}}
+replicas: {{ $count }}
+ordinals:
+  start: {{ $start }}
+{{- end }}
+
+{{/* Maps each node to the name of its inventory's objects. The revision keeps a rebuild from using an old inventory. */}}
+{{- define "ublkstor.inventories" -}}
+{{- range $node, $_ := .Values.storaged.nodes }}
+{{- if not (has $node ($.Values.metad.rebuild.lostNodes | default list)) }}
+{{ quote $node }}: ubs-inventory-{{ $.Release.Revision }}-{{ include "ublkstor.nodeSuffix" $node }}
+{{- end }}
 {{- end }}
 {{- end }}

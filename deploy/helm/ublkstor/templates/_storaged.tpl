@@ -12,6 +12,9 @@ metad = {{ include "ublkstor.metadArray" . }}
 [[server]]
 name = "{{ $node }}"
 reactors = {{ int ($server.reactors | default 1) }}
+{{- with $server.advertise }}
+advertise = "{{ . }}"
+{{- end }}
 {{- range $key, $value := $server.labels }}
 labels."{{ $key }}" = "{{ $value }}"
 {{- end }}
@@ -27,11 +30,14 @@ wipe = true
 path = "/var/lib/ublkstor/storaged/{{ .file }}"
 create_bytes = "{{ .size }}"
 {{- end }}
+{{- with .checksumCache }}
+checksum_cache_bytes = "{{ . }}"
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
 
-{{/* What storaged and the init container that prepares its stores share. Both open block devices of the node. */}}
+{{/* What storaged and the containers that prepare or describe its stores share. All open block devices of the node. */}}
 {{- define "ublkstor.storaged.container" -}}
 {{ include "ublkstor.image" . }}
 env:
@@ -52,4 +58,19 @@ volumeMounts:
     subPath: storaged.toml
     readOnly: true
   {{- include "ublkstor.bucketsMount" . | nindent 2 }}
+{{- end }}
+
+{{- define "ublkstor.storaged.volumes" -}}
+- name: data
+  hostPath:
+    path: {{ .Values.storaged.dataDir }}
+    type: DirectoryOrCreate
+- name: dev
+  hostPath:
+    path: /dev
+    type: Directory
+- name: config
+  configMap:
+    name: storaged
+{{ include "ublkstor.bucketsVolume" . }}
 {{- end }}

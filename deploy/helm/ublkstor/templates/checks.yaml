@@ -68,8 +68,10 @@
 {{- if and $secure (not $metad.enabled) $backups.schedules }}
   {{- fail "backups.schedules needs an administrator of the external cluster; remove it, and run `ubsctl schedule create` there" }}
 {{- end }}
-{{- if and $metad.restore.newKey (not $secure) }}
-  {{- fail "metad.restore.newKey gives the cluster a key; set security.enabled to true" }}
+{{- range list "restore" "rebuild" }}
+  {{- if and (dig . "newKey" false $metad) (not $secure) }}
+    {{- fail (printf "metad.%s.newKey gives the cluster a key; set security.enabled to true" .) }}
+  {{- end }}
 {{- end }}
 
 {{- $buckets := dict "backups.metadataBucket" $backups.metadataBucket }}
@@ -97,10 +99,39 @@
 {{- if and $metad.restore.enabled (not $backups.metadataBucket) }}
   {{- fail "metad.restore.enabled needs the bucket to restore from; set backups.metadataBucket" }}
 {{- end }}
-{{- /* Only the pod metad-0 creates the claim that the Job needs. Without a cluster, `lookup` finds nothing. */}}
-{{- if and $metad.restore.enabled (lookup "v1" "Namespace" "" "kube-system") }}
-  {{- if not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "data-metad-0") }}
-    {{- fail "metad.restore.enabled needs the claim data-metad-0, which does not exist; first install or upgrade the release without metad.restore.enabled" }}
+{{- with $task := include "ublkstor.metad.task" . }}
+  {{- $ordinals := include "ublkstor.metad.taskOrdinals" $ | fromJsonArray }}
+  {{- if contains "," $task }}
+    {{- fail (printf "several tasks of metad are enabled (%s); enable one at a time" $task) }}
+  {{- else if not $metad.enabled }}
+    {{- fail (printf "metad.%s.enabled cannot work on an external metad; remove it" $task) }}
+  {{- else if not $ordinals }}
+    {{- fail (printf "metad.%s.enabled needs a member, such as metad-1; set metad.%s.%s" $task $task (eq $task "reset" | ternary "pods" "pod")) }}
+  {{- end }}
+  {{- range $ordinals }}
+    {{- if ge (int .) (int $metad.replicas) }}
+      {{- fail (printf "metad.%s names metad-%v, but metad.replicas is %v; the pods are counted from 0" $task . $metad.replicas) }}
+    {{- end }}
+    {{- /* Only the member's pod creates the claim that the Job needs. Without a cluster, `lookup` finds nothing. */}}
+    {{- $claim := printf "data-metad-%v" . }}
+    {{- if and (lookup "v1" "Namespace" "" "kube-system") (not (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim)) }}
+      {{- fail (printf "metad.%s.enabled needs the claim %s, which does not exist; first install or upgrade the release without metad.%s.enabled" $task $claim $task) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- if ($metad.rebuild).enabled }}
+  {{- if not (and .Values.storaged.enabled (include "ublkstor.inventories" .)) }}
+    {{- fail "metad.rebuild.enabled needs the stores of the chart's storaged; list a node that is not lost in storaged.nodes" }}
+  {{- end }}
+  {{- range concat ($metad.rebuild.lostNodes | default list) (keys ($metad.rebuild.excludeStores | default dict)) }}
+    {{- if not (hasKey $.Values.storaged.nodes .) }}
+      {{- fail (printf "metad.rebuild names the node %s, which is not in storaged.nodes; correct the name" .) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- range (.Values.drainGuard).tolerations }}
+  {{- if eq (.key | default "") "" "node.kubernetes.io/unschedulable" }}
+    {{- fail "drainGuard.tolerations would let a pod return to a drained node; name the key of each of your own taints" }}
   {{- end }}
 {{- end }}
 {{- range $name, $schedule := $backups.schedules }}
@@ -115,7 +146,14 @@
 {{- if and .Values.storaged.enabled (not .Values.storaged.nodes) }}
   {{- fail "storaged.nodes is empty; list the nodes and their stores, or set storaged.enabled to false" }}
 {{- end }}
+{{- $advertised := dict }}
 {{- range $node, $server := .Values.storaged.nodes }}
+  {{- with $server.advertise }}
+    {{- if or (hasKey $advertised .) (regexMatch "^(0|127)\\." .) }}
+      {{- fail (printf "storaged.nodes.%s.advertise is %s; use an address that only this node has, and that the others can reach" $node .) }}
+    {{- end }}
+    {{- $_ := set $advertised . true }}
+  {{- end }}
   {{- $reactors := int ($server.reactors | default 1) }}
   {{- if gt $reactors (len $server.stores) }}
     {{- fail (printf "storaged.nodes.%s has %d reactors; use at most %d, one for each store" $node $reactors (len $server.stores)) }}
@@ -139,6 +177,9 @@
       {{- fail (printf "storaged.nodes.%s lists %s twice; remove one of the entries" $node $path) }}
     {{- end }}
     {{- $paths = append $paths $path }}
+    {{- if and .checksumCache (lt (include "ublkstor.bytes" .checksumCache | float64) 1048576.0) }}
+      {{- fail (printf "storaged.nodes.%s gives %s the checksumCache %s; use at least 1MiB" $node $path .checksumCache) }}
+    {{- end }}
     {{- if and .file (lt (include "ublkstor.bytes" .size | float64) 33554432.0) }}
       {{- fail (printf "storaged.nodes.%s gives %s the size %s; use at least 32MiB" $node $path .size) }}
     {{- end }}

@@ -17,6 +17,8 @@ metadata:
 data:
   clientd.toml: |
     {{- include "ublkstor.clientd.config" . | nindent 4 }}
+{{- /* The daemon must be stopped during a rebuild of metad. */}}
+{{- if not (.Values.metad.rebuild).enabled }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -147,4 +149,5 @@ spec:
         {{- with $clientd.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+{{- end }}
 {{- end }}

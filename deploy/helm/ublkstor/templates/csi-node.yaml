@@ -38,6 +38,10 @@ spec:
               value: {{ $node.hostSocket }}
             - name: UBS_TOPOLOGY_KEY
               value: {{ .Values.csi.topologyKey | default (.Values.metad.enabled | ternary "per-cluster" "shared") }}
+            {{- if hasKey $node "trimIntervalSeconds" }}
+            - name: UBS_TRIM_INTERVAL
+              value: {{ int $node.trimIntervalSeconds | quote }}
+            {{- end }}
           resources:
             {{- toYaml $node.resources | nindent 12 }}
           securityContext:

@@ -1,7 +1,7 @@
 {{- if .Values.disruptionBudgets.enabled }}
 {{- $budgets := dict "ubs-csi-controller" (dict "maxUnavailable" 1) }}
-{{- /* A budget for a single metad or storaged would block every eviction. */}}
-{{- if and .Values.metad.enabled (gt (int .Values.metad.replicas) 1) }}
+{{- /* A budget for a single metad or storaged would block every eviction. The drain guard has its own for metad. */}}
+{{- if and .Values.metad.enabled (gt (int .Values.metad.replicas) 1) (not (include "ublkstor.guardsDrains" .)) }}
   {{- $_ := set $budgets "metad" (dict "minAvailable" (add1 (div (int .Values.metad.replicas) 2))) }}
 {{- end }}
 {{- /* The budget of a DaemonSet must be an absolute minAvailable. */}}

@@ -33,16 +33,7 @@ metadata:
   {{- include "ublkstor.metadata" (list . "metad") | nindent 2 }}
 spec:
   serviceName: metad
-  {{- if $metad.restore.enabled }}
-  # Only metad-0 is stopped. The others keep running, so that the restore is refused if one of them has data.
-  replicas: {{ sub (int $metad.replicas) 1 }}
-  ordinals:
-    start: 1
-  {{- else }}
-  replicas: {{ $metad.replicas }}
-  ordinals:
-    start: 0
-  {{- end }}
+  {{- include "ublkstor.metad.runningMembers" . | nindent 2 }}
   # No member is ready without a quorum, so they must start together.
   podManagementPolicy: Parallel
   minReadySeconds: 5

@@ -7,6 +7,8 @@ metadata:
 data:
   storaged.toml: |
     {{- include "ublkstor.storaged.config" . | nindent 4 }}
+{{- /* The daemon must be stopped during a rebuild of metad. */}}
+{{- if not (.Values.metad.rebuild).enabled }}
 ---
 # One DaemonSet covers all servers, because several would be updated at the same time.
 apiVersion: apps/v1
@@ -71,19 +73,9 @@ spec:
           {{- include "ublkstor.probes" . | nindent 10 }}
           {{- include "ublkstor.storaged.container" . | nindent 10 }}
       volumes:
-        - name: data
-          hostPath:
-            path: {{ $storaged.dataDir }}
-            type: DirectoryOrCreate
-        - name: dev
-          hostPath:
-            path: /dev
-            type: Directory
-        - name: config
-          configMap:
-            name: storaged
-        {{- include "ublkstor.bucketsVolume" . | nindent 8 }}
+        {{- include "ublkstor.storaged.volumes" . | nindent 8 }}
         {{- if include "ublkstor.secure" . }}
         {{- include "ublkstor.node.identityVolume" (list . "storaged") | nindent 8 }}
         {{- end }}
+{{- end }}
 {{- end }}
