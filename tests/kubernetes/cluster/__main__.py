@@ -14,7 +14,7 @@ from pathlib import Path
 from scenarios import SCENARIOS
 
 from . import machine
-from .common import REPOSITORY, TESTS, Failure, Unsupported, say
+from .common import REPOSITORY, TESTS, Failure, Unsupported, run, say
 from .containerfile import Containerfile
 from .downloads import download
 from .images import write_images
@@ -31,6 +31,18 @@ def build_programs() -> Path:
     names = [f"--bin={name}" for name in [*Containerfile.read().programs, "ubs-verify"]]
     subprocess.run([os.environ.get("CARGO", "cargo"), "build", "-q", "--workspace", *names], cwd=REPOSITORY, check=True)
     return TARGET / "debug"
+
+
+def build_old_programs() -> Path:
+    """Returns the directory with the programs of release 0.3. Its name is their commit."""
+    return Path(subprocess.check_output([REPOSITORY / "tests/upgrade/build.sh", "0.3"], text=True).strip())
+
+
+def extract_chart(commit: str, directory: Path) -> None:
+    archive = directory.with_suffix(".tar")
+    run("git", "-C", REPOSITORY, "archive", "--output", archive, f"{commit}:deploy/helm/ublkstor")
+    directory.mkdir()
+    run("tar", "--extract", "--file", archive, "-C", directory)
 
 
 def run_in_namespaces(setup: Setup, cgroup: Path) -> int:
@@ -55,6 +67,7 @@ def test(scenarios: list[str]) -> int:
     machine.check()
     machine.check_capacity(TEMPORARY)
     downloads, programs = download(), build_programs()
+    old_programs = build_old_programs() if "upgrade" in scenarios else None
     # The downloads and the build may have used the same disk.
     machine.check_capacity(TEMPORARY)
     logs = Path(os.environ.get("UBS_KUBERNETES_LOGS", TARGET / "kubernetes")).resolve() / "logs"
@@ -74,7 +87,9 @@ def test(scenarios: list[str]) -> int:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
         try:
             setup = Setup(directory, logs, downloads, sidecars, loops, scenarios)
-            write_images(setup, programs)
+            if old_programs:
+                extract_chart(old_programs.name, setup.old_chart)
+            write_images(setup, programs, old_programs)
             return run_in_namespaces(setup, cgroup)
         finally:
             signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)

@@ -10,7 +10,7 @@ from .node import CGROUPS, Node, is_ready
 from .release import Release
 from .setup import NODES, Setup
 
-KINDS = "nodes,pods,jobs,csr,pvc,pv,csinodes,volumeattachments,volumesnapshots,volumesnapshotcontents"
+KINDS = "nodes,pods,jobs,pdb,csr,pvc,pv,csinodes,volumeattachments,volumesnapshots,volumesnapshotcontents"
 
 
 class Cluster:
@@ -20,7 +20,7 @@ class Cluster:
         # This also hides the sockets of the machine's services.
         run("mount", "-t", "tmpfs", "-o", "mode=755", "run", "/run")
         run("mount", "--mkdir", "-t", "cgroup2", "cgroup2", CGROUPS)
-        network.create_bridge()
+        network.create_bridges()
         network.use_cluster_dns()
         self.setup = setup
         self.api = start_control_plane(setup)

@@ -11,6 +11,7 @@ Argument = str | int | Path
 
 TESTS = Path(__file__).resolve().parents[1]
 REPOSITORY = TESTS.parents[1]
+CHART = REPOSITORY / "deploy/helm/ublkstor"
 
 
 class Failure(Exception):

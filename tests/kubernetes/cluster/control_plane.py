@@ -4,7 +4,16 @@ import json
 import secrets
 import sys
 
-from sidecars.api import SNAPSHOT, SNAPSHOT_CLASS, SNAPSHOT_CONTENT, Api, Kind
+from sidecars.api import (
+    GROUP,
+    GROUP_CLASS,
+    GROUP_CONTENT,
+    SNAPSHOT,
+    SNAPSHOT_CLASS,
+    SNAPSHOT_CONTENT,
+    Api,
+    Kind,
+)
 
 from .common import Argument, attempt, run, start, wait_for
 from .setup import API_SERVER, API_SERVICE, CONTROL, SERVICE_RANGE, Setup
@@ -94,13 +103,13 @@ def start_api_server(setup: Setup) -> None:
 def define_snapshots(api: Api) -> None:
     """Defines the snapshot resources for the stand-ins, without a schema."""
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    for kind in (SNAPSHOT, SNAPSHOT_CLASS, SNAPSHOT_CONTENT):
+    for kind in (SNAPSHOT, SNAPSHOT_CLASS, SNAPSHOT_CONTENT, GROUP, GROUP_CLASS, GROUP_CONTENT):
         group, version = kind.version.split("/")
         served = {"name": version, "served": True, "storage": True, "schema": schema, "subresources": {"status": {}}}
         spec = {
             "group": group,
             "names": {"kind": kind.name, "plural": kind.plural},
-            "scope": "Namespaced" if kind == SNAPSHOT else "Cluster",
+            "scope": "Namespaced" if kind in (SNAPSHOT, GROUP) else "Cluster",
             "versions": [served],
         }
         annotations = {"api-approved.kubernetes.io": "unapproved, for a test"}
@@ -113,6 +122,7 @@ def start_snapshot_controller(setup: Setup, api: Api) -> None:
     if setup.real_sidecars:
         run("kubectl", "create", "--filename", setup.real_sidecars / "crds")
         command = [setup.real_sidecars / "snapshot-controller", f"--kubeconfig={setup.kubeconfig}"]
+        command.append("--feature-gates=CSIVolumeGroupSnapshot=true")
     else:
         define_snapshots(api)
         command = [sys.executable, "-m", "sidecars.snapshot_controller", API_SERVER, setup.credentials]
@@ -126,7 +136,9 @@ def start_control_plane(setup: Setup) -> Api:
     api = Api(API_SERVER, setup.credentials)
     start_snapshot_controller(setup, api)
     common: dict[str, Argument] = {"kubeconfig": setup.kubeconfig, "leader-elect": "false", "secure-port": 0}
-    start_program(setup, "kube-controller-manager", common | {"root-ca-file": setup.credentials / "ca.crt"})
+    # The chart's admission policy recognizes the controllers by their service accounts.
+    own: dict[str, Argument] = {"root-ca-file": setup.credentials / "ca.crt", "use-service-account-credentials": "true"}
+    start_program(setup, "kube-controller-manager", common | own)
     start_program(setup, "kube-scheduler", common)
     (setup.work / "Corefile").write_text(COREFILE.format(address=CONTROL, kubeconfig=setup.kubeconfig))
     start_program(setup, "coredns", {"conf": setup.work / "Corefile"})

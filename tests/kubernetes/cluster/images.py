@@ -3,21 +3,27 @@
 import hashlib
 import json
 import platform
+import re
 import shutil
 import sys
 from pathlib import Path
 
 from sidecars.api import Object
 
-from .common import REPOSITORY, TESTS, expect, run
+from .common import CHART, REPOSITORY, TESTS, expect, run
 from .containerfile import Containerfile
 from .setup import Setup
+
+
+def default_tag(chart: Path) -> str:
+    return str(re.findall(r"^appVersion: (.+)$", (chart / "Chart.yaml").read_text(), re.MULTILINE)[0])
+
 
 # The registry is a closed port, so the pull of a missing image fails at once.
 REGISTRY = "127.0.0.1:1"
 PRODUCT = f"{REGISTRY}/ublkstor"
 # Both tags have the same content. A change of the tag causes a rolling update.
-TAGS = ["a", "b"]
+TAGS = [default_tag(CHART), "next"]
 WORKLOAD = f"{REGISTRY}/workload:test"
 # This image also has Python.
 PAUSE = f"{REGISTRY}/pause:test"
@@ -94,7 +100,7 @@ def root_with_stand_ins(root: Path, setup: Setup) -> Path:
     return root
 
 
-def write_images(setup: Setup, programs: Path) -> None:
+def write_images(setup: Setup, programs: Path, old_programs: Path | None) -> None:
     archive, containerfile, work = Archive(setup.work / "oci"), Containerfile.read(), setup.work
     product = [
         archive.layer(setup.downloads.product_root),
@@ -102,6 +108,9 @@ def write_images(setup: Setup, programs: Path) -> None:
     ]
     for tag in TAGS:
         archive.image(f"{PRODUCT}:{tag}", product, [], containerfile.environment)
+    if old_programs:
+        old = archive.layer(root_with_programs(work / "old-product", old_programs, containerfile.programs))
+        archive.image(f"{PRODUCT}:{default_tag(setup.old_chart)}", [product[0], old], [], containerfile.environment)
     verifier = archive.layer(root_with_programs(work / "workload", programs, ["ubs-verify"]))
     archive.image(WORKLOAD, [product[0], verifier], [], [])
 

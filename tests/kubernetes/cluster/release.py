@@ -2,13 +2,14 @@
 
 import base64
 import json
+import shutil
 from pathlib import Path
 
 from sidecars.api import CSI_NODE, POD, SECRET, Api, Object
 
 from .bucket import BUCKET_FILE
 from .common import (
-    REPOSITORY,
+    CHART,
     Argument,
     Failure,
     attempt,
@@ -17,22 +18,24 @@ from .common import (
     run,
     wait_for,
 )
-from .images import PRODUCT, SIDECARS, TAGS, sidecar_image
+from .images import PRODUCT, SIDECARS, sidecar_image
 from .node import is_ready
 from .setup import NODES, Setup
 
 NAME = NAMESPACE = "ublkstor"
-CHART = REPOSITORY / "deploy/helm/ublkstor"
+LOCK = "ubs-drain-lock"
 METAD = ",".join(f"metad-{ordinal}.metad.{NAMESPACE}.svc:7700" for ordinal in range(len(NODES)))
 # The applications that have one pod for each node.
-ON_EVERY_NODE = ["metad", "storaged", "clientd", "ubs-csi-node"]
+ON_EVERY_NODE = ["metad", "storaged", "clientd", "ubs-csi-node", LOCK]
+DEPLOYMENTS = ["ubs-csi-controller", "ubs-backups", "ubs-drain-guard"]
 KEY_SECRET = "ublkstor-cluster-key"
 TIMEOUT = 420
 
 
-def values(setup: Setup) -> Object:
+def released_values(setup: Setup) -> Object:
+    """The values that the chart of release 0.3 accepts too."""
     return {
-        "image": {"repository": PRODUCT, "tag": TAGS[0]},
+        "image": {"repository": PRODUCT},
         "metad": {"storage": {"nodes": NODES}},
         "storaged": {"nodes": {node: {"stores": [{"file": "store.img", "size": "4GiB"}]} for node in NODES}},
         "clientd": {"ublk": False, "updateStrategy": "RollingUpdate"},
@@ -44,6 +47,7 @@ def values(setup: Setup) -> Object:
         },
         "storageClasses": {"ublkstor-xfs": {"parameters": {"replicas": "3", "csi.storage.k8s.io/fstype": "xfs"}}},
         "snapshotClass": {"enabled": True},
+        "groupSnapshotClass": {"enabled": True},
         "backups": {
             "secretName": "buckets",
             "metadataBucket": "site",
@@ -51,6 +55,18 @@ def values(setup: Setup) -> Object:
             "schedules": {"often": {"bucket": "site", "every": "1m", "selector": {"claim": "scheduled"}}},
         },
     }
+
+
+def values(setup: Setup) -> Object:
+    new = released_values(setup)
+    # Every scenario verifies its data while trims run.
+    new["csi"]["node"]["trimIntervalSeconds"] = 10
+    new["storaged"]["nodes"][NODES[0]]["stores"][0]["checksumCache"] = "8MiB"
+    new["storageClasses"] |= {
+        "ublkstor-strict": {"parameters": {"replicas": "3", "minInSync": "2", "allowDegraded": "false"}},
+        "ublkstor-backup": {"parameters": {"replicas": "1"}},
+    }
+    return new
 
 
 def kubectl(*arguments: Argument) -> str:
@@ -80,6 +96,14 @@ class Release:
         run("helm", "uninstall", NAME, "--namespace", NAMESPACE)
         wait_for("the end of all pods", TIMEOUT, lambda: require(not self.api.all(POD, NAMESPACE), "some still exist"))
 
+    def destroy(self) -> None:
+        """Uninstalls the release and deletes its key and its data, so that the next one is a new cluster."""
+        self.uninstall()
+        kubectl("delete", "secret", KEY_SECRET)
+        self.key_file.unlink()
+        for node in NODES:
+            shutil.rmtree(self.setup.work / node / "ublkstor")
+
     def cluster_key(self) -> str:
         """Returns the contents of the key's Secret."""
         entries = self.api.get(SECRET, KEY_SECRET, NAMESPACE).get("data", {})
@@ -105,6 +129,14 @@ class Release:
     def upgrade(self, setting: str) -> None:
         self.helm("upgrade", "--reuse-values", "--set", setting)
 
+    def run_task(self, task: str, *settings: str) -> None:
+        """Enables a recovery task of metad, and waits for its Jobs."""
+        self.upgrade(",".join([f"metad.{task}.enabled=true", *settings]))
+        kubectl("wait", "--for=condition=complete", f"--timeout={TIMEOUT}s", "job", f"--selector=app=metad-{task}")
+
+    def task_log(self, task: str) -> str:
+        return kubectl("logs", f"--selector=app=metad-{task}", f"--container={task}", "--tail=-1")
+
     def ubsctl(self, *arguments: Argument) -> Object:
         """Runs ubsctl outside the nodes, where it does not depend on any pod."""
         options: list[Argument] = ["--config", self.setup.work / "ubsctl.toml", "--metad", METAD, "--output", "json"]
@@ -113,6 +145,9 @@ class Release:
 
     def volumes(self) -> dict[str, Object]:
         return {volume["name"]: volume for volume in self.ubsctl("volume", "ls")["items"]}
+
+    def servers_in_sync(self, volume: str) -> list[str]:
+        return sorted(replica["server"] for replica in self.volumes()[volume]["slices"] if replica["inSync"])
 
     def retired_volumes(self) -> list[str]:
         """Returns the deleted volumes that metad keeps for their snapshots or clones, and not for the trash."""
@@ -123,7 +158,7 @@ class Release:
         return [pod for pod in self.api.all(POD, NAMESPACE) if pod["metadata"]["labels"].get("app") in apps]
 
     def check_pods(self) -> None:
-        pods = self.pods(*ON_EVERY_NODE, "ubs-csi-controller", "ubs-backups")
+        pods = self.pods(*ON_EVERY_NODE, *DEPLOYMENTS)
         unready = [pod["metadata"]["name"] for pod in pods if not is_ready(pod)]
         require(not unready, f"these pods are not ready: {unready}")
         for app in ON_EVERY_NODE:

@@ -32,6 +32,11 @@ class Setup:
         return self.work / "shared"
 
     @property
+    def old_chart(self) -> Path:
+        """The chart of release 0.3, if a scenario needs it."""
+        return self.work / "old-chart"
+
+    @property
     def credentials(self) -> Path:
         return self.shared / "credentials"
 

@@ -47,6 +47,7 @@ def clean_up(cluster: Cluster, name: str) -> None:
 
 def main(setup: Setup) -> int:
     say(f"starting the cluster; its logs are in {setup.logs}")
+    say(f"the sidecars are those in {setup.real_sidecars}" if setup.real_sidecars else "the sidecars are stand-ins")
     try:
         cluster = Cluster(setup)
     except Failure as failure:

@@ -1,11 +1,10 @@
 """A cluster without security stays so in an upgrade, and then enables it under load, as the manual describes."""
 
 import json
-import shutil
 
 from cluster.cluster import Cluster
 from cluster.common import attempt, expect, wait_for
-from cluster.release import KEY_SECRET, NAMESPACE, TIMEOUT, kubectl
+from cluster.release import DEPLOYMENTS, KEY_SECRET, NAMESPACE, TIMEOUT, kubectl
 from cluster.setup import NODES
 from sidecars.api import SECRET
 
@@ -20,11 +19,7 @@ from .workload import Workload
 
 def replace_with_plaintext_cluster(cluster: Cluster) -> None:
     release = cluster.release
-    release.uninstall()
-    kubectl("delete", "secret", KEY_SECRET)
-    release.key_file.unlink()
-    for node in cluster.nodes.values():
-        shutil.rmtree(node.disk / "ublkstor")
+    release.destroy()
     release.helm("install", "--values", release.values_file, "--set=security.enabled=false,metad.clusterName=second")
     release.wait_until_healthy()
 
@@ -44,7 +39,7 @@ def run(cluster: Cluster, workload: Workload) -> None:
     release.save_cluster_key()
     wait_for_identities(cluster, {identity for identity in IDENTITIES if identity[1] in NODES})
     release.upgrade("security.enabled=true")
-    for name in ("statefulset/metad", "deployment/ubs-csi-controller", "deployment/ubs-backups"):
+    for name in ("statefulset/metad", *(f"deployment/{app}" for app in DEPLOYMENTS)):
         kubectl("rollout", "status", name, f"--timeout={TIMEOUT}s")
     # metad remembers the plaintext connections of the old pods for some time.
     wait_for("security to be required", TIMEOUT, lambda: attempt(lambda: release.ubsctl("security", "require")), 5)

@@ -16,8 +16,7 @@ def run(cluster: Cluster, workload: Workload) -> None:
 
     # A stall of this machine can put a replica out of sync for a moment.
     def is_replicated() -> None:
-        replicas = cluster.release.volumes()[writer.volume]["slices"]
-        servers = sorted(replica["server"] for replica in replicas if replica["inSync"])
+        servers = cluster.release.servers_in_sync(writer.volume)
         require(servers == NODES, f"the volume is in sync on {servers}")
 
     wait_for("a replica on each node", 60, is_replicated, interval=1)

@@ -7,8 +7,9 @@ from cluster.cluster import Cluster
 from cluster.common import attempt, expect, require, wait_for
 from cluster.release import TIMEOUT, kubectl
 from cluster.setup import NODES
+from sidecars.api import Object
 
-from .workload import Workload
+from .workload import Workload, Writer
 
 
 def wait_for_metadata_backup(cluster: Cluster) -> None:
@@ -39,9 +40,14 @@ def run(cluster: Cluster, workload: Workload) -> None:
     wipe_metad(cluster)
     writer.wait_for_progress()
 
-    release.upgrade("metad.restore.enabled=true")
-    kubectl("wait", "--for=condition=complete", f"--timeout={TIMEOUT}s", "job", "--selector=app=metad-restore")
+    release.run_task("restore")
     release.upgrade("metad.restore.enabled=false")
+    check_recovery(cluster, writer, identity)
+
+
+def check_recovery(cluster: Cluster, writer: Writer, identity: Object) -> None:
+    """Checks that the cluster with this identity is back, and that both old and new volumes work."""
+    release, workload = cluster.release, writer.workload
     wait_for("the restored members", TIMEOUT, release.check_pods)
     status = wait_for("an answer from metad", 60, lambda: attempt(lambda: release.ubsctl("status")))
     expect(status["cluster"] == identity, f"the cluster was {identity}, and is now {status['cluster']}")

@@ -1,7 +1,7 @@
 """Ten volumes in a chain are each restored from a snapshot of the previous one, and have all their ancestors' data."""
 
 from cluster.cluster import Cluster
-from cluster.common import expect, require, say, wait_for
+from cluster.common import require, say, wait_for
 from sidecars.api import CLAIM, SNAPSHOT
 
 from .workload import TIMEOUT, ClaimPod, Workload
@@ -11,26 +11,12 @@ RESTORES = 10
 FLATTENED = 5
 
 
-def add_file(pod: ClaimPod) -> str:
-    """Writes a file that no other volume of the chain writes, and returns its line for sha256sum."""
-    file = f"/data/{pod.claim}"
-    return pod.shell(f"head --bytes 2M /dev/urandom > {file}; sync --file-system /data; sha256sum {file}")
-
-
-def check_files(pod: ClaimPod, checksums: list[str]) -> None:
-    """Reads the files from the volume, bypassing the page cache."""
-    for line in checksums:
-        checksum, file = line.split()
-        found = pod.shell(f"dd if={file} bs=1M iflag=direct | sha256sum").split()[0]
-        expect(found == checksum, f"{file} in the claim {pod.claim} has the checksum {found} instead of {checksum}")
-
-
 def run(cluster: Cluster, workload: Workload) -> None:
     release, writer = cluster.release, workload.writer("link0")
     pod: ClaimPod = writer
     volumes, checksums = [writer.volume], []
     for link in range(1, RESTORES + 1):
-        checksums.append(add_file(pod))
+        checksums.append(pod.write_file())
         snapshot = workload.snapshot(f"before-link{link}", pod.claim)
         volumes.append(workload.claim(f"link{link}", source=snapshot))
         workload.remove(SNAPSHOT, snapshot["name"])
@@ -38,7 +24,7 @@ def run(cluster: Cluster, workload: Workload) -> None:
             pod.delete()
             workload.remove(CLAIM, pod.claim)
         pod = ClaimPod(workload, f"link{link}")
-        check_files(pod, checksums)
+        pod.check_files(checksums)
         say(f"restore {link} has the right data")
 
     # The deleted volumes above the flattened one are released. The last volume still reads from the others.
@@ -49,5 +35,5 @@ def run(cluster: Cluster, workload: Workload) -> None:
         require(existing == [0, RESTORES], f"metad has the links {existing}")
 
     wait_for("the release of the deleted volumes", TIMEOUT, are_released, interval=1)
-    check_files(pod, checksums)
+    pod.check_files(checksums)
     writer.finish()

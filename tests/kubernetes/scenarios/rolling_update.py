@@ -6,26 +6,26 @@ from cluster.cluster import Cluster
 from cluster.common import expect, require, wait_for
 from cluster.images import PRODUCT, TAGS
 from cluster.node import is_ready
-from cluster.release import ON_EVERY_NODE
+from cluster.release import DEPLOYMENTS, ON_EVERY_NODE, Release
 from cluster.setup import NODES
 
 from .workload import Workload
 
-NEW_IMAGE = f"{PRODUCT}:{TAGS[1]}"
+
+def check_update(release: Release, tag: str) -> None:
+    """A probe for the end of an update to this tag."""
+    pods = release.pods(*ON_EVERY_NODE, *DEPLOYMENTS)
+    for app in ("metad", "storaged"):
+        own = [pod for pod in pods if pod["metadata"]["labels"]["app"] == app]
+        ready = [pod["metadata"]["name"] for pod in own if is_ready(pod)]
+        expect(len(ready) >= len(NODES) - 1, f"more than one pod of {app} is down; only {ready} are ready")
+    old = [pod["metadata"]["name"] for pod in pods if pod["spec"]["containers"][0]["image"] != f"{PRODUCT}:{tag}"]
+    require(not old, f"these pods have the old image: {old}")
+    release.check_pods()
 
 
 def run(cluster: Cluster, workload: Workload) -> None:
     release, writer = cluster.release, workload.writer("data")
-
-    def is_updated() -> None:
-        pods = release.pods(*ON_EVERY_NODE, "ubs-csi-controller", "ubs-backups")
-        for app in ("metad", "storaged"):
-            own = [pod for pod in pods if pod["metadata"]["labels"]["app"] == app]
-            ready = [pod["metadata"]["name"] for pod in own if is_ready(pod)]
-            expect(len(ready) >= len(NODES) - 1, f"more than one pod of {app} is down; only {ready} are ready")
-        old = [pod["metadata"]["name"] for pod in pods if pod["spec"]["containers"][0]["image"] != NEW_IMAGE]
-        require(not old, f"these pods have the old image: {old}")
-        release.check_pods()
 
     # Kubernetes refuses OnDelete if a StatefulSet still has the settings of RollingUpdate.
     for strategy in ("OnDelete", "RollingUpdate"):
@@ -38,7 +38,7 @@ def run(cluster: Cluster, workload: Workload) -> None:
         def probe() -> None:
             if upgrade.done():
                 upgrade.result()
-            is_updated()
+            check_update(release, TAGS[1])
 
         wait_for("the rolling update", 600, probe)
         upgrade.result()

@@ -15,7 +15,7 @@ from .workload import Workload
 
 
 def check_who_may_read_the_key(cluster: Cluster) -> None:
-    for account in ("metad", "storaged", "clientd", "ubs-csi-controller", "default"):
+    for account in ("metad", "storaged", "clientd", "ubs-csi-controller", "ubs-drain-guard", "default"):
         user = f"--as=system:serviceaccount:{NAMESPACE}:{account}"
         try:
             kubectl("get", "secret", KEY_SECRET, user)

@@ -21,6 +21,8 @@ from sidecars.api import (
 
 TIMEOUT = 180
 SIZE = "128Mi"
+FILE_BYTES = 2 << 20
+IDLE = "trap exit TERM; sleep infinity & wait"
 # The journal of a writer grows by this much in a few seconds.
 PROGRESS_BYTES = 4096
 
@@ -36,14 +38,23 @@ class Workload:
     def remove(self, kind: Kind, name: str) -> None:
         self.api.delete(kind, self.api.get(kind, name, self.namespace))
 
-    def request(self, name: str, size: str, storage_class: str = "ublkstor", source: Object | None = None) -> None:
-        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}}
+    def request(
+        self,
+        name: str,
+        size: str,
+        storage_class: str = "ublkstor",
+        source: Object | None = None,
+        mode: str = "ReadWriteOnce",
+    ) -> None:
+        spec = {"accessModes": [mode], "resources": {"requests": {"storage": size}}}
         self.create(CLAIM, name, spec | {"storageClassName": storage_class, "dataSource": source})
 
     def claim(self, name: str, size: str = SIZE, storage_class: str = "ublkstor", source: Object | None = None) -> str:
         """Creates a claim, waits until it is bound, and returns the name of its volume."""
         self.request(name, size, storage_class, source)
+        return self.wait_until_bound(name)
 
+    def wait_until_bound(self, name: str) -> str:
         def probe() -> str:
             claim = self.api.get(CLAIM, name, self.namespace)
             require(claim["status"]["phase"] == "Bound", f"it is {claim['status']['phase']}")
@@ -51,17 +62,29 @@ class Workload:
 
         return wait_for(f"the binding of the claim {name}", TIMEOUT, probe)
 
-    def snapshot(self, name: str, claim: str) -> Object:
+    def delete_claim(self, name: str) -> None:
+        """Deletes a claim, and waits until the driver has deleted its volume."""
+        volume = self.api.get(CLAIM, name, self.namespace)["spec"]["volumeName"]
+        self.remove(CLAIM, name)
+        wait_for(f"the deletion of {name}", TIMEOUT, lambda: require(not self.api.find(VOLUME, volume), "it exists"))
+
+    def snapshot(self, name: str, claim: str, snapshot_class: str = "ublkstor") -> Object:
         """Takes a snapshot, and returns it as the source for a claim."""
-        spec = {"volumeSnapshotClassName": "ublkstor", "source": {"persistentVolumeClaimName": claim}}
+        spec = {"volumeSnapshotClassName": snapshot_class, "source": {"persistentVolumeClaimName": claim}}
         self.create(SNAPSHOT, name, spec)
+        return self.snapshot_source(name)
 
-        def probe() -> None:
-            status = self.api.get(SNAPSHOT, name, self.namespace).get("status", {})
-            require(status.get("readyToUse"), f"its status is {status}")
-
-        wait_for(f"the snapshot {name}", TIMEOUT, probe)
+    def snapshot_source(self, name: str) -> Object:
+        self.wait_until_ready(SNAPSHOT, name)
         return {"apiGroup": "snapshot.storage.k8s.io", "kind": SNAPSHOT.name, "name": name}
+
+    def wait_until_ready(self, kind: Kind, name: str) -> Object:
+        def probe() -> Object:
+            found = self.api.get(kind, name, self.namespace)
+            require(found.get("status", {}).get("readyToUse"), f"its status is {found.get('status')}")
+            return found
+
+        return wait_for(f"the {kind.name} {name}", TIMEOUT, probe)
 
     def writer(self, claim: str, size: str = SIZE, storage_class: str = "ublkstor") -> "Writer":
         """Creates an empty volume, and a pod that writes and verifies data on it."""
@@ -85,18 +108,22 @@ def delete_workload(cluster: Cluster, namespace: str) -> None:
 class ClaimPod:
     """The only pod of a StatefulSet, with a claim at /data and a directory of the test at /results."""
 
-    def __init__(self, workload: Workload, claim: str, script: str = "trap exit TERM; sleep infinity & wait") -> None:
+    def __init__(
+        self, workload: Workload, claim: str, script: str = IDLE, node: str = "", read_only: bool = False
+    ) -> None:
         self.workload, self.claim, self.name = workload, claim, f"{claim}-0"
         relative = Path("results", workload.namespace, claim)
         self.results = workload.cluster.setup.shared / relative
         self.results.mkdir(parents=True)
-        mounts = [{"name": "data", "mountPath": "/data"}, {"name": "results", "mountPath": "/results"}]
+        data = {"name": "data", "mountPath": "/data", "readOnly": read_only}
+        mounts = [data, {"name": "results", "mountPath": "/results"}]
         container = {"name": "main", "image": WORKLOAD, "command": ["sh", "-c", script], "volumeMounts": mounts}
         pod = {
             "automountServiceAccountToken": False,
             "containers": [container],
+            "nodeSelector": {"kubernetes.io/hostname": node} if node else {},
             "volumes": [
-                {"name": "data", "persistentVolumeClaim": {"claimName": claim}},
+                {"name": "data", "persistentVolumeClaim": {"claimName": claim, "readOnly": read_only}},
                 {"name": "results", "hostPath": {"path": f"/shared/{relative}"}},
             ],
         }
@@ -117,6 +144,18 @@ class ClaimPod:
 
     def shell(self, script: str) -> str:
         return run("kubectl", "--namespace", self.workload.namespace, "exec", self.name, "--", "sh", "-ec", script)
+
+    def write_file(self) -> str:
+        """Fills the file that has the claim's name with new data, and returns its line for sha256sum."""
+        file = f"/data/{self.claim}"
+        return self.shell(f"head -c {FILE_BYTES} /dev/urandom > {file}; sync --file-system /data; sha256sum {file}")
+
+    def check_files(self, checksums: list[str]) -> None:
+        """Reads the files from the volume, bypassing the page cache."""
+        for line in checksums:
+            checksum, file = line.split()
+            found = self.shell(f"dd if={file} bs=1M iflag=direct | sha256sum").split()[0]
+            expect(found == checksum, f"{file} in the claim {self.claim} has the checksum {found}, not {checksum}")
 
     def write_sample(self, seed: int) -> None:
         """Overwrites a part of the file /data/sample and flushes it. The journal records what the file must contain."""
@@ -141,8 +180,8 @@ class ClaimPod:
 class Writer(ClaimPod):
     """A pod that runs writer.sh."""
 
-    def __init__(self, workload: Workload, claim: str, volume: str) -> None:
-        super().__init__(workload, claim, Path(__file__).with_name("writer.sh").read_text())
+    def __init__(self, workload: Workload, claim: str, volume: str, node: str = "") -> None:
+        super().__init__(workload, claim, Path(__file__).with_name("writer.sh").read_text(), node)
         self.volume = volume
         self.wait_for_progress()
 
@@ -173,17 +212,27 @@ class Writer(ClaimPod):
         say(f"the writer made {report['writes']} writes; its longest IO took {report['longestIoMs']} ms")
 
     def restart(self) -> None:
-        """After `finish`: detaches the volume, and starts a new pod that checks and continues the journal."""
+        self.stop()
+        self.start()
+
+    def scale(self, replicas: int) -> None:
+        stateful_set = self.workload.api.get(STATEFUL_SET, self.claim, self.workload.namespace)
+        self.workload.api.patch(STATEFUL_SET, stateful_set, {"spec": {"replicas": replicas}})
+
+    def stop(self) -> None:
+        """After `finish`: deletes the pod and detaches the volume."""
         api = self.workload.api
 
         def is_detached() -> None:
             volumes = [attachment["spec"]["source"]["persistentVolumeName"] for attachment in api.all(ATTACHMENT)]
             require(self.volume not in volumes, "its VolumeAttachment still exists")
 
-        stateful_set = api.get(STATEFUL_SET, self.claim, self.workload.namespace)
-        api.patch(STATEFUL_SET, stateful_set, {"spec": {"replicas": 0}})
+        self.scale(0)
         wait_for("the detach", TIMEOUT, is_detached)
+
+    def start(self) -> None:
+        """Starts a new pod, which checks and continues the journal."""
         (self.results / "exit-code").unlink()
-        api.patch(STATEFUL_SET, stateful_set, {"spec": {"replicas": 1}})
+        self.scale(1)
         self.wait_for_new_pod()
         self.wait_for_progress()

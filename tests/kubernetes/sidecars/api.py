@@ -32,6 +32,7 @@ class Kind:
 
 CLAIM = Kind("v1", "PersistentVolumeClaim", "persistentvolumeclaims")
 VOLUME = Kind("v1", "PersistentVolume", "persistentvolumes")
+EVENT = Kind("v1", "Event", "events")
 NAMESPACE = Kind("v1", "Namespace", "namespaces")
 NODE = Kind("v1", "Node", "nodes")
 POD = Kind("v1", "Pod", "pods")
@@ -44,6 +45,9 @@ STORAGE_CLASS = Kind("storage.k8s.io/v1", "StorageClass", "storageclasses")
 SNAPSHOT = Kind("snapshot.storage.k8s.io/v1", "VolumeSnapshot", "volumesnapshots")
 SNAPSHOT_CLASS = Kind("snapshot.storage.k8s.io/v1", "VolumeSnapshotClass", "volumesnapshotclasses")
 SNAPSHOT_CONTENT = Kind("snapshot.storage.k8s.io/v1", "VolumeSnapshotContent", "volumesnapshotcontents")
+GROUP = Kind("groupsnapshot.storage.k8s.io/v1", "VolumeGroupSnapshot", "volumegroupsnapshots")
+GROUP_CLASS = Kind(GROUP.version, "VolumeGroupSnapshotClass", "volumegroupsnapshotclasses")
+GROUP_CONTENT = Kind(GROUP.version, "VolumeGroupSnapshotContent", "volumegroupsnapshotcontents")
 
 
 class ApiError(Exception):
@@ -109,6 +113,10 @@ class Api:
     def create(self, kind: Kind, new: Object) -> Object:
         path = kind.path(new["metadata"].get("namespace", ""))
         return self.call("POST", path, {"apiVersion": kind.version, "kind": kind.name} | new)
+
+    def ensure(self, kind: Kind, new: Object) -> Object:
+        """Returns the object with this name, and creates it if there is none."""
+        return self.find(kind, new["metadata"]["name"], new["metadata"].get("namespace", "")) or self.create(kind, new)
 
     def patch(self, kind: Kind, old: Object, change: Object) -> Object:
         return self.call("PATCH", kind.path_of(old), change)

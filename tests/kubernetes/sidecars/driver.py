@@ -54,5 +54,9 @@ class Driver:
 
 def capability(spec: Object, fs_type: str) -> Object:
     """Returns the capability for the specification of a claim or a PersistentVolume with a file system."""
-    modes = {"ReadWriteOnce": "SINGLE_NODE_MULTI_WRITER", "ReadWriteOncePod": "SINGLE_NODE_SINGLE_WRITER"}
+    modes = {
+        "ReadWriteOnce": "SINGLE_NODE_MULTI_WRITER",
+        "ReadWriteOncePod": "SINGLE_NODE_SINGLE_WRITER",
+        "ReadOnlyMany": "MULTI_NODE_READER_ONLY",
+    }
     return {"mount": {"fs_type": fs_type}, "access_mode": {"mode": modes[spec["accessModes"][0]]}}

@@ -3,6 +3,7 @@
 from .api import (
     CLAIM,
     CSI_NODE,
+    EVENT,
     NODE,
     SNAPSHOT,
     SNAPSHOT_CONTENT,
@@ -13,7 +14,7 @@ from .api import (
     bytes_of,
 )
 from .control_loop import ControlLoop
-from .driver import Driver, capability
+from .driver import Driver, DriverError, capability
 
 PROVISIONER = "volume.kubernetes.io/storage-provisioner"
 PROVISIONED_BY = "pv.kubernetes.io/provisioned-by"
@@ -48,7 +49,7 @@ class Provisioner:
             "volume_content_source": self.source(claim),
             "accessibility_requirements": {"requisite": topologies, "preferred": topologies},
         }
-        volume = self.driver.call("Controller/CreateVolume", request)["volume"]
+        volume = self.create_volume(claim, request)
         if request["volume_content_source"] and "content_source" not in volume:
             raise ValueError("CreateVolume did not confirm the source of the volume")
         csi = {"driver": self.driver.name, "volumeHandle": volume["volume_id"], "fsType": fs_type}
@@ -64,6 +65,21 @@ class Provisioner:
         }
         annotations = {PROVISIONED_BY: self.driver.name}
         self.api.create(VOLUME, {"metadata": {"name": name, "annotations": annotations}, "spec": new})
+
+    def create_volume(self, claim: Object, request: Object) -> Object:
+        try:
+            return dict(self.driver.call("Controller/CreateVolume", request)["volume"])
+        except DriverError as error:
+            subject = {key: claim["metadata"][key] for key in ("name", "namespace", "uid")}
+            event = {
+                "metadata": {"generateName": f"{subject['name']}-", "namespace": subject["namespace"]},
+                "involvedObject": subject | {"kind": CLAIM.name},
+                "type": "Warning",
+                "reason": "ProvisioningFailed",
+                "message": str(error),
+            }
+            self.api.create(EVENT, event)
+            raise
 
     def topologies(self) -> list[Object]:
         """Returns the distinct topologies of the nodes that have the driver."""
@@ -87,6 +103,8 @@ class Provisioner:
         if not status.get("readyToUse"):
             raise ValueError(f"the snapshot {source['name']} is not ready")
         content = self.api.get(SNAPSHOT_CONTENT, status["boundVolumeSnapshotContentName"])
+        if bytes_of(claim["spec"]["resources"]["requests"]["storage"]) < content["status"]["restoreSize"]:
+            raise ValueError(f"the claim requests less than the snapshot's {content['status']['restoreSize']} bytes")
         return {"snapshot": {"snapshot_id": content["status"]["snapshotHandle"]}}
 
     def delete(self, volume: Object) -> None:

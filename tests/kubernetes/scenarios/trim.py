@@ -1,0 +1,35 @@
+"""The periodic trim returns the space of deleted files and keeps all other data. ext4 reserves nothing for root."""
+
+from cluster.cluster import Cluster
+from cluster.common import expect, require, wait_for
+
+from .workload import TIMEOUT, Workload, Writer
+
+FILE_BYTES = 32 << 20
+
+
+def check_trim(cluster: Cluster, writer: Writer) -> None:
+    def used_bytes() -> int:
+        return int(cluster.release.ubsctl("volume", "space", writer.volume)["logicalLiveBytes"])
+
+    writer.shell(f"head --bytes {FILE_BYTES} /dev/urandom > /data/deleted")
+    checksum = writer.write_file()
+    full = used_bytes()
+    writer.shell("rm /data/deleted; sync --file-system /data")
+
+    def is_freed() -> None:
+        freed = full - used_bytes()
+        require(freed > FILE_BYTES * 3 // 4, f"{freed} bytes were freed")
+
+    wait_for(f"the trim of {writer.claim}", TIMEOUT, is_freed, interval=1)
+    writer.check_files([checksum])
+    writer.finish()
+
+
+def run(cluster: Cluster, workload: Workload) -> None:
+    ext4 = workload.writer("ext4")
+    total, free, available = map(int, ext4.shell("stat --file-system --format '%b %f %a' /data").split())
+    # The kernel keeps about 2 % for its own use. The default for root is another 5 %.
+    expect(free - available < total * 0.04, f"{free - available} of {total} blocks are reserved")
+    check_trim(cluster, ext4)
+    check_trim(cluster, workload.writer("xfs", "320Mi", "ublkstor-xfs"))
