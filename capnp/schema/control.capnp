@@ -258,6 +258,8 @@ struct VolumeChange {
     reserve @76 :Reservation;          # level 14
     s3Checked :group { bucket @77 :Text; outcome @78 :Faults.S3Check; }  # level 14
     sliceStamped :group { nsid @79 :UInt32; seq @80 :UInt64; }  # level 14
+    retireWithoutTrash @81 :Void;      # level 14
+    trashUsage :group { nsid @82 :UInt32; bytes @83 :UInt64; }  # level 14; sent by the leader
   }
 }
 
@@ -361,6 +363,8 @@ struct NewVolume {
   s3Replica @12 :Text;       # the bucket of its S3 replica; empty: none. Level 13
   keepSlowReplicas @13 :Bool; # level 14
   reservation @14 :Reservation; # level 14
+  allowDegraded @15 :Bool;   # level 14
+  offline @16 :List(UInt32); # level 14; filled in by the leader
 }
 
 struct Command {

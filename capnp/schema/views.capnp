@@ -287,6 +287,7 @@ struct SnapshotView @0xe3ed779315892fd6 {
   content @6 :Content;
   sectorSize @7 :SectorSize;
   owner @8 :SnapshotOwner;
+  sizeBlocks @9 :UInt64;     # 0: as large as its volume
 }
 
 struct ResilverView @0x9a1c0ecfb6a44b35 {

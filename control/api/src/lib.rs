@@ -738,6 +738,23 @@ pub struct SnapshotView {
     pub sector_size: SectorSize,
     /// Always [`SnapshotOwner::User`] below level 13.
     pub owner: SnapshotOwner,
+    /// The recorded size, or 0 if there is none. See [`Self::blocks`].
+    pub size_blocks: u64,
+}
+
+impl SnapshotView {
+    /// Returns the size of the snapshot. One without a recorded size is as large as its volume.
+    pub const fn blocks(&self, volume: &VolumeView) -> u64 {
+        match self.size_blocks {
+            0 => volume.map.size_blocks,
+            recorded => recorded,
+        }
+    }
+
+    /// Like [`Self::blocks`], in bytes.
+    pub fn bytes(&self, volume: &VolumeView) -> u64 {
+        self.blocks(volume) * u64::from(BLOCK_BYTES)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]

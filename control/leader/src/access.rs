@@ -337,6 +337,7 @@ impl<'a> Rules<'a> {
             | VolumeChange::ReportGuesses { nsid, .. } => self.serves_slice(*nsid),
             VolumeChange::Label(_)
             | VolumeChange::Retire
+            | VolumeChange::RetireWithoutTrash
             | VolumeChange::MinInSync(_)
             | VolumeChange::Publish(_)
             | VolumeChange::Release { .. }
@@ -372,6 +373,7 @@ impl<'a> Rules<'a> {
             | VolumeChange::AcceptUnfinished
             | VolumeChange::ClearGuesses(_)
             | VolumeChange::CheckAfterCrash
+            | VolumeChange::TrashUsage { .. }
             | VolumeChange::S3Replica { .. }
             | VolumeChange::ReplicationWithS3 { .. }
             | VolumeChange::S3Status { .. } => false,

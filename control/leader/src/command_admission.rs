@@ -48,6 +48,13 @@ impl Leader {
             self.schedule.adopt_soon(now); // the verification needs an approval
         }
         self.admit_verification(state, now, command)?;
+        if let Command::ChangeVolume {
+            change: VolumeChange::Retire,
+            ..
+        } = command
+        {
+            self.schedule.count_trash_soon(now);
+        }
         self.expiry_guard.admit(state, now, command)?;
         let view = self.view(state, now);
         view.check(command)?;
@@ -146,9 +153,11 @@ impl LeaderView<'_> {
             (*silent, *unreadable) = self.unavailable_peers(*server, UNREADABLE_MAX);
         }
         if let Command::CreateVolume(new) | Command::RestoreVolume { new, .. } = command {
+            *new = self.with_store_health(new);
             // `check` reports the refusal.
-            let covering = self.stores_to_avoid_for(new);
-            new.avoid = covering.unwrap_or_else(|_| self.stores_to_avoid());
+            if let Ok(avoid) = self.stores_to_avoid_for(new) {
+                new.avoid = avoid;
+            }
         }
         if let Command::CreateClone { avoid, .. } = command
             && self.state.level() >= Level(12)

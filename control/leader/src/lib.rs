@@ -52,6 +52,7 @@ mod store_outages;
 mod store_replacement;
 pub mod tickets;
 mod trash_expiry;
+mod trash_usage;
 mod unchecked_volumes;
 pub mod upgrade;
 mod verification_admission;

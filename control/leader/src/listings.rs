@@ -57,6 +57,7 @@ pub(crate) fn snapshot_view(
         content: snapshot.content,
         sector_size: snapshot.sector_size,
         owner: snapshot.owner.clone(),
+        size_blocks: snapshot.size_blocks,
     }
 }
 

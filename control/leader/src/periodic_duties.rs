@@ -14,6 +14,8 @@ const ROUND_MS: u64 = 5_000;
 const MOVE_ROUND_MS: u64 = 1_000;
 /// The inventories that arrive within this time are planned together.
 const ADOPTION_DELAY_MS: u64 = 200;
+/// A deletion is usually committed within this time. If it is not, the next round counts its volume.
+const TRASH_DELAY_MS: u64 = 200;
 /// If planning the moves takes longer than this, it is not repeated before the next full round.
 const QUICK_PLAN_NS: u64 = 20_000_000;
 
@@ -24,6 +26,7 @@ enum Duty {
     UnblockGrowth,
     CheckAfterCrash,
     ExpireTrash,
+    CountTrashUsage,
     DropRetainedSnapshots,
     EndMaintenanceMode,
     TrackOfflineStores,
@@ -40,6 +43,7 @@ const ROUND: &[Duty] = &[
     Duty::UnblockGrowth,
     Duty::CheckAfterCrash,
     Duty::ExpireTrash,
+    Duty::CountTrashUsage,
     Duty::DropRetainedSnapshots,
     Duty::EndMaintenanceMode,
     Duty::TrackOfflineStores,
@@ -73,6 +77,7 @@ pub(crate) struct DutySchedule {
     /// No report is overdue before this moment.
     report_due: Option<Moment>,
     adoption_due: Option<Moment>,
+    trash_due: Option<Moment>,
 }
 
 impl DutySchedule {
@@ -85,6 +90,7 @@ impl DutySchedule {
             has_advanced_moves: false,
             report_due: None,
             adoption_due: None,
+            trash_due: None,
         }
     }
 
@@ -99,14 +105,24 @@ impl DutySchedule {
             .get_or_insert(now.plus_ms(ADOPTION_DELAY_MS));
     }
 
+    /// Counts the trash before the next round, because a backup program creates its next volume at once.
+    pub(crate) fn count_trash_soon(&mut self, now: Moment) {
+        self.trash_due.get_or_insert(now.plus_ms(TRASH_DELAY_MS));
+    }
+
     fn next_deadline(&self) -> Moment {
         if !self.remaining.is_empty() {
             return Moment(0);
         }
         let move_round = self.moved_at.map(|_| self.next_move_round);
-        let others = [move_round, self.report_due, self.adoption_due]
-            .into_iter()
-            .flatten();
+        let others = [
+            move_round,
+            self.report_due,
+            self.adoption_due,
+            self.trash_due,
+        ]
+        .into_iter()
+        .flatten();
         others.fold(self.next_round, Moment::min)
     }
 
@@ -126,6 +142,9 @@ impl DutySchedule {
         }
         if self.adoption_due.take_if(|due| *due <= now).is_some() {
             return &[Duty::AdoptVolumes];
+        }
+        if self.trash_due.take_if(|due| *due <= now).is_some() {
+            return &[Duty::CountTrashUsage];
         }
         self.moved_at.take_if(|at| now > at.plus_ms(ROUND_MS));
         if self.moved_at.is_some() && now >= self.next_move_round {
@@ -203,6 +222,7 @@ impl Leader {
                 self.expiry_guard.filter(state, now, &mut commands);
                 commands
             }
+            Duty::CountTrashUsage => self.view(state, now).count_trash_usage(),
             Duty::DropRetainedSnapshots => {
                 self.health.expire_resilvers(now);
                 self.view(state, now).drop_retained_snapshots()

@@ -2,7 +2,7 @@
 //! reservation.
 
 use crate::LeaderView;
-use control_api::{HeldSlice, StoreReport};
+use control_api::{HeldSlice, Liveness, StoreReport};
 use control_state::apply::{place_volume, plan_volume};
 use control_state::limits::VOLUME_BYTES_MAX;
 use control_state::query::reservations::{ByStore, Share, by_store, shares_of_new};
@@ -21,7 +21,7 @@ pub(crate) fn bytes_of(slices: &[HeldSlice], nsid: Nsid) -> u64 {
 }
 
 impl LeaderView<'_> {
-    fn report_of(&self, store: StoreId) -> Option<&StoreReport> {
+    pub(crate) fn report_of(&self, store: StoreId) -> Option<&StoreReport> {
         self.health
             .reported_store(self.state.store(store)?.server, store)
     }
@@ -111,17 +111,29 @@ impl LeaderView<'_> {
             .check_reservable(&volume.name, &by_store(added), &self.taken_bytes())
     }
 
+    /// Fills in the stores that a new volume avoids, and those on which it may start out of sync.
+    pub fn with_store_health(&self, new: &NewVolume) -> NewVolume {
+        let offline = if new.allow_degraded {
+            let high_water = self.state.space_limits().high_water_percent;
+            &self.stores_with_liveness_from(Liveness::Suspect)
+                - &self.health.filling_stores(high_water)
+        } else {
+            BTreeSet::new()
+        };
+        NewVolume {
+            avoid: &self.stores_to_avoid() - &offline,
+            offline,
+            ..new.clone()
+        }
+    }
+
     /// Returns the stores that a new volume must not use, or a refusal if too few stores can cover its reservation.
     /// Every other refusal is left to the state machine, which also recognises a repeated command.
     pub(crate) fn stores_to_avoid_for(
         &self,
         new: &NewVolume,
     ) -> Result<BTreeSet<StoreId>, Refusal> {
-        let avoid = self.stores_to_avoid();
-        let new = NewVolume {
-            avoid,
-            ..new.clone()
-        };
+        let new = self.with_store_health(new);
         if new.reservation == Reservation::None || plan_volume(self.state, &new).is_err() {
             return Ok(new.avoid);
         }

@@ -699,6 +699,7 @@ fn put_snapshots(state: &mut State, head: u32, snapshots: &[(u32, SnapshotState,
             content: Content::Unknown,
             sector_size: SectorSize::default(),
             owner: SnapshotOwner::User,
+            size_blocks: 0,
         };
         volume.snapshots.insert(Generation(*generation), snapshot);
     }

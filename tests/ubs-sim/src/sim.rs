@@ -374,8 +374,8 @@ impl Sim {
         self
     }
 
-    /// Starts all machines and creates the volume. Returns false if that fails or times out.
-    pub(crate) fn set_up(&mut self) -> bool {
+    /// Returns false unless all machines register in time.
+    fn start_machines(&mut self) -> bool {
         self.init_cluster();
         self.begin_term();
         for index in 0..self.servers.len() {
@@ -387,7 +387,12 @@ impl Sim {
             self.boot_server(index);
         }
         (0..self.hosts.len()).for_each(|host| self.boot_host(host));
-        if !self.run_to(60, Self::all_are_registered) {
+        self.run_to(60, Self::all_are_registered)
+    }
+
+    /// Starts all machines and creates the volume. Returns false if that fails or times out.
+    pub(crate) fn set_up(&mut self) -> bool {
+        if !self.start_machines() {
             return false;
         }
         self.allow_clones();

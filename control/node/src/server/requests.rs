@@ -299,14 +299,7 @@ impl Node {
         Answer: From<T>,
     {
         self.answer_from_view(|view| {
-            let avoid = view.stores_to_avoid();
-            let found = respond(
-                view,
-                &NewVolume {
-                    avoid,
-                    ..new.clone()
-                },
-            );
+            let found = respond(view, &view.with_store_health(&new));
             found.map_or_else(Answer::Refused, Answer::from)
         })
         .await

@@ -39,7 +39,9 @@ impl Step<'_> {
                 keep_s,
             } => self.trash(id, with_snapshots, keep_s),
             V::Restore(name) => self.restore(id, name),
-            V::Retire => self.retire(id),
+            V::Retire => self.retire(id, self.state.space_limits().keep_deleted_s),
+            V::RetireWithoutTrash => self.retire(id, 0),
+            V::TrashUsage { nsid, bytes } => self.record_trash_usage(id, nsid, bytes),
             V::MinInSync(replicas) => self.set_min_in_sync(id, replicas),
             V::Publish(host) => self.publish(id, host),
             V::Release { host, force } => self.release(id, host, force),
@@ -241,6 +243,7 @@ impl Step<'_> {
         let name = name.unwrap_or_else(|| volume.name.clone());
         check_free_name(self.state, &name)?;
         check_parent_not_in_trash(self.state, &self.state.volumes[&id])?;
+        self.provision_in_full(id)?;
         let volume = self.volume(id)?;
         (volume.name, volume.trash, volume.retired) = (name, None, false);
         self.apply_schedules(id, true);
@@ -249,9 +252,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    fn retire(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
-        let cluster = self.state.cluster.as_ref();
-        let mut keep_s = cluster.map_or(0, |cluster| cluster.space.keep_deleted_s);
+    fn retire(&mut self, id: VolumeId, mut keep_s: u64) -> Result<Reply, Refusal> {
         if self.is_outdated(id) {
             keep_s = keep_s.max(limits::RESTORE_HOLD_S); // the stores may have snapshots that are still needed
         }

@@ -37,7 +37,10 @@ impl Step<'_> {
         let parent = complete_snapshot(self.state, origin)?;
         check_depth(self.state, parent, origin)?;
         check_verified(self.state, parent)?;
-        let map = map_for_clone(parent);
+        let map = VolumeMap {
+            size_blocks: parent.snapshot_blocks(origin.generation),
+            ..map_for_clone(parent)
+        };
         check_not_leaving(parent, &map)?;
         let isr = in_sync_for_clone(parent, &map, avoid)?;
         let content = parent.snapshots[&origin.generation].content;

@@ -96,8 +96,9 @@ impl Step<'_> {
             ),
             format!(
                 "delete volumes there, ask for less, or allow more than {} % \
-                 (`ubsctl cluster limits --overcommit-percent N`)",
-                self.state.space_limits().overcommit_percent
+                 (`ubsctl cluster limits --overcommit-percent N`){}",
+                self.state.space_limits().overcommit_percent,
+                self.state.trash_remedy()
             ),
         ))
     }

@@ -60,9 +60,19 @@ impl Step<'_> {
         if !new.s3_replica.is_empty() {
             return Err(still_restoring(&new.name));
         }
+        if new.allow_degraded {
+            return Err(Refusal::invalid(
+                format!(
+                    "the instant restore of volume {} cannot start degraded",
+                    new.name
+                ),
+                "restore it with fewer --replicas, and add the others later",
+            ));
+        }
         self.check_snapshot(NAME, 1)?;
         let id = new.id;
         let made = self.create_volume(new)?;
+        let records_size = self.state.level() >= Level(14);
         let created_unix_ms = self.at_unix_ms;
         let volume = self.state.volumes.get_mut(&id).expect("just made");
         let snapshot = Snapshot {
@@ -74,6 +84,11 @@ impl Step<'_> {
             content: Content::Unknown,
             sector_size: volume.sector_size,
             owner: SnapshotOwner::User,
+            size_blocks: if records_size {
+                volume.map.size_blocks
+            } else {
+                0
+            },
         };
         volume.snapshots.insert(FIRST_GENERATION, snapshot);
         volume.head = Generation(FIRST_GENERATION.0 + 1);

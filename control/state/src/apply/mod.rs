@@ -42,6 +42,7 @@ mod security;
 mod slow_stores;
 mod snapshot;
 mod snapshot_owner;
+mod trash_usage;
 mod unfinished;
 mod view;
 mod volume;

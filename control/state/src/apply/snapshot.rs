@@ -25,6 +25,7 @@ use super::{Step, check_name};
 use crate::query::{check_not_view, not_ready};
 use crate::wording::text;
 use shardmap::generations::{SNAPSHOTS_MAX, SnapshotState};
+use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,6 +85,7 @@ impl Step<'_> {
             content: volume.content,
             sector_size: volume.sector_size,
             owner: SnapshotOwner::User,
+            size_blocks: 0,
         };
         volume.snapshots.insert(generation, snapshot);
         volume.head = Generation(generation.0 + 1);
@@ -100,6 +102,7 @@ impl Step<'_> {
         epoch: Epoch,
         held: bool,
     ) -> Result<Reply, Refusal> {
+        let records_size = self.state.level() >= Level(14);
         let volume = self.volume(id)?;
         if !volume.is_held_under(epoch) {
             let epoch = volume.epoch;
@@ -114,11 +117,15 @@ impl Step<'_> {
         }
         volume.unfenced = false; // every store of the in-sync set is open under this epoch
         // If the snapshot is already complete or has been deleted, this is a retry after a lost answer.
-        let pending = volume.snapshots.get(&generation);
+        let pending = volume.snapshots.get_mut(&generation);
         let Some(snapshot) = pending.filter(|s| s.state == SnapshotState::Pending) else {
             return Ok(Reply::Done);
         };
         volume.reverted = false; // every in-sync store has followed the holder to this generation
+        // A pending snapshot may receive writes after a growth. An unverified volume may be larger than its record.
+        if records_size && volume.verified {
+            snapshot.size_blocks = volume.map.size_blocks;
+        }
         if snapshot.aborted {
             self.drop_snapshot(id, generation);
         } else if snapshot.part.is_some() {

@@ -22,12 +22,14 @@ impl Step<'_> {
         check_new_name(self.state, id, &name)?;
         check_limit("volume", self.state.volumes.len(), limits::VOLUMES_MAX)?;
         let of = complete_snapshot(self.state, origin)?;
+        let mut map = of.map.clone();
+        map.size_blocks = of.snapshot_blocks(origin.generation);
         let view = Volume {
             min_in_sync: of.min_in_sync,
             phase: Phase::Ready,
             origin: Some(origin),
             sector_size: of.snapshots[&origin.generation].sector_size,
-            ..Volume::new(name, of.map.clone(), of.set)
+            ..Volume::new(name, map, of.set)
         };
         self.state.volumes.insert(id, view);
         self.emit(Change::ViewCreated(id));

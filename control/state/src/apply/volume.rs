@@ -14,6 +14,7 @@ use super::device::check_sector_size;
 use super::reservation::{check_reservation, check_store_sizes};
 use super::view::check_no_views;
 use super::{Step, check_limit, s3_replica};
+use crate::placement::degraded::{self, unavailable_stores};
 use crate::placement::replication::s3_replica::check_slots;
 use crate::query::reservations::shares_of_new;
 use crate::query::{bytes_at, domain_of, last_shard_at, no_such_label};
@@ -24,7 +25,6 @@ use shardmap::placement::{self, Candidate, Choice, KnownSet, PlacementError, Pla
 use shardmap::units::{
     BLOCK_BYTES, MembershipSeq, Nsid, ReplicaId, SHARD_BYTES_RANGE, StoreId, VolumeId, format_bytes,
 };
-use std::collections::BTreeSet;
 
 /// Runs the checks and the placement of `CreateVolume` without changing the state.
 pub fn plan_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
@@ -37,7 +37,7 @@ pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
     check_numbers(new)?;
     s3_replica::check_new_volume(state, new)?;
     check_limit("volume", state.volumes.len(), limits::VOLUMES_MAX)?;
-    let candidates = candidates(state, &new.domain, &new.avoid);
+    let (unavailable, available) = candidates(state, new);
     let catalogue: Vec<KnownSet> = state
         .sets
         .iter()
@@ -58,8 +58,19 @@ pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
         balanced: state.level() >= Level(12),
         last_shard: last_shard_at(state.level()),
     };
-    let choice = placement::choose(request, &candidates, &catalogue)
-        .map_err(|error| placement_refusal(state, new, &error))?;
+    let choose = |candidates: &[Candidate]| placement::choose(request, candidates, &catalogue);
+    let choice = choose(&available).or_else(|error| {
+        let found = degraded::place(new, available, unavailable, |all| choose(all).ok());
+        found.ok_or_else(|| {
+            let mut refusal = placement_refusal(state, new, &error);
+            // Stores above the high-water mark are avoided, which can leave too few.
+            let may_be_full = refusal.code == RefusalCode::TooFewServers && !new.avoid.is_empty();
+            if refusal.code == RefusalCode::NoRoom || may_be_full {
+                refusal.remedy.push_str(state.trash_remedy());
+            }
+            refusal
+        })
+    })?;
     if !new.s3_replica.is_empty() {
         check_slots(&new.name, choice.shape.stride, 1)?;
     }
@@ -179,7 +190,9 @@ fn placement_problem(error: &PlacementError) -> String {
 fn placement_refusal(state: &State, new: &NewVolume, error: &PlacementError) -> Refusal {
     let stores = state.stores.iter();
     let unused = stores.filter(|(id, store)| {
-        new.avoid.contains(id) || state.admin_state_of(store) != AdminState::Active
+        new.avoid.contains(id)
+            || new.offline.contains(id)
+            || state.admin_state_of(store) != AdminState::Active
     });
     let unused = match unused.count() {
         0 => String::new(),
@@ -251,17 +264,19 @@ fn too_few_domains(state: &State, new: &NewVolume, sentence: String) -> Refusal 
     )
 }
 
-fn candidates(state: &State, domain: &Domain, avoid: &BTreeSet<StoreId>) -> Vec<Candidate> {
+/// Returns the stores that can take only an out-of-sync replica of the volume, and those that can take any.
+fn candidates(state: &State, new: &NewVolume) -> (Vec<Candidate>, Vec<Candidate>) {
+    let unavailable = unavailable_stores(state, new);
     let provisioned = state.provisioned_bytes();
     state
         .stores
         .iter()
-        .filter(|(id, _)| !avoid.contains(id))
+        .filter(|(id, _)| !new.avoid.contains(id))
         .filter_map(|(id, store)| {
-            if state.admin_state_of(store) != AdminState::Active {
+            if state.admin_state_of(store) != AdminState::Active && !unavailable.contains(id) {
                 return None;
             }
-            let domain = domain_of(state, domain, *id)?;
+            let domain = domain_of(state, &new.domain, *id)?;
             let provisioned_bytes = provisioned.get(id).copied().unwrap_or(0);
             let available_bytes = state
                 .provisionable_bytes(store.size_bytes)
@@ -275,7 +290,7 @@ fn candidates(state: &State, domain: &Domain, avoid: &BTreeSet<StoreId>) -> Vec<
                 provisioned_bytes,
             })
         })
-        .collect()
+        .partition(|candidate| unavailable.contains(&candidate.store))
 }
 
 impl Step<'_> {
@@ -283,6 +298,7 @@ impl Step<'_> {
         let choice = plan_volume(self.state, &new)?;
         let shares = shares_of_new(new.reservation, new.size_bytes, &choice);
         check_store_sizes(self.state, &new.name, &shares)?;
+        let unavailable = unavailable_stores(self.state, &new);
         let set = self.stride_set_for(&choice, new.domain);
         let map = VolumeMap {
             size_blocks: new.size_bytes / u64::from(BLOCK_BYTES),
@@ -313,6 +329,14 @@ impl Step<'_> {
         self.wake_stores(new.id);
         self.emit(Change::VolumeCreated(new.id));
         self.apply_s3_replica(new.id, new.s3_replica);
+        for store in choice
+            .stores
+            .iter()
+            .filter(|store| unavailable.contains(store))
+        {
+            self.start_without(new.id, store.first_replica())
+                .expect("every shard was placed with an available replica");
+        }
         Ok(Reply::Volume(new.id))
     }
 

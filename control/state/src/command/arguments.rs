@@ -99,6 +99,12 @@ pub struct NewVolume {
     pub keep_slow_replicas: bool,
     #[serde(with = "Since::<14>")]
     pub reservation: Reservation,
+    /// Whether a minority of the replicas may start out of sync, if too few stores are available for all of them.
+    #[serde(with = "Since::<14>")]
+    pub allow_degraded: bool,
+    /// Stores that can take only such replicas, because they do not answer. The leader fills this in.
+    #[serde(with = "Since::<14>")]
+    pub offline: BTreeSet<StoreId>,
 }
 
 impl NewVolume {
@@ -120,6 +126,8 @@ impl NewVolume {
             s3_replica: String::new(),
             keep_slow_replicas: false,
             reservation: Reservation::None,
+            allow_degraded: false,
+            offline: BTreeSet::new(),
         }
     }
 }

@@ -208,6 +208,10 @@ pub enum VolumeChange {
     S3Checked { bucket: String, outcome: S3Check },
     /// A storaged reports that this slice durably holds the stamp of this membership, or a newer one.
     SliceStamped { nsid: Nsid, seq: MembershipSeq },
+    /// Like [`Self::Retire`], but ignore the cluster's trash retention.
+    RetireWithoutTrash,
+    /// Count a slice of a volume in the trash with the bytes that it uses. The leader proposes this.
+    TrashUsage { nsid: Nsid, bytes: u64 },
 }
 
 /// The requested replication of a volume: the number of replicas, their failure domain and the stride.

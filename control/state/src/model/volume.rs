@@ -103,6 +103,10 @@ pub struct Snapshot {
     pub sector_size: SectorSize,
     #[serde(with = "Since::<13>")]
     pub owner: SnapshotOwner,
+    /// The volume's size when the snapshot completed. 0 if the snapshot is pending, is older than level 14, or was
+    /// found on the stores.
+    #[serde(with = "Since::<14>")]
+    pub size_blocks: u64,
 }
 
 /// One volume's part in a pending group snapshot.
@@ -382,6 +386,14 @@ impl Volume {
             .pending_part()
             .is_some_and(|p| p.step == GroupStep::Complete);
         self.pending_snapshot().is_some() && !is_complete
+    }
+
+    /// Returns the size of a snapshot. One without a recorded size is as large as the volume.
+    pub fn snapshot_blocks(&self, generation: Generation) -> u64 {
+        let recorded = self.snapshots.get(&generation).map(|s| s.size_blocks);
+        recorded
+            .filter(|blocks| *blocks > 0)
+            .unwrap_or(self.map.size_blocks)
     }
 
     pub fn snapshot_named(&self, name: &str) -> Option<(Generation, &Snapshot)> {

@@ -1,4 +1,5 @@
 //! Plans where replicas should be. This module only reads the state, and never imports `apply`.
 
+pub mod degraded;
 pub mod moves;
 pub mod replication;

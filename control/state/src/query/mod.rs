@@ -10,6 +10,7 @@ mod replica_slots;
 pub mod reservations;
 mod s3_replica;
 mod security;
+mod trash;
 
 pub(crate) use clones::{check_no_clones_on, clones_joining, clones_on, has_clones_on};
 pub use data_path::{policy_of_host, policy_of_server};

@@ -138,7 +138,8 @@ impl State {
                     ),
                     format!(
                         "reserve less, delete snapshots or volumes there, lower other reservations, or enlarge its \
-                         device and run `ubsctl store grow {store}`"
+                         device and run `ubsctl store grow {store}`{}",
+                        self.trash_remedy()
                     ),
                 ));
             }

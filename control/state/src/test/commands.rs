@@ -321,6 +321,7 @@ fn any_change() -> impl Strategy<Value = Command> {
             };
             VolumeChange::Label([(format!("k{key}"), value)].into())
         }),
+        any_trash_change(),
         any::<bool>().prop_map(|with_snapshots| VolumeChange::Trash {
             with_snapshots,
             keep_s: 7,
@@ -525,6 +526,14 @@ fn any_removal() -> impl Strategy<Value = Command> {
     ]
 }
 
+fn any_trash_change() -> impl Strategy<Value = VolumeChange> {
+    let usage = ((1u32..8).prop_map(Nsid), 0u64..(2 << 30));
+    prop_oneof![
+        Just(VolumeChange::RetireWithoutTrash),
+        usage.prop_map(|(nsid, bytes)| VolumeChange::TrashUsage { nsid, bytes }),
+    ]
+}
+
 fn any_new_volume() -> impl Strategy<Value = Command> {
     (
         0u8..4,
@@ -533,19 +542,27 @@ fn any_new_volume() -> impl Strategy<Value = Command> {
         proptest::option::of(1u16..6),
         any::<bool>(),
         any_sector_size(),
+        proptest::option::weighted(
+            0.3,
+            proptest::collection::btree_set((1u32..5).prop_map(StoreId), 0..3),
+        ),
     )
-        .prop_map(|(id, name, replicas, stride, open_access, sector_size)| {
-            let mut v = volume(&format!("v{name}"));
-            v.id = VolumeId([id; 16]);
-            v.replicas = replicas;
-            v.stride = stride;
-            v.sector_size = sector_size;
-            v.open_access = open_access && replicas == 1;
-            if name == 0 {
-                v.s3_replica = "site".into();
-            }
-            Command::CreateVolume(v)
-        })
+        .prop_map(
+            |(id, name, replicas, stride, open_access, sector_size, offline)| {
+                let mut v = volume(&format!("v{name}"));
+                v.id = VolumeId([id; 16]);
+                v.replicas = replicas;
+                v.stride = stride;
+                v.sector_size = sector_size;
+                v.allow_degraded = offline.is_some();
+                v.offline = offline.unwrap_or_default();
+                v.open_access = open_access && replicas == 1;
+                if name == 0 {
+                    v.s3_replica = "site".into();
+                }
+                Command::CreateVolume(v)
+            },
+        )
 }
 
 /// Generates commands with few distinct IDs and names, so that they often collide.

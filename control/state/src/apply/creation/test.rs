@@ -97,6 +97,73 @@ fn keep_only_store_1(it: &mut TestCluster, volume: VolumeId) {
     assert_eq!(phase_and_isr(it, volume), (Phase::Creating, replicas(&[1])));
 }
 
+fn degraded(offline: &[u32], min_in_sync: u8) -> Command {
+    Command::CreateVolume(NewVolume {
+        allow_degraded: true,
+        offline: stores(offline),
+        min_in_sync,
+        ..volume("v")
+    })
+}
+
+#[test]
+fn a_degraded_volume_starts_with_a_majority_and_its_missing_replica_is_replaced() {
+    let mut it = TestCluster::with_servers(3);
+    assert_eq!(degraded(&[], 1).required_level(), Level(14));
+    for command in [degraded(&[2, 3], 1), degraded(&[3], 3)] {
+        assert_eq!(it.refused(command), RefusalCode::TooFewServers);
+    }
+    assert_eq!(it.run(degraded(&[3], 2)), Reply::Volume(VOL));
+    confirm_slices(&mut it, &offline(&[3]));
+    assert_eq!(phase_and_isr(&it, VOL), (Phase::Ready, replicas(&[1, 2])));
+    assert!(it.state.volumes[&VOL].offline_resilver.is_some());
+    add_server(&mut it, 4);
+    let replaced = PlanInput {
+        to_drain: stores(&[3]),
+        lost: stores(&[3]),
+        ..offline(&[3])
+    };
+    follow_plan(&mut it, &replaced);
+    assert_eq!(slices_of_server(&it.state, ServerId(4)).len(), 1);
+}
+
+#[test]
+fn a_volume_starts_degraded_only_if_too_few_servers_are_available() {
+    for (servers, isr) in [(3, &[2, 3][..]), (4, &[2, 3, 4])] {
+        let mut it = TestCluster::with_servers(servers);
+        it.run(Command::SetMaintenanceMode {
+            server: ServerId(1),
+            until_unix_ms: 1,
+            silent: BTreeSet::new(),
+            unreadable: BTreeSet::new(),
+        });
+        assert_eq!(it.run(degraded(&[], 1)), Reply::Volume(VOL));
+        assert_eq!(it.state.volumes[&VOL].isr, replicas(isr));
+    }
+}
+
+#[test]
+fn from_level_14_a_clone_has_the_size_at_which_its_snapshot_completed() {
+    for (level, size_bytes) in [(13, 3 << 30), (14, 2 << 30)] {
+        let mut it = TestCluster::at_level(Level(level), 3);
+        let grow = |it: &mut TestCluster, size_bytes| {
+            it.run(Command::GrowVolume {
+                volume: VOL,
+                size_bytes,
+            });
+            confirm_slices(it, &offline(&[]));
+        };
+        it.ready_volume();
+        let epoch = it.attach(1).epoch;
+        it.run(requests::snapshot(&[VOL], "mon"));
+        grow(&mut it, 2 << 30);
+        it.run(requests::complete(VOL, epoch, 1));
+        grow(&mut it, 3 << 30);
+        it.run(create(CLONE, "c", VOL, 1));
+        assert_eq!(it.state.volumes[&CLONE].map.size_bytes(), size_bytes);
+    }
+}
+
 #[test]
 fn a_new_volume_is_placed_again_when_its_store_is_offline() {
     for (count, isr) in [(1, &[4][..]), (3, &[2, 3, 4])] {

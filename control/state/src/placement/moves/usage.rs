@@ -95,7 +95,7 @@ impl<'a> UsageEstimator<'a> {
         let at = held.binary_search_by_key(&nsid, |(nsid, _)| *nsid).ok()?;
         Some(Ratio {
             used: held[at].1,
-            provisioned: self.state.slices.get(&nsid)?.provisioned_bytes,
+            provisioned: self.state.full_bytes(self.state.slices.get(&nsid)?),
         })
     }
 

@@ -177,6 +177,8 @@ impl StateBuilder {
             s3_replica: String::new(),
             keep_slow_replicas: false,
             reservation: control_state::Reservation::None,
+            allow_degraded: false,
+            offline: BTreeSet::new(),
         }))?;
         let made = &self.state.volumes[&volume];
         let size_blocks = made.map.size_blocks;
