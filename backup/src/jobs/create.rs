@@ -433,6 +433,12 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
             .open_snapshot(self.prefix.volume, &snapshot.record);
         let (mut volume, source) = opening.await?;
         volume.sector_size = snapshot.sector_size;
+        // A chain never shrinks. Its base can be larger if that snapshot had no recorded size.
+        volume.size_blocks = volume.size_blocks.max(match &base.start {
+            BackupBase::Full => 0,
+            BackupBase::Incremental(record) => record.volume.size_blocks,
+            BackupBase::Resume(checkpoint) => checkpoint.record.volume.size_blocks,
+        });
         let size_blocks = volume.size_blocks;
         let progress = |block, sent_bytes| {
             self.runtime.progress(Progress {

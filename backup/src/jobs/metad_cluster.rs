@@ -151,8 +151,13 @@ impl Cluster for MetadCluster {
                 view.name, snapshot.name
             )));
         };
-        let reader = SnapshotReader::open(&self.client, self.timeout, &view, &complete?).await?;
-        Ok((volume_record(&view), SnapshotSource(reader)))
+        let complete = complete?;
+        let reader = SnapshotReader::open(&self.client, self.timeout, &view, &complete).await?;
+        let record = Volume {
+            size_blocks: complete.blocks(&view),
+            ..volume_record(&view)
+        };
+        Ok((record, SnapshotSource(reader)))
     }
 
     async fn delete_snapshot(&self, volume: Uuid, snapshot: &Snapshot) -> Result<(), JobError> {

@@ -23,7 +23,7 @@ pub struct ChangedBlocks {
     /// The changed blocks. The set may be empty, and spans at most 64 MiB.
     pub blocks: BlockSet,
     /// The first block that is not covered yet. It is a multiple of 4 MiB, and may lie terabytes past `blocks`. In
-    /// the last item it is the size of the volume.
+    /// the last item it is the size of the snapshot.
     pub end: Lba,
 }
 
@@ -48,7 +48,11 @@ where
         let answers = try_join_all(starts.map(|start| request_window(region_of(start)))).await?;
         let (mut items, mut end) = (Vec::new(), start);
         let mut empty_until = start;
-        for answer in answers {
+        for mut answer in answers {
+            // If the volume has grown since the snapshot, a store may list zeroes beyond the snapshot's end.
+            while let Some(beyond) = answer.blocks.first_run(size, u32::MAX) {
+                answer.blocks.remove(beyond);
+            }
             end = (end + WINDOW_BLOCKS).min(size.0);
             empty_until = answer.next.map_or(size.0, first_block_of).min(size.0);
             items.push(ChangedBlocks {

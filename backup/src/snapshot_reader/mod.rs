@@ -96,7 +96,7 @@ impl SnapshotReader {
             volume_name: volume.name.clone(),
             snapshot_name: snapshot.name.clone(),
             generation: snapshot.generation,
-            size_blocks: volume.map.size_blocks,
+            size_blocks: snapshot.blocks(volume),
             connector,
             stall_timeout: timeout.max(Duration::from_millis(VIEW_TIMEOUT_MS)),
             session: watch::Sender::new(Rc::new(session)),

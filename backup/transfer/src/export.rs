@@ -54,7 +54,7 @@ pub async fn run(
         is_stdout,
     } = destination::open(
         to,
-        volume.map.size_bytes(),
+        snapshot.map_or(volume.map.size_bytes(), |s| s.bytes(volume)),
         overwrite_device,
         cluster.observer,
     )?;
@@ -136,7 +136,7 @@ async fn copy(
 ) -> Result<Copied, JobError> {
     // Fetched after the snapshot was taken, because the volume may have grown or moved.
     let volume = cluster.volume(snapshot.volume).await?;
-    let size_bytes = volume.map.size_bytes();
+    let size_bytes = snapshot.bytes(&volume);
     let bar = cluster.observer.begin(volume.name.clone(), size_bytes);
     let work = async {
         read_access::check(cluster, &volume, snapshot.generation).await?;

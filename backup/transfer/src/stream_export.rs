@@ -152,7 +152,7 @@ pub async fn run(
     let (out, to) = (output.out, &output.path);
     let begin = Header {
         volume: Uuid::from_bytes(pair.volume.id.0),
-        size_blocks: pair.volume.map.size_blocks,
+        size_blocks: pair.of.blocks(&pair.volume),
         since: pair.after().0,
         generation: pair.of.generation.0,
         created_unix_ms: pair.of.created_unix_ms,
@@ -167,7 +167,7 @@ pub async fn run(
     let mut sink = StreamWriter::new(BufWriter::new(out), &begin).map_err(broken)?;
     let bar = cluster
         .observer
-        .begin(full_name(&pair.of), pair.volume.map.size_blocks);
+        .begin(full_name(&pair.of), pair.of.blocks(&pair.volume));
     let pieces_of = |changes: ChangedBlocks| {
         let all = runs(&changes.blocks).into_iter();
         iter(

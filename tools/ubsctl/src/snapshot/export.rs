@@ -48,7 +48,7 @@ pub(super) async fn diff(
 ) -> Result<(), Failure> {
     let pair = open_pair(context, of, since).await?;
     let mut ranges = Ranges::begin(context.format);
-    let bar = progress(full_name(&pair.of), pair.volume.map.size_blocks);
+    let bar = progress(full_name(&pair.of), pair.of.blocks(&pair.volume));
     if std::io::stdout().is_terminal() {
         bar.set_draw_target(ProgressDrawTarget::hidden()); // the ranges are printed there
     }

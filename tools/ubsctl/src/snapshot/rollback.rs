@@ -204,6 +204,7 @@ mod test {
             content: Content::Unknown,
             sector_size: SectorSize::default(),
             owner: control_state::SnapshotOwner::User,
+            size_blocks: 0,
         }
     }
 

@@ -45,6 +45,10 @@ pub(crate) struct Create {
     /// reserves the size of the volume, also after it has grown.
     #[arg(long, value_name = "SIZE", value_parser = reservation::parse)]
     reserve: Option<Reservation>,
+    /// Create the volume with a majority of its replicas if the other servers are offline or in maintenance mode. It
+    /// gets the missing replicas when those servers return or are replaced.
+    #[arg(long)]
+    allow_degraded: bool,
     /// Expose the volume directly to standard NVMe/TCP hosts, without clientd. Needs --replicas 1 --stride 1.
     #[arg(long)]
     pub(super) open_access: bool,
@@ -147,6 +151,7 @@ impl Create {
             min_in_sync: given.min_in_sync.unwrap_or(default.min_in_sync),
             domain: given.domain.unwrap_or_else(|| default.domain.clone()),
             open_access: self.open_access,
+            allow_degraded: self.allow_degraded,
             keep_slow_replicas: self.slow_replicas == SlowReplicas::Keep,
             reservation: self.reserve.unwrap_or_default(),
             s3_replica: self.s3_replica.clone().unwrap_or_default(),

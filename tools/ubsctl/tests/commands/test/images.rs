@@ -5,4 +5,5 @@ mod bad_input;
 mod cluster;
 mod dev_up;
 mod failures;
+mod new_volumes;
 mod round_trips;
