@@ -91,17 +91,16 @@ pub(crate) fn requested_fs(capability: &VolumeCapability) -> Result<Option<Fs>, 
             Mode::SingleNodeWriter
             | Mode::SingleNodeReaderOnly
             | Mode::SingleNodeSingleWriter
-            | Mode::SingleNodeMultiWriter,
+            | Mode::SingleNodeMultiWriter
+            | Mode::MultiNodeReaderOnly,
         ) => {}
         None | Some(Mode::Unknown) => {
             return Err(Status::invalid_argument("access_mode is missing"));
         }
-        Some(
-            Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter,
-        ) => {
+        Some(Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter) => {
             return Err(Status::invalid_argument(
                 "a volume can be attached on only one node at a time; use ReadWriteOnce or ReadWriteOncePod instead \
-                 of ReadWriteMany or ReadOnlyMany",
+                 of ReadWriteMany",
             ));
         }
     }
@@ -118,6 +117,13 @@ pub(crate) fn requested_fs(capability: &VolumeCapability) -> Result<Option<Fs>, 
 /// Returns whether the capability requests a raw block device.
 pub(crate) const fn is_block(capability: &VolumeCapability) -> bool {
     matches!(capability.access_type, Some(AccessType::Block(_)))
+}
+
+/// Returns whether the access mode is ReadOnlyMany. Such a volume is still attached on only one node at a time. Only the
+/// pods' mounts are read-only, so the node can replay the journal of a snapshot's file system.
+pub(crate) fn is_read_only_many(capability: &VolumeCapability) -> bool {
+    let mode = capability.access_mode.as_ref().map(|mode| mode.mode());
+    mode == Some(Mode::MultiNodeReaderOnly)
 }
 
 pub(crate) fn is_single_pod(capability: &VolumeCapability) -> bool {

@@ -142,11 +142,11 @@ async fn read(
                 .generation
         }
     };
-    let size_bytes = volume.map.size_bytes();
+    let size_bytes = target.bytes(&volume);
     let from = u64::try_from(asked.from_byte).ok();
     let Some(from) = from.filter(|from| *from <= size_bytes) else {
         return Err(Status::out_of_range(format!(
-            "starting_offset is {}; the volume has {size_bytes} bytes",
+            "starting_offset is {}; the snapshot has {size_bytes} bytes",
             asked.from_byte
         )));
     };

@@ -145,7 +145,7 @@ async fn show(
 ) -> Result<VolumeGroupSnapshot, MetadError> {
     let mut snapshots = Vec::new();
     for member in members {
-        let size_bytes = size_of(client, origin(member)).await?;
+        let size_bytes = size_of(client, member).await?;
         let mut snapshot = to_csi_snapshot(member, size_bytes);
         snapshot.group_snapshot_id.clone_from(&group);
         snapshots.push(snapshot);

@@ -23,8 +23,7 @@ pub(super) const fn origin(snapshot: &SnapshotView) -> Origin {
     }
 }
 
-/// Converts a snapshot to its CSI form. `size_bytes` is the current size of its volume, which is the minimum size of a
-/// volume that is created from the snapshot.
+/// Converts a snapshot to its CSI form. `size_bytes` is the minimum size of a volume that is created from it.
 pub(super) fn to_csi_snapshot(snapshot: &SnapshotView, size_bytes: u64) -> Snapshot {
     Snapshot {
         size_bytes: signed(size_bytes),
@@ -59,7 +58,7 @@ pub(super) async fn create(
     };
     let decide = |seen: &(Option<_>, Vec<_>)| snapshot::create(&name, id, seen.0.as_ref(), &seen.1);
     let made = reconcile(&client, deadline, observe, decide).await?;
-    let size_bytes = size_of(&client, origin(&made)).await.map_err(status)?;
+    let size_bytes = size_of(&client, &made).await.map_err(status)?;
     Ok(to_csi_snapshot(&made, size_bytes))
 }
 
@@ -88,8 +87,9 @@ pub(super) async fn show(client: MetadClient, id: String) -> Result<Snapshot, St
     let not_found = || Status::not_found(format!("there is no snapshot {id}"));
     let wanted = names::snapshot_of(&id).ok_or_else(not_found)?;
     let found = metad::snapshot(&client, wanted).await.map_err(status)?;
-    let size_bytes = size_of(&client, wanted).await.map_err(status)?;
-    Ok(to_csi_snapshot(&found.ok_or_else(not_found)?, size_bytes))
+    let found = found.ok_or_else(not_found)?;
+    let size_bytes = size_of(&client, &found).await.map_err(status)?;
+    Ok(to_csi_snapshot(&found, size_bytes))
 }
 
 pub(super) async fn list(
@@ -111,12 +111,11 @@ pub(super) async fn list(
     let last = page.items.last().filter(|_| page.has_more);
     let next_token = last.map_or(String::new(), |s| names::snapshot_id(origin(s)));
     let volumes = client.volumes(named("")).await.map_err(status)?.list;
-    let volumes = volumes.iter().map(|v| (v.id, v.map.size_bytes()));
-    let sizes: BTreeMap<VolumeId, u64> = volumes.collect();
+    let volumes: BTreeMap<VolumeId, _> = volumes.iter().map(|v| (v.id, v)).collect();
     let entry = |s: &SnapshotView| list_snapshots_response::Entry {
         snapshot: Some(to_csi_snapshot(
             s,
-            sizes.get(&s.volume).copied().unwrap_or(0),
+            volumes.get(&s.volume).map_or(0, |volume| s.bytes(volume)),
         )),
     };
     Ok(ListSnapshotsResponse {

@@ -2,7 +2,7 @@
 
 use super::metad::{self, existing, named, reconcile, signed, status};
 use crate::TOPOLOGY;
-use crate::call::{Deadline, requested_fs, required, sizes};
+use crate::call::{Deadline, is_read_only_many, requested_fs, required, sizes};
 use crate::core::attach::{self, DetachFrom};
 use crate::core::create::{Claim, Observed, Source, clean_up, create as create_next};
 use crate::core::flatten::{self, Chain};
@@ -19,8 +19,8 @@ use crate::proto::{
     list_volumes_response,
 };
 use control_api::client::{MetadClient, MetadError};
-use control_api::{ClusterView, VolumeView};
-use control_state::{Origin, limits};
+use control_api::{ClusterView, SnapshotView, VolumeView};
+use control_state::limits;
 use shardmap::level::Level;
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
@@ -58,6 +58,11 @@ impl CreateRequest {
         attributes.apply_to(&mut class);
         let (least, max_bytes) = sizes(request.capacity_range.unwrap_or_default())?;
         let is_copy = request.volume_content_source.is_some();
+        if !is_copy && request.volume_capabilities.iter().any(is_read_only_many) {
+            return Err(Status::invalid_argument(
+                "a ReadOnlyMany claim needs a snapshot or another claim as its dataSource; name one, or use ReadWriteOnce",
+            ));
+        }
         let min_bytes = match least {
             0 if is_copy => 0, // as large as its source
             0 => DEFAULT_BYTES.min(max_bytes),
@@ -350,12 +355,12 @@ pub(super) async fn capacity(
     class: Class,
     location: Option<Topology>,
 ) -> Result<i64, Status> {
-    let cluster = client.cluster().await.map_err(status)?.uuid;
-    if location.is_some_and(|location| !is_accessible_from(cluster, &location.segments)) {
+    let cluster = client.cluster().await.map_err(status)?;
+    if location.is_some_and(|location| !is_accessible_from(cluster.uuid, &location.segments)) {
         return Ok(0);
     }
     let id = VolumeId(Uuid::new_v4().into_bytes());
-    let asked = class.volume(id, "room".into(), limits::VOLUME_BYTES_MIN);
+    let asked = class.volume(id, "room".into(), limits::VOLUME_BYTES_MIN, cluster.level);
     let bytes = client.largest_volume_bytes(asked).await.map_err(status)?;
     Ok(signed(bytes))
 }
@@ -401,8 +406,11 @@ fn infeasible(error: MetadError) -> Status {
     }
 }
 
-/// Returns the restore size of a snapshot, which is the current size of its volume.
-pub(super) async fn size_of(client: &MetadClient, snapshot: Origin) -> Result<u64, MetadError> {
+/// Returns the restore size of a snapshot.
+pub(super) async fn size_of(
+    client: &MetadClient,
+    snapshot: &SnapshotView,
+) -> Result<u64, MetadError> {
     let volume = metad::volume(client, snapshot.volume).await?;
-    Ok(volume.map_or(0, |v| v.map.size_bytes()))
+    Ok(volume.map_or(0, |v| snapshot.bytes(&v)))
 }

@@ -8,15 +8,17 @@
 //!
 //! A retried call finds the volume by its name. A source at the depth limit is [flattened](super::flatten) first.
 
+use super::delete::TRASH_LABEL;
 use super::flatten::Chain;
 use super::params::{Attributes, Class};
 use super::stage::is_encrypted;
 use super::{Code, Next};
 use control_api::{S3ReplicaState, S3ReplicaView, SnapshotView, VolumeView};
+use control_state::placement::degraded::replicas_to_start;
 use control_state::{Command, Origin, Phase, Reservation, VolumeChange};
 use shardmap::level::Level;
 use shardmap::map::Shape;
-use shardmap::units::{BLOCK_BYTES, VolumeId};
+use shardmap::units::{BLOCK_BYTES, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The label that records the source of a clone. metad forgets the source when the clone is flattened.
@@ -87,7 +89,7 @@ pub fn create(claim: &Claim, seen: &Observed) -> Next<Command, VolumeView> {
         (None, Some(source)) => clone(claim, source, seen),
         (None, None) => {
             let (name, class) = (claim.name.clone(), &claim.class);
-            let new = class.volume(claim.id, name, claim.min_bytes);
+            let new = class.volume(claim.id, name, claim.min_bytes, seen.level);
             Next::Do(Command::CreateVolume(new))
         }
     }
@@ -132,7 +134,40 @@ fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, Vo
         let change = VolumeChange::MinInSync(wanted);
         return Next::Do(Command::ChangeVolume { volume, change });
     }
-    add_labels(made, claim.labels.clone()).map_or_else(|| Next::Done(made.clone()), Next::Do)
+    let mut labels = claim.labels.clone();
+    if seen.level >= Level(14) {
+        if let Some(reason) = waits_for_replicas(claim, made) {
+            return Next::Wait(reason);
+        }
+        if claim.class.bypasses_trash {
+            labels.insert(TRASH_LABEL.into(), "false".into());
+        }
+    }
+    add_labels(made, labels).map_or_else(|| Next::Done(made.clone()), Next::Do)
+}
+
+/// Explains why a ready volume has too few in-sync replicas for its claim. metad completes a creation without the
+/// servers that fail meanwhile, and a clone starts with the in-sync replicas of its source.
+fn waits_for_replicas(claim: &Claim, made: &VolumeView) -> Option<String> {
+    let map = &made.map;
+    let needed = match (claim.class.needs_all_replicas, claim.source) {
+        (true, _) => map.replicas(),
+        (false, None) => replicas_to_start(map.replicas(), made.min_in_sync),
+        (false, Some(_)) => return None,
+    };
+    let is_in_sync = |store: &ReplicaId| {
+        !map.is_s3_store(*store) && made.slices.iter().any(|s| s.store == *store && s.in_sync)
+    };
+    let counts = map
+        .existing_period()
+        .map(|shard| map.stores_of(shard).filter(is_in_sync).count());
+    let fewest = counts.min()?;
+    (fewest < usize::from(needed)).then(|| {
+        format!(
+            "volume {0} has {fewest} of the {needed} in-sync replicas that its class needs; see `ubsctl volume explain {0}`",
+            made.name
+        )
+    })
 }
 
 /// Returns the next step to reserve the size of a volume. A clone starts without a reservation. A store that is out of
@@ -229,10 +264,14 @@ fn clone(claim: &Claim, source: Source, seen: &Observed) -> Next<Command, Volume
     {
         return Next::Refuse(Code::InvalidArgument, reason);
     }
-    if of.map.size_bytes() > claim.max_bytes {
-        let (has, most) = (of.map.size_bytes(), claim.max_bytes);
+    let has = seen
+        .snapshot
+        .as_ref()
+        .map_or(of.map.size_bytes(), |s| s.bytes(of));
+    let most = claim.max_bytes;
+    if has > most {
         let reason = format!(
-            "volume {} has {has} bytes, and the claim allows {most}; raise its limit",
+            "a clone of volume {} has {has} bytes, and the claim allows {most}; raise its limit",
             of.name
         );
         return Next::Refuse(Code::OutOfRange, reason);
@@ -276,7 +315,9 @@ fn layout_mismatch(claim: &Claim, of: &VolumeView) -> Option<String> {
     let (replicas, stride) = (of.map.replicas(), of.map.stride());
     let had_replicas = attributes.replicas.is_none().then_some(shape.replicas);
     let had_stride = attributes.stride.is_none().then_some(shape.stride);
-    let other_replicas = |r| r != replicas && Some(r) != had_replicas;
+    // A clone shares the blocks of its source, so it can exceed the replicas of its StorageClass without a copy.
+    let is_exceeded = |r: u8| attributes.replicas.is_none() && (1..replicas).contains(&r);
+    let other_replicas = |r| r != replicas && Some(r) != had_replicas && !is_exceeded(r);
     let other_stride = |s| s != stride && Some(s) != had_stride;
     let shard_bytes = u64::from(shard_blocks) * u64::from(BLOCK_BYTES);
     let wanted_domain = class.domain.as_ref().map(ToString::to_string);

@@ -4,6 +4,9 @@ use super::{Code, Next};
 use control_api::VolumeView;
 use control_state::{Command, VolumeChange};
 
+/// The label that records the StorageClass parameter `trash`, because `DeleteVolume` receives no parameters.
+pub(super) const TRASH_LABEL: &str = "csi-trash";
+
 /// Returns the next step to delete a volume. Its snapshots remain usable, as Kubernetes requires, and the volume is
 /// removed together with the last of them.
 pub fn delete(volume: Option<&VolumeView>) -> Next<Command, ()> {
@@ -21,8 +24,16 @@ pub fn delete(volume: Option<&VolumeView>) -> Next<Command, ()> {
             ),
         );
     }
+    let bypasses_trash = volume
+        .labels
+        .get(TRASH_LABEL)
+        .is_some_and(|value| value == "false");
     Next::Do(Command::ChangeVolume {
         volume: volume.id,
-        change: VolumeChange::Retire,
+        change: if bypasses_trash {
+            VolumeChange::RetireWithoutTrash
+        } else {
+            VolumeChange::Retire
+        },
     })
 }

@@ -3,14 +3,15 @@
 use control_state::{Domain, NewVolume, Reservation, check_name, limits};
 use input::size;
 use shardmap::device::SectorSize;
+use shardmap::level::Level;
 use shardmap::map::Layout;
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
 use std::num::{NonZeroU8, NonZeroU16};
 
 /// The parameters that a StorageClass may have.
-const KEYS: &str =
-    "replicas, s3Replica, minInSync, shard, stride, layout, domain, sectorSize, reserve, encrypted";
+const KEYS: &str = "replicas, s3Replica, minInSync, shard, stride, layout, domain, sectorSize, reserve, encrypted, \
+     allowDegraded, trash";
 /// The only parameter that is also passed to the nodes, in the volume context.
 const ENCRYPTED: &str = "encrypted";
 /// The prefix of the parameters that the sidecars add.
@@ -43,6 +44,10 @@ pub struct Class {
     pub reserve: bool,
     /// Whether the nodes encrypt the volume with LUKS.
     pub encrypted: bool,
+    /// Whether a claim is bound only with all its replicas in sync (`allowDegraded: "false"`).
+    pub needs_all_replicas: bool,
+    /// Whether the volume of a deleted claim bypasses the trash (`trash: "false"`).
+    pub bypasses_trash: bool,
 }
 
 impl Class {
@@ -90,6 +95,8 @@ impl Class {
                 self.sector_size = Some(size.ok_or_else(unsupported)?);
             }
             "reserve" => self.reserve = boolean(key, value)?,
+            "allowDegraded" => self.needs_all_replicas = !boolean(key, value)?,
+            "trash" => self.bypasses_trash = !boolean(key, value)?,
             ENCRYPTED => self.encrypted = boolean(key, value)?,
             _ => {
                 return Err(format!(
@@ -101,8 +108,9 @@ impl Class {
     }
 
     /// Builds the specification of a new volume of this class.
-    pub fn volume(&self, id: VolumeId, name: String, size_bytes: u64) -> NewVolume {
+    pub fn volume(&self, id: VolumeId, name: String, size_bytes: u64, level: Level) -> NewVolume {
         NewVolume {
+            allow_degraded: !self.needs_all_replicas && level >= Level(14),
             replicas: self.replicas.unwrap_or(3),
             s3_replica: self.s3_replica.clone().unwrap_or_default(),
             shard_bytes: self.shard_bytes.unwrap_or(64 << 20),
@@ -238,7 +246,7 @@ mod test {
             ("csi.storage.k8s.io/pv/name", "pvc-1"),
         ]))
         .unwrap();
-        let new = class.volume(VolumeId([1; 16]), "v".into(), 1 << 30);
+        let new = class.volume(VolumeId([1; 16]), "v".into(), 1 << 30, Level::NEWEST);
         assert_eq!((new.replicas, new.min_in_sync), (2, 2));
         assert_eq!((new.shard_bytes, new.stride), (16 << 20, Some(4)));
         assert_eq!(new.sector_size, SectorSize::Bytes512);
@@ -267,6 +275,8 @@ mod test {
             ("sectorSize", "512"),
             ("sectorSize", "4096"),
             ("reserve", "true"),
+            ("allowDegraded", "false"),
+            ("trash", "false"),
             ("encrypted", "true"),
         ];
         for key in KEYS.split(", ") {
@@ -341,7 +351,7 @@ mod test {
             ..Class::default()
         };
         attributes.apply_to(&mut class);
-        let new = class.volume(VolumeId([1; 16]), "v".into(), 1 << 30);
+        let new = class.volume(VolumeId([1; 16]), "v".into(), 1 << 30, Level::NEWEST);
         assert_eq!((new.replicas, new.min_in_sync, new.stride), (2, 2, Some(6)));
         assert_eq!(Attributes::read(&map(&[])), Ok(Attributes::default()));
     }

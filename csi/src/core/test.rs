@@ -1,5 +1,6 @@
 //! Tests of the driver's decisions against metad's real state machine, and against a simple model of a node.
 
+mod class_policies;
 mod condition;
 mod flatten;
 mod histories;

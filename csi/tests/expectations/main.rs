@@ -12,5 +12,6 @@ mod test {
     mod needs_csi_sanity;
     mod node;
     mod snapshots;
+    mod velero;
     mod volumes;
 }

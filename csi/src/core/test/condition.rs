@@ -5,12 +5,13 @@ use crate::core::list::condition;
 use crate::core::params::Class;
 use control_api::{VolumeHealth, VolumeReport};
 use control_state::Command;
+use shardmap::level::Level;
 use shardmap::units::VolumeId;
 
 #[test]
 fn a_volume_is_healthy_unless_its_host_or_its_replicas_report_a_problem() {
     let mut world = World::new();
-    let new = Class::default().volume(VolumeId([1; 16]), "v".into(), 64 << 20);
+    let new = Class::default().volume(VolumeId([1; 16]), "v".into(), 64 << 20, Level::NEWEST);
     world.run(Command::CreateVolume(new)).unwrap();
     let mut volume = world.volumes().remove(0);
     assert_eq!(condition(&volume), (false, String::new()));

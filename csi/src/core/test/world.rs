@@ -200,6 +200,7 @@ impl World {
                 content: s.content,
                 sector_size: s.sector_size,
                 owner: s.owner.clone(),
+                size_blocks: s.size_blocks,
             })
             .collect()
     }
