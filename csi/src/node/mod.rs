@@ -8,7 +8,7 @@ mod programs;
 mod staging;
 mod trim;
 
-use crate::call::{Deadline, is_block, is_single_pod, requested_fs, required};
+use crate::call::{Deadline, is_block, is_read_only_many, is_single_pod, requested_fs, required};
 use crate::core::params::is_encrypted;
 use crate::core::topology::TopologyKey;
 use crate::identity::Driver;
@@ -161,10 +161,9 @@ impl node_server::Node for Node {
         let request = request.into_inner();
         let volume = required("volume_id", &request.volume_id)?.to_owned();
         let target = PathBuf::from(required("target_path", &request.target_path)?);
-        let single_pod = request
-            .volume_capability
-            .as_ref()
-            .is_some_and(is_single_pod);
+        let capability = request.volume_capability.as_ref();
+        let single_pod = capability.is_some_and(is_single_pod);
+        let read_only = request.readonly || capability.is_some_and(is_read_only_many);
         let staging = staging(StagingFields {
             path: request.staging_target_path,
             capability: request.volume_capability,
@@ -179,7 +178,7 @@ impl node_server::Node for Node {
             Ok(Publishing {
                 staging,
                 single_pod,
-                read_only: request.readonly,
+                read_only,
             })
         });
         let published = self.work.run(move |work| async move {

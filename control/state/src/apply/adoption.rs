@@ -161,6 +161,7 @@ fn new_record(state: &State, adoption: &Adoption, now_unix_ms: u64) -> Result<Vo
         content: Content::Unknown,
         sector_size,
         owner: SnapshotOwner::User,
+        size_blocks: 0,
     };
     Ok(Volume {
         open_access: adoption.open_access,

@@ -307,6 +307,7 @@ impl Step<'_> {
                 content: Content::Unknown,
                 sector_size: volume.sector_size,
                 owner: SnapshotOwner::User,
+                size_blocks: 0,
             };
             volume.snapshots.insert(generation, snapshot);
             return self.emit(Change::Snapshot(id, name, SnapshotEvent::Found));

@@ -182,7 +182,7 @@ fn a_clone_has_the_layout_of_its_source_and_is_not_smaller() {
             volume_content_source: from_snapshot(&snapshot),
             ..claim("w")
         };
-        for (key, value) in [("replicas", "2"), ("shard", "16MiB"), ("domain", "store")] {
+        for (key, value) in [("replicas", "4"), ("shard", "16MiB"), ("domain", "store")] {
             refused(
                 lab.controller.create_volume(copy(key, value)).await,
                 Code::InvalidArgument,
