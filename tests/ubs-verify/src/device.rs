@@ -1,5 +1,6 @@
-//! The block device or file under test, accessed with synchronous direct IO.
+//! The block device, file or NBD export under test, accessed synchronously and without a cache.
 
+use crate::nbd::{self, Command, Export};
 use anyhow::{Context, Result};
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev2};
@@ -13,13 +14,31 @@ use std::path::Path;
 const ALIGNMENT_BYTES: usize = BLOCK_BYTES as usize;
 
 #[derive(Debug)]
+enum Target {
+    File(File),
+    Nbd(Export),
+}
+
+#[derive(Debug)]
 pub(crate) struct Device {
-    file: File,
+    target: Target,
     pub(crate) size_blocks: u64,
 }
 
 impl Device {
-    pub(crate) fn open(path: &Path, writable: bool) -> Result<Self> {
+    /// Opens the device for up to `depth` concurrent requests.
+    pub(crate) fn open(path: &Path, writable: bool, depth: u16) -> Result<Self> {
+        if let Some(address) = path
+            .to_str()
+            .and_then(|uri| uri.strip_prefix(nbd::URI_PREFIX))
+        {
+            let export = Export::connect(address, depth)
+                .with_context(|| format!("cannot connect to {}", path.display()))?;
+            return Ok(Self {
+                size_blocks: export.size_bytes / u64::from(BLOCK_BYTES),
+                target: Target::Nbd(export),
+            });
+        }
         let flags = i32::try_from(OFlags::DIRECT.bits()).expect("a flag fits");
         let mut options = OpenOptions::new();
         options.read(true).write(writable).custom_flags(flags);
@@ -27,40 +46,54 @@ impl Device {
         let mut file = options.open(path).with_context(at)?;
         let size_bytes = file.seek(SeekFrom::End(0)).with_context(at)?;
         Ok(Self {
-            file,
+            target: Target::File(file),
             size_blocks: size_bytes / u64::from(BLOCK_BYTES),
         })
     }
 
     pub(crate) fn read(&self, range: BlockRange, into: &mut Buffer) -> Result<(), Errno> {
         let bytes = into.bytes_mut(range);
+        let file = match &self.target {
+            Target::File(file) => file,
+            Target::Nbd(export) => return export.request(Command::Read, Some(range), &[], bytes),
+        };
         let wanted = bytes.len();
         let mut parts = [IoSliceMut::new(bytes)];
         let offset = range.offset_bytes();
-        let got = preadv2(&self.file, &mut parts, offset, ReadWriteFlags::empty())?;
+        let got = preadv2(file, &mut parts, offset, ReadWriteFlags::empty())?;
         check_length(got, wanted)
     }
 
     pub(crate) fn write(&self, range: BlockRange, from: &Buffer, fua: bool) -> Result<(), Errno> {
         let bytes = from.bytes(range);
-        let flags = if fua {
-            ReadWriteFlags::DSYNC
+        let (flags, command) = if fua {
+            (ReadWriteFlags::DSYNC, Command::WriteFua)
         } else {
-            ReadWriteFlags::empty()
+            (ReadWriteFlags::empty(), Command::Write)
+        };
+        let file = match &self.target {
+            Target::File(file) => file,
+            Target::Nbd(export) => return export.request(command, Some(range), bytes, &mut []),
         };
         let parts = [IoSlice::new(bytes)];
-        let done = pwritev2(&self.file, &parts, range.offset_bytes(), flags)?;
+        let done = pwritev2(file, &parts, range.offset_bytes(), flags)?;
         check_length(done, bytes.len())
     }
 
     /// Discards a range so that it reads as zeroes.
     pub(crate) fn zero(&self, range: BlockRange) -> Result<(), Errno> {
         let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        fallocate(&self.file, how, range.offset_bytes(), range.len_bytes())
+        match &self.target {
+            Target::File(file) => fallocate(file, how, range.offset_bytes(), range.len_bytes()),
+            Target::Nbd(export) => export.request(Command::WriteZeroes, Some(range), &[], &mut []),
+        }
     }
 
     pub(crate) fn flush(&self) -> Result<(), Errno> {
-        rustix::fs::fdatasync(&self.file)
+        match &self.target {
+            Target::File(file) => rustix::fs::fdatasync(file),
+            Target::Nbd(export) => export.request(Command::Flush, None, &[], &mut []),
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 mod device;
 mod engine;
 mod journal_file;
+mod nbd;
 mod options;
 mod pattern;
 mod replicas;
@@ -56,7 +57,7 @@ fn stop_on_signal() -> Result<Arc<AtomicBool>> {
 /// Runs a write workload. With `read`, it also mixes in reads, and checks the whole device at the end.
 fn write(load: &Load, read: bool, output: Output) -> Result<ExitCode> {
     let stop = stop_on_signal()?;
-    let device = Device::open(&load.on.device, true)?;
+    let device = Device::open(&load.on.device, true, load.on.depth)?;
     let size_blocks = match load.blocks {
         0 => device.size_blocks,
         some if some <= device.size_blocks => some,
@@ -107,7 +108,7 @@ fn write(load: &Load, read: bool, output: Output) -> Result<ExitCode> {
 }
 
 fn check(check: &Check, output: Output) -> Result<ExitCode> {
-    let device = Device::open(&check.on.device, false)?;
+    let device = Device::open(&check.on.device, false, check.on.depth)?;
     let how = journal_options(&check.on, &device, false);
     let journal_file = JournalFile::open(&check.on.journal, how, true)?;
     let fencing_violations = journal_file.fencing_violations.clone();

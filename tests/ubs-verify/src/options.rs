@@ -42,7 +42,7 @@ pub(crate) enum Verb {
 /// The options that `write`, `run` and `check` share.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct TargetArgs {
-    /// Test this block device or file
+    /// Test this block device, file or NBD export (`nbd+unix:///NAME?socket=PATH`)
     pub(crate) device: PathBuf,
     /// Keep the journal here: in a file that the tested failure cannot affect, or in a character device or pipe, which
     /// is only written
