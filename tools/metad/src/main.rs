@@ -27,6 +27,7 @@ use daemon::config::Cli;
 use daemon::service;
 use metadata_backups::MetadataBackups;
 use on_demand::OnDemand;
+use recovery_key::RecoveryKey;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::rc::Rc;
@@ -171,6 +172,7 @@ async fn recover_alone(
     cluster: &str,
     confirmed: bool,
 ) -> Result<(), Failure> {
+    let key = RecoveryKey::load(config.cluster_key_path(), false).map_err(StartError::from)?;
     let old = control_node::recover(&config.node(), cluster, confirmed).await?;
     println!(
         "member {} is now the only member of cluster {cluster}. Start it, then start the other members with empty \
@@ -179,9 +181,7 @@ async fn recover_alone(
         config.node_id,
         old.display()
     );
-    if config.cluster_key_path().exists() {
-        println!("{}", recovery_key::REVOCATIONS_NOTICE);
-    }
+    key.print_next_steps();
     Ok(())
 }
 

@@ -109,13 +109,6 @@ pub(crate) async fn run(
         node.id, config.cluster_name
     );
     key.print_next_steps();
-    if key.ring.is_some_and(|ring| ring.ids().len() > 1) {
-        println!(
-            "The key file has the two keys of a rotation, and only the newer one is valid now. A machine or person \
-             that had not renewed its identity must join again with `ubsctl token ROLE --for NAME` and `ubsctl join \
-             --again`"
-        );
-    }
     Ok(())
 }
 

@@ -1,11 +1,8 @@
-//! The cluster key with which a restore or a rebuild continues.
+//! The cluster key with which a recovery, a restore or a rebuild continues.
 
 use control_api::key_files::{KeyFileError, read_key_ring, write_key_ring};
 use std::path::PathBuf;
 use trust::{ClusterKey, KeyRing};
-
-pub(crate) const REVOCATIONS_NOTICE: &str = "The other members need the cluster key too. Revocations may have been \
-    lost: check `ubsctl security`, and revoke those identities again or rotate the key";
 
 pub(crate) struct RecoveryKey {
     /// `None` for a cluster without security.
@@ -34,13 +31,31 @@ impl RecoveryKey {
     }
 
     pub(crate) fn print_next_steps(&self) {
+        let Some(ring) = &self.ring else {
+            return;
+        };
+        println!(
+            "The cluster accepts only key {}. Give it to each other member with `ubsctl token metad --for ID` and \
+             `ubsctl join`",
+            ring.newest()
+        );
         if self.is_new {
             println!(
-                "The cluster has a new key. Save it with `ubsctl security key`, and let every member, machine and \
-                 person join again with `ubsctl token ROLE --for NAME` and `ubsctl join --again`"
+                "The cluster has a new key. Save it with `ubsctl security key`, and let every machine and person \
+                 that used another key join again with `ubsctl token ROLE --for NAME` and `ubsctl join --again`"
             );
-        } else if self.ring.is_some() {
-            println!("{REVOCATIONS_NOTICE}");
+        } else {
+            println!(
+                "Revocations may have been lost: check `ubsctl security`, and revoke those identities again or \
+                 rotate the key"
+            );
+        }
+        if ring.ids().len() > 1 {
+            println!(
+                "The key file has the two keys of a rotation, and only the newer one is valid now. A machine or \
+                 person that had not renewed its identity must join again with `ubsctl token ROLE --for NAME` and \
+                 `ubsctl join --again`"
+            );
         }
     }
 }

@@ -159,7 +159,7 @@ fn open(
     is_new_key: bool,
 ) -> Result<MetadataBackup, SignatureError> {
     match ring.filter(|_| is_new_key) {
-        Some(ring) => MetadataBackup::open(content)?.with_new_key(ring),
+        Some(ring) => MetadataBackup::open(content)?.with_new_key(&ring.newest_only()),
         None => MetadataBackup::open_verified(content, ring),
     }
 }

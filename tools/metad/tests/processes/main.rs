@@ -7,5 +7,6 @@ mod test {
     mod members;
     mod needs_s3_server;
     mod rebuild;
+    mod retired_key;
     mod security;
 }
