@@ -136,11 +136,11 @@ upgrade: deps ## Upgrade clusters of 0.3, 0.2 and 0.1 under load, and roll back 
 	@tests/upgrade/run.sh $(FROM)
 
 .PHONY: drills
-drills: deps ## Test the manual's procedures for lost disks, servers and members (DRILL="NAME..." for some)
+drills: deps ## Test the manual's procedures on a secure cluster (DRILL="NAME..." for some)
 	@PROFILE=$(PROFILE) tests/drills/run.sh $(DRILL)
 
 .PHONY: drills-s3
-drills-s3: deps ## Test the manual's procedures for S3 replicas against MinIO (DRILL="NAME..." for some)
+drills-s3: deps ## Test the manual's procedures that need a bucket against MinIO (DRILL="NAME..." for some)
 	@tests/drills/s3_replicas/run.sh $(DRILL)
 
 .PHONY: tla

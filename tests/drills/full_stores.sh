@@ -2,8 +2,8 @@
 # Four unequal servers fill up under mounted ext4 and xfs. Each remedy that `volume explain` names must, alone and on a
 # cluster of its own, let the waiting writes finish. Needs root, nbdfuse and qemu-io; REMEDIES="NAME..." selects some.
 [ -n "${OWN_MOUNTS:-}" ] || OWN_MOUNTS=1 exec unshare --mount sh "$0" "$@"
-# shellcheck source=tests/drills/words.sh
-. "${0%/*}/words.sh"
+. tests/drills/words.sh
+disks=1 # the sizes below are chosen so that metad cannot free space by a move
 fuses='' devices='' writers=''
 
 unmount_all() {
@@ -16,7 +16,6 @@ unmount_all() {
 finish_mounted() {
     _status=$?
     unmount_all
-    [ ! -e "$dir/cluster.json" ] || ubsctl dev kill clientd --dir "$dir" || true
     set +e
     (exit $_status)
     finish
@@ -25,7 +24,7 @@ trap finish_mounted EXIT
 
 enlarge() { # enlarge SERVER TRUNCATE_SIZE
     truncate -s "$2" "$dir/$1/store.img"
-    ubsctl store grow "$(store_of "$1")" > /dev/null
+    ubsctl store grow "$(stores_of "$1")" > /dev/null
 }
 attach_new() { # attach_new NAME SIZE: sets $uri
     ubsctl volume create "$1" --size "$2" --stride 4 --shard 4MiB --wait > /dev/null
@@ -43,16 +42,13 @@ mount_new() { # mount_new FILE_SYSTEM SIZE: the volume and its mount point are n
     mount "$_device" "$work/$1"
     dd if="$work/data" of="$work/$1/before" bs=1M conv=fsync status=none
 }
-health_is() { [ "$(ubsctl volume ls "$1" -o json | field overallHealth)" = "$2" ]; }
 status_is() { [ "$(ubsctl status | awk '$1 == "health" {print $2}')" = "$1" ]; }
 writers_have_ended() {
     for _pid in $writers; do ! kill -0 "$_pid" 2> /dev/null || return 1; done
 }
 
 start_cluster() {
-    ubsctl dev up --dir "$dir" --metads 1 --storageds 4 --store-bytes 192MiB --timeout 300 > /dev/null
-    UBS_METAD=$(sed -n 's/^address = "\(.*\)"/\1/p' "$dir/metad1.toml" | paste -s -d, -)
-    export UBS_METAD
+    create_cluster 1 4 192MiB
     enlarge storaged2 208M
     enlarge storaged3 224M
     enlarge storaged4 256M
@@ -100,12 +96,14 @@ delete_snapshot() {
 add_server() {
     advises 'add a server with a store of at least [0-9.]* MiB'
     _mib=$(sed -n 's/.*a store of at least \([0-9]*\).*/\1/p' "$work/advice" | sort -n | tail -1)
-    ubsctl dev up --dir "$dir" --metads 1 --storageds 5 --store-bytes "$((_mib + 1))MiB" --timeout 300 > /dev/null
+    # A new server gets stores of the size that the first one is configured with.
+    sed -i "s/^create_bytes = .*/create_bytes = $(((_mib + 1) << 20))/" "$dir/storaged1.toml"
+    dev up --storageds 5 --timeout 300
 }
 grow_store() {
     advises 'ubsctl store grow'
     for _server in storaged1 storaged2 storaged3 storaged4; do
-        ! grep -qw -- "$(store_of $_server)" "$work/advice" || enlarge $_server +256M
+        ! grep -qw -- "$(stores_of $_server)" "$work/advice" || enlarge $_server +256M
     done
 }
 

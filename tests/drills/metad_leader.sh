@@ -1,7 +1,6 @@
 #!/bin/sh
 # The leader of metad hangs with its connections open. The storage servers must move to the new leader by themselves.
-# shellcheck source=tests/drills/words.sh
-. "${0%/*}/words.sh"
+. tests/drills/words.sh
 begin 3
 leader=$(ubsctl meta members --no-headers | awk '$4 == "leader" { print $1 }')
 pid=$(ubsctl dev status --dir "$dir" -o json | tr -d '\n' | tr '}' '\n' | grep "\"metad$leader\"" | field pid)

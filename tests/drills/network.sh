@@ -9,8 +9,7 @@ if [ $$ != 1 ]; then
         { echo "needs user namespaces, and the packages iproute2, nftables and qemu-utils"; exit 77; }
     exec $isolated sh "$0"
 fi
-# shellcheck source=tests/drills/words.sh
-. "${0%/*}/words.sh"
+. tests/drills/words.sh
 export UBS_METAD=192.0.2.1:7700,192.0.2.2:7700,192.0.2.3:7700
 
 start() { # start PROGRAM MACHINE
@@ -18,6 +17,10 @@ start() { # start PROGRAM MACHINE
     unshare --mount sh -c 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"' "$dir/boot_id$2" \
         "$1" --config "$dir/$1$2.toml" >> "$dir/$1$2.log" 2>&1 &
     echo $! > "$dir/$1$2.pid"
+}
+join_and_start() { # join_and_start ROLE PROGRAM MACHINE
+    ! is_secure || ubsctl token "$1" --for "node$3" | ubsctl join - --data-dir "$dir/$2$3"
+    start "$2" "$3"
 }
 crash() { # crash PROGRAM MACHINE
     _pid=$(cat "$dir/$1$2.pid")
@@ -45,6 +48,10 @@ mount -t tmpfs none /run
 for file in hosts nsswitch.conf resolv.conf; do [ ! -e /etc/$file ] || mount --bind "$dir/$file" /etc/$file; done
 members='["node1.test:7700", "node2.test:7700", "node3.test:7700"]'
 for n in 1 2 3 4; do cat /proc/sys/kernel/random/uuid > "$dir/boot_id$n"; done
+if is_secure; then
+    (umask 077 && ubsctl security key --new > "$work/cluster.key")
+    export UBS_IDENTITY="$work/cluster.key"
+fi
 for n in 1 2 3; do
     # Without a source address of their own, connections to a machine would also seem to come from it.
     for address in 192.0.2.$n 198.51.100.$n; do ip route add local "$address" dev lo src 127.0.0.1; done
@@ -53,7 +60,7 @@ node_id = $n
 data_dir = "$dir/metad$n"
 listen = "192.0.2.$n:7700"
 metrics_listen = "127.0.0.1:971$n"
-allow_plaintext_network = true
+$(is_secure || echo 'allow_plaintext_network = true')
 $(for m in 1 2 3; do printf '[[member]]\nid = %s\naddress = "node%s.test:7700"\n' $m $m; done)
 END
     cat > "$dir/storaged$n.toml" << END
@@ -61,12 +68,10 @@ name = "node$n"
 data_dir = "$dir/storaged$n"
 listen = "198.51.100.$n:4420"
 metad = $members
-[[store]]
-path = "$dir/store$n"
-create_bytes = "128MiB"
+$(for m in $(seq $disks); do printf '[[store]]\npath = "%s"\ncreate_bytes = "128MiB"\n' "$dir/store$n-$m.img"; done)
 END
+    ! is_secure || install -D -m 600 "$work/cluster.key" "$dir/metad$n/cluster.key"
     start metad $n
-    start storaged $n
 done
 cat > "$dir/clientd4.toml" << END
 name = "node4"
@@ -75,10 +80,12 @@ runtime_dir = "/run/clientd"
 metad = $members
 ublk.enabled = false
 END
-start clientd 4
-wait_for 120 "three stores" online store 3
+wait_for 120 "the cluster" ubsctl volume ls
+for n in 1 2 3; do join_and_start storage storaged $n; done
+join_and_start client clientd 4
+wait_for 120 "the stores" online store $((3 * disks))
 wait_for 120 "the host" online host 1
-ubsctl volume create data --size 32MiB --wait --timeout 120
+ubsctl volume create data --size 32MiB --stride 3 --wait --timeout 120
 ubsctl volume attach data --on node4 --via nbd --wait --timeout 120
 writes || fail "the first write"
 ! prints reachability doctor --cluster-only || fail "the doctor blames a working network"
@@ -91,6 +98,8 @@ for direction in daddr:to saddr:from; do
     wait_for 120 "the host's error" prints 'from node4 to 198.51.100.3:4420 has failed' volume explain data
     wait_for 60 "the doctor's warning" prints "node3 .* large packets ${direction#*:} it are lost" doctor --cluster-only
 done
+
+say "the switch is repaired"
 nft flush chain inet faults input
 wait_for 120 "three replicas in sync" in_sync 3
 wait_for 60 "permission to stop one machine" ubsctl server can-stop node1
@@ -114,6 +123,8 @@ done
 wait_for 60 "maintenance of the machine that is down" ubsctl server maintenance "node$leader" --for 1h
 
 say "all remaining daemons restart without DNS"
+# Every further command could otherwise begin with a connection to the dead member, and wait for its timeout.
+UBS_METAD=$(echo "$UBS_METAD" | tr , '\n' | sed "${leader}d" | paste -s -d, -)
 ubsctl volume detach data --wait --timeout 120
 crash clientd 4
 for action in crash start; do
@@ -123,7 +134,7 @@ for action in crash start; do
     done
 done
 start clientd 4
-wait_for 120 "two stores" online store 2
+wait_for 120 "the remaining stores" online store $((2 * disks))
 wait_for 120 "the host" online host 1
 ubsctl volume attach data --on node4 --via nbd --wait --timeout 120
 writes || fail "a write after the restart"

@@ -1,6 +1,6 @@
 #!/bin/sh
 # A volume goes from two replicas to three and back under load. Then it is spread over four stores.
-. "${0%/*}/words.sh"
+. tests/drills/words.sh
 copies=2
 begin 4 --replicas 2 --stride 2
 began=$(now)

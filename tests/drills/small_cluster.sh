@@ -1,28 +1,25 @@
 #!/bin/sh
 # A volume is spread over five servers. One is drained, and another is lost permanently. No remaining store can take all
 # the data of either, so it is divided among several stores.
-. "${0%/*}/words.sh"
+. tests/drills/words.sh
 begin 5 --stride 5 --shard 8MiB
-load_ends # a load without a device does not complete snapshots
 ubsctl snapshot create data@before --timeout 300
-load_begins
 began=$(now)
 
 say "storaged2 is drained"
-store=$(store_of storaged2)
+stores=$(stores_of storaged2)
 manual 'ubsctl server drain s3 --wait' s3=storaged2
 manual 'ssh s3 systemctl disable --now storaged' s3=storaged2
-manual 'ubsctl store rm store-5 && ubsctl server rm s3' "store-5=$store" s3=storaged2
+manual 'ubsctl store rm store-5 && ubsctl server rm s3' "store-5=$stores" s3=storaged2
 load_lives "without storaged2"
 
 say "storaged4 is lost permanently"
-store=$(store_of storaged4)
-ubsctl dev kill storaged4 --dir "$dir"
-rm -r "${dir:?}/storaged4"
-wait_for 120 "a store that is offline" store_is "$store" offline
-manual 'ubsctl store give-up' "give-up=give-up $store"
+stores=$(stores_of storaged4)
+wipe_server storaged4
+wait_for 120 "a store that is offline" store_is "${stores%% *}" offline
+manual 'ubsctl store give-up' "give-up=give-up $stores"
 manual 'ubsctl server drain s3 --wait' s3=storaged4
-manual 'ubsctl store rm store-5 && ubsctl server rm s3' "store-5=$store" s3=storaged4
+manual 'ubsctl store rm store-5 && ubsctl server rm s3' "store-5=$stores" s3=storaged4
 took=$(($(now) - began))
 
 say "each of the three remaining servers has all the data"

@@ -1,17 +1,15 @@
 #!/bin/sh
 # A volume is spread over four servers with two disks each, and one server is lost permanently. Its replica is divided
 # among the other servers, although the dead server's second disk is still registered. Another volume grows meanwhile.
-# shellcheck source=tests/drills/words.sh
-. "${0%/*}/words.sh"
+. tests/drills/words.sh
 disks=2
 begin 4 --stride 4 --shard 8MiB
 began=$(now)
 
 say "storaged2 is lost permanently"
-store=$(ubsctl volume show data | awk '$1 ~ /^store-/ && $2 ~ /storaged2/ {print $1}')
+store=$(replica_on storaged2)
 ubsctl volume create unused --size 32MiB --stride 4 --shard 8MiB --wait
-ubsctl dev kill storaged2 --dir "$dir"
-rm -r "${dir:?}/storaged2"
+wipe_server storaged2
 wait_for 120 "a store that is offline" store_is "$store" offline
 
 say "a detached volume grows"

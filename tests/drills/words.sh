@@ -1,142 +1,268 @@
-# Shared functions of the drills, which source this file first. Each drill has its own cluster in $DRILL_DIR, in which a
-# daemon represents a machine. A load on the volume `data` verifies every read: `ubs-verify` on the volume's device if
-# ublk is available, otherwise `ubs-bench`, which attaches the volume without a device. The operator's commands must
-# appear verbatim in the manual.
+# shellcheck shell=sh disable=SC2030,SC2031 # `on` changes $machine only in its subshell
+# Shared functions of the drills, which source this file first.
+#
+# Each drill has its own cluster in $DRILL_DIR, on a loopback address of its own. Each daemon represents a machine, on
+# which ubsctl finds only that machine's key or identity. Commands run on the administrator's workstation, unless `on`
+# names another machine. The operator's commands must appear verbatim in the manual.
 set -eu
 work=${DRILL_DIR:?run tests/drills/run.sh}
-pages=${DRILL_PAGES:-docs/operating}
 dir=$work/cluster
-machine= load= gap=0 copies=3 disks=1
+via=${DRILL_VIA:-nbd}
+ip=127.$((128 + $$ / 65536)).$(($$ / 256 % 256)).$(($$ % 256))
+machine=workstation host=dev load='' background='' loads=0 gap=0 copies=3 disks=2
+unset UBS_IDENTITY UBS_METAD
+export UBS_DEV_LOOPBACK="$ip"
+[ "$via" = ublk ] || export UBS_CLIENTD__UBLK__ENABLED=false
 
-say() { printf '\n== %s\n' "$*"; }
+is_secure() { [ "${DRILL_PLAIN:-0}" = 0 ]; }
+is_secure || disks=1
+needs_security() { is_secure || { echo "needs a secure cluster"; exit 77; }; }
+
 now() { cut -d. -f1 /proc/uptime; }
+started=$(now)
+say() { printf '\n== %s s: %s\n' $(($(now) - started)) "$*"; }
 fail() {
     for _log in "$dir"/*.log; do
         [ ! -e "$_log" ] || { echo "--- $_log"; tail -n 12 "$_log"; }
     done
     printf 'FAILED: %s\n' "$*"
     exit 1
-}
+} >&2
 wait_for() { # wait_for SECONDS WHAT COMMAND...
-    _until=$(($(now) + $1)) _what=$2
+    _since=$(now) _limit=$1 _what=$2 _waited=0
     shift 2
     until "$@" > "$work/waits.out" 2>&1; do
-        [ "$(now)" -lt $_until ] || { cat "$work/waits.out"; fail "timed out waiting for $_what"; }
-        sleep 0.3
+        _waited=$(($(now) - _since))
+        [ $_waited -lt "$_limit" ] || { cat "$work/waits.out" >&2; fail "timed out waiting for $_what"; }
+        if [ $_waited -lt 2 ]; then sleep 0.3; else sleep 1; fi
     done
+    _waited=$(($(now) - _since))
+    [ $_waited -lt 5 ] || echo "waited $_waited s for $_what" >&2
 }
 field() { # field NAME: the first value of a JSON field, from standard input
-    sed -n "s/.*\"$1\" *: *\"\{0,1\}\([^\",]*\).*/\1/p" | head -n 1
-}
-
-# manual COMMAND [OLD=NEW...]: runs a command from the manual, with its example names replaced. If `--wait` times out,
-# the command is repeated.
-manual() {
-    _command=$1
-    shift
-    grep -qF -- "$_command" "$pages"/*.md || fail "the manual does not contain the command: $_command"
-    for _name; do _command=$(printf '%s\n' "$_command" | sed "s|${_name%%=*}|${_name#*=}|g"); done
-    echo "\$ $_command"
-    for _try in 1 2 3 4 5 6 7 8 9 10; do
-        _code=0
-        eval "$_command" || _code=$?
-        [ $_code = 4 ] || break
-    done
-    [ $_code = 0 ] || fail "$_command: exit code $_code"
-}
-ssh() {
-    machine=$1
-    shift
-    "$@"
-}
-systemctl() { # systemctl VERB ...: acts on the daemon that $machine names
-    case $1 in
-        start | enable) ubsctl dev start "$machine" --dir "$dir" ;;
-        stop | disable) ubsctl dev stop "$machine" --dir "$dir" ;;
-        restart) systemctl stop && systemctl start ;;
-    esac
-}
-runuser() { # runuser -u USER -- COMMAND...
-    shift 3
-    "$@"
+    sed -n "s/.*\"$1\" *: *\"\{0,1\}\([^\",}]*\).*/\1/p" | sed -n 1p
 }
 
 finish() {
     _code=$?
     trap - EXIT INT TERM
-    [ -z "$load" ] || kill -9 "$load" 2> /dev/null || true
-    [ ! -e "$dir/cluster.json" ] || ubsctl dev down --dir "$dir" --wipe > "$work/down.out" 2>&1 || cat "$work/down.out"
+    set +e
+    for _pid in $load $background; do kill -9 "$_pid"; done 2> /dev/null
+    for _daemon in $(daemons); do dev kill "$_daemon"; done 2> /dev/null
+    find "$work" -xdev -name '*.img' -exec rm {} +
     exit $_code
 }
 trap finish EXIT
 trap 'exit 130' INT TERM
 
-has_ublk() { [ -c /dev/ublk-control ]; }
+# The commands of the manual
 
-# begin SERVERS [OPTION...]: starts a cluster and a load on a new volume, by default with three replicas on three
-# servers. Each server has $disks stores.
-begin() {
-    _servers=$1
+# documented COMMAND [OLD=NEW...]: sets $line to a command from the manual, with its example names and paths replaced.
+documented() {
+    line=$1
     shift
-    [ $# -gt 0 ] || set -- --stride 3
-    has_ublk && _clientd= || _clientd=--no-clientd
-    ubsctl dev up --dir "$dir" --storageds "$_servers" --stores "$disks" --store-bytes 512MiB --timeout 300 $_clientd
+    grep -qF -- "$line" docs/operating/*.md || fail "the manual does not contain the command: $line"
+    for _pair in "$@" "/etc/ublkstor/[a-z]*.toml=$dir/$machine.toml" "/var/lib/ublkstor/metad=$dir/$machine" \
+        'runuser -u ublkstor -- =' ' -o ublkstor -g ublkstor='; do
+        line=$(printf '%s\n' "$line" | sed "s|${_pair%%=*}|${_pair#*=}|g")
+    done
+    case $line in
+        */etc/ublkstor* | */var/lib/ublkstor* | *' /dev/sd'* | *' /dev/disk'*) fail "an example path remains: $line" ;;
+    esac
+    echo "$machine\$ $line" >&2
+}
+manual() { # manual COMMAND [OLD=NEW...]: repeats the command only if `--wait` times out
+    documented "$@"
+    for _try in 1 2 3 4 5 6 7 8 9 10; do
+        _code=0
+        eval "$line" || _code=$?
+        [ $_code = 4 ] || break
+    done
+    [ "$_code" = 0 ] || fail "$line: exit code $_code"
+}
+manual_exits() { # manual_exits CODE COMMAND [OLD=NEW...]
+    _expected=$1 _code=0
+    shift
+    documented "$@"
+    eval "$line" || _code=$?
+    [ $_code = "$_expected" ] || fail "$line: exit code $_code instead of $_expected"
+}
+manual_when_ready() { # for a command that is refused until the cluster is ready for it
+    documented "$@"
+    wait_for 120 "$line" eval "$line"
+}
+new_token() { # new_token COMMAND [OLD=NEW...]: a token for a name is refused while that name is online
+    manual_when_ready "$@"
+    grep ^ubs1 "$work/waits.out" > "$work/token"
+}
+use_token() { manual "$@" "ubs1\.\.\.=$(cat "$work/token")"; }
+
+# Machines
+
+on() ( # on MACHINE COMMAND...
+    machine=$1
+    shift
+    "$@"
+)
+ssh() { on "$@"; }
+ubsctl() { env XDG_CONFIG_HOME="$work/$machine" ubsctl --config "$work/$machine/ubsctl.toml" "$@"; }
+dev() { env ubsctl dev "$@" --dir "$dir" > /dev/null; }
+daemons() { env ubsctl dev status --dir "$dir" -o name; }
+address_of() { sed -n 's/^listen = "\(.*\)"/\1/p' "$dir/$1.toml"; }
+metric() { # metric DAEMON PATTERN [FORMAT]: the sum of the matching samples
+    curl -fsS --noproxy '*' "http://$(sed -n 's/^metrics_listen = "\(.*\)"/\1/p' "$dir/$1.toml")/metrics" |
+        LC_ALL=C awk -v pattern="^$2" -v format="${3:-%.0f}" \
+            '$0 ~ pattern { sum += $2; found = 1 } END { if (!found) exit 1; printf format "\n", sum }'
+}
+systemctl() { # systemctl VERB ...: acts on the daemon of $machine
+    case $1 in
+        start | enable) dev start "$machine" ;;
+        stop | disable) dev stop "$machine" ;;
+        restart) dev stop "$machine" && dev start "$machine" ;;
+        *) fail "the drills have no systemctl $1" ;;
+    esac
+}
+configure_machine() { # creates the equivalent of /etc/ublkstor
+    mkdir "$work/$1"
+    touch "$work/$1/ubsctl.toml"
+    ln -s "$dir/buckets" "$work/$1/buckets"
+    [ ! -e "$dir/$1.toml" ] || ln -s "$dir/$1.toml" "$work/$1/${1%[0-9]}.toml"
+}
+configure_machine workstation
+new_machine() { # new_machine NAME LIKE PORT: configures a daemon like an existing one, without an identity or a disk
+    sed "s|$dir/$2|$dir/$1|; s|^name = .*|name = \"$1\"|; s|$(address_of "$2")|$ip:$3|; /^create_bytes/d
+        s|^metrics_listen = .*|metrics_listen = \"$ip:$(($3 + 1))\"|" "$dir/$2.toml" > "$dir/$1.toml"
+    mkdir "$dir/$1"
+    configure_machine "$1"
+    _entry=$(printf '"%s": "%s", ' name "$1" kind "${1%[0-9]}" program "$(command -v "${1%[0-9]}")" \
+        config "$dir/$1.toml" log "$dir/$1.log" address "$ip:$3" metrics "$ip:$(($3 + 1))")
+    sed -i "1s|^.|[{$_entry\"process\": null},|" "$dir/cluster.json"
+}
+erase() { # erase MACHINE...: deletes everything except the configuration and the data disks
+    for _name; do find "$dir/$_name" -mindepth 1 -maxdepth 1 ! -name '*.img' -exec rm -r {} +; done
+}
+wipe_server() { # the server is lost with its disks
+    dev kill "$1"
+    rm -r "${dir:?}/$1"
+}
+save_copy() { cp -a --sparse=always "$dir/$1" "$work/$1.copy"; }
+revert() { rm -r "${dir:?}/$1" && cp -a --sparse=always "$work/$1.copy" "$dir/$1"; }
+use_bucket() { install -D -m 600 "${UBS_TEST_BUCKET:?run tests/drills/s3_replicas/run.sh}" "$dir/buckets/site.toml"; }
+
+add_administrator() {
+    on metad1 new_token 'ubsctl token admin --for alice'
+    use_token 'ubsctl join ubs1... --again'
+}
+create_cluster() { # create_cluster MEMBERS SERVERS STORE_SIZE
+    _secure=''
+    ! is_secure || _secure=--secure
+    dev up --metads "$1" --storageds "$2" --stores "$disks" --store-bytes "$3" --timeout 300 $_secure
     UBS_METAD=$(sed -n 's/^address = "\(.*\)"/\1/p' "$dir/metad1.toml" | paste -s -d, -)
     export UBS_METAD
-    ubsctl volume create data --size 128MiB "$@" --wait
-    load_begins --fresh
-    wait_for 120 "data on the stores" holds 64
+    for _daemon in $(daemons); do [ -d "$work/$_daemon" ] || configure_machine "$_daemon"; done
+    ! is_secure || add_administrator
+    wait_for 60 "the stores" stores_online $(($2 * disks))
 }
-holds() { [ "$(ubsctl store ls -o json | awk -F'[:,]' '/"usedBytes"/ {sum += $2} END {print int(sum / 1048576)}')" -ge "$1" ]; }
 
-load_begins() { # load_begins [--fresh]: --fresh means that the volume contains only zeroes
-    if has_ublk; then
-        ubsctl volume attach data --on dev --wait --timeout 300
-        _device=$(ubsctl volume show data -o json | field device)
-        ubs-verify run "$_device" --journal "$work/journal" "$@" --rate 300 --depth 8 -o json > "$work/load.out" 2>&1 &
-    else
-        ubs-bench volume --metad "$UBS_METAD" --volume data --host load --verify "$work/ledger" --rw randrw --bs 16k \
-            --iodepth 8 --fsync 32 --ramp-time 0 --runtime 86400 --json > "$work/load.out" 2>&1 &
-    fi
+# Stores and volumes
+
+stores_online() { [ "$(ubsctl store ls | grep -c ' online .*\.img')" = "$1" ]; }
+stores_of() { ubsctl store ls --no-headers | awk -v server="$1" '$2 == server {print $1}' | paste -s -d' ' -; }
+store_is() { ubsctl store ls --no-headers | grep "^$1 .* $2\( \|$\)"; }
+store_at() { ubsctl store ls --no-headers | grep -F " $1" | grep -o '^store-[0-9]*'; } # store_at PATH
+disk_of() { ubsctl store show "$1" | awk '$1 == "device" {print $2}'; }
+volume_field() { ubsctl volume show "$1" -o json | field "$2"; }
+replica_on() { # replica_on SERVER: prints a store of that server which has a slice of `data`, or fails
+    ubsctl volume show data | grep "^store-.* $1 " | sed -n 1p | grep -o '^store-[0-9]*'
+}
+health_is() { [ "$(volume_field "$1" overallHealth)" = "$2" ]; }
+wait_until_healthy() { for _volume; do wait_for 180 "$_volume to be healthy" health_is "$_volume" healthy; done; }
+in_sync() { [ "$(ubsctl volume show data -o json | grep -c '"inSync": true')" -ge "$1" ]; }
+
+lose_disk() { # lose_disk SERVER: faults its store of `data`, and sets $store and $disk
+    store=$(replica_on "$1")
+    disk=$(disk_of "$store")
+    dev kill "$1"
+    rm "$disk"
+    sed -i /^create_bytes/d "$dir/$1.toml" # storaged must not recreate the missing file
+    dev start "$1"
+    wait_for 60 "a faulted store" store_is "$store" faulted
+}
+list_disk() { printf '\n[[store]]\npath = "%s"\n' "$2" >> "$dir/$1.toml"; } # list_disk SERVER PATH
+unlist_disk() {
+    awk -v RS= -v ORS='\n\n' -v path="$2" '!index($0, path)' "$dir/$1.toml" > "$work/edited"
+    mv "$work/edited" "$dir/$1.toml"
+}
+
+import_random() { # import_random VOLUME [OPTION...]
+    head -c 24M /dev/urandom > "$work/$1.img"
+    ubsctl volume import "$@" --from "$work/$1.img" --raw --shard 4MiB --sector-size 4096
+}
+check_content() { # check_content VOLUME [IMPORTED_AS]
+    ubsctl volume export "$1" --to - --timeout 120 | cmp - "$work/${2:-$1}.img" || fail "$1 has other data"
+}
+
+# The load: `ubs-verify` checks every read of the volume `data`, which the clientd of $host serves.
+
+# begin SERVERS [OPTION...]: starts a cluster and the load, by default with three replicas on three stores.
+begin() {
+    create_cluster 3 "$1" $((640 / disks))MiB
+    shift
+    [ $# -gt 0 ] || set -- --stride 3
+    ubsctl volume create data --size 128MiB "$@" --wait
+    attach_data
+    ubs-verify write "$device" --journal "$work/journal" --fresh --io-blocks 32 --ops 600 --depth 8 > "$work/load.out" ||
+        { cat "$work/load.out"; fail "the first writes"; }
+    load_begins continued
+}
+attach_data() { device=$(ubsctl volume attach data --on "$host" --via "$via" --wait --timeout 300); }
+load_begins() { # load_begins continued|clean|unclean: what has happened to the volume since the last load
+    attach_data
+    loads=$((loads + 1))
+    ubs-verify run "$device" --journal "$work/journal" --since "$1" --seed $((loads + 1)) --rate "${DRILL_RATE:-200}" \
+        --depth 8 -o json > "$work/load.out" 2>&1 &
     load=$!
-    wait_for 60 "the load to begin" has_begun # until then, the load could miss a signal
+    load_lives "at its start"
 }
-has_begun() {
-    if has_ublk; then [ -s "$work/journal" ]; else [ "$(ubsctl volume show data -o json | field attachedOn)" = load ]; fi
+load_lives() { # waits until the journal has grown by more than the requests in flight can explain
+    wait_for 120 "progress of the load $1" journal_exceeds $(($(wc -c < "$work/journal") + 2048))
+    kill -0 "$load" 2> /dev/null || { cat "$work/load.out"; fail "the load has ended $1"; }
 }
-load_lives() { kill -0 "$load" 2> /dev/null || { cat "$work/load.out"; fail "the load has ended $1"; }; }
-# load_ends: stops the load, and checks that it saw no error, wrong data or long stall. $gap is the longest stall in ms.
-load_ends() {
-    load_lives "early"
-    kill -TERM "$load"
+journal_exceeds() { ! kill -0 "$load" || [ "$(wc -c < "$work/journal")" -gt "$1" ]; }
+load_exits() { # load_exits CODE: 3 means IO errors, but no wrong data. $gap is the longest stall in ms.
     _code=0
     wait "$load" || _code=$?
-    load=
-    [ $_code = 0 ] || { cat "$work/load.out"; fail "the load: exit code $_code"; }
-    _gap=$(tr , '\n' < "$work/load.out" | sed -n 's/.*"longest_\{0,1\}[gG]ap_\{0,1\}[mM]s" *: *\([0-9]*\).*/\1/p' | sort -n | tail -n 1)
+    load=''
+    [ $_code = "$1" ] || { cat "$work/load.out"; fail "the load: exit code $_code"; }
+    _gap=$(sed -n 's/.*"longestGapMs": \([0-9]*\).*/\1/p' "$work/load.out" | sort -n | tail -n 1)
     [ "$_gap" -le "$gap" ] || gap=$_gap
     [ "$gap" -lt "${DRILL_GAP_MS:-30000}" ] || fail "no request completed for $gap ms"
-    ! has_ublk || ubsctl volume detach data --wait --timeout 300
+}
+load_ends() { # the load reads the whole volume before it exits
+    load_lives "early"
+    kill -TERM "$load"
+    load_exits 0
+    ubsctl volume detach data --wait --timeout 300
 }
 
-# end SUMMARY: reads all data again, checks that the replicas are identical, and prints the summary.
+# end SUMMARY: reads all data in a new attachment, checks that the replicas are identical, and prints the summary.
 end() {
     load_ends
-    if has_ublk; then
-        ubsctl volume attach data --on dev --wait --timeout 300
-        ubs-verify check "$(ubsctl volume show data -o json | field device)" --journal "$work/journal" --since clean
-        ubsctl volume detach data --wait --timeout 300
-    else
-        ubs-bench volume --metad "$UBS_METAD" --volume data --host load --verify "$work/ledger" --rw read --bs 16k --iodepth 8 --once
-    fi
+    attach_data
+    ubs-verify check "$device" --journal "$work/journal" --since clean --depth 8
+    ubsctl volume detach data --wait --timeout 300
     wait_for 120 "$copies replicas in sync" in_sync $copies
+    wait_until_healthy data
     ubsctl snapshot create data@end --timeout 300
     manual 'ubsctl snapshot compare data@tue' tue=end
     ubsctl meta fsck
+    ! is_secure || check_refused none
+    [ ! -e "$work/retired.key" ] || check_refused "$work/retired.key"
     echo "$1; the load never waited longer than $gap ms" | tee "$work/summary"
 }
-in_sync() { [ "$(ubsctl volume show data -o json | grep -c '"inSync": true')" -ge "$1" ]; }
-
-# store_of SERVER: prints the names of the server's stores, as `ubsctl store ls` shows them.
-store_of() { ubsctl store ls --no-headers | awk -v server="$1" '$2 ~ server {print $1}'; }
-store_is() { ubsctl store ls --no-headers | grep -q "^$1 .* $2\( \|$\)"; }
+check_refused() { # check_refused IDENTITY: metad serves the administrator, but not this identity
+    ubsctl volume ls > /dev/null
+    _code=0
+    ubsctl --identity "$1" volume ls || _code=$?
+    [ $_code = 1 ] || fail "the identity $1: exit code $_code instead of a refusal"
+}

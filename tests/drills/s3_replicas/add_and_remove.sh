@@ -21,7 +21,7 @@ watch_redundancy() {
     done
 }
 watch_redundancy &
-watcher=$!
+background=$!
 
 manual 'ubsctl volume set data --replicas 1 --s3-replica site --wait'
 is_protected data || fail "the S3 replica is not in sync"
@@ -32,7 +32,8 @@ load_advances
 manual 'ubsctl volume set data --replicas 2 --no-s3-replica --wait'
 is 'it["s3Replica"] is None and it["replicasAvailable"] == 2' || fail "the change is not complete"
 stop_load
-wait $watcher || fail "the volume had fewer than two replicas in sync"
+wait $background || fail "the volume had fewer than two replicas in sync"
+background=''
 verify_cold
 compare "after the changes"
 ubsctl snapshot create data@end

@@ -14,7 +14,7 @@ ubsctl backup delete "data@$pinned" --bucket site --yes || code=$?
 [ $code = 3 ] || fail "deleting a pinned backup: exit code $code"
 
 servers=("$(full_server)" "$(gateway)")
-stores="$(store_of "${servers[0]}") $(store_of "${servers[1]}")"
+stores="$(stores_of "${servers[0]}") $(stores_of "${servers[1]}")"
 for server in "${servers[@]}"; do wipe_server "$server"; done
 for server in "${servers[@]}"; do wait_for 120 "$server to be offline" is_offline "$server"; done
 

@@ -3,51 +3,39 @@
 #
 # The volume `data` has two areas. The cold area is written once, so that its data is only in the bucket after a backup.
 # The load overwrites the two halves of the hot area in turn, with a pattern that contains the number of the round.
-: "${UBS_TEST_BUCKET:?run tests/drills/s3_replicas/run.sh}"
-DRILL_DIR=$(mktemp -d "${TMPDIR:-/var/tmp}/ublkstor-drill.XXXXXX")
 . tests/drills/words.sh
 set -o pipefail
-work=$DRILL_DIR dir=$DRILL_DIR/cluster
 cold_mib=96 half_mib=4 volume_mib=256
 scheduler='' load='' uri=''
 
 clean_up() {
-    local code=$? daemon
+    local code=$?
     trap - EXIT INT TERM
     set +e
     touch "$work/stop"
     kill -CONT "$UBS_TEST_SERVER_PID"
     [ $code = 0 ] || { ubsctl volume explain data --timeout 5; tail -n 12 "$work"/{scheduler,fio}.out; }
     [ -z "$scheduler" ] || kill -KILL "$scheduler"
-    for daemon in $(ubsctl dev status --dir "$dir" -o name); do dev kill "$daemon"; done 2> /dev/null
-    wait 2> /dev/null
-    rm -f "$dir"/storaged*/*.img
-    if [ $code = 0 ]; then rm -rf "$work"; else echo "the logs are in $work"; fi
-    exit $code
+    (exit $code)
+    finish
 }
 trap clean_up EXIT
 
-ubsctl() { command ubsctl --config "$dir/ubsctl.toml" "$@"; }
-dev() { command ubsctl dev "$@" --dir "$dir" > /dev/null; }
 json() { python3 -c 'import json, sys; it = json.load(sys.stdin); print(eval(sys.argv[1]))' "$1"; }
 shown() { ubsctl volume show "${2:-data}" -o json | json "$1"; } # shown EXPRESSION [VOLUME]
 is() { [ "$(shown "$@")" = True ]; }
 full_server() { shown 'next(s["server"] for s in it["slices"] if not s["s3"])'; }
 gateway() { shown 'next(s["server"] for s in it["slices"] if s["s3"])'; }
-metric() { # metric DAEMON PATTERN: the sum of the matching samples
-    curl -fsS "http://$(sed -n 's/^metrics_listen = "\(.*\)"/\1/p' "$dir/$1.toml")/metrics" |
-        awk -v pattern="^$2" '$0 ~ pattern { sum += $2; found = 1 } END { if (!found) exit 1; printf "%.0f\n", sum }'
-}
 
 start_cluster() { # start_cluster SERVERS [STORE_SIZE]
-    dev up --metads 1 --storageds "$1" --store-bytes "${2:-2GiB}" --timeout 300
-    UBS_METAD=$(sed -n 's/^address = "\(.*\)"/\1/p' "$dir/metad1.toml")
-    export UBS_METAD
-    touch "$dir/ubsctl.toml"
-    install -D -m 600 "$UBS_TEST_BUCKET" "$dir/buckets/site.toml"
+    create_cluster 1 "$1" "${2:-1GiB}"
+    use_bucket
+    ! is_secure || ubsctl token backup | ubsctl join - --name scheduler --identity "$work/backup.pem"
 }
 start_scheduler() { # stands for `systemctl enable --now ubs-backups`
-    (exec ubsctl --config "$dir/ubsctl.toml" backup run >> "$work/scheduler.out" 2>&1) &
+    local identity=none
+    ! is_secure || identity=$work/backup.pem
+    env ubsctl --config "$work/workstation/ubsctl.toml" --identity "$identity" backup run >> "$work/scheduler.out" 2>&1 &
     scheduler=$!
 }
 stop_scheduler() {
@@ -151,22 +139,10 @@ fill_with_snapshots() {
     ubsctl snapshot create data@three
 }
 
-wipe_server() { # wipe_server SERVER
-    dev kill "$1"
-    rm -r "${dir:?}/$1"
-}
-wipe_disk() { # wipe_disk SERVER: leaves the server running with a faulted store
-    dev kill "$1"
-    rm "$dir/$1/store.img"
-    sed -i /^create_bytes/d "$dir/$1.toml" # storaged must not recreate the missing file
-    dev start "$1"
-    wait_for 60 "a faulted store" store_is "$(store_of "$1")" faulted
-}
-replace_disk() { # replace_disk SERVER
-    truncate -s 2G "$dir/$1/new.img"
-    manual 'ubsctl store replace store-3 /dev/disk/by-id/nvme-NEW' "store-3=$(store_of "$1")" \
-        "/dev/disk/by-id/nvme-NEW=$dir/$1/new.img"
-    mv "$dir/$1/new.img" "$dir/$1/store.img"
+replace_disk() { # replaces the disk of `lose_disk`
+    truncate -s 1G "$work/new.img"
+    manual 'ubsctl store replace store-3 /dev/disk/by-id/nvme-NEW' "store-3=$store" "/dev/disk/by-id/nvme-NEW=$work/new.img"
+    mv "$work/new.img" "$disk"
     manual 'ubsctl resilver ls --watch'
     wait_for 120 "full replication" is_protected data
 }
@@ -176,10 +152,10 @@ is_offline() { ubsctl server ls --no-headers | grep -q "$1 .*offline"; }
 prove_s3_replica() {
     local server
     server=$(full_server)
-    wipe_disk "$server"
+    lose_disk "$server"
     verify_cold
     compare "on the S3 replica"
-    replace_disk "$server"
+    replace_disk
     dev stop "$(gateway)"
     verify_cold
     compare "on the rebuilt replica"

@@ -17,7 +17,7 @@ remember data@one data@two data@three copy
 start_scheduler
 start_load
 
-server=$(full_server) store=$(store_of "$(full_server)")
+server=$(full_server) store=$(replica_on "$(full_server)")
 say "$server is wiped"
 wipe_server "$server"
 load_advances

@@ -10,12 +10,12 @@ back_up data
 server=$(gateway)
 say "the disk of $server is wiped"
 write_cold 0 12
-wipe_disk "$server"
+lose_disk "$server"
 write_cold 64 12
 written=$((24 << 20))
 copied() { metric clientd 'ubs_volume_events_total.*kind="resilvered_bytes"'; }
 before=$(copied)
-replace_disk "$server"
+replace_disk
 copied=$(($(copied) - before))
 ((copied >= written && copied * 10 <= written * 11)) ||
     fail "$copied bytes were copied, and $written were written since the backup"

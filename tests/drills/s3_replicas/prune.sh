@@ -22,7 +22,9 @@ remember data@one data@two data@three data@now
 backups() { ubsctl backup ls data --bucket site -o json | json "[b['point'] for b in it['items'] if $1]"; }
 all=$(backups True) pinned=$(backups 'b["pinned"]')
 [ "$pinned" != '[]' ] || fail "no backup is pinned"
-"${PRUNER:-$(type -P ubsctl)}" --config "$dir/ubsctl.toml" backup prune data --bucket site --keep 1
+pruner=(ubsctl)
+[ -z "${PRUNER:-}" ] || pruner=("$PRUNER" --config "$work/workstation/ubsctl.toml")
+"${pruner[@]}" backup prune data --bucket site --keep 1
 [ "$(backups True)" != "$all" ] || fail "nothing was pruned"
 # Release 0.2 marks a pinned backup as deleted, but keeps its data.
 [ -n "${PRUNER:-}" ] || [ "$(backups 'b["pinned"]')" = "$pinned" ] || fail "a pinned backup was pruned"

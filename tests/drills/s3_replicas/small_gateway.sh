@@ -6,13 +6,15 @@ rounds=${DRILL_ROUNDS:-10} round_mib=205 volume_mib=2050
 cold_mib=$((rounds * round_mib))
 start_cluster 2 512MiB
 truncate -s 4G "$dir/storaged1/store.img"
-ubsctl store grow "$(store_of storaged1)"
+ubsctl store grow "$(store_at "$dir/storaged1/store.img")"
+free_bytes() { metric storaged2 'ubs_store_bytes.*kind="free"'; }
+on_other_disks=$(($(free_bytes) * (disks - 1) / disks))
 create_volume
 [ "$(gateway)" = storaged2 ] || fail "the gateway is not the small store"
 
 has_at_most() { is "it['s3Replica']['localBytes'] <= $1 << 20"; } # has_at_most MIB
 degrades() { metric clientd 'ubs_volume_events_total.*kind="degrades"'; }
-has_space() { [ "$(metric storaged2 'ubs_store_bytes.*kind="free"')" -gt $((300 << 20)) ]; }
+has_space() { [ $(($(free_bytes) - on_other_disks)) -gt $((300 << 20)) ]; }
 for round in $(seq 0 $((rounds - 1))); do
     write_cold $((round * round_mib)) $round_mib
     wait_for 300 "the backup of round $round" has_space
