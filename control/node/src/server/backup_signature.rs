@@ -31,7 +31,8 @@ pub enum SignatureError {
     )]
     Unsigned,
     #[error(
-        "{0}; put that key into the key file, or add --new-key, after which every machine must join again"
+        "{0}; put the line that you saved during the last rotation into the key file, or add --new-key to continue \
+         with the present file without verifying the backup; machines that use another key must then join again"
     )]
     OtherKey(trust::Error),
     #[error(
@@ -73,18 +74,6 @@ pub(super) fn verify(bytes: &[u8], ring: Option<&KeyRing>) -> Result<(), Signatu
             }
             io::Error::new(io::ErrorKind::InvalidData, error).into()
         }),
-    }
-}
-
-/// Accounts for a rotation that began or ended after the backup was made. A key that the backup had already removed
-/// stays removed.
-pub(super) fn adopt_keys(state: &mut State, ring: &KeyRing) {
-    let Some(cluster) = &mut state.cluster else {
-        return;
-    };
-    let (listed, mut keys) = (&mut cluster.security.keys, ids_of(ring));
-    if let Some(first) = keys.iter().position(|key| listed.contains(key)) {
-        *listed = keys.split_off(first);
     }
 }
 

@@ -13,11 +13,12 @@ use crate::raft::dialer::Dialer;
 use crate::raft::history::History;
 use crate::raft::log::LogStore;
 use crate::raft::machine::Machine;
+use control_api::key_files::read_key_ring;
 use control_api::{MemberAddress, MemberInfo, MemberStatus};
 use control_leader::members::{
     MemberIdentity, id_of, lineage_class, member_of, next_incarnation, surviving_quorum,
 };
-use control_state::DesiredMember;
+use control_state::{DesiredMember, KeyId, State};
 use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
 use openraft::{BasicNode, StorageError, StoredMembership, Vote};
 use std::collections::BTreeMap;
@@ -156,10 +157,11 @@ async fn begin(
 /// the term after `term`.
 pub(super) async fn write_single_member(
     config: &NodeConfig,
-    history: History,
+    mut history: History,
     at: MemberIdentity,
     term: u64,
 ) -> Result<(), RecoverError> {
+    keep_newest_key(&mut history.state, config)?;
     let fresh = config.data_dir.join(RECOVERED_DIR);
     fs::create_dir_all(&fresh)?;
     let id = id_of(config.id, at.incarnation);
@@ -172,6 +174,28 @@ pub(super) async fn write_single_member(
     log.save_vote(&Vote::new(term + 1, id)).await?;
     log.close();
     Marker::new(at, config.id, ours).write(&fresh)?;
+    Ok(())
+}
+
+/// Makes the newest key of the key file the cluster's only key. A rotation that the state has missed may have retired
+/// any other one.
+fn keep_newest_key(state: &mut State, config: &NodeConfig) -> Result<(), RecoverError> {
+    let path = config.cluster_key_path();
+    let ring = read_key_ring(&path).map_err(StartError::from)?;
+    let (Some(ring), Some(cluster)) = (ring, &mut state.cluster) else {
+        return Ok(());
+    };
+    let newest = KeyId(ring.newest().0);
+    match cluster.security.keys[..] {
+        [] => {}
+        [old, new] if old == newest => {
+            let path = path.display();
+            let outdated =
+                format!("{path} is from before the rotation to key {new}: install that key");
+            return Err(io::Error::other(outdated).into());
+        }
+        _ => cluster.security.keys = vec![newest],
+    }
     Ok(())
 }
 

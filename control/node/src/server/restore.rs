@@ -70,11 +70,7 @@ impl MetadataBackup {
     /// must be from a cluster that had none.
     pub fn open_verified(bytes: &[u8], ring: Option<&KeyRing>) -> Result<Self, SignatureError> {
         backup_signature::verify(bytes, ring)?;
-        let mut backup = Self::open(bytes)?;
-        if let Some(ring) = ring {
-            backup_signature::adopt_keys(&mut backup.0.state, ring);
-        }
-        Ok(backup)
+        Ok(Self::open(bytes)?)
     }
 
     /// Makes the cluster require TLS under a key that the backup does not know, and forgets its identities.

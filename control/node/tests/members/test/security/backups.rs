@@ -82,3 +82,19 @@ fn after_a_restore_with_a_new_key_every_machine_joins_again() {
         cluster.stop_all().await;
     });
 }
+
+#[test]
+fn a_backup_from_before_a_rotation_does_not_revive_the_old_key() {
+    run(async {
+        let (mut cluster, old, root) = begin_secure(1).await;
+        root.cluster().await.unwrap();
+        let bytes = cluster.node(0).metadata_backup().await.unwrap().bytes;
+        let saved = old.with_key(trust::ClusterKey::generate()).unwrap();
+        let backup = MetadataBackup::open_verified(&bytes, Some(&saved)).unwrap();
+        restore(&mut cluster, backup, &saved).await;
+        let current = client_as(&cluster, &saved.identity(Name::ROOT));
+        assert_eq!(current.security().await.unwrap().keys.len(), 1);
+        assert_forbidden(root.cluster().await, "no cluster key in common");
+        cluster.stop_all().await;
+    });
+}
