@@ -91,11 +91,16 @@ pub(super) async fn create(node: &Node) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns whether `peer` has refused a request only because it has neither a key nor a cluster.
+pub(super) fn is_refusal_of_new_member(refusal: &str, peer: &MemberAddress) -> bool {
+    refusal.contains(&format!("member {} {IS_NEW}", peer.id))
+}
+
 async fn check_is_new(node: &Node, peer: &MemberAddress) -> Result<(), String> {
     let link = connect(&node.keys.dialer, peer).await?;
     let id = node.config.id;
     match ask_info(&node.config, &link, peer).await {
-        Err(refusal) if refusal.contains(&format!("member {} {IS_NEW}", peer.id)) => Ok(()),
+        Err(refusal) if is_refusal_of_new_member(&refusal, peer) => Ok(()),
         Err(refusal) if refusal.contains(ONLY_TLS) => Err(format!(
             "member {id} has no cluster key, and creates none because member {} has a key or a cluster: run `ubsctl \
              token metad --for {id}` as root on member {} ({}), and `ubsctl join` with that token here",

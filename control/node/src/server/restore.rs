@@ -6,6 +6,7 @@
 use super::backup_signature::{self, SignatureError};
 use super::bootstrap::{ask_info, connect};
 use super::config::{NodeConfig, StartError};
+use super::first_key::is_refusal_of_new_member;
 use super::keys::offline_dialer;
 use super::marker::Marker;
 use super::recover::{RECOVERED_DIR, RecoverError, install_recovered, write_single_member};
@@ -153,8 +154,11 @@ impl<'a> Restore<'a> {
             let Ok(link) = connect(&dialer, &peer).await else {
                 continue; // unreachable, as expected
             };
-            let info = ask_info(config, &link, &peer).await;
-            if !info.is_ok_and(|info| info.stage == Stage::Blank) {
+            let is_empty = match ask_info(config, &link, &peer).await {
+                Ok(info) => info.stage == Stage::Blank,
+                Err(refusal) => is_refusal_of_new_member(&refusal, &peer),
+            };
+            if !is_empty {
                 let MemberAddress { id, address } = peer;
                 return Err(RestoreError::NotBlank { id, address });
             }

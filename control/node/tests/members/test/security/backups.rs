@@ -98,3 +98,27 @@ fn a_backup_from_before_a_rotation_does_not_revive_the_old_key() {
         cluster.stop_all().await;
     });
 }
+
+#[test]
+fn an_empty_member_that_waits_for_the_key_does_not_prevent_a_restore() {
+    run(async {
+        let (mut cluster, ring, root) = begin_secure(2).await;
+        root.cluster().await.unwrap();
+        let leader = cluster.leader(&root).await;
+        let bytes = cluster.node(leader).metadata_backup().await.unwrap().bytes;
+        cluster.stop(0).await;
+        cluster.stop(1).await;
+        for member in &mut cluster.members {
+            member.config.data_dir.set_extension("replaced");
+            member.config.allows_plaintext = false;
+        }
+        cluster.restart(1).await;
+        let config = cluster.members[0].config.clone();
+        let backup = MetadataBackup::open(&bytes).unwrap();
+        // With --new-key, the restoring member has no key yet either.
+        Restore::prepare(&config, backup.clone()).await.unwrap();
+        give_key(&cluster, 0, &ring);
+        Restore::prepare(&config, backup).await.unwrap();
+        cluster.stop_all().await;
+    });
+}
