@@ -22,7 +22,7 @@ use clap::Parser as _;
 use cluster_survey::Survey;
 use config::MetadConfig;
 use control_api::key_files::read_key_ring;
-use control_node::{Node, RecoverError, StartError, listen};
+use control_node::{Node, NodeConfig, RecoverError, StartError, listen};
 use daemon::config::Cli;
 use daemon::service;
 use metadata_backups::MetadataBackups;
@@ -65,6 +65,7 @@ enum Failure {
 /// Run a member of the Raft group that stores a ublkstor cluster's metadata
 #[derive(clap::Parser)]
 #[command(name = "metad", version)]
+#[command(group = clap::ArgGroup::new("recovery").args(["recover", "restore", "rebuild"]))]
 struct CommandLine {
     #[command(flatten)]
     common: Cli,
@@ -76,6 +77,10 @@ struct CommandLine {
     /// are lost permanently.
     #[arg(long, requires = "recover")]
     yes: bool,
+    /// With --recover, --restore or --rebuild: keep both keys of an unfinished key rotation valid, instead of only the
+    /// newer one. Never use it after `ubsctl security rekey --finish`, because it can make the retired key valid again.
+    #[arg(long, requires = "recovery", conflicts_with_all = ["new_key", "drill"])]
+    keep_previous_key: bool,
     #[command(flatten)]
     restore: restore::RestoreOptions,
     #[command(flatten)]
@@ -88,6 +93,7 @@ fn main() -> ExitCode {
         common: cli,
         recover,
         yes,
+        keep_previous_key,
         restore: wanted,
         rebuild,
     } = CommandLine::parse();
@@ -120,6 +126,27 @@ fn main() -> ExitCode {
         }
         tracing::warn!("no metadata backups are made until this is corrected: {error}");
     }
+    let node = NodeConfig {
+        keeps_previous_key: keep_previous_key,
+        ..config.node()
+    };
+    let work = async {
+        match (&recover, wanted.cluster()) {
+            (Some(cluster), _) => recover_alone(&node, cluster, yes).await,
+            (None, Some(cluster)) => {
+                Ok(restore::run(&node, metadata_backups.as_ref(), &wanted, cluster).await?)
+            }
+            (None, None) if rebuild.is_requested() => {
+                let bucket = metadata_backups.as_ref();
+                Ok(rebuild::run(&node, bucket, &rebuild, wanted.new_key).await?)
+            }
+            (None, None) => run(&config, metadata_backups.as_ref()).await,
+        }
+    };
+    run_to_end(work)
+}
+
+fn run_to_end(work: impl Future<Output = Result<(), Failure>>) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -128,20 +155,6 @@ fn main() -> ExitCode {
         Err(e) => {
             eprintln!("metad: cannot start: {e}");
             return ExitCode::FAILURE;
-        }
-    };
-    let work = async {
-        match (&recover, wanted.cluster()) {
-            (Some(cluster), _) => recover_alone(&config, cluster, yes).await,
-            (None, Some(cluster)) => {
-                let node = config.node();
-                Ok(restore::run(&node, metadata_backups.as_ref(), &wanted, cluster).await?)
-            }
-            (None, None) if rebuild.is_requested() => {
-                let bucket = metadata_backups.as_ref();
-                Ok(rebuild::run(&config, bucket, &rebuild, wanted.new_key).await?)
-            }
-            (None, None) => run(&config, metadata_backups.as_ref()).await,
         }
     };
     match tokio::task::LocalSet::new().block_on(&runtime, work) {
@@ -167,18 +180,14 @@ fn usage(error: &dyn std::fmt::Display) -> ExitCode {
     ExitCode::from(daemon::config::EXIT_USAGE)
 }
 
-async fn recover_alone(
-    config: &MetadConfig,
-    cluster: &str,
-    confirmed: bool,
-) -> Result<(), Failure> {
-    let key = RecoveryKey::load(config.cluster_key_path(), false).map_err(StartError::from)?;
-    let old = control_node::recover(&config.node(), cluster, confirmed).await?;
+async fn recover_alone(config: &NodeConfig, cluster: &str, confirmed: bool) -> Result<(), Failure> {
+    let key = RecoveryKey::load(config, false).map_err(StartError::from)?;
+    let old = control_node::recover(config, cluster, confirmed).await?;
     println!(
         "member {} is now the only member of cluster {cluster}. Start it, then start the other members with empty \
          data directories: they are admitted within minutes, unless an upgrade is unfinished (`ubsctl upgrade \
          check`). Then run `ubsctl doctor` to list the remaining steps. The previous data is in {}",
-        config.node_id,
+        config.id,
         old.display()
     );
     key.print_next_steps();

@@ -1,13 +1,12 @@
 //! `metad --rebuild FILE...`: disaster recovery from inventories of the stores, after all members and all metadata
 //! backups were lost.
 
-use crate::config::MetadConfig;
 use crate::metadata_backups::MetadataBackups;
 use crate::recovery_key::RecoveryKey;
 use crate::restore;
 use control_api::key_files::KeyFileError;
 use control_api::wall_clock::unix_ms;
-use control_node::{MetadataBackup, Restore, RestoreError, SignatureError};
+use control_node::{MetadataBackup, NodeConfig, Restore, RestoreError, SignatureError};
 use control_rebuild::inventory::BYTES_MAX;
 use control_rebuild::{InputError, Inventory, InventoryFile, Options, Refused, rebuild};
 use std::fs::File;
@@ -63,7 +62,7 @@ impl RebuildOptions {
 
 /// Prints the report of a rebuild and, unless this is a dry run, writes its state into the data directory.
 pub(crate) async fn run(
-    config: &MetadConfig,
+    config: &NodeConfig,
     metadata_backups: Option<&MetadataBackups>,
     requested: &RebuildOptions,
     new_key: bool,
@@ -82,19 +81,17 @@ pub(crate) async fn run(
     if requested.dry_run {
         return writeln!(io::stdout(), "dry run: nothing was changed").map_err(Failure::Report);
     }
-    let node = config.node();
     let mut image = MetadataBackup::of_rebuilt_state(state);
     // The stores do not record the security mode. With a key, the safe assumption is that TLS was required.
-    let key = RecoveryKey::load(node.cluster_key_path(), new_key)?;
+    let key = RecoveryKey::load(config, new_key)?;
     if let Some(ring) = &key.ring {
-        // Nor do they record whether a rotation has ended, so the older key may have been retired.
-        image = image.with_new_key(&ring.newest_only())?;
+        image = image.with_new_key(ring)?;
     }
-    let restore = Restore::prepare(&node, image).await?;
+    let restore = Restore::prepare(config, image).await?;
     // A later restore takes the backup with the highest lineage, which must be one of the rebuilt cluster.
     let lineage = match metadata_backups {
         Some(bucket) => {
-            let how = format!("rebuilt from the stores by member {}", node.id);
+            let how = format!("rebuilt from the stores by member {}", config.id);
             restore::reserve_lineage(bucket, &restore, rebuilt.report.cluster, &how).await?
         }
         None => restore.lineage(0)?,
@@ -106,7 +103,7 @@ pub(crate) async fn run(
          directories, then storaged and clientd everywhere, and run `ubsctl doctor`. The stores do not record names, \
          labels, schedules or sector sizes: before you attach a volume that had 512-byte sectors, run `ubsctl volume \
          set VOLUME --sector-size 512 --yes`",
-        node.id, config.cluster_name
+        config.id, config.cluster_name
     );
     key.print_next_steps();
     Ok(())

@@ -1,6 +1,7 @@
 //! The cluster key with which a recovery, a restore or a rebuild continues.
 
 use control_api::key_files::{KeyFileError, read_key_ring, write_key_ring};
+use control_node::NodeConfig;
 use std::path::PathBuf;
 use trust::{ClusterKey, KeyRing};
 
@@ -8,18 +9,21 @@ pub(crate) struct RecoveryKey {
     /// `None` for a cluster without security.
     pub(crate) ring: Option<KeyRing>,
     is_new: bool,
+    keeps_previous: bool,
     /// The file for a key that was generated.
     unsaved: Option<PathBuf>,
 }
 
 impl RecoveryKey {
     /// Reads the key file. If there is none and the cluster gets a new key, generates one without writing it.
-    pub(crate) fn load(path: PathBuf, is_new: bool) -> Result<Self, KeyFileError> {
+    pub(crate) fn load(config: &NodeConfig, is_new: bool) -> Result<Self, KeyFileError> {
+        let path = config.cluster_key_path();
         let stored = read_key_ring(&path)?;
         let must_generate = is_new && stored.is_none();
         Ok(Self {
             ring: stored.or_else(|| must_generate.then(|| KeyRing::new(ClusterKey::generate()))),
             is_new,
+            keeps_previous: config.keeps_previous_key,
             unsaved: must_generate.then_some(path),
         })
     }
@@ -35,7 +39,7 @@ impl RecoveryKey {
             return;
         };
         println!(
-            "The cluster accepts only key {}. Give it to each other member with `ubsctl token metad --for ID` and \
+            "The cluster uses key {}. Give it to each other member with `ubsctl token metad --for ID` and \
              `ubsctl join`",
             ring.newest()
         );
@@ -50,12 +54,18 @@ impl RecoveryKey {
                  rotate the key"
             );
         }
-        if ring.ids().len() > 1 {
-            println!(
-                "The key file has the two keys of a rotation, and only the newer one is valid now. A machine or \
-                 person that had not renewed its identity must join again with `ubsctl token ROLE --for NAME` and \
-                 `ubsctl join --again`"
-            );
+        match ring.ids()[..] {
+            [previous, _] if self.keeps_previous => println!(
+                "The previous key {previous} stays valid until you run `ubsctl security rekey --finish`"
+            ),
+            [previous, _] => println!(
+                "The key file has the two keys of a rotation, and only the newer one is valid now: key {previous} was \
+                 dropped. A machine or person that had not renewed its identity must join again with `ubsctl token \
+                 ROLE --for NAME` and `ubsctl join --again`. If the rotation was unfinished, you can avoid that: do \
+                 not start metad, return its data directory to the previous state, and repeat this command with \
+                 --keep-previous-key"
+            ),
+            _ => {}
         }
     }
 }

@@ -123,7 +123,7 @@ pub(crate) async fn run(
     let bucket = metadata_backups.open()?;
     let content = read(&*bucket, known.cluster, id).await.map_err(failed)?;
     let content = content.map_err(|e| damaged(&known, id, &e))?;
-    let key = RecoveryKey::load(config.cluster_key_path(), options.new_key)?;
+    let key = RecoveryKey::load(config, options.new_key)?;
     let image = open(&content, key.ring.as_ref(), options.new_key).map_err(|source| {
         if let SignatureError::Damaged(error) = &source {
             return damaged(&known, id, error);

@@ -47,6 +47,8 @@ pub struct NodeConfig {
     /// Whether the member may accept plaintext connections. It does so only while the cluster does not require TLS.
     /// If it may not, a new cluster gets a key before it is created.
     pub allows_plaintext: bool,
+    /// Whether a recovery or a restore keeps both keys of the key file, because their rotation is unfinished.
+    pub keeps_previous_key: bool,
     /// The levels that the member supports. Only tests set it to something other than this release's levels.
     pub levels: RangeInclusive<Level>,
 }
@@ -72,6 +74,7 @@ impl NodeConfig {
             bootstrap_needs_permission: false,
             cluster_key: None,
             allows_plaintext: true,
+            keeps_previous_key: false,
             levels: Level::FIRST..=Level::NEWEST,
         }
     }

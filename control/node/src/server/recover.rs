@@ -5,7 +5,7 @@
 //! backup. Its epochs are higher than all earlier ones, and the stores determine each volume's latest membership.
 
 use super::config::{NodeConfig, StartError, check_levels, check_marker};
-use super::keys::offline_dialer;
+use super::keys::{ids_of, offline_dialer};
 use super::marker::{self, Marker};
 use super::members::removal_message;
 use super::upgrade::{Denied, ask_status};
@@ -58,6 +58,19 @@ pub enum RecoverError {
          or, if all of those are permanently lost, add --yes"
     )]
     Removed(u64),
+    #[error(
+        "{path} is from before the rotation to key {new}: install that key; nothing was changed"
+    )]
+    OutdatedKey { path: String, new: KeyId },
+    #[error(
+        "{0} does not have the two keys of a rotation: install the line that you saved after `ubsctl security rekey`, \
+         or omit --keep-previous-key; nothing was changed"
+    )]
+    NoPreviousKey(String),
+    #[error(
+        "the metadata shows that key {0} is retired: omit --keep-previous-key; nothing was changed"
+    )]
+    RetiredKey(KeyId),
     #[error("{0}; nothing was changed")]
     Io(#[from] io::Error),
     #[error("{0}; the recovered state is written, and takes effect when metad starts")]
@@ -118,7 +131,7 @@ async fn begin(
         return Err(RecoverError::OtherCluster { found, asked });
     }
     let (_, membership) = machine.applied_state().await?;
-    let history = machine.history().expect("the state has a cluster");
+    let mut history = machine.history().expect("the state has a cluster");
     let requests = machine.state().cluster.as_ref().map(|c| c.members.clone());
     let requests = requests.expect("the state has a cluster");
     let dialer = offline_dialer(config)?;
@@ -137,6 +150,7 @@ async fn begin(
         );
     }
 
+    choose_keys(&mut history.state, config)?;
     let lineage = history.next_lineage(0, lineage_class(config.id, &config.members))?;
     let old = config.data_dir.join(aside(lineage));
     if old.exists() {
@@ -157,11 +171,10 @@ async fn begin(
 /// the term after `term`.
 pub(super) async fn write_single_member(
     config: &NodeConfig,
-    mut history: History,
+    history: History,
     at: MemberIdentity,
     term: u64,
 ) -> Result<(), RecoverError> {
-    keep_newest_key(&mut history.state, config)?;
     let fresh = config.data_dir.join(RECOVERED_DIR);
     fs::create_dir_all(&fresh)?;
     let id = id_of(config.id, at.incarnation);
@@ -177,25 +190,28 @@ pub(super) async fn write_single_member(
     Ok(())
 }
 
-/// Makes the newest key of the key file the cluster's only key. A rotation that the state has missed may have retired
-/// any other one.
-fn keep_newest_key(state: &mut State, config: &NodeConfig) -> Result<(), RecoverError> {
+/// Makes the newest key of the key file the cluster's only key, unless the operator keeps the previous one. A rotation
+/// that the state has missed may have retired that key.
+pub(super) fn choose_keys(state: &mut State, config: &NodeConfig) -> Result<(), RecoverError> {
     let path = config.cluster_key_path();
     let ring = read_key_ring(&path).map_err(StartError::from)?;
-    let (Some(ring), Some(cluster)) = (ring, &mut state.cluster) else {
+    let stored = ring.as_ref().map(ids_of).unwrap_or_default();
+    let (path, keeps_previous) = (path.display().to_string(), config.keeps_previous_key);
+    if keeps_previous && stored.len() < 2 {
+        return Err(RecoverError::NoPreviousKey(path));
+    }
+    let (Some(&newest), Some(cluster)) = (stored.last(), &mut state.cluster) else {
         return Ok(());
     };
-    let newest = KeyId(ring.newest().0);
-    match cluster.security.keys[..] {
-        [] => {}
-        [old, new] if old == newest => {
-            let path = path.display();
-            let outdated =
-                format!("{path} is from before the rotation to key {new}: install that key");
-            return Err(io::Error::other(outdated).into());
+    cluster.security.keys = match cluster.security.keys[..] {
+        [] => return Ok(()),
+        [old, new] if old == newest => return Err(RecoverError::OutdatedKey { path, new }),
+        [only] if only == newest && keeps_previous => {
+            return Err(RecoverError::RetiredKey(stored[0]));
         }
-        _ => cluster.security.keys = vec![newest],
-    }
+        _ if keeps_previous => stored,
+        _ => vec![newest],
+    };
     Ok(())
 }
 

@@ -9,7 +9,9 @@ use super::config::{NodeConfig, StartError};
 use super::first_key::is_refusal_of_new_member;
 use super::keys::offline_dialer;
 use super::marker::Marker;
-use super::recover::{RECOVERED_DIR, RecoverError, install_recovered, write_single_member};
+use super::recover::{
+    RECOVERED_DIR, RecoverError, choose_keys, install_recovered, write_single_member,
+};
 use crate::raft::LogId;
 use crate::raft::history::History;
 use crate::raft::log::LogStore;
@@ -130,12 +132,13 @@ pub struct Restore<'a> {
 }
 
 impl<'a> Restore<'a> {
-    /// Checks that this member and all others that answer are empty. Changes nothing.
+    /// Checks that this member and all others that answer are empty, and that the key file fits. Changes nothing.
     pub async fn prepare(
         config: &'a NodeConfig,
-        image: MetadataBackup,
+        mut image: MetadataBackup,
     ) -> Result<Self, RestoreError> {
         check_empty(config)?;
+        choose_keys(&mut image.0.state, config)?;
         let dialer = offline_dialer(config).map_err(RecoverError::from)?;
         // Check the members in the backup as well as those in the configuration.
         let then = image.0.membership.nodes();

@@ -184,3 +184,13 @@ fn a_key_file_that_was_saved_during_a_rotation_does_not_revive_the_old_key() {
     )));
     assert!(run(retired.security()).is_err());
 }
+
+#[test]
+fn a_rebuild_can_keep_the_previous_key() {
+    let (mut cluster, old) = (lay_out(), KeyRing::new(ClusterKey::generate()));
+    cluster.write_key(0, &old.with_key(ClusterKey::generate()).unwrap());
+    rebuild(&cluster, 0, "s1.json s2.json --keep-previous-key", 0);
+    cluster.start(0);
+    let unrenewed = cluster.client_as(&old.identity(Name::ROOT));
+    assert_eq!(run(unrenewed.security()).unwrap().keys.len(), 2);
+}
