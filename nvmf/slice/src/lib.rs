@@ -186,6 +186,8 @@ pub struct SliceStatus {
     /// The store's open ID, which the client sends back when it next opens the slice. Zero if the store does not report
     /// one.
     pub open_id: OpenId,
+    /// storaged's proof that it has issued `open_id`, which the client sends back with it. Zero if there is none.
+    pub open_id_proof: u64,
     /// The size of the volume that the slice was created or grown for, in blocks. Release 0.2 and earlier report 0.
     pub size_blocks: u64,
     /// For a slice of an S3 replica, the newest snapshot that it reads from the bucket. That snapshot and the older

@@ -134,7 +134,7 @@ macro_rules! commands {
 commands! {
     /// Begins a session. Result: the store's incarnation.
     0xc1 OPEN_SLICE record OpenSlice { epoch };
-    /// Reads the status of the slice.
+    /// Reads the status of the slice. Result: the proof of the open ID.
     0xc2 SLICE_STATE words SliceState -> 128;
     /// Ends this association's session.
     0xc4 CLOSE_SLICE words CloseSlice;
@@ -217,6 +217,8 @@ pub struct KnownOpenIds {
     pub from_store: OpenId,
     /// The last open ID that was reported to metad.
     pub from_metad: OpenId,
+    /// The proof that came with `from_store`. Release 0.3 and earlier neither send nor read it.
+    pub proof: u64,
 }
 
 impl Opener {
@@ -228,6 +230,7 @@ impl Opener {
         if let Some(known) = self.known {
             known.from_store.put(data);
             known.from_metad.put(data);
+            known.proof.put(data);
         }
     }
 
@@ -240,6 +243,7 @@ impl Opener {
             Ok(KnownOpenIds {
                 from_store,
                 from_metad,
+                proof: Field::take(from).unwrap_or(0),
             })
         });
         Ok(Self {

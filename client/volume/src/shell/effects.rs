@@ -405,7 +405,9 @@ impl Volumes {
         if let Ok(Answer::Status(status)) = &result
             && let Some(entry) = self.entry(slot, slot_gen)
         {
-            entry.open_ids.record(path.nsid, status.open_id);
+            entry
+                .open_ids
+                .record(path.nsid, status.open_id, status.open_id_proof);
         }
         self.step(io, slot, Event::Done { command, result });
     }

@@ -23,6 +23,7 @@ impl OpenIds {
                 KnownOpenIds {
                     from_store,
                     from_metad,
+                    proof: 0,
                 },
             )
         };
@@ -34,14 +35,15 @@ impl OpenIds {
         self.0.get(&slice).copied()
     }
 
-    /// Records the open ID that the store itself has reported.
-    pub(super) fn record(&mut self, slice: Nsid, from_store: OpenId) {
+    /// Records the open ID that the store itself has reported, and its proof.
+    pub(super) fn record(&mut self, slice: Nsid, from_store: OpenId, proof: u64) {
         let from_metad = OpenId(0);
         self.0.insert(
             slice,
             KnownOpenIds {
                 from_store,
                 from_metad,
+                proof,
             },
         );
     }
@@ -61,16 +63,17 @@ mod test {
             leaving: false,
         };
         let mut open_ids = OpenIds::from_grant(&[(ReplicaId(1), path)].into());
-        let known = |from_store, from_metad| {
+        let known = |from_store, from_metad, proof| {
             let [from_store, from_metad] = [from_store, from_metad].map(OpenId);
             Some(KnownOpenIds {
                 from_store,
                 from_metad,
+                proof,
             })
         };
-        assert_eq!(open_ids.of(Nsid(7)), known(0, 3));
+        assert_eq!(open_ids.of(Nsid(7)), known(0, 3, 0));
         assert_eq!(open_ids.of(Nsid(8)), None);
-        open_ids.record(Nsid(7), OpenId(5));
-        assert_eq!(open_ids.of(Nsid(7)), known(5, 0));
+        open_ids.record(Nsid(7), OpenId(5), 9);
+        assert_eq!(open_ids.of(Nsid(7)), known(5, 0, 9));
     }
 }

@@ -18,7 +18,7 @@ impl<L> Response<Presence, L> {
             Self::Opened(Incarnation(result))
             | Self::Tick(WriteTick(result))
             | Self::MarksLeft(result) => (*result, Vec::new()),
-            Self::Status(status) => (0, bytes(status)),
+            Self::Status(status) => (status.open_id_proof, bytes(status)),
             Self::Marks(regions, next) => (encode_next(*next), bytes(regions)),
             Self::Presence(found) => {
                 let mut data = bytes(&found.blocks);
@@ -54,7 +54,10 @@ impl<R, W, L> Command<R, W, L> {
             Self::OpenSlice { .. } => Response::Opened(Incarnation(result)),
             Self::Tick => Response::Tick(WriteTick(result)),
             Self::ClearMarks { .. } => Response::MarksLeft(result),
-            Self::SliceState => Response::Status(Field::take(data)?),
+            Self::SliceState => Response::Status(SliceStatus {
+                open_id_proof: result,
+                ..Field::take(data)?
+            }),
             Self::ReadMarks { .. } => Response::Marks(Field::take(data)?, region(result)?),
             Self::ReadPresence { from, .. } | Self::ReadWritten { from, .. } => {
                 Response::Presence(presence(*from, result, data)?.into())
@@ -174,6 +177,7 @@ impl Field for SliceStatus {
             tick: Field::take(from)?,
             snapshot_count: Field::take(from)?,
             open_id: Field::take(from)?,
+            open_id_proof: 0, // it is in the result, not in the data
             size_blocks: Field::take(from)?,
             offloaded: Field::take(from)?,
             tracks_blocks: flags & 16 != 0,

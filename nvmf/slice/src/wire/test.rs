@@ -248,12 +248,31 @@ fn open_slice_carries_the_volume_the_ticket_and_the_known_open_ids() {
     opener.known = Some(KnownOpenIds {
         from_store,
         from_metad,
+        proof: 0x0506,
     });
     assert_eq!(
         hex(&sent(&opener)),
-        old + "02010000000000000403000000000000"
+        old + "020100000000000004030000000000000605000000000000"
     );
     assert_eq!(Opener::read(&sent(&opener)), Ok(opener));
+    let unproved = opener.known.map(|known| KnownOpenIds { proof: 0, ..known });
+    assert_eq!(Opener::read(&sent(&opener)[..80]).unwrap().known, unproved);
+}
+
+#[test]
+fn the_proof_of_an_open_id_leaves_the_data_of_a_status_unchanged() {
+    let status = |open_id_proof| {
+        TestResponse::Status(SliceStatus {
+            open_id_proof,
+            ..SliceStatus::default()
+        })
+    };
+    let (_, data) = status(0).encode();
+    for proof in [0, u64::MAX] {
+        assert_eq!(status(proof).encode(), (proof, data.clone()));
+        let decoded = TestCommand::SliceState.decode_response(proof, &data);
+        assert_eq!(decoded, Ok(status(proof)));
+    }
 }
 
 #[test]
@@ -363,6 +382,7 @@ fn responses_encode_to_the_expected_bytes() {
         tick: WriteTick(0x0708_090a_0b0c),
         snapshot_count: 2,
         open_id: OpenId(0x0809),
+        open_id_proof: 0,
         size_blocks: 0x090a,
         offloaded: Generation(0x0b0c),
         tracks_blocks: true,

@@ -108,6 +108,7 @@ impl SliceState {
             tick: self.tick,
             snapshot_count: self.snapshot_count,
             open_id: self.open_id,
+            open_id_proof: 0,
             size_blocks: self.spec.size_blocks,
             offloaded: self.offloaded.map_or(Generation(0), |o| o.generation),
             tracks_blocks: true,

@@ -152,6 +152,7 @@ fn a_host_cannot_make_the_open_ids_of_a_store_overflow() {
                 known: Some(KnownOpenIds {
                     from_store,
                     from_metad,
+                    proof: 0,
                 }),
             };
             opener.add_to(&mut frame);
