@@ -287,6 +287,8 @@ pub enum Request {
         runs: Vec<GuessedRun>,
     },
     /// Give the checksum journal to all stores, including those that open later.
+    ///
+    /// This also tells the reactor that every host returns the proofs of open IDs.
     EnableChecksumJournal,
     Hosts(Vec<String>),
     /// Apply new access rules, and close the associations that they no longer admit.

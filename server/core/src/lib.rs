@@ -6,6 +6,7 @@
 //! * [`integrity`] decides whether the file or device of an open store was truncated or deleted.
 //! * [`offline_resilver`] decides which detached volumes the server attaches to resilver them.
 //! * [`offload`] decides when an S3 slice replaces its local data with a backup.
+//! * [`open_id_proofs`] decides whether a host's unknown open ID closes a store.
 //! * [`preparation`] decides which configured devices are formatted before the server starts.
 //! * [`readiness`] decides whether a rolling update may continue with the next server.
 //! * [`rollback`] plans the writes of a rollback.
@@ -35,6 +36,7 @@ mod list_index;
 mod metad_queue;
 pub mod offline_resilver;
 pub mod offload;
+pub mod open_id_proofs;
 pub mod preparation;
 mod reactors;
 pub mod readiness;

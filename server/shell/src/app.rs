@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use storaged_core::access::AccessUpdate;
 use storaged_core::heal::Healing;
+use storaged_core::open_id_proofs::OpenIdProofs;
 use storaged_core::{Request, SliceUpdate, StoreUpdate};
 use store::{RevertCheck, ScrubPace};
 use uuid::Uuid;
@@ -112,6 +113,13 @@ impl Storaged {
         self
     }
 
+    /// Sets the secret for the proofs of open IDs. Without one, hosts need no proof.
+    #[must_use]
+    pub fn with_open_id_proofs(mut self, proofs: OpenIdProofs) -> Self {
+        self.slices.open_id_proofs = proofs;
+        self
+    }
+
     /// Sets the memory budgets of the stores' checksum caches, by store index. `None` keeps a store's default.
     #[must_use]
     pub fn with_checksum_caches(mut self, budgets_bytes: Vec<Option<u64>>) -> Self {
@@ -193,8 +201,8 @@ impl Storaged {
         }
     }
 
-    fn check_open_id(&mut self, store_index: usize, open_id: OpenId) {
-        if let Some(open_id) = self.slices.check_open_id(store_index, open_id) {
+    fn check_open_id(&mut self, io: &dyn Driver, store_index: usize, open_id: OpenId) {
+        if let Some(open_id) = self.slices.check_open_id(io, store_index, open_id) {
             self.send_event(ReactorEvent::Store(
                 store_index,
                 StoreUpdate::OpenIdConfirmed(open_id),
@@ -223,7 +231,7 @@ impl Storaged {
             Request::CheckOpenId {
                 store_index,
                 open_id,
-            } => self.check_open_id(store_index, open_id),
+            } => self.check_open_id(io, store_index, open_id),
             Request::ReadInventory {
                 store_index,
                 nsids,

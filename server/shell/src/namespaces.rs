@@ -39,6 +39,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use storaged_core::access::AccessControl;
 use storaged_core::heal::Healing;
+use storaged_core::open_id_proofs::OpenIdProofs;
 use storaged_core::snapshot_gc::SnapshotGc;
 use storaged_core::{SliceUpdate, StoreUpdate};
 use store::{
@@ -88,6 +89,7 @@ pub struct Slices {
     /// Events that the application has not taken yet.
     app_events: VecDeque<AppEvent>,
     access: AccessControl,
+    pub(crate) open_id_proofs: OpenIdProofs,
     refusals: RefusalLog,
     plaintext_peers_changed: bool,
     pending: IdMap<u64, Pending>,

@@ -13,6 +13,7 @@ mod instant_restore;
 mod metad_client;
 mod metrics;
 mod offline_resilver;
+mod open_id_secret;
 mod overlapping_devices;
 mod prepare_stores;
 mod probe;
@@ -50,6 +51,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
+use storaged_core::open_id_proofs::OpenIdProofs;
 use storaged_shell::offline_resilver::COPY_SLOTS;
 use storaged_shell::{
     CONTROL_TOKEN, OWNER_TARGET, OfflineVolumes, ReactorRequest, Storaged, StoreStats,
@@ -109,6 +111,7 @@ fn serve(config: StoragedConfig, buckets: Buckets) -> Result<()> {
     config.listens().try_for_each(wait_for_port)?;
     let identity = Identity::load_or_create(&config.data_dir)?;
     let certificate = metad_client::read_certificate(&config, identity.uuid)?;
+    let proofs = open_id_secret::load_or_create(&config.data_dir)?;
     let store_stats: Arc<[StoreStats]> = config
         .stores
         .iter()
@@ -129,6 +132,7 @@ fn serve(config: StoragedConfig, buckets: Buckets) -> Result<()> {
             store_stats,
             senders,
             credentials.clone(),
+            proofs.clone(),
         )?;
         mailboxes.push(started.mailbox);
         threads.push(started.thread);
@@ -160,6 +164,7 @@ fn start_reactor(
     store_stats: Arc<[StoreStats]>,
     senders: Senders,
     credentials: Credentials,
+    proofs: OpenIdProofs,
 ) -> Result<ReactorThread<ReactorRequest>> {
     let entrance = MailboxConfig {
         token: CONTROL_TOKEN,
@@ -194,6 +199,7 @@ fn start_reactor(
             .with_scrub(scrub)
             .with_trim_files(trim_files)
             .with_checksum_caches(caches)
+            .with_open_id_proofs(proofs)
             .with_healing(server);
         Secured::new(storaged, credentials)
     };

@@ -69,6 +69,10 @@ impl AccessControl {
         self.current.verifier.is_none() && self.mode() == SecurityMode::Off
     }
 
+    pub fn requires_security(&self) -> bool {
+        self.mode() == SecurityMode::Required
+    }
+
     fn mode(&self) -> SecurityMode {
         let rules = self.current.rules.as_ref();
         rules.map_or(SecurityMode::Required, |rules| rules.policy.mode)

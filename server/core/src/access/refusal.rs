@@ -25,7 +25,7 @@ pub enum Refusal {
     Fenced,
     /// The peer has used up its budget of signature checks.
     TooManyTickets,
-    /// The peer claims that the store was reverted, with an open ID that the store cannot have reached.
+    /// The peer claims that the store was reverted, with an open ID that is impossible or lacks a required proof.
     FalseOpenId,
 }
 
@@ -109,7 +109,8 @@ impl Refusal {
                 "delayed a host that shows too many tickets; if this continues, check the log of its clientd"
             }
             Self::FalseOpenId => {
-                "refused a host that presents an open ID which this store cannot have reached; detach and attach the \
+                "refused a host that presents an impossible or unproved open ID; if the disk was reverted to an old \
+                 image, replace the store; otherwise detach and attach the \
                  volume, or run `ubsctl security revoke` if the host is compromised"
             }
         }

@@ -10,7 +10,7 @@ use super::{
 use reactor::Driver;
 use storaged_core::heal::FoundBy;
 use storaged_core::{SliceUpdate, StoreUpdate};
-use store::{StoreEvent, StoreFault, StoreReply};
+use store::{Response, StoreEvent, StoreFault, StoreReply};
 
 impl Slices {
     pub(crate) fn has_events(&self) -> bool {
@@ -37,7 +37,7 @@ impl Slices {
     fn on_event(&mut self, io: &dyn Driver, index: usize, event: StoreEvent) -> Option<AppEvent> {
         match event {
             StoreEvent::Opened(open_status) => {
-                self.on_opened(index, &open_status.slices);
+                self.on_opened(index, &open_status);
                 self.publish(index);
                 Some(AppEvent::Store(index, StoreUpdate::Opened(open_status)))
             }
@@ -112,8 +112,12 @@ impl Slices {
         io: &dyn Driver,
         index: usize,
         id: u64,
-        result: Result<StoreReply, StoreFault>,
+        mut result: Result<StoreReply, StoreFault>,
     ) -> Option<AppEvent> {
+        if let Ok(StoreReply::Response(Response::Status(status))) = &mut result {
+            let proof = self.open_id_proofs.proof(index, status.open_id);
+            status.open_id_proof = proof.unwrap_or(0);
+        }
         let pending = self.pending.remove(&id);
         let pending = pending.expect("a store answers each request once");
         if let Some(slice) = pending.opens_or_stamps.and_then(|nsid| self.slice(nsid.0)) {

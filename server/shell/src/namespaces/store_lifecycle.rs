@@ -4,11 +4,11 @@
 use super::{AppEvent, Slices};
 use control_state::inventory;
 use reactor::Driver;
-use shardmap::units::{Nsid, OpenId};
+use shardmap::units::{Moment, Nsid, OpenId};
 use std::path::Path;
 use storaged_core::{Fault, StoreUpdate};
 use store::{
-    OpenFault, OpenIdMatch, RevertCheck, ScrubPace, SliceState, Store, StoreEvent, StoreFault,
+    OpenFault, OpenIdMatch, OpenStatus, RevertCheck, ScrubPace, Store, StoreEvent, StoreFault,
 };
 use uuid::Uuid;
 
@@ -50,6 +50,8 @@ impl Slices {
     /// Gives the checksum journal to all stores, including those that open later.
     pub(crate) fn enable_checksum_journal(&mut self, io: &mut dyn Driver) {
         self.wants_checksum_journal = true;
+        // Both begin at level 14.
+        self.open_id_proofs.on_hosts_upgraded();
         for index in 0..self.stores.len() {
             let mut events = std::mem::take(&mut self.scratch);
             if let Some(store) = &mut self.stores[index] {
@@ -80,13 +82,19 @@ impl Slices {
 
     /// Returns the store's current open ID, if the store recognises `open_id`. If it is in service and does not,
     /// [`StoreUpdate::UnknownOpenId`] follows.
-    pub(crate) fn check_open_id(&mut self, index: usize, open_id: OpenId) -> Option<OpenId> {
+    pub(crate) fn check_open_id(
+        &mut self,
+        io: &dyn Driver,
+        index: usize,
+        open_id: OpenId,
+    ) -> Option<OpenId> {
         let store = self.stores[index].as_ref().filter(|s| s.is_serving())?;
         if store.match_open_id(open_id) == OpenIdMatch::Unknown {
             let unknown = AppEvent::Store(index, StoreUpdate::UnknownOpenId(open_id));
             self.app_events.push_back(unknown);
             return None;
         }
+        self.open_id_proofs.on_confirmed(Moment(io.now_ns()), index);
         Some(store.open_id())
     }
 
@@ -127,7 +135,10 @@ impl Slices {
     }
 
     /// Registers the slices of a store that has opened, replacing those that were known at its index before.
-    pub(super) fn on_opened(&mut self, index: usize, slices: &[SliceState]) {
+    pub(super) fn on_opened(&mut self, index: usize, status: &OpenStatus) {
+        let (uuid, slices) = (Uuid::from_bytes(status.store), status.slices.as_slice());
+        self.open_id_proofs
+            .on_opened(index, uuid, !slices.is_empty());
         self.recovery_reports.on_opened(index, slices);
         self.store_stats[index]
             .recent_counters()

@@ -16,11 +16,8 @@ use slice::wire::opcode::{GROW_STORE, INSPECT_REPLICA, OPEN_SLICE, SHOW_TICKET};
 use slice::wire::{KnownOpenIds, Opener};
 use storaged_core::StoreUpdate;
 use storaged_core::access::{Operation, Refusal};
+use storaged_core::open_id_proofs::RevertClaim;
 use store::{LocalOp, OpenIdMatch, SliceState, Store, StoreOp, StoreRequest};
-
-/// The number of openings and stops that a host may claim a store has lost. Without this limit, one false claim could
-/// advance the store's counter to where its real IDs are no longer plausible.
-const LOST_OPEN_IDS_MAX: u64 = 1 << 16;
 
 impl Slices {
     /// Returns whether an open-access namespace is closed to this association, because its host was removed from the
@@ -110,7 +107,7 @@ impl Slices {
         };
         self.authorize(association, nsid, permission)?;
         if let Some(opener) = opener {
-            self.check_opener(&header, opener)?;
+            self.check_opener(Moment(io.now_ns()), &header, opener)?;
         }
         let completes = matches!(
             op,
@@ -191,8 +188,8 @@ impl Slices {
     }
 
     /// Returns whether the store recognises the open IDs that a client presents: the one that the client saw itself,
-    /// and the one that it got from metad. An unknown ID means that the store was reverted.
-    fn knows_open_ids(&mut self, header: &CommandHeader, known: KnownOpenIds) -> bool {
+    /// and the one that it got from metad. An unknown ID means that the store was reverted, or that the ID is false.
+    fn knows_open_ids(&mut self, now: Moment, header: &CommandHeader, known: KnownOpenIds) -> bool {
         let client = (header.association, header.nsid);
         self.ahead_of_store.remove(&client);
         let store = self.stores[header.store_index].as_ref().expect("it serves");
@@ -201,8 +198,13 @@ impl Slices {
             .into_iter()
             .find(unknown)
         {
-            let lost = open_id.0.saturating_sub(store.open_id().0) >> 32;
-            if !open_id.is_plausible() || lost > LOST_OPEN_IDS_MAX {
+            let claim = RevertClaim {
+                unknown: open_id,
+                proof: known.proof,
+                current: store.open_id(),
+            };
+            let (index, secure) = (header.store_index, self.access.requires_security());
+            if !self.open_id_proofs.accepts(now, index, claim, secure) {
                 self.refuse(Refusal::FalseOpenId, header.association, header.nsid);
                 return false;
             }
@@ -229,8 +231,13 @@ impl Slices {
 
     /// Checks a request to open a slice: the store must recognise the client's open IDs, and the slice must belong to
     /// the volume that the client expects.
-    fn check_opener(&mut self, header: &CommandHeader, opener: Opener) -> Result<(), Status> {
-        if !self.knows_open_ids(header, opener.known.unwrap_or_default()) {
+    fn check_opener(
+        &mut self,
+        now: Moment,
+        header: &CommandHeader,
+        opener: Opener,
+    ) -> Result<(), Status> {
+        if !self.knows_open_ids(now, header, opener.known.unwrap_or_default()) {
             return Err(Status::PATH_INACCESSIBLE);
         }
         let slice = self.slice(header.nsid);

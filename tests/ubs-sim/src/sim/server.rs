@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use storaged_core::open_id_proofs::OpenIdProofs;
 use storaged_core::{SavedState, SliceRestore, reactor_of};
 use storaged_shell::{
     CONTROL_TOKEN, OWNER_TARGET, PlaintextPeer, ReactorEvent, ReactorRequest, Storaged,
@@ -207,6 +208,8 @@ impl Sim {
         let node = server.reactors[reactor].node;
         let listen = SocketAddr::new(self.world.ip(node), port);
         let (inbox, stats) = (self.inbox.clone(), Arc::clone(&server.stats));
+        let served = server.saved_state.stores.values().copied();
+        let proofs = OpenIdProofs::new(uuid.as_bytes(), served);
         let records = self.recorder.as_ref().is_some_and(|r| r.needs_stores());
         let scrubs = self.plan.cost.is_none_or(Scenario::scrubs);
         let mut requests = None;
@@ -241,6 +244,7 @@ impl Sim {
                 period: std::time::Duration::from_secs(20),
                 bytes_per_s_max: Some(4 << 20),
             }))
+            .with_open_id_proofs(proofs)
             .with_healing(uuid)
             .with_command_trace()
         });

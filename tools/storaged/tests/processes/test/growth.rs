@@ -2,7 +2,8 @@
 
 use super::client::{CHUNK_BLOCKS, Client};
 use super::offline_resilver::{VOLUME, check_chunks};
-use control_api::{Filter, Liveness, StoreView, VolumeView};
+use backup::snapshot_reader::Connector;
+use control_api::{Filter, Liveness, ServerView, StoreView, VolumeView};
 use control_state::{NewVolume, reader_host_nqn};
 use nvmf::initiator::{Config, OneShot, OneShotError, Reply, Request};
 use nvmf::proto::status::Status;
@@ -41,6 +42,14 @@ async fn ask(
 ) -> Result<Reply, OneShotError> {
     let servers = metad.client.servers(Filter::default()).await.unwrap().list;
     let server = servers.into_iter().next().unwrap();
+    ask_server(server, Connector::plaintext(host_nqn), (nsid, frame)).await
+}
+
+pub(super) async fn ask_server(
+    server: ServerView,
+    connector: Connector,
+    (nsid, frame): (u32, Frame),
+) -> Result<Reply, OneShotError> {
     let asked = tokio::task::spawn_blocking(move || {
         let arena = ArenaConfig::of([64, 32, 48]);
         let mut driver = UringDriver::new(UringConfig {
@@ -48,11 +57,13 @@ async fn ask(
             ..UringConfig::default()
         })
         .unwrap();
-        let config = Config::new(1, host_nqn, [7; 16]);
+        let config = Config::new(1, connector.host_nqn().to_owned(), [7; 16]);
         let to = (server.address, server.subsystem_nqn.as_str());
-        let mut request = OneShot::begin(&mut driver, config, to, Request::Vendor { nsid, frame });
+        let request = Request::Vendor { nsid, frame };
+        let mut request =
+            connector.start(&mut driver, |io| OneShot::begin(io, config, to, request));
         driver.run(&mut request);
-        request.result()
+        request.into_app().result()
     });
     asked.await.unwrap()
 }

@@ -2,18 +2,22 @@
 //! report the problem, and `ubsctl volume accept-reverted` must make the volume usable again.
 
 use super::client::Client;
-use super::growth::ask_reader;
+use super::growth::{ask_reader, ask_server};
 use super::offline_resilver::{Cluster, store};
+use super::secure_cluster::SecureCluster;
+use backup::snapshot_reader::Connector;
 use control_api::{Filter, VolumeView};
 use control_state::{Command, NewVolume, Phase, VolumeChange};
 use nvmf::initiator::OneShotError;
 use nvmf::proto::status::Status;
 use shardmap::units::{Epoch, OpenId, VolumeId};
-use slice::wire::{KnownOpenIds, Opener};
+use slice::wire::{Frame, KnownOpenIds, Opener};
 use std::path::Path;
+use storaged_core::open_id_proofs::OpenIdProofs;
 use testcluster::metad::Metad;
-use testcluster::run_in_dir;
 use testcluster::storaged::Storaged;
+use testcluster::{run_in_dir, until_async};
+use uuid::Uuid;
 
 const SINGLE: VolumeId = VolumeId([8; 16]);
 
@@ -143,19 +147,7 @@ fn a_host_cannot_make_the_open_ids_of_a_store_overflow() {
         let ready = |v: &VolumeView| v.phase == Phase::Ready;
         let nsid = metad.one_until("single", "ready", ready).await.slices[0].nsid;
         let open = async |from_store| {
-            let open = slice::Command::<(), ()>::OpenSlice { epoch: Epoch(1) };
-            let mut frame = open.frame().unwrap();
-            let from_metad = OpenId(0);
-            let opener = Opener {
-                volume: SINGLE,
-                ticket: [0; 32],
-                known: Some(KnownOpenIds {
-                    from_store,
-                    from_metad,
-                    proof: 0,
-                }),
-            };
-            opener.add_to(&mut frame);
+            let frame = open_frame([from_store, OpenId(0)], 0);
             ask_reader(&metad, nsid.0, frame).await.map(drop)
         };
         let refused = Err(OneShotError::Refused(Status::PATH_INACCESSIBLE));
@@ -167,4 +159,78 @@ fn a_host_cannot_make_the_open_ids_of_a_store_overflow() {
         assert_eq!(open(OpenId(1000 << 32)).await, refused);
         assert!(is_reverted(), "{}", server.log());
     });
+}
+
+#[test]
+fn with_security_only_a_proved_open_id_closes_a_store() {
+    run_in_dir(async |dir| {
+        let cluster = SecureCluster::create(dir).await;
+        let (it, metad) = (&cluster.programs, &cluster.programs.metad);
+        let new = NewVolume {
+            replicas: 1,
+            shard_bytes: 4 << 20,
+            ..NewVolume::new(SINGLE, "single", 4 << 20)
+        };
+        metad.client.create_volume(new).await.unwrap();
+        let ready = |v: &VolumeView| v.phase == Phase::Ready;
+        let view = &metad.one_until("single", "ready", ready).await.slices[0];
+        let servers = metad.client.servers(Filter::default()).await.unwrap().list;
+        let server = servers.iter().find(|s| s.id == view.server).unwrap();
+        let stores = metad.client.stores(Filter::default()).await.unwrap().list;
+        let uuid = stores.iter().find(|s| s.id == view.store).unwrap().uuid;
+        let connector = Connector::for_reader(&metad.client).await.unwrap();
+        let ask = |frame| ask_server(server.clone(), connector.clone(), (view.nsid.0, frame));
+        let status = async || {
+            let command = slice::Command::<(), ()>::SliceState;
+            let reply = ask(command.frame().unwrap()).await.ok()?;
+            let response =
+                command.decode_response::<slice::Presence, ()>(reply.result, &reply.data);
+            let Ok(slice::Response::Status(status)) = response else {
+                panic!("{response:?}");
+            };
+            Some(status)
+        };
+        let before = status().await.unwrap();
+
+        // This stands for the same server in a history that is lost.
+        let file = it.path(&format!("s{}/open-id-secret", view.store.0));
+        let text = std::fs::read_to_string(file).unwrap();
+        let mut twin = OpenIdProofs::new(Uuid::parse_str(text.trim()).unwrap().as_bytes(), []);
+        twin.on_opened(0, uuid, true);
+        assert_eq!(twin.proof(0, before.open_id), Some(before.open_id_proof));
+
+        let (lost, false_id) = (OpenId(100 << 32), OpenId(1000 << 32));
+        let proof = twin.proof(0, lost).unwrap();
+        for ids in [
+            [false_id, OpenId(0)],
+            [OpenId(0), false_id],
+            [lost, OpenId(0)],
+        ] {
+            assert_eq!(status().await.unwrap().open_id, before.open_id);
+            let refused = Err(OneShotError::Refused(Status::PATH_INACCESSIBLE));
+            assert_eq!(ask(open_frame(ids, proof)).await.map(drop), refused);
+        }
+        until_async("the store reopens after the lost ID only", async || {
+            status()
+                .await
+                .is_some_and(|s| (lost.0..false_id.0).contains(&s.open_id.0))
+        })
+        .await;
+    });
+}
+
+fn open_frame([from_store, from_metad]: [OpenId; 2], proof: u64) -> Frame {
+    let open = slice::Command::<(), ()>::OpenSlice { epoch: Epoch(1) };
+    let mut frame = open.frame().unwrap();
+    let opener = Opener {
+        volume: SINGLE,
+        ticket: [0; 32],
+        known: Some(KnownOpenIds {
+            from_store,
+            from_metad,
+            proof,
+        }),
+    };
+    opener.add_to(&mut frame);
+    frame
 }
