@@ -142,6 +142,7 @@ impl Guard<'_> {
         Ok(Cluster {
             members: replies.into_iter().flat_map(|(_, status)| status).collect(),
             servers: self.client.servers(Filter::default()).await?.list,
+            stores: self.client.stores(Filter::default()).await?.list,
             volumes: self.client.volumes(Filter::default()).await?.list,
         })
     }
@@ -174,7 +175,7 @@ impl Activity {
                     self.rollout_of_member(ordinal.into()),
                 )
             }
-            "storaged" => (App::Storaged, rollout(&self.storaged)),
+            "storaged" => (App::Storaged, self.rollout_of_server(object, node)),
             _ => (App::Lock, Rollout::Idle),
         };
         let verdicts = LABELS.into_iter().filter_map(|(action, key)| {
@@ -199,6 +200,24 @@ impl Activity {
         })
     }
 
+    fn rollout_of_server(&self, pod: &Value, node: &str) -> Rollout {
+        let (spec, status) = (&self.storaged["spec"], &self.storaged["status"]);
+        let affinity = &spec["template"]["spec"]["affinity"]["nodeAffinity"];
+        let required = &affinity["requiredDuringSchedulingIgnoredDuringExecution"];
+        let is_listed = elements(&required["nodeSelectorTerms"])
+            .any(|term| term["matchFields"][0]["values"][0] == node);
+        let is_ready = elements(&pod["status"]["conditions"])
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+        // A ready pod is available only after `minReadySeconds`, and the status does not say which ones are still waiting.
+        let is_available =
+            is_ready && number(&status["numberAvailable"]) >= number(&status["numberReady"]);
+        let of_all = rollout(&self.storaged);
+        match of_all == Rollout::Idle || is_listed && is_available {
+            true => of_all,
+            false => Rollout::Batch,
+        }
+    }
+
     fn rollout_of_member(&self, ordinal: u64) -> Rollout {
         let spec = &self.metad["spec"];
         let first = number(&spec["ordinals"]["start"]);
@@ -207,6 +226,10 @@ impl Activity {
             false => Rollout::Removing,
         }
     }
+}
+
+fn elements(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
 }
 
 /// Kubernetes omits a field that is 0.
@@ -274,6 +297,31 @@ mod test {
             assert_eq!(rollout(&workload(&status)), expected, "{status}");
         }
         assert_eq!(rollout(&Value::Null), Rollout::Idle);
+    }
+
+    #[test]
+    fn unavailable_and_unlisted_servers_form_a_batch() {
+        for (node, ready, available, expected) in [
+            ("a", "True", 2, Rollout::Updating),
+            ("b", "True", 2, Rollout::Batch),
+            ("a", "False", 2, Rollout::Batch),
+            ("a", "True", 1, Rollout::Batch),
+        ] {
+            let status = json!({ "currentNumberScheduled": 3, "numberReady": 2, "numberAvailable": available });
+            let mut storaged = workload(&status);
+            storaged["spec"]["template"]["spec"]["affinity"]["nodeAffinity"] = json!({
+                "requiredDuringSchedulingIgnoredDuringExecution": {
+                    "nodeSelectorTerms": [{ "matchFields": [{ "values": ["a"] }] }],
+                },
+            });
+            let activity = Activity {
+                cordoned: Vec::new(),
+                metad: Value::Null,
+                storaged,
+            };
+            let pod = json!({ "status": { "conditions": [{ "type": "Ready", "status": ready }] } });
+            assert_eq!(activity.rollout_of_server(&pod, node), expected);
+        }
     }
 
     #[test]

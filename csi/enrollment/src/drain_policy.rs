@@ -3,7 +3,7 @@
 //! This module only determines which daemons count as stopped. The guards of `control_health` decide whether the
 //! cluster can run without them, as they do for `ubsctl server can-stop`.
 
-use control_api::{MemberStatus, ServerView, VolumeView};
+use control_api::{MemberStatus, ServerView, StoreView, VolumeView};
 use control_health::copies::fewest_for_io;
 use control_health::guards::{quorum, stop};
 use shardmap::units::ServerId;
@@ -37,7 +37,10 @@ pub(crate) type Verdicts = BTreeMap<Action, Verdict>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rollout {
     Idle,
+    /// The controller deletes one such pod at a time.
     Updating,
+    /// The DaemonSet controller deletes all such pods at once: they are unavailable, or their nodes are no longer listed.
+    Batch,
     /// The operator has scaled the StatefulSet down, so that it no longer includes the pod.
     Removing,
 }
@@ -71,6 +74,7 @@ impl Pod {
 pub(crate) struct Cluster {
     pub(crate) members: Vec<MemberStatus>,
     pub(crate) servers: Vec<ServerView>,
+    pub(crate) stores: Vec<StoreView>,
     pub(crate) volumes: Vec<VolumeView>,
 }
 
@@ -98,16 +102,18 @@ pub(crate) fn changes<'a>(
         drains.insert(node, verdict);
     }
     let mut changed = Vec::new();
-    for pod in pods.iter().filter(|pod| pod.is_running) {
+    let mut running = Vec::from_iter(pods.iter().filter(|pod| pod.is_running));
+    running.sort_by_key(|pod| pod.rollout != Rollout::Batch);
+    for pod in running {
         let mut new = Verdicts::new();
         if pod.awaits_drain() {
             new.insert(Action::Drain, drains[pod.node.as_str()].clone());
         }
-        let restart = match (pod.rollout, &plan) {
+        let restart = match (pod.rollout, &mut plan) {
             (Rollout::Idle, _) => None,
             (Rollout::Removing, _) => Some(Ok(())),
-            (Rollout::Updating, Ok(plan)) => Some(plan.restart(pod)),
-            (Rollout::Updating, Err(error)) => Some(Err((*error).to_owned())),
+            (Rollout::Updating | Rollout::Batch, Ok(plan)) => Some(plan.restart(pod)),
+            (Rollout::Updating | Rollout::Batch, Err(error)) => Some(Err((*error).to_owned())),
         };
         new.extend(restart.map(|verdict| (Action::Restart, verdict)));
         changed.push((pod, new));
@@ -146,6 +152,8 @@ struct Plan<'a> {
     cluster: &'a Cluster,
     /// The nodes that may go down at any moment, although their daemons may still be running.
     released: BTreeSet<&'a str>,
+    /// The nodes whose storaged may be deleted together with any other one.
+    batch: BTreeSet<&'a str>,
 }
 
 impl<'a> Plan<'a> {
@@ -167,6 +175,7 @@ impl<'a> Plan<'a> {
             pods,
             cluster,
             released,
+            batch: BTreeSet::new(),
         }
     }
 
@@ -178,14 +187,18 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Kubernetes restarts one pod of a workload at a time, so these permissions do not exclude each other. The pod
-    /// returns at once, so the update does not wait for redundancy that will never exist.
-    fn restart(&self, pod: &Pod) -> Verdict {
+    /// Only a pod of a batch counts as stopped in later decisions. The controller chooses among the others, so each of
+    /// them needs the permission. An update does not wait for redundancy that will never exist.
+    fn restart(&mut self, pod: &'a Pod) -> Verdict {
         self.verdict(match pod.app {
             App::Metad(_) => self.quorum_objection(&pod.node, WithoutRedundancy::Allow),
             App::Storaged => self.volume_objection(&pod.node, WithoutRedundancy::Allow),
             App::Lock => None,
-        })
+        })?;
+        if pod.rollout == Rollout::Batch {
+            self.batch.insert(pod.node.as_str());
+        }
+        Ok(())
     }
 
     fn verdict(&self, objection: Option<String>) -> Verdict {
@@ -207,7 +220,10 @@ impl<'a> Plan<'a> {
     fn volume_objection(&self, node: &str, policy: WithoutRedundancy) -> Option<String> {
         let servers = &self.cluster.servers;
         let own = [servers.iter().find(|server| server.name == node)?.id];
-        let mut nodes: BTreeSet<&str> = self.released.iter().copied().collect();
+        if let Some(reason) = stop::adoption_objection(&self.cluster.stores, &own) {
+            return Some(reason);
+        }
+        let mut nodes: BTreeSet<&str> = self.released.union(&self.batch).copied().collect();
         let pods = self.pods.iter();
         let ending = pods.filter(|pod| pod.app == App::Storaged && !pod.is_running);
         nodes.extend(ending.map(|pod| pod.node.as_str()));

@@ -1,6 +1,6 @@
 use super::*;
 use control_api::Liveness;
-use control_health::fixtures::volume;
+use control_health::fixtures::{store, volume};
 use control_state::AdminState;
 use uuid::Uuid;
 
@@ -65,6 +65,7 @@ impl Case {
             cluster: Cluster {
                 members: (1..=3).map(member).collect(),
                 servers: (1..=3).map(server).collect(),
+                stores: vec![store(0, 0)],
                 volumes: vec![volume(in_sync)],
             },
             metad_answers: true,
@@ -197,6 +198,31 @@ fn a_drain_waits_for_a_restart_that_metad_has_not_noticed() {
         case.set(app, |pod| pod.is_running = true);
         assert!(case.round().contains("lock1"));
     }
+}
+
+#[test]
+fn servers_that_are_deleted_together_leave_enough_replicas() {
+    for (batch, min_in_sync, expected) in [
+        ("storaged", 1, "storaged1 storaged2"),
+        ("storaged", 2, "storaged1"),
+        ("storaged3", 2, "storaged3"),
+    ] {
+        let mut case = Case::new([true; 3]);
+        case.cluster.volumes[0].min_in_sync = min_in_sync;
+        case.set("storaged", |pod| pod.rollout = Rollout::Updating);
+        case.set(batch, |pod| pod.rollout = Rollout::Batch);
+        assert_eq!(case.round(), expected);
+    }
+}
+
+#[test]
+fn a_server_is_kept_while_an_adoption_needs_its_leftovers() {
+    let mut case = Case::new([true; 3]);
+    case.cluster.stores[0].pending_adoptions = 1;
+    case.set("3", |pod| pod.is_cordoned = true);
+    case.set("storaged3", |pod| pod.rollout = Rollout::Updating);
+    assert_eq!(case.round(), "");
+    case.assert_reason("lock3", "ubsctl store leftovers");
 }
 
 #[test]
