@@ -10,10 +10,15 @@ case $* in
     *) echo "upgrade: '$*' is not a release; use 0.1, 0.2 or 0.3" >&2; exit 2 ;;
 esac
 programs=(metad storaged ubsctl ubs-bench)
-[[ $1 = 0.[12] ]] || programs+=(clientd) # it serves NBD since 0.3, and so runs without ublk
+# Since 0.3, clientd runs without ublk, and there is a Helm chart, whose image needs the other programs.
+[[ $1 = 0.[12] ]] || programs+=(clientd ubs-rescue ubs-csi-controller ubs-csi-node ubs-enroll)
 work=$(realpath -m "${CARGO_TARGET_DIR:-target}/upgrade")
 old=$work/$commit
-if [ ! -e "$old/built" ]; then
+is_cached() {
+    local file
+    for file in built "${programs[@]}"; do [ -e "$old/$file" ] || return 1; done
+}
+if ! is_cached; then
     printf '\n== building release %s, commit %s\n' "$1" "${commit:0:7}" >&2
     git cat-file -e "$commit^{commit}" 2> /dev/null ||
         { echo "upgrade: commit $commit is not in this clone; get it with \`git fetch --unshallow\`" >&2; exit 1; }

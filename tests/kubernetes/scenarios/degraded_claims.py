@@ -7,6 +7,9 @@ from sidecars.api import CLAIM, EVENT
 
 from .workload import SIZE, TIMEOUT, Workload, Writer
 
+# csi-provisioner doubles its delay after each refusal, up to this many seconds.
+RETRY_DELAY_MAX = 300
+
 
 def claim_without(cluster: Cluster, workload: Workload, dead: str) -> Writer:
     release, alive = cluster.release, [node for node in NODES if node != dead]
@@ -43,7 +46,8 @@ def run(cluster: Cluster, workload: Workload) -> None:
         writer = claim_without(cluster, workload, dead.name)
     finally:
         dead.start()
-    volumes = [writer.volume, workload.wait_until_bound("strict")]
+    release.wait_until_healthy()
+    volumes = [writer.volume, workload.wait_until_bound("strict", RETRY_DELAY_MAX + TIMEOUT)]
 
     def are_replicated() -> None:
         servers = [release.servers_in_sync(volume) for volume in volumes]

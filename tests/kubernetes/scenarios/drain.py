@@ -1,5 +1,6 @@
 """`kubectl drain` and rolling updates wait while they would take a needed replica or the quorum of metad."""
 
+import re
 import subprocess
 
 from cluster.cluster import Cluster
@@ -10,21 +11,23 @@ from cluster.setup import NODES
 from .workload import Workload, Writer
 
 Drain = subprocess.Popen[bytes]
+# The second of two drains waits for the first one, a reboot and a resilver.
+DRAIN_TIMEOUT = f"--timeout={3 * TIMEOUT}s"
 
 
 def start_drain(cluster: Cluster, node: str, *options: str) -> Drain:
-    command = ["kubectl", "drain", node, "--ignore-daemonsets", "--delete-emptydir-data", f"--timeout={TIMEOUT}s"]
+    command = ["kubectl", "drain", node, "--ignore-daemonsets", "--delete-emptydir-data", DRAIN_TIMEOUT]
     return start(cluster.setup.logs / f"drain-{node}.log", *command, *options)
 
 
 def wait_for_refusal(cluster: Cluster, app: str, node: str, action: str, reason: str) -> None:
-    """Waits until the guard gives this reason. The pod must exist all the time."""
+    """Waits until the guard's reason matches this regular expression. The pod must exist all the time."""
 
     def probe() -> None:
         pods = [pod["metadata"] for pod in cluster.release.pods(app) if pod["spec"].get("nodeName") == node]
         expect(pods and "deletionTimestamp" not in pods[0], f"the pod of {app} on {node} was stopped")
         found = pods[0].get("annotations", {}).get(f"ublkstor.io/can-{action}", "")
-        require(reason in found, f"the reason is {found!r}")
+        require(re.search(reason, found), f"the reason is {found!r}")
 
     wait_for(f"the refusal to {action} {app} on {node}", 120, probe)
 
@@ -34,6 +37,8 @@ def drain_the_only_replica(cluster: Cluster, workload: Workload) -> None:
     node = release.servers_in_sync(volume)[0]
     drain = start_drain(cluster, node, f"--pod-selector=app={LOCK}")
     wait_for_refusal(cluster, LOCK, node, "drain", "drainGuard.withoutRedundancy=allow")
+    log = cluster.setup.logs / f"drain-{node}.log"
+    wait_for("a refused eviction", 120, lambda: require("disruption budget" in log.read_text(), log.read_text()))
     release.upgrade("drainGuard.withoutRedundancy=allow")
     expect(drain.wait() == 0, f"the drain of {node} has failed although the policy allows it")
     kubectl("uncordon", node)
@@ -62,10 +67,11 @@ def drain_two_nodes(cluster: Cluster, writer: Writer) -> str:
     cluster.nodes[first].kill()
     try:
         wait_for(f"the exclusion of {first}", 120, is_out_of_sync, interval=1)
-        # From now on, only the state of the replica and of the member holds the second drain.
+        # From now on, only the state of the replica and of the member holds the second drain. The earlier reason
+        # listed the cordoned nodes after a semicolon.
         kubectl("uncordon", first)
         writer.wait_for_progress()
-        wait_for_refusal(cluster, LOCK, second, "drain", f"{writer.volume} would have 1 in-sync replicas")
+        wait_for_refusal(cluster, LOCK, second, "drain", f"{writer.volume} would have 1 in-sync replicas[^;]*$")
     finally:
         cluster.nodes[first].start()
     expect(drain.wait() == 0, f"the drain of {second} has failed")

@@ -54,13 +54,13 @@ class Workload:
         self.request(name, size, storage_class, source)
         return self.wait_until_bound(name)
 
-    def wait_until_bound(self, name: str) -> str:
+    def wait_until_bound(self, name: str, seconds: float = TIMEOUT) -> str:
         def probe() -> str:
             claim = self.api.get(CLAIM, name, self.namespace)
             require(claim["status"]["phase"] == "Bound", f"it is {claim['status']['phase']}")
             return str(claim["spec"]["volumeName"])
 
-        return wait_for(f"the binding of the claim {name}", TIMEOUT, probe)
+        return wait_for(f"the binding of the claim {name}", seconds, probe)
 
     def delete_claim(self, name: str) -> None:
         """Deletes a claim, and waits until the driver has deleted its volume."""
