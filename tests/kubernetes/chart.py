@@ -275,7 +275,8 @@ class ChartTest(unittest.TestCase):
             self.assertEqual((members["ordinals"]["start"], members["replicas"]), running)
             self.assertEqual(job["volumes"][0]["persistentVolumeClaim"]["claimName"], f"data-metad-{ordinal}")
             self.assertEqual(variables(job["containers"][0])["UBS_METAD__NODE_ID"], str(ordinal + 1))
-            self.assertEqual(job["containers"][0]["command"][2:], ["--recover=ublkstor"])
+            self.assertEqual(job["containers"][0]["command"][6:], ["--recover=ublkstor"])
+            self.assertEqual(objects["Job/metad-recover-1"]["spec"]["backoffLimit"], 0)
         self.assertIn("one at a time", helm_template(with_value(values, "metad.rebuild.enabled", True)).stderr)
 
     def test_a_reset_touches_only_the_named_members(self) -> None:
@@ -308,6 +309,13 @@ class ChartTest(unittest.TestCase):
             self.assertEqual("PodDisruptionBudget/metad" in objects, not is_guarded)
         single = with_value(CLUSTER, "metad", {"replicas": 1, "storage": {"nodes": ["a"]}})
         self.assertNotIn("ubs-drain", json.dumps(render(single)))
+
+    def test_the_guard_holds_only_members_that_have_the_security_of_the_release(self) -> None:
+        for is_secure, operator in [(True, "=="), (False, "!=")]:
+            objects = render(with_value(CLUSTER, "security.enabled", is_secure))
+            condition = objects["ValidatingAdmissionPolicy/ubs-drain-guard"]["spec"]["matchConditions"][-1]
+            self.assertIn(f"serviceAccountName {operator} 'metad'", condition["expression"])
+            self.assertEqual(pod(objects, "StatefulSet/metad").get("serviceAccountName") == "metad", is_secure)
 
     def test_a_server_has_its_own_address_and_checksum_caches(self) -> None:
         servers = config(self.everything, "storaged")["server"]

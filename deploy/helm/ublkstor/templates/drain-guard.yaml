@@ -131,6 +131,12 @@ spec:
       expression: >-
         request.userInfo.username in ['system:serviceaccount:kube-system:statefulset-controller',
         'system:serviceaccount:kube-system:daemon-set-controller']
+    # While security.enabled changes, the guard cannot reach all members until they have been replaced. Only the members
+    # of a secure release have a service account of their own.
+    - name: security-unchanged
+      expression: >-
+        oldObject.metadata.labels['app'] != 'metad' ||
+        oldObject.spec.serviceAccountName {{ if $secure }}=={{ else }}!={{ end }} 'metad'
   validations:
     - expression: >-
         oldObject.status.phase != 'Running' || has(oldObject.metadata.deletionTimestamp) ||

@@ -15,7 +15,8 @@ metadata:
   labels:
     app: {{ $app }}
 spec:
-  backoffLimit: 4
+  # A recovery that was refused would succeed as soon as another member does not answer, so it is never repeated.
+  backoffLimit: {{ eq $task "recover" | ternary 0 4 }}
   template:
     metadata:
       labels:
@@ -48,6 +49,16 @@ spec:
               exec metad --config=/etc/ublkstor/metad.toml "$@" --rebuild /work/*.json
             - rebuild
             {{- else }}
+            {{- if eq $task "recover" }}
+            - sh
+            - -ec
+            - |
+              for lock in /var/lib/ublkstor/metad/*/owner; do
+                [ ! -e "$lock" ] || flock --verbose --timeout 300 "$lock" true
+              done
+              exec "$@"
+            - recover
+            {{- end }}
             - metad
             - --config=/etc/ublkstor/metad.toml
             - --{{ $task }}={{ $options.cluster | default $metad.clusterName }}
