@@ -130,7 +130,7 @@ async fn members(
     ids: &[String],
 ) -> Result<Vec<SnapshotView>, MetadError> {
     if ids.is_empty() {
-        let is_group = !names::group_of(group).is_empty();
+        let is_group = names::is_group(group);
         let same_name = client.snapshots(named(format!("@{group}"))).await?.list;
         return Ok(if is_group { same_name } else { Vec::new() });
     }

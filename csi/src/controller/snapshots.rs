@@ -31,7 +31,8 @@ pub(super) fn to_csi_snapshot(snapshot: &SnapshotView, size_bytes: u64) -> Snaps
         source_volume_id: snapshot.volume.to_string(),
         creation_time: Some(time(snapshot.created_unix_ms)),
         ready_to_use: !snapshot.pending,
-        group_snapshot_id: names::group_of(&snapshot.name).to_owned(),
+        // A group's member can be deleted alone. The snapshotter never deletes an imported snapshot that names a group.
+        group_snapshot_id: String::new(),
     }
 }
 

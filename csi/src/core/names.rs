@@ -26,13 +26,9 @@ pub fn group_name(asked: &str) -> String {
     format!("{GROUP}{}", name(asked))
 }
 
-/// Returns the group that a snapshot of this name belongs to, or an empty string if there is none.
-pub fn group_of(snapshot: &str) -> &str {
-    if snapshot.starts_with(GROUP) {
-        snapshot
-    } else {
-        ""
-    }
+/// Returns whether the snapshots of this name form a group.
+pub fn is_group(snapshot: &str) -> bool {
+    snapshot.starts_with(GROUP)
 }
 
 /// Parses a volume ID. Returns `None` if the text cannot be the ID of a ublkstor volume.
@@ -91,7 +87,7 @@ mod test {
     #[test]
     fn the_name_of_a_snapshot_identifies_its_group() {
         let group = group_name("groupsnapshot-1");
-        assert_eq!(group_of(&group), group);
-        assert_eq!(group_of("snapshot-1"), "");
+        assert!(is_group(&group));
+        assert!(!is_group("snapshot-1"));
     }
 }

@@ -25,6 +25,14 @@ fn a_snapshot_keeps_its_size_when_its_volume_is_expanded() {
             .await;
         let listed = listed.unwrap().into_inner().entries.remove(0);
         assert_eq!(listed.snapshot.unwrap().size_bytes, GIB);
+        let beyond = GetMetadataAllocatedRequest {
+            snapshot_id: snapshot.snapshot_id.clone(),
+            starting_offset: GIB + 4096,
+            ..Default::default()
+        };
+        let parts = lab.changes.get_metadata_allocated(beyond).await.unwrap();
+        let first = parts.into_inner().message().await;
+        assert_eq!(first.unwrap_err().code(), Code::OutOfRange);
         let restore = CreateVolumeRequest {
             capacity_range: size(GIB, GIB),
             volume_content_source: from_snapshot(&snapshot.snapshot_id),
@@ -64,5 +72,48 @@ fn a_read_only_claim_of_a_class_with_one_replica_is_attached_on_one_node() {
         refused(second, Code::FailedPrecondition, &["h1", "only one host"]);
         lab.unpublish(&volume, "h1").await.unwrap();
         lab.delete(&volume).await.unwrap();
+    });
+}
+
+#[test]
+fn a_member_of_a_group_keeps_its_size_and_is_listed_and_deleted_alone() {
+    with_lab(async |lab| {
+        let volume_id = lab.create("a").await;
+        let create = CreateVolumeGroupSnapshotRequest {
+            name: "g".into(),
+            source_volume_ids: vec![volume_id.clone(), lab.create("b").await],
+            ..Default::default()
+        };
+        lab.groups
+            .create_volume_group_snapshot(create.clone())
+            .await
+            .unwrap();
+        let expand = ControllerExpandVolumeRequest {
+            volume_id,
+            capacity_range: size(2 * GIB, 0),
+            ..Default::default()
+        };
+        lab.controller
+            .controller_expand_volume(expand)
+            .await
+            .unwrap();
+        let group = lab.groups.create_volume_group_snapshot(create).await;
+        let group = group.unwrap().into_inner().group_snapshot.unwrap();
+        assert!(group.snapshots.iter().all(|s| s.size_bytes == GIB));
+        for left in [2, 1] {
+            let listed = lab
+                .controller
+                .list_snapshots(ListSnapshotsRequest::default())
+                .await;
+            let mut listed = listed.unwrap().into_inner().entries;
+            assert_eq!(listed.len(), left);
+            let member = listed.remove(0).snapshot.unwrap();
+            assert_eq!(member.group_snapshot_id, "");
+            let delete = DeleteSnapshotRequest {
+                snapshot_id: member.snapshot_id,
+                ..Default::default()
+            };
+            lab.controller.delete_snapshot(delete).await.unwrap();
+        }
     });
 }
