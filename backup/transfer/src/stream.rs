@@ -10,6 +10,7 @@ use backup::jobs::JobError;
 use crc_fast::{CrcAlgorithm, Digest};
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba};
 use std::io::{Read, Write};
+use std::ops::Range;
 use uuid::Uuid;
 
 const MAGIC: [u8; 8] = *b"UBSDELTA";
@@ -76,6 +77,8 @@ pub(crate) struct StreamWriter<W> {
     totals: Totals,
     /// A run of zero blocks that has not been written yet, because the next blocks may extend it.
     zeroes: Option<(Lba, u64)>,
+    /// The blocks beyond the end of the base snapshot that the stream has not reached yet.
+    added: Range<u64>,
 }
 
 impl<W: Write> StreamWriter<W> {
@@ -85,6 +88,7 @@ impl<W: Write> StreamWriter<W> {
             number: 0,
             totals: Totals::default(),
             zeroes: None,
+            added: begin.size_blocks..begin.size_blocks,
         };
         let mut body = Vec::with_capacity(FIXED_BYTES + 64);
         body.extend(MAGIC);
@@ -103,10 +107,28 @@ impl<W: Write> StreamWriter<W> {
         Ok(sink)
     }
 
+    /// Makes the stream cover every block beyond the end of its base. The import of the base has not cleared them, so a
+    /// device may still have old data there.
+    pub(crate) const fn set_base_size(&mut self, size_blocks: u64) {
+        self.added.start = size_blocks;
+    }
+
+    /// Appends zeroes for the unwritten blocks between the end of the base and `end`.
+    fn zero_added(&mut self, end: u64) -> std::io::Result<()> {
+        let start = self.added.start;
+        if start >= end {
+            return Ok(());
+        }
+        self.added.start = end;
+        self.zero(Lba(start), end - start)
+    }
+
     /// Appends whole blocks, which must come in ascending order. Zero blocks are written as runs without data.
     pub(crate) fn blocks(&mut self, range: BlockRange, bytes: &[u8]) -> std::io::Result<()> {
         let block_bytes = BLOCK_BYTES as usize;
         assert_eq!(bytes.len(), range.blocks().0 as usize * block_bytes);
+        self.zero_added(range.start().0)?;
+        self.added.start = self.added.start.max(range.end().0);
         let is_zero = |block: &[u8]| block.iter().all(|b| *b == 0);
         let mut rest = bytes;
         let mut lba = range.start().0;
@@ -149,9 +171,14 @@ impl<W: Write> StreamWriter<W> {
         self.frame(ZEROES, &[&lba.0.to_le_bytes(), &blocks.to_le_bytes()])
     }
 
+    fn end_blocks(&mut self) -> std::io::Result<()> {
+        self.zero_added(self.added.end)?;
+        self.end_zeroes()
+    }
+
     /// Lists the blocks that were written as zeroes because they could not be read. Call this after the last block.
     pub(crate) fn unreadable(&mut self, blocks: &UnreadableBlocks) -> std::io::Result<()> {
-        self.end_zeroes()?;
+        self.end_blocks()?;
         blocks
             .iter()
             .try_for_each(|lba| self.frame(UNREADABLE, &[&lba.0.to_le_bytes()]))
@@ -159,7 +186,7 @@ impl<W: Write> StreamWriter<W> {
 
     /// Writes the end frame. Without it, a reader treats the stream as truncated.
     pub(crate) fn end(mut self) -> std::io::Result<(W, Totals)> {
-        self.end_zeroes()?;
+        self.end_blocks()?;
         let totals = self.totals;
         let counts = [totals.data_blocks, totals.zero_blocks].map(u64::to_le_bytes);
         self.frame(END, &[&counts[0], &counts[1]])?;
@@ -494,5 +521,43 @@ mod test {
         let past = BlockRange::new(Lba(8), Blocks(1)).unwrap();
         sink.blocks(past, &block(1)).unwrap();
         assert!(frames(&sink.end().unwrap().0).is_err());
+    }
+
+    #[test]
+    fn an_incremental_stream_covers_every_block_beyond_its_base() {
+        let header = Header {
+            volume: Uuid::nil(),
+            size_blocks: 100,
+            since: 1,
+            generation: 2,
+            created_unix_ms: 0,
+            volume_name: "v".into(),
+            name: "tue".into(),
+            since_name: "mon".into(),
+        };
+        for (base_blocks, expected) in [
+            (40, &[(40, 10), (52, 48)][..]),
+            (51, &[(52, 48)]),
+            (100, &[]),
+            (200, &[]),
+        ] {
+            let mut sink = StreamWriter::new(Vec::new(), &header).unwrap();
+            sink.set_base_size(base_blocks);
+            for start in [5, 50] {
+                let range = BlockRange::new(Lba(start), Blocks(2)).unwrap();
+                sink.blocks(range, &[1; 8192]).unwrap();
+            }
+            let (bytes, _) = sink.end().unwrap();
+            let (mut source, _) = StreamReader::new(bytes.as_slice()).unwrap();
+            let mut zeroes = Vec::new();
+            loop {
+                match source.next().unwrap() {
+                    Frame::Zeroes(lba, blocks) => zeroes.push((lba.0, blocks)),
+                    Frame::End(_) => break,
+                    Frame::Begin(_) | Frame::Data(..) | Frame::Unreadable(_) => {}
+                }
+            }
+            assert_eq!(zeroes, expected);
+        }
     }
 }

@@ -165,6 +165,9 @@ pub async fn run(
     };
     let broken = |e: std::io::Error| cannot("write", to, e);
     let mut sink = StreamWriter::new(BufWriter::new(out), &begin).map_err(broken)?;
+    if let Some(since) = &pair.since {
+        sink.set_base_size(since.blocks(&pair.volume));
+    }
     let bar = cluster
         .observer
         .begin(full_name(&pair.of), pair.of.blocks(&pair.volume));
