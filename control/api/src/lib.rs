@@ -712,6 +712,13 @@ impl VolumeView {
         self.reservation.bytes(size_blocks * u64::from(BLOCK_BYTES))
     }
 
+    /// Returns an in-sync slice whose store does not hold the reservation yet. A store that is out of sync may be
+    /// offline, so it is not awaited.
+    pub fn slice_awaiting_reservation(&self) -> Option<&SliceView> {
+        let mut in_sync = self.slices.iter().filter(|s| s.in_sync);
+        in_sync.find(|s| self.unreserved_stores.contains(&s.store.real_id()))
+    }
+
     /// Returns whether the volume is deleted, even if it can still be restored. Another volume may then use its name.
     pub fn is_deleted(&self) -> bool {
         self.phase == Phase::Deleting || self.is_restorable()

@@ -170,15 +170,13 @@ fn waits_for_replicas(claim: &Claim, made: &VolumeView) -> Option<String> {
     })
 }
 
-/// Returns the next step to reserve the size of a volume. A clone starts without a reservation. A store that is out of
-/// sync may be offline, so it is not awaited.
+/// Returns the next step to reserve the size of a volume. A clone starts without a reservation.
 fn reserve(volume: &VolumeView) -> Option<Next<Command, VolumeView>> {
     if volume.reservation == Reservation::None {
         let (volume, change) = (volume.id, VolumeChange::Reserve(Reservation::Full));
         return Some(Next::Do(Command::ChangeVolume { volume, change }));
     }
-    let mut in_sync = volume.slices.iter().filter(|s| s.in_sync);
-    let awaited = in_sync.find(|s| volume.unreserved_stores.contains(&s.store.real_id()))?;
+    let awaited = volume.slice_awaiting_reservation()?;
     Some(Next::Wait(format!(
         "volume {} waits for its reservation on {}; check that storaged is running there, and that the store has space",
         volume.name, awaited.server_name

@@ -58,7 +58,8 @@ pub(crate) struct Create {
     /// Show where the volume would be placed, without creating it.
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Wait until the volume is ready, its stores hold its reservation, and its S3 replica, if it has one, is in sync.
+    /// Wait until the volume is ready, its in-sync stores hold its reservation, and its S3 replica, if it has one, is
+    /// in sync.
     #[arg(long)]
     wait: bool,
 }

@@ -4,7 +4,7 @@ use super::or_still_running;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::not_deleted;
-use crate::output::{print_success, size};
+use crate::output::{eprint_line, print_success, size};
 use control_api::VolumeView;
 use control_state::{Reservation, VolumeChange};
 use shardmap::units::VolumeId;
@@ -59,7 +59,7 @@ pub(super) async fn set(
     Ok(())
 }
 
-/// Waits until all stores of the volume hold this reservation.
+/// Waits until the in-sync stores of the volume hold this reservation, and warns about the others that do not.
 pub(super) async fn until_held(
     context: &Context,
     id: VolumeId,
@@ -69,7 +69,15 @@ pub(super) async fn until_held(
     let is_held = |v: Option<&VolumeView>| {
         let v = not_deleted(v, name)?;
         check_has(v, reservation)?;
-        Ok(v.unreserved_stores.is_empty().then_some(()))
+        if v.slice_awaiting_reservation().is_some() {
+            return Ok(None);
+        }
+        for store in &v.unreserved_stores {
+            eprint_line(&format!(
+                "ubsctl: {store} is out of sync and does not hold the reservation yet; see `ubsctl volume explain {name}`"
+            ));
+        }
+        Ok(Some(()))
     };
     or_still_running(
         context.follow_volume(&id.to_string(), is_held).await?,

@@ -66,7 +66,7 @@ struct Changes {
     slow_replicas: Option<SlowReplicas>,
     /// Reserve this much space for each replica, snapshots included, so that no other volume can take it. `full`
     /// reserves the size of the volume, also after it has grown, and 0 ends the reservation. --wait waits until the
-    /// stores hold it.
+    /// in-sync stores hold it.
     #[arg(long, value_name = "SIZE", value_parser = reservation::parse,
         conflicts_with_all = ["replicas", "s3_replica", "no_s3_replica", "domain", "stride", "min_in_sync", "dry_run",
             "partly", "sector_size", "slow_replicas"])]
