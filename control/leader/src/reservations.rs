@@ -222,6 +222,21 @@ mod test {
     }
 
     #[test]
+    fn an_outage_leaves_capacity_only_for_a_volume_that_may_start_with_a_majority() {
+        let it = TestCluster::with_servers(3);
+        for (online, allow_degraded, fits) in [(2, true, true), (2, false, false), (1, true, false)]
+        {
+            let health = reports(&it, &[(0, 0); 2][..online]);
+            let leader = view(&it.state, &health, 30);
+            let new = leader.with_store_health(&NewVolume {
+                allow_degraded,
+                ..volume("v")
+            });
+            assert_eq!(leader.largest_volume_bytes(&new).unwrap() > 0, fits);
+        }
+    }
+
+    #[test]
     fn a_new_volume_avoids_the_stores_that_cannot_cover_it() {
         let mut it = TestCluster::with_servers(4);
         let health = reports(&it, &[(50, 0), (0, 0), (30, 0), (0, 0)]);

@@ -206,6 +206,23 @@ fn a_missing_stale_replica_causes_no_doubt_and_is_replaced() {
 }
 
 #[test]
+fn a_volume_that_started_degraded_still_needs_its_last_replica() {
+    let mut slices = mirrors();
+    slices[0].stamp = stamp(2, &[0, 1], &[0, 1, 2]);
+    slices[1].stamp = slices[0].stamp.clone();
+    (slices[2].stamp, slices[2].epoch) = Default::default();
+    slices[2].incomplete = true;
+    let blank = spread(slices.clone());
+    let mut absent = spread(slices);
+    slices_of(&mut absent[2]).clear();
+    for files in [blank, absent] {
+        let state = state_of(&files);
+        assert_eq!(in_sync(&state), [1, 2]);
+        assert_eq!(state.volumes[&VOL].map.replicas(), 3);
+    }
+}
+
+#[test]
 fn a_blank_or_much_older_slice_does_not_stand_in_for_a_member() {
     let changes: [fn(&mut Slice); 3] = [
         |slice| slice.incomplete = true,

@@ -3,8 +3,10 @@
 
 use super::lab::{GIB, Lab, refused, size, usage, with_disks};
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 use tonic::Code;
 use ubs_csi::proto::volume_capability::access_mode::Mode;
@@ -145,6 +147,47 @@ mod as_root {
             };
             let expanded = lab.node.node_expand_volume(expand).await;
             refused(expanded, Code::FailedPrecondition, &["read-only"]);
+            unstage(lab, &stage).await;
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_read_only_claim_replays_its_journal_and_refuses_writes() {
+        with_disks(async |lab| {
+            let mut stage = stage_new_volume(lab).await;
+            let file = Path::new(&stage.staging_target_path).join("file");
+            fs::write(&file, "committed").unwrap();
+            File::open(&file).unwrap().sync_all().unwrap();
+            // Like a snapshot, a copy of a mounted file system has the new file only in its journal.
+            let image = lab.dir.path().join(format!("{}.img", stage.volume_id));
+            let copy = lab.dir.path().join("copy.img");
+            let copied = Command::new("cp").arg(&image).arg(&copy).status();
+            assert!(copied.unwrap().success());
+            unstage(lab, &stage).await;
+            lab.unpublish(&stage.volume_id, "h1").await.unwrap();
+            fs::rename(copy, image).unwrap();
+            lab.publish(&stage.volume_id, "h1").await.unwrap();
+
+            stage.volume_capability = Some(usage(Mode::MultiNodeReaderOnly));
+            lab.node.node_stage_volume(stage.clone()).await.unwrap();
+            let pod = lab.dir.path().join("pod");
+            let publish = NodePublishVolumeRequest {
+                volume_id: stage.volume_id.clone(),
+                staging_target_path: stage.staging_target_path.clone(),
+                target_path: pod.display().to_string(),
+                volume_capability: stage.volume_capability.clone(),
+                ..Default::default()
+            };
+            lab.node.node_publish_volume(publish.clone()).await.unwrap();
+            assert_eq!(fs::read_to_string(pod.join("file")).unwrap(), "committed");
+            let error = fs::write(pod.join("file"), "changed").unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::ReadOnlyFilesystem);
+            let unpublish = NodeUnpublishVolumeRequest {
+                volume_id: publish.volume_id,
+                target_path: publish.target_path,
+            };
+            lab.node.node_unpublish_volume(unpublish).await.unwrap();
             unstage(lab, &stage).await;
         });
     }

@@ -128,6 +128,23 @@ fn a_degraded_volume_starts_with_a_majority_and_its_missing_replica_is_replaced(
 }
 
 #[test]
+fn the_missing_slice_of_a_degraded_volume_is_never_created_as_complete() {
+    let mut it = TestCluster::with_servers(3);
+    // storaged creates a slice as incomplete if metad lists it as confirmed.
+    let starts_incomplete =
+        |it: &TestCluster, server| slices_of_server(&it.state, ServerId(server))[0].confirmed;
+    it.run(degraded(&[3], 1));
+    assert!(starts_incomplete(&it, 3) && !starts_incomplete(&it, 1));
+    confirm_slices(&mut it, &offline(&[3]));
+    assert_eq!(it.run(Command::BeginLineage { lineage: 2 }), Reply::Done);
+    assert!(starts_incomplete(&it, 3));
+    it.verify(VOL, &[1, 2]);
+    assert!(starts_incomplete(&it, 3));
+    confirm_slices(&mut it, &offline(&[]));
+    assert_eq!(phase_and_isr(&it, VOL), (Phase::Ready, replicas(&[1, 2])));
+}
+
+#[test]
 fn a_volume_starts_degraded_only_if_too_few_servers_are_available() {
     for (servers, isr) in [(3, &[2, 3][..]), (4, &[2, 3, 4])] {
         let mut it = TestCluster::with_servers(servers);

@@ -212,3 +212,31 @@ fn a_retained_snapshot_stays_only_if_the_stores_still_have_it() {
     assert_eq!(volume.generations(), now);
     assert!(volume.snapshots.is_empty(), "it has no name");
 }
+
+#[test]
+fn a_snapshot_that_was_pending_in_the_backup_covers_a_lost_growth() {
+    let mut it = TestCluster::with_servers(3);
+    it.ready_volume();
+    let epoch = it.attach(1).epoch;
+    it.run(requests::snapshot(&[VOL], "mon"));
+    it.run(requests::complete(VOL, epoch, 1));
+    it.run(requests::snapshot(&[VOL], "tue"));
+    it.run(Command::BeginLineage { lineage: 2 });
+    let grant = it.attach(1);
+    let (before, mut generations) = (grant.map.size_blocks, grant.generations);
+    generations.snapshots.insert(Generation(2), Complete);
+    it.run(Command::VerifyMembership {
+        volume: VOL,
+        epoch: grant.epoch,
+        seq: grant.seq,
+        found: StoreFindings {
+            size_blocks: 2 * before,
+            seq: grant.seq,
+            generations,
+            unfinished: Unfinished::Nothing,
+        },
+        isr: grant.isr,
+    });
+    let sizes = [1, 2].map(|g| it.state.volumes[&VOL].snapshot_blocks(Generation(g)));
+    assert_eq!(sizes, [before, 2 * before]);
+}

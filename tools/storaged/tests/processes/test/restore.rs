@@ -128,3 +128,23 @@ fn remove_packs(dir: &Path) {
         }
     }
 }
+
+#[test]
+fn each_backup_of_a_chain_has_the_size_of_its_snapshot() {
+    run_in_dir(async |dir| {
+        let (it, mut image) = start(dir, 4, "").await;
+        it.ctl("volume grow v --size 8MiB --wait").await;
+        it.ctl("backup create v --bucket site").await;
+        for (backup, mebibytes) in [("v@1", 4), ("v@2", 8)] {
+            image.resize(mebibytes << 20, 0);
+            for (number, mode) in MODES.into_iter().enumerate() {
+                let name = format!("w{mebibytes}-{number}");
+                it.ctl(&format!(
+                    "backup restore {backup} --bucket site --to {name}{mode}"
+                ))
+                .await;
+                assert!(content(&it, &name).await == image, "{name}");
+            }
+        }
+    });
+}
