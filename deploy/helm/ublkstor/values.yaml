@@ -50,6 +50,8 @@ metad:
     backup: ""
     # Restore a cluster whose key was lost. Every node then needs a new identity.
     newKey: false
+    # Keep both keys of an unfinished key rotation valid, instead of only the newer one.
+    keepPreviousKey: false
   # docs/kubernetes-recovery.md describes the next three tasks. Enable one task at a time, and disable it afterwards.
   # After the quorum was lost permanently, a Job makes one member the only one.
   recover:
@@ -58,6 +60,8 @@ metad:
     pod: ""
     # Proceed even if that member was removed from the cluster.
     removedMember: false
+    # Keep both keys of an unfinished key rotation valid, instead of only the newer one.
+    keepPreviousKey: false
   # Stops metad-0, storaged and clientd. Jobs then rebuild the metadata from the stores.
   rebuild:
     enabled: false
@@ -65,6 +69,7 @@ metad:
     dryRun: false
     partial: false
     acceptStale: false
+    keepPreviousKey: false
     newKey: false
     # The nodes of storaged.nodes that cannot supply an inventory.
     lostNodes: []

@@ -69,7 +69,7 @@ spec:
             {{- with $options.backup }}
             - --image={{ . }}
             {{- end }}
-            {{- range $key, $flag := dict "newKey" "new-key" "removedMember" "yes" "dryRun" "dry-run" "partial" "partial" "acceptStale" "accept-stale" }}
+            {{- range $key, $flag := dict "newKey" "new-key" "keepPreviousKey" "keep-previous-key" "removedMember" "yes" "dryRun" "dry-run" "partial" "partial" "acceptStale" "accept-stale" }}
             {{- if get $options $key }}
             - --{{ $flag }}
             {{- end }}
