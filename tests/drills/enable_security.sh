@@ -19,6 +19,14 @@ load_lives "with certificates"
 manual 'ubsctl security wire encrypted'
 load_lives "with encryption"
 
+say "the CSI controller gets an identity and a volume"
+manual 'ubsctl token csi | ubsctl join - --name kubernetes --identity csi.pem' "csi.pem=$work/csi.pem"
+ubsctl volume create claim --size 32MiB --wait
+grow_as_csi() { ubsctl --identity "$work/csi.pem" volume grow claim --size 64MiB; }
+! grow_as_csi || fail "the CSI controller may change a volume of the administrator"
+manual 'ubsctl security give-to-csi VOLUME' VOLUME=claim
+grow_as_csi
+
 say "security is relaxed, and required again"
 manual 'ubsctl security relax'
 ubsctl --identity none volume ls

@@ -3,7 +3,6 @@
 # cluster of its own, let the waiting writes finish. Needs root, nbdfuse and qemu-io; REMEDIES="NAME..." selects some.
 [ -n "${OWN_MOUNTS:-}" ] || OWN_MOUNTS=1 exec unshare --mount sh "$0" "$@"
 . tests/drills/words.sh
-disks=1 # the sizes below are chosen so that metad cannot free space by a move
 fuses='' devices='' writers=''
 
 unmount_all() {
@@ -22,12 +21,12 @@ finish_mounted() {
 }
 trap finish_mounted EXIT
 
-enlarge() { # enlarge SERVER TRUNCATE_SIZE
-    truncate -s "$2" "$dir/$1/store.img"
-    ubsctl store grow "$(stores_of "$1")" > /dev/null
+enlarge() { # enlarge STORE TRUNCATE_SIZE
+    truncate -s "$2" "$(disk_of "$1")"
+    ubsctl store grow "$1" > /dev/null
 }
 attach_new() { # attach_new NAME SIZE: sets $uri
-    ubsctl volume create "$1" --size "$2" --stride 4 --shard 4MiB --wait > /dev/null
+    ubsctl volume create "$1" --size "$2" --stride $((4 * disks)) --shard 4MiB --wait > /dev/null
     uri=$(ubsctl volume attach "$1" --on dev --via nbd --wait 2> /dev/null)
 }
 mount_new() { # mount_new FILE_SYSTEM SIZE: the volume and its mount point are named after the file system
@@ -48,10 +47,11 @@ writers_have_ended() {
 }
 
 start_cluster() {
-    create_cluster 1 4 192MiB
-    enlarge storaged2 208M
-    enlarge storaged3 224M
-    enlarge storaged4 256M
+    # With these sizes, metad cannot free space by a move. Each disk also needs about 12 MiB for its metadata.
+    create_cluster 1 4 $((180 / disks + 12))MiB
+    for _extra in storaged2:16M storaged3:24M storaged4:32M; do
+        for _store in $(stores_of "${_extra%:*}"); do enlarge "$_store" "+${_extra#*:}"; done
+    done
     ubsctl cluster limits --overcommit-percent 1000 > /dev/null
     mount_new ext4 128MiB
     mount_new xfs 320MiB
@@ -102,8 +102,8 @@ add_server() {
 }
 grow_store() {
     advises 'ubsctl store grow'
-    for _server in storaged1 storaged2 storaged3 storaged4; do
-        ! grep -qw -- "$(stores_of $_server)" "$work/advice" || enlarge $_server +256M
+    for _store in $(ubsctl store ls -o name); do
+        ! grep -qw -- "$_store" "$work/advice" || enlarge "$_store" +256M
     done
 }
 

@@ -27,8 +27,12 @@ new=$dir/storaged1/new.img
 on storaged1 manual 'ubsctl store prepare /srv/store.img --size 100GiB' 100GiB=320MiB "/srv/store.img=$new"
 on storaged1 manual 'ubsctl store show /dev/sdb' "/dev/sdb=$new"
 list_disk storaged1 "$new"
+documented 'checksum_cache_bytes = "2GiB"' 2GiB=64MiB
+echo "$line" >> "$dir/storaged1.toml"
 on storaged1 manual 'systemctl restart storaged'
 wait_for 60 "the new store" stores_online $((3 * disks + 1))
+has_larger_cache() { [ "$(metric storaged1 'ubs_store_bytes.*kind="checksum_cache"')" -gt $((64 << 20)) ]; }
+wait_for 60 "the larger checksum cache" has_larger_cache
 load_lives "with the new disk"
 wait_until_healthy data
 

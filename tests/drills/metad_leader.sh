@@ -3,7 +3,7 @@
 . tests/drills/words.sh
 begin 3
 leader=$(ubsctl meta members --no-headers | awk '$4 == "leader" { print $1 }')
-pid=$(ubsctl dev status --dir "$dir" -o json | tr -d '\n' | tr '}' '\n' | grep "\"metad$leader\"" | field pid)
+pid=$(pid_of "metad$leader")
 all=$UBS_METAD
 UBS_METAD=$(echo "$all" | tr , '\n' | sed "${leader}d" | paste -s -d, -)
 

@@ -14,15 +14,6 @@ lose_metad() {
     lose_members metad1 metad2 metad3
     for daemon in clientd $servers; do dev stop "$daemon"; done
 }
-take_inventories() {
-    for server in $servers; do
-        # shellcheck disable=SC2016 # the text of the manual
-        on "$server" manual 'ubs-rescue inventory --config /etc/ublkstor/storaged.toml > "$(hostname).json"' \
-            ".(hostname)=$work/$server"
-    done
-}
-rebuild='runuser -u ublkstor -- metad --config /etc/ublkstor/metad.toml --rebuild s1.json s2.json s3.json'
-inventories="s1.json s2.json s3.json=$work/storaged?.json"
 resume() {
     for daemon in $servers clientd; do dev start "$daemon"; done
     wait_until_healthy "$data" "$wide"
@@ -49,10 +40,10 @@ cmp "$work/wide.img" "$work/rescued.img"
 manual 'ubsctl store fsck PATH' "PATH=$dir/storaged1/store.img --data"
 
 say "metad is rebuilt"
-take_inventories
+take_inventories storaged1 storaged2 storaged3
 on metad1 install_saved_key
-on metad1 manual "$rebuild --dry-run" "$inventories"
-on metad1 manual "$rebuild" "$inventories"
+on metad1 rebuild_exits 0 --dry-run
+on metad1 rebuild_exits 0
 start_members metad1 metad2 metad3
 resume
 
@@ -64,9 +55,9 @@ if is_secure; then
     dev start storaged3
     wait_for 60 "a new identity" test -s "$dir/storaged3/identity.toml"
     dev stop storaged3
-    take_inventories
-    on metad1 manual_exits 1 "$rebuild" "$inventories --new-key"
-    on metad1 manual "$rebuild" "$inventories --new-key --partial"
+    take_inventories storaged1 storaged2 storaged3
+    on metad1 rebuild_exits 1 --new-key
+    on metad1 rebuild_exits 0 --new-key --partial
     start_members metad1 metad2 metad3
     add_administrator
     for daemon in $servers clientd; do join_again "$daemon"; done

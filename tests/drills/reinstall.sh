@@ -6,16 +6,19 @@ needs_security
 begin 3
 import_random wide --stride 6
 
-say "storaged2 loses its identity and one disk"
+say "storaged2 loses its identity, its configuration and one disk"
 stores=$(stores_of storaged2)
 disk=$(disk_of "$(replica_on storaged2)")
 cp -p "$dir/storaged2/identity.pem" "$work/replaced.pem"
 dev kill storaged2
 erase storaged2
-rm "$disk"
+address=$(address_of storaged2)
+delete_disks "$disk"
+rm "$work/storaged2/storaged.toml"
+ln -sf "$work/storaged2/storaged.toml" "$dir/storaged2.toml" # `join` writes this file
 load_lives "without storaged2"
 new_token 'ubsctl token storage,client --for node4' ,client= node4=storaged2
-join_with_disks storaged2
+join_with_disks storaged2 "--data-dir $dir/storaged2 --listen $address"
 wait_for 120 "the stores" stores_online 6
 manual 'ubsctl resilver ls --watch'
 wait_until_healthy data wide

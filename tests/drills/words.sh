@@ -10,8 +10,9 @@ dir=$work/cluster
 via=${DRILL_VIA:-nbd}
 ip=127.$((128 + $$ / 65536)).$(($$ / 256 % 256)).$(($$ % 256))
 machine=workstation host=dev load='' background='' loads=0 gap=0 copies=3 disks=2
-unset UBS_IDENTITY UBS_METAD
-export UBS_DEV_LOOPBACK="$ip"
+unset UBS_IDENTITY
+# Until the cluster exists, UBS_METAD keeps ubsctl away from the default address, where a real metad may listen.
+export UBS_DEV_LOOPBACK="$ip" UBS_METAD="$ip:7700"
 [ "$via" = ublk ] || export UBS_CLIENTD__UBLK__ENABLED=false
 
 is_secure() { [ "${DRILL_PLAIN:-0}" = 0 ]; }
@@ -43,13 +44,16 @@ field() { # field NAME: the first value of a JSON field, from standard input
     sed -n "s/.*\"$1\" *: *\"\{0,1\}\([^\",}]*\).*/\1/p" | sed -n 1p
 }
 
+# One kernel worker closes the files of all killed daemons. If it also had to free a deleted disk, the ports of other
+# drills would stay in use meanwhile, for minutes on a file system that is mounted with `discard`.
+delete_disks() { find "$1" -xdev -name '*.img' -exec truncate -s 0 {} \; -exec rm {} +; }
 finish() {
     _code=$?
     trap - EXIT INT TERM
     set +e
     for _pid in $load $background; do kill -9 "$_pid"; done 2> /dev/null
     for _daemon in $(daemons); do dev kill "$_daemon"; done 2> /dev/null
-    find "$work" -xdev -name '*.img' -exec rm {} +
+    delete_disks "$work"
     exit $_code
 }
 trap finish EXIT
@@ -105,9 +109,11 @@ on() ( # on MACHINE COMMAND...
     "$@"
 )
 ssh() { on "$@"; }
-ubsctl() { env XDG_CONFIG_HOME="$work/$machine" ubsctl --config "$work/$machine/ubsctl.toml" "$@"; }
+ubsctl() (exec_ubsctl "$@")
+exec_ubsctl() { exec env XDG_CONFIG_HOME="$work/$machine" ubsctl --config "$work/$machine/ubsctl.toml" "$@"; }
 dev() { env ubsctl dev "$@" --dir "$dir" > /dev/null; }
 daemons() { env ubsctl dev status --dir "$dir" -o name; }
+pid_of() { env ubsctl dev status --dir "$dir" -o json | tr -d '\n' | tr '}' '\n' | grep "\"$1\"" | field pid; }
 address_of() { sed -n 's/^listen = "\(.*\)"/\1/p' "$dir/$1.toml"; }
 metric() { # metric DAEMON PATTERN [FORMAT]: the sum of the matching samples
     curl -fsS --noproxy '*' "http://$(sed -n 's/^metrics_listen = "\(.*\)"/\1/p' "$dir/$1.toml")/metrics" |
@@ -143,6 +149,7 @@ erase() { # erase MACHINE...: deletes everything except the configuration and th
 }
 wipe_server() { # the server is lost with its disks
     dev kill "$1"
+    delete_disks "$dir/$1"
     rm -r "${dir:?}/$1"
 }
 save_copy() { cp -a --sparse=always "$dir/$1" "$work/$1.copy"; }
@@ -166,14 +173,14 @@ create_cluster() { # create_cluster MEMBERS SERVERS STORE_SIZE
 
 # Stores and volumes
 
-stores_online() { [ "$(ubsctl store ls | grep -c ' online .*\.img')" = "$1" ]; }
+stores_online() { [ "$(ubsctl store ls | grep -c ' online[ ,].*\.img')" = "$1" ]; }
 stores_of() { ubsctl store ls --no-headers | awk -v server="$1" '$2 == server {print $1}' | paste -s -d' ' -; }
 store_is() { ubsctl store ls --no-headers | grep "^$1 .* $2\( \|$\)"; }
 store_at() { ubsctl store ls --no-headers | grep -F " $1" | grep -o '^store-[0-9]*'; } # store_at PATH
 disk_of() { ubsctl store show "$1" | awk '$1 == "device" {print $2}'; }
 volume_field() { ubsctl volume show "$1" -o json | field "$2"; }
-replica_on() { # replica_on SERVER: prints a store of that server which has a slice of `data`, or fails
-    ubsctl volume show data | grep "^store-.* $1 " | sed -n 1p | grep -o '^store-[0-9]*'
+replica_on() { # replica_on SERVER [VOLUME]: prints a store of that server which has a slice of it, or fails
+    ubsctl volume show "${2:-data}" | grep "^store-.* $1 " | sed -n 1p | grep -o '^store-[0-9]*'
 }
 health_is() { [ "$(volume_field "$1" overallHealth)" = "$2" ]; }
 wait_until_healthy() { for _volume; do wait_for 180 "$_volume to be healthy" health_is "$_volume" healthy; done; }
@@ -183,7 +190,7 @@ lose_disk() { # lose_disk SERVER: faults its store of `data`, and sets $store an
     store=$(replica_on "$1")
     disk=$(disk_of "$store")
     dev kill "$1"
-    rm "$disk"
+    delete_disks "$disk"
     sed -i /^create_bytes/d "$dir/$1.toml" # storaged must not recreate the missing file
     dev start "$1"
     wait_for 60 "a faulted store" store_is "$store" faulted

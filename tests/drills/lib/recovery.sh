@@ -5,11 +5,17 @@
 # Leaves the old key in retired.key, which `end` tries, and the line that the operator saves in cluster.key.
 rotate_key() {
     is_secure || return 0
+    begin_rotation
+    finish_rotation
+}
+begin_rotation() {
     say "the key is rotated"
     cp -p "$dir/metad1/cluster.key" "$work/retired.key"
     ubsctl --identity "$work/retired.key" volume ls > /dev/null
     manual 'ubsctl security rekey'
     (umask 077 && on metad1 manual 'ubsctl security key' > "$work/cluster.key")
+}
+finish_rotation() {
     manual 'ubsctl security renew'
     manual_when_ready 'ubsctl security rekey --finish'
     load_lives "with the new key"
@@ -33,10 +39,10 @@ join_again() { # join_again MACHINE: for a storaged or clientd that is stopped
     new_token 'ubsctl token storage --for node4' "storage=$_role" "node4=$(sed -n 's/^name = "\(.*\)"/\1/p' "$dir/$1.toml")"
     on "$1" use_token 'ubsctl join ubs1... --again'
 }
-join_with_disks() { # join_with_disks SERVER: uses the last token, with an empty disk in place of each missing one
+join_with_disks() { # join_with_disks SERVER [OPTIONS]: uses the last token, with an empty disk in place of each missing one
     mkdir -p "$dir/$1"
     truncate -s 320M "$dir/$1/store.img" "$dir/$1/store2.img"
-    on "$1" use_token 'ubsctl join ubs1... --store /dev/sdb' "/dev/sdb=$dir/$1/store.img --store $dir/$1/store2.img"
+    on "$1" use_token 'ubsctl join ubs1... --store /dev/sdb' "/dev/sdb=$dir/$1/store.img --store $dir/$1/store2.img ${2:-}"
     dev start "$1"
 }
 
@@ -49,6 +55,19 @@ recover() {
 }
 restore() { # restore [OPTION...]
     manual 'runuser -u ublkstor -- metad --config /etc/ublkstor/metad.toml --restore ublkstor' "restore ublkstor=restore dev $*"
+}
+take_inventories() { # take_inventories SERVER...
+    for _server; do
+        # shellcheck disable=SC2016 # the text of the manual
+        on "$_server" manual 'ubs-rescue inventory --config /etc/ublkstor/storaged.toml > "$(hostname).json"' \
+            ".(hostname)=$work/$_server"
+    done
+}
+rebuild_exits() { # rebuild_exits CODE [OPTION...]
+    _wanted=$1
+    shift
+    manual_exits "$_wanted" 'runuser -u ublkstor -- metad --config /etc/ublkstor/metad.toml --rebuild s1.json s2.json s3.json' \
+        "s1.json s2.json s3.json=$work/storaged?.json $*"
 }
 start_members() { # start_members RECOVERED EMPTY...
     _first=$1
