@@ -65,7 +65,7 @@ impl RecoveryKey {
                  not start metad, return its data directory to the previous state, and repeat this command with \
                  --keep-previous-key"
             ),
-            _ => {}
+            _ => println!("Any other key that the cluster has had is no longer valid"),
         }
     }
 }
