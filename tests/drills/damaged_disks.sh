@@ -1,7 +1,6 @@
 #!/bin/sh
 # Under load, a disk has bad sectors in its superblock and its checksums. Then a store without checksums returns wrong
 # data, and the operator repairs it. Needs qemu-io.
-. tests/drills/words.sh
 . tests/drills/lib/damage.sh
 begin 3
 add_disk() { # add_disk PATH [OPTION]: to storaged3

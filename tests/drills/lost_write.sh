@@ -1,6 +1,5 @@
 #!/bin/sh
 # The disk with the only replica of a volume loses writes of its metadata, and the older data is rescued. Needs qemu-io.
-. tests/drills/words.sh
 . tests/drills/lib/damage.sh
 create_cluster 1 1 64MiB
 head -c 4096 /dev/urandom > "$work/block"

@@ -1,5 +1,6 @@
 # shellcheck shell=sh
 # Damages the disks of stopped servers. docs/internals/formats.md describes their layout.
+. tests/drills/words.sh
 
 garble() { # garble DISK OFFSET BYTES
     head -c "$3" /dev/urandom | dd of="$1" bs=64k seek="$2" oflag=seek_bytes conv=notrunc,fsync status=none

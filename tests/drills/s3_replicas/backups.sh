@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # The key of a volume's backups is changed, a block of the volume becomes unreadable, and a restore is killed.
-. tests/drills/words.sh
 . tests/drills/lib/damage.sh
 create_cluster 1 1 320MiB
 use_key() { # use_key NAME
