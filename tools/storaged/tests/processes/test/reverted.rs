@@ -177,7 +177,11 @@ fn with_security_only_a_proved_open_id_closes_a_store() {
         let servers = metad.client.servers(Filter::default()).await.unwrap().list;
         let server = servers.iter().find(|s| s.id == view.server).unwrap();
         let stores = metad.client.stores(Filter::default()).await.unwrap().list;
-        let uuid = stores.iter().find(|s| s.id == view.store).unwrap().uuid;
+        let uuid = stores
+            .iter()
+            .find(|s| s.id == view.store.real_id())
+            .unwrap()
+            .uuid;
         let connector = Connector::for_reader(&metad.client).await.unwrap();
         let ask = |frame| ask_server(server.clone(), connector.clone(), (view.nsid.0, frame));
         let status = async || {
