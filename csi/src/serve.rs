@@ -35,7 +35,7 @@ impl FromStr for Endpoint {
 pub struct Service {
     /// Listen on this Unix socket.
     #[arg(long, env = "CSI_ENDPOINT", default_value = "unix:///csi/csi.sock")]
-    endpoint: Endpoint,
+    pub endpoint: Endpoint,
     /// Select which messages are logged: a log level such as `info`, or levels for individual modules such as
     /// `ubs_csi=debug,info`.
     #[arg(long, env = "UBS_LOG", default_value = "info", value_name = "FILTER")]

@@ -38,8 +38,10 @@ fn main() -> ExitCode {
     service::abort_on_panic();
     let cli = Cli::parse();
     let trim_interval = Duration::from_secs(cli.trim_interval.into());
+    // kubelet uses the socket, so its directory is on the host and outlives the pod.
+    let trim_list = cli.service.endpoint.0.with_extension("trim");
     cli.service
-        .run(|| node::services(cli.host, cli.topology_key, trim_interval))
+        .run(|| node::services(cli.host, cli.topology_key, trim_interval, trim_list))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ mod snapshots;
 mod volumes;
 
 use crate::call::{Deadline, is_block, requested_fs, required};
-use crate::core::params::{Attributes, Class};
+use crate::core::params::{self, Attributes, Class};
 use crate::core::stage::is_encrypted;
 use crate::core::{attach, delete, names};
 use crate::identity::Driver;
@@ -118,7 +118,12 @@ impl controller_server::Controller for Controller {
         requested_fs(
             capability.ok_or_else(|| Status::invalid_argument("volume_capability is missing"))?,
         )?;
+        let trim = params::trim(&request.volume_context).map_err(Status::invalid_argument)?;
         let work = async move |client: MetadClient| {
+            let has_s3_replica = metad::existing(&client, &volume)
+                .await?
+                .s3_replica
+                .is_some();
             let observe = async || {
                 let found = metad::volume_by_id_text(&client, &volume).await?;
                 Ok((found, metad::host(&client, &node).await?))
@@ -126,10 +131,13 @@ impl controller_server::Controller for Controller {
             let decide = |seen: &(Option<_>, Option<_>)| {
                 attach::attach(seen.0.as_ref(), seen.1.as_ref(), (&volume, &node))
             };
-            metad::reconcile(&client, deadline, observe, decide).await
+            metad::reconcile(&client, deadline, observe, decide).await?;
+            Ok(params::publish_context(trim, has_s3_replica))
         };
-        self.metad.run(work).await?;
-        Ok(Response::new(ControllerPublishVolumeResponse::default()))
+        let publish_context = self.metad.run(work).await?;
+        Ok(Response::new(ControllerPublishVolumeResponse {
+            publish_context,
+        }))
     }
 
     async fn controller_unpublish_volume(

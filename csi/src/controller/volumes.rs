@@ -178,7 +178,7 @@ pub(super) async fn create(
     }
     Ok(Volume {
         content_source: source.clone(),
-        volume_context: params::context(claim.class.encrypted),
+        volume_context: params::context(claim.class.encrypted, claim.class.trim),
         ..to_csi_volume(&volume, cluster)
     })
 }
@@ -265,7 +265,7 @@ fn to_csi_volume(volume: &VolumeView, cluster: Uuid) -> Volume {
     Volume {
         capacity_bytes: signed(volume.map.size_bytes()),
         volume_id: volume.id.to_string(),
-        volume_context: params::context(is_encrypted(volume.content) == Some(true)),
+        volume_context: params::context(is_encrypted(volume.content) == Some(true), None),
         content_source: volume.begins_with.map(|origin| VolumeContentSource {
             r#type: Some(SourceType::Snapshot(SnapshotSource {
                 snapshot_id: names::snapshot_id(origin),

@@ -11,9 +11,11 @@ use std::num::{NonZeroU8, NonZeroU16};
 
 /// The parameters that a StorageClass may have.
 const KEYS: &str = "replicas, s3Replica, minInSync, shard, stride, layout, domain, sectorSize, reserve, encrypted, \
-     allowDegraded, trash";
-/// The only parameter that is also passed to the nodes, in the volume context.
+     allowDegraded, trash, trim";
+/// The nodes read this parameter from the volume context.
 const ENCRYPTED: &str = "encrypted";
+/// The controller reads this parameter from the volume context, and puts its decision into the publish context.
+const TRIM: &str = "trim";
 /// The prefix of the parameters that the sidecars add.
 const SIDECAR_PREFIX: &str = "csi.storage.k8s.io/";
 /// The sidecars' parameters that become volume labels, each with the key of its label.
@@ -48,6 +50,8 @@ pub struct Class {
     pub needs_all_replicas: bool,
     /// Whether the volume of a deleted claim bypasses the trash (`trash: "false"`).
     pub bypasses_trash: bool,
+    /// Whether the nodes trim the file system periodically. [`publish_context`] has the default.
+    pub trim: Option<bool>,
 }
 
 impl Class {
@@ -97,6 +101,7 @@ impl Class {
             "reserve" => self.reserve = boolean(key, value)?,
             "allowDegraded" => self.needs_all_replicas = !boolean(key, value)?,
             "trash" => self.bypasses_trash = !boolean(key, value)?,
+            TRIM => self.trim = Some(boolean(key, value)?),
             ENCRYPTED => self.encrypted = boolean(key, value)?,
             _ => {
                 return Err(format!(
@@ -130,9 +135,23 @@ impl Class {
 }
 
 /// Builds the volume context, which Kubernetes passes to the node each time a pod gets the volume.
-pub fn context(is_encrypted: bool) -> BTreeMap<String, String> {
+pub fn context(is_encrypted: bool, trim: Option<bool>) -> BTreeMap<String, String> {
     let text = is_encrypted.then(|| (ENCRYPTED.to_owned(), "true".to_owned()));
-    text.into_iter().collect()
+    let trim = trim.map(|trim| (TRIM.to_owned(), trim.to_string()));
+    text.into_iter().chain(trim).collect()
+}
+
+/// Builds the publish context, which Kubernetes passes to the node for as long as the volume stays attached.
+///
+/// An S3 replica records every trimmed range, even one that was never written, so its volume is trimmed only on request.
+pub fn publish_context(trim: Option<bool>, has_s3_replica: bool) -> BTreeMap<String, String> {
+    [(TRIM.to_owned(), trim.unwrap_or(!has_s3_replica).to_string())].into()
+}
+
+/// Reads the trim flag that [`context`] or [`publish_context`] wrote.
+pub fn trim(context: &BTreeMap<String, String>) -> Result<Option<bool>, String> {
+    let value = context.get(TRIM);
+    value.map(|value| boolean(TRIM, value)).transpose()
 }
 
 /// Reads the encryption flag that [`context`] wrote. Keys that other components add are ignored.
@@ -253,8 +272,22 @@ mod test {
         assert_eq!(new.layout, Layout::Block);
         assert_eq!(new.s3_replica, "site");
         assert_eq!(new.domain, Domain::Label("rack".into()));
-        assert_eq!(is_encrypted(&context(class.encrypted)), Ok(true));
-        assert_eq!(is_encrypted(&context(false)), Ok(false));
+        assert_eq!(is_encrypted(&context(class.encrypted, None)), Ok(true));
+        assert_eq!(is_encrypted(&context(false, None)), Ok(false));
+    }
+
+    #[test]
+    fn a_volume_with_an_s3_replica_is_trimmed_only_on_request() {
+        for (parameters, has_s3_replica, is_trimmed) in [
+            (map(&[]), false, true),
+            (map(&[]), true, false),
+            (map(&[("trim", "false")]), false, false),
+            (map(&[("trim", "true")]), true, true),
+        ] {
+            let stored = context(false, Class::read(&parameters).unwrap().trim);
+            let published = publish_context(trim(&stored).unwrap(), has_s3_replica);
+            assert_eq!(trim(&published), Ok(Some(is_trimmed)), "{parameters:?}");
+        }
     }
 
     /// Each parameter has an effect with each of these values. A new key in `KEYS` needs an example here.
@@ -277,6 +310,8 @@ mod test {
             ("reserve", "true"),
             ("allowDegraded", "false"),
             ("trash", "false"),
+            ("trim", "false"),
+            ("trim", "true"),
             ("encrypted", "true"),
         ];
         for key in KEYS.split(", ") {
@@ -296,7 +331,7 @@ mod test {
             }
         }
         there.extend(
-            context(true)
+            context(true, Some(false))
                 .iter()
                 .map(|(key, value)| format!("volumeAttributes {key}: {value}")),
         );
@@ -318,6 +353,7 @@ mod test {
             ("layout", "raid5", "ring"),
             ("sectorSize", "1024", "4096"),
             ("encrypted", "yes", "true"),
+            ("trim", "daily", "true"),
             ("reserve", "10Gi", "true"),
         ] {
             let reason = Class::read(&map(&[(key, value)])).unwrap_err();

@@ -44,7 +44,7 @@ impl Operations {
     async fn undo_staging(&self, volume: &str, path: &Path) -> Result<(), Status> {
         let open = mapped(volume, None)?;
         if open.is_none() && mounts()?.at(path).is_none() {
-            return Ok(());
+            return self.allow_trim(volume, false);
         }
         let (_, held) = self.held(volume).await?;
         let device = open.map(|open| open.device);

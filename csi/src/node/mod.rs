@@ -7,9 +7,10 @@ mod operations;
 mod programs;
 mod staging;
 mod trim;
+mod trim_list;
 
 use crate::call::{Deadline, is_block, is_read_only_many, is_single_pod, requested_fs, required};
-use crate::core::params::is_encrypted;
+use crate::core::params::{self, is_encrypted};
 use crate::core::topology::TopologyKey;
 use crate::identity::Driver;
 use crate::local_executor::LocalExecutor;
@@ -39,9 +40,14 @@ struct Node {
 }
 
 /// Builds the gRPC services of a node whose clientd listens at `host`, and starts the periodic trim unless its interval
-/// is zero. Must be called inside a `LocalSet`.
-pub fn services(host: PathBuf, topology_key: TopologyKey, trim_interval: Duration) -> Router {
-    let operations = Rc::new(Operations::new(host));
+/// is zero. The directory `trim_list` must outlive the plugin. Must be called inside a `LocalSet`.
+pub fn services(
+    host: PathBuf,
+    topology_key: TopologyKey,
+    trim_interval: Duration,
+    trim_list: PathBuf,
+) -> Router {
+    let operations = Rc::new(Operations::new(host, trim_list));
     if !trim_interval.is_zero() {
         tokio::task::spawn_local(trim::run(Rc::clone(&operations), trim_interval));
     }
@@ -65,6 +71,7 @@ struct StagingFields {
     path: String,
     capability: Option<VolumeCapability>,
     context: BTreeMap<String, String>,
+    publish_context: BTreeMap<String, String>,
     secrets: BTreeMap<String, String>,
 }
 
@@ -76,12 +83,15 @@ fn staging(fields: StagingFields) -> Result<Staging, Status> {
         Some(AccessType::Mount(mount)) => mount.mount_flags,
         Some(AccessType::Block(_)) | None => Vec::new(),
     };
+    let trim = params::trim(&fields.publish_context).map_err(Status::invalid_argument)?;
     Ok(Staging {
         fs,
         path: fields.path.into(),
         options,
         encrypted: is_encrypted(&fields.context).map_err(Status::invalid_argument)?,
         key: Key::of(fields.secrets)?,
+        // A volume that release 0.3 or earlier attached has no flag, and may have an S3 replica.
+        trim: trim.unwrap_or(false),
     })
 }
 
@@ -127,6 +137,7 @@ impl node_server::Node for Node {
             path: request.staging_target_path,
             capability: request.volume_capability,
             context: request.volume_context,
+            publish_context: request.publish_context,
             secrets: request.secrets,
         });
         let staged = self
@@ -168,6 +179,7 @@ impl node_server::Node for Node {
             path: request.staging_target_path,
             capability: request.volume_capability,
             context: request.volume_context,
+            publish_context: request.publish_context,
             secrets: request.secrets,
         });
         let publishing = staging.and_then(|staging| {

@@ -5,6 +5,7 @@ use super::luks::{self, Mapped};
 use super::mounts::{Device, Mounts};
 use super::programs;
 use super::staging::{Staging, grow};
+use super::trim_list::TrimList;
 use crate::call::Deadline;
 use crate::core::{Next, names, publish};
 use crate::proto::volume_usage::Unit;
@@ -56,6 +57,7 @@ pub(super) struct Operations {
     busy: RefCell<BTreeSet<String>>,
     /// The mount that a step of a trim holds open. No step begins while a call for its volume is in progress.
     pub(super) trimming: watch::Sender<Option<PathBuf>>,
+    pub(super) trim_list: TrimList,
 }
 
 /// A lock that reserves a volume for one call until it is dropped.
@@ -110,12 +112,21 @@ pub(super) fn mapped(volume: &str, below: Option<&Device>) -> Result<Option<Mapp
 }
 
 impl Operations {
-    pub(super) fn new(host: PathBuf) -> Self {
+    pub(super) fn new(host: PathBuf, trim_list: PathBuf) -> Self {
         Self {
             host,
             busy: RefCell::new(BTreeSet::new()),
             trimming: watch::Sender::new(None),
+            trim_list: TrimList(trim_list),
         }
+    }
+
+    pub(super) fn allow_trim(&self, volume: &str, is_allowed: bool) -> Result<(), Status> {
+        let Some(volume) = names::volume_id(volume) else {
+            return Ok(());
+        };
+        let updated = self.trim_list.set(volume, is_allowed);
+        updated.map_err(|e| failed("update", &self.trim_list.0, &e))
     }
 
     pub(super) fn is_busy(&self, volume: &str) -> bool {
@@ -196,6 +207,7 @@ impl Operations {
 
     /// Unmounts the staging path and closes the LUKS mapping. The caller holds the volume's lock.
     pub(super) async fn remove_staging(&self, volume: &str, path: &Path) -> Result<(), Status> {
+        self.allow_trim(volume, false)?;
         let open = mapped(volume, None)?;
         if open.is_none() && mounts()?.at(path).is_none() {
             return Ok(());

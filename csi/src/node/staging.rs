@@ -23,6 +23,8 @@ pub(super) struct Staging {
     /// Whether the StorageClass requests encryption.
     pub(super) encrypted: bool,
     pub(super) key: Option<Key>,
+    /// Whether the file system is trimmed periodically.
+    pub(super) trim: bool,
 }
 
 /// The volume and the devices that a staging action operates on.
@@ -66,6 +68,7 @@ impl Operations {
         volume: &str,
         staging: &Staging,
     ) -> Result<Device, Status> {
+        self.allow_trim(volume, staging.trim)?;
         let mut done = Done::default();
         let wanted = Wanted {
             fs: staging.fs,

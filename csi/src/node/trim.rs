@@ -78,8 +78,13 @@ impl Trimmer {
     }
 }
 
-/// Returns `None` if the volume has no writable file system, if its IO would wait, or if kubelet is working on it.
+/// Returns `None` if the volume must not be trimmed, if it has no writable file system, if its IO would wait, or if
+/// kubelet is working on it.
 fn target(operations: &Operations, held: &HeldVolume) -> Result<Option<Target>, Status> {
+    let is_listed = operations.trim_list.contains(held.report.volume);
+    if !is_listed.map_err(|e| failed("read", &operations.trim_list.0, &e))? {
+        return Ok(None);
+    }
     let volume = held.report.volume.to_string();
     let serves = matches!(
         held.report.health,

@@ -64,6 +64,8 @@ def values(setup: Setup) -> Object:
     new["storaged"]["nodes"][NODES[0]]["stores"][0]["checksumCache"] = "8MiB"
     new["storageClasses"] |= {
         "ublkstor-strict": {"parameters": {"replicas": "3", "minInSync": "2", "allowDegraded": "false"}},
+        "ublkstor-untrimmed": {"parameters": {"replicas": "3", "trim": "false"}},
+        "ublkstor-s3": {"parameters": {"replicas": "1", "s3Replica": "site"}},
         "ublkstor-backup": {"parameters": {"replicas": "1"}},
     }
     return new

@@ -418,8 +418,12 @@ fn calls_fail_as_unavailable_while_metad_or_clientd_is_down() {
             &["127.0.0.1:1"],
         );
         let socket = lab.dir.path().join("missing.sock");
-        let services =
-            ubs_csi::node::services(socket, TopologyKey::Shared, std::time::Duration::ZERO);
+        let services = ubs_csi::node::services(
+            socket,
+            TopologyKey::Shared,
+            std::time::Duration::ZERO,
+            lab.dir.path().join("trim"),
+        );
         let channel = program(&lab.dir.path().join("node-alone.sock"), services).await;
         let mut alone = node_client::NodeClient::new(channel);
         refused(

@@ -120,8 +120,12 @@ impl Lab {
         let controller = program(&dir.path().join("controller.sock"), controller).await;
         // Trims run almost continuously, so that they overlap with the calls of every test that mounts a volume.
         let trim_interval = Duration::from_millis(if has_disks { 10 } else { 0 });
-        let node =
-            ubs_csi::node::services(dir.path().join(SOCKET), TopologyKey::Shared, trim_interval);
+        let node = ubs_csi::node::services(
+            dir.path().join(SOCKET),
+            TopologyKey::Shared,
+            trim_interval,
+            dir.path().join("trim"),
+        );
         let node = program(&dir.path().join("node.sock"), node).await;
         let mut lab = Self {
             controller: ControllerClient::new(controller.clone()),

@@ -24,6 +24,7 @@ async fn stage_new_volume(lab: &mut Lab) -> NodeStageVolumeRequest {
     lab.publish(&volume_id, "h1").await.unwrap();
     let stage = NodeStageVolumeRequest {
         volume_id,
+        publish_context: [("trim".into(), "true".into())].into(),
         staging_target_path: lab.dir.path().join("staged").display().to_string(),
         volume_capability: Some(usage(Mode::SingleNodeWriter)),
         ..Default::default()
