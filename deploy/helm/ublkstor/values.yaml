@@ -207,6 +207,8 @@ volumeAttributesClasses:
 # Needs the CRDs and the snapshot controller of kubernetes-csi/external-snapshotter.
 snapshotClass:
   enabled: false
+  # Use this class for snapshots of ublkstor volumes that name none. A driver must have at most one default class.
+  default: false
   deletionPolicy: Delete
 
 # Also needs the CRDs of groupsnapshot.storage.k8s.io, and --feature-gates=CSIVolumeGroupSnapshot=true on the snapshot

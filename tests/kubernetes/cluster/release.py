@@ -62,6 +62,7 @@ def values(setup: Setup) -> Object:
     # Every scenario verifies its data while trims run.
     new["csi"]["node"]["trimIntervalSeconds"] = 10
     new["storaged"]["nodes"][NODES[0]]["stores"][0]["checksumCache"] = "8MiB"
+    new["snapshotClass"]["default"] = True
     new["storageClasses"] |= {
         "ublkstor-strict": {"parameters": {"replicas": "3", "minInSync": "2", "allowDegraded": "false"}},
         "ublkstor-untrimmed": {"parameters": {"replicas": "3", "trim": "false"}},
