@@ -114,7 +114,8 @@ impl Lab {
             Metad::with(dir.path(), |config| config.suspect_after_ms = SILENCE_MS).await;
         let metad = client(&address, &ring, Name::ROOT);
         for number in 1..=3 {
-            mock::start_storaged(client(&address, &ring, Name::ROOT), number, None).await;
+            // metad stops using a store that its server has not reported within 30 s.
+            mock::start_storaged(client(&address, &ring, Name::ROOT), number, Some(0)).await;
         }
         let controller = ubs_csi::controller::services(client(&address, &ring, CONTROLLER));
         let controller = program(&dir.path().join("controller.sock"), controller).await;
