@@ -176,7 +176,7 @@ impl Sim {
             .is_some_and(|v| v.phase == Phase::Creating);
         // Only the host of the main volume is sure to notice soon that a dead disk was replaced.
         let may_be_blank = self.wiped_at_seq.is_some()
-            || self.has_moves()
+            || self.losses.is_some()
             || was_new && !is_in_backup
             || !volume.slices.iter().all(is_created)
             || id != VOLUME && self.disk_layout.has_several();
