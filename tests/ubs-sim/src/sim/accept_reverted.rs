@@ -71,6 +71,7 @@ impl Sim {
         });
     }
 
+    /// Returns `None` if the stride forces some shards to keep two replicas (docs/operating/volumes.md).
     fn keep_one_replica(&mut self) -> Option<()> {
         self.detach_and_wait()?;
         self.change_main_volume(VolumeChange::MinInSync(1));
@@ -80,11 +81,15 @@ impl Sim {
             stride: 0,
         });
         self.attach_and_read()?;
-        self.await_step("the volume has one replica", |sim| {
+        self.await_step("the volume has no surplus replica", |sim| {
             let map = &sim.main_volume().map;
-            map.period().all(|shard| map.stores_of(shard).count() == 1)
-                && sim.all_members_are_in_sync()
-        })
+            let is_needed = |store| map.period().any(|shard| map.stores_of(shard).eq([store]));
+            map.slots().all(|(_, store)| is_needed(store)) && sim.all_members_are_in_sync()
+        })?;
+        let map = &self.main_volume().map;
+        map.period()
+            .all(|shard| map.stores_of(shard).count() == 1)
+            .then_some(())
     }
 
     /// Detaches the volume, and restarts each of its servers cleanly. Calls `act` for its disks while they are unused.
