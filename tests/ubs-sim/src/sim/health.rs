@@ -34,6 +34,20 @@ impl Sim {
         views.into_iter().next()
     }
 
+    /// Logs the leader's description of a volume, and the corrupt blocks that the servers know of.
+    pub(crate) fn log_reported_health(&mut self, id: VolumeId) {
+        let view = self.volume_view(id);
+        let assessment = view.as_ref().and_then(assess);
+        self.log(format_args!("the leader reports {assessment:?}: {view:?}"));
+        for server in 0..self.servers.len() {
+            let apps = self.servers[server].apps();
+            let healers: Vec<_> = apps
+                .map(|app| format!("{:?}", app.borrow().healing()))
+                .collect();
+            self.log(format_args!("server {server} has {}", healers.join(", ")));
+        }
+    }
+
     pub(crate) fn check_health_later(&mut self) {
         self.schedule(CHECK_EVERY_NS, Task::CheckHealth);
     }

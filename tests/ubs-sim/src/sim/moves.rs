@@ -220,6 +220,7 @@ impl Sim {
     pub(crate) fn log_volume_state(&mut self, volume: VolumeId) {
         let record = format!("{:?}", self.metad.state.volumes[&volume]);
         self.log(format_args!("metad has {record}"));
+        self.log_reported_health(volume);
         for planned in self.plan_of_moves() {
             self.log(format_args!("the leader lists {planned:?}"));
         }

@@ -190,6 +190,7 @@ impl Sim {
             let recorded = format!("{:?}", self.main_volume());
             self.log(format_args!("metad has {recorded}"));
             self.log_s3_replicas();
+            self.log_unrecovered_volumes();
             for index in 0..self.hosts.len() {
                 let held = self.hosts[index].control.reports();
                 let ops = self.hosts[index].ops.clone();

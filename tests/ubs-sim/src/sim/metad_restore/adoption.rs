@@ -18,6 +18,34 @@ impl Sim {
         self.forgotten_volumes().next().is_some()
     }
 
+    /// Logs the leftovers, and the volumes that are unverified or wait for their adoption.
+    pub(crate) fn log_unrecovered_volumes(&mut self) {
+        let leftovers = self.leader_view().leftovers(None);
+        let mut ids: Vec<_> = self.forgotten_volumes().collect();
+        self.log(format_args!(
+            "the leader lists {leftovers:?}, and lacks {ids:?}"
+        ));
+        let unverified = self.metad.state.volumes.iter().filter(|(_, v)| !v.verified);
+        ids.extend(unverified.map(|(id, _)| *id));
+        for id in ids {
+            if self.metad.state.volumes.contains_key(&id) {
+                self.log_volume_state(id);
+            }
+            let before = self
+                .backups
+                .as_ref()
+                .and_then(|it| it.before.get(&id))
+                .cloned();
+            self.log(format_args!("before the restore, {id} was {before:?}"));
+            for store in self.metad.state.stores.keys().copied().collect::<Vec<_>>() {
+                let slices: Option<Vec<_>> = self.with_store(store, |it| {
+                    it.slices().filter(|s| s.spec.volume == id).collect()
+                });
+                self.log(format_args!("{store} holds {slices:?}"));
+            }
+        }
+    }
+
     /// Counts the open members that have the stamp of the record.
     pub(super) fn count_stamped(&self, volume: &Volume) -> usize {
         let members = volume
