@@ -42,6 +42,9 @@ pub const LEFT_TO_HOST_MS: u64 = 10_000;
 const BACKOFF_MS: (u64, u64) = (5_000, 300_000);
 /// The longest delay of a block that waits for the healer of another replica, which has its own backoff.
 const OTHER_HEALER_WAIT_MS: u64 = 60_000;
+/// How often a bad block is inspected between two repairs. Its volume is degraded until the healer sees that the block
+/// was overwritten or freed.
+const RECHECK_MS: u64 = 40_000;
 /// The pause between two repairs, which limits healing to 200 blocks or windows per second.
 const PACE_MS: u64 = 5;
 /// The timeout for the control thread's lookup of a volume's replicas.
@@ -125,7 +128,12 @@ type Key = (Scope, BlockLocation);
 struct Finding {
     volume: VolumeId,
     found_at: Moment,
+    /// When the block is inspected next.
     not_before: Moment,
+    /// When the other replicas may be asked again.
+    retry_at: Moment,
+    /// The disk has failed to read the block. Such a read can be slow, so only a repair repeats it.
+    is_unreadable: bool,
     backoff_ms: u64,
     reason: &'static str,
     /// The last attempt has shown that no replica can supply the block.
@@ -135,6 +143,13 @@ struct Finding {
 }
 
 impl Finding {
+    fn schedule(&mut self, now: Moment, scope: Scope) {
+        self.not_before = match scope == Scope::Block && !self.is_unreadable {
+            true => self.retry_at.min(now.plus_ms(RECHECK_MS)),
+            false => self.retry_at,
+        };
+    }
+
     fn is_irreparable(&self, now: Moment) -> bool {
         self.has_no_source && now >= self.found_at.plus_ms(UNREADABLE_WAIT_MS.1)
     }
@@ -143,6 +158,8 @@ impl Finding {
 #[derive(Debug)]
 struct Attempt {
     key: Key,
+    /// The attempt ends after the local inspection, and does not count as a repair.
+    is_recheck: bool,
     /// Set once the local blocks have been inspected.
     repair: Option<Repair>,
     /// Set while metad is being asked for the replicas.
@@ -228,15 +245,18 @@ impl Healing {
         }
         *count += 1;
         self.counters.found += u64::from(scope == Scope::Block);
-        let finding = Finding {
+        let mut finding = Finding {
             volume,
             found_at: now,
-            not_before: now.plus_ms(wait_ms),
+            not_before: now,
+            retry_at: now.plus_ms(wait_ms),
+            is_unreadable: false,
             backoff_ms: BACKOFF_MS.0,
             reason: "",
             has_no_source: false,
             is_lost: false,
         };
+        finding.schedule(now, scope);
         self.findings.insert(key, finding);
         self.refresh();
         true
@@ -354,9 +374,11 @@ impl Healing {
         // Findings that have failed before come last, so that their timeouts do not delay new ones.
         let (&key, finding) =
             ready.min_by_key(|((scope, _), f)| (!f.reason.is_empty(), *scope, f.not_before))?;
-        finding.has_no_source = false;
+        let is_recheck = now < finding.retry_at;
+        finding.has_no_source &= is_recheck;
         self.attempt = Some(Attempt {
             key,
+            is_recheck,
             repair: None,
             lookup_deadline: None,
         });
@@ -382,6 +404,7 @@ impl Healing {
         let local = match inspection {
             Inspection::Report(report) => report,
             Inspection::Freed => return self.dismiss(now, Outcome::Freed),
+            Inspection::Busy if attempt.is_recheck => return self.keep_finding(now),
             Inspection::Busy => return self.postpone(now, "its store is busy"),
         };
         let (scope, start) = attempt.key;
@@ -399,7 +422,14 @@ impl Healing {
             };
             return self.dismiss(now, outcome);
         }
-        let finding = &self.findings[&attempt.key];
+        let finding = self
+            .findings
+            .get_mut(&attempt.key)
+            .expect("a repair has a finding");
+        finding.is_unreadable = state(0) == BlockState::Unreadable;
+        if attempt.is_recheck {
+            return self.keep_finding(now);
+        }
         let has_waited = now >= finding.found_at.plus_ms(IN_SYNC_WAIT_MS);
         let repair = attempt
             .repair
@@ -599,7 +629,7 @@ impl Healing {
     fn postpone(&mut self, now: Moment, reason: &'static str) -> Option<Step> {
         let key @ (scope, location) = self.key();
         let finding = self.findings.get_mut(&key).expect("a repair has a finding");
-        finding.not_before = now.plus_ms(if reason == OTHER_GUESSES {
+        finding.retry_at = now.plus_ms(if reason == OTHER_GUESSES {
             finding.backoff_ms.min(OTHER_HEALER_WAIT_MS)
         } else {
             finding.backoff_ms
@@ -609,6 +639,13 @@ impl Healing {
         if std::mem::replace(&mut finding.reason, reason) != reason && scope == Scope::Block {
             self.log(location.lba, Outcome::Postponed(reason));
         }
+        self.keep_finding(now)
+    }
+
+    fn keep_finding(&mut self, now: Moment) -> Option<Step> {
+        let key @ (scope, _) = self.key();
+        let finding = self.findings.get_mut(&key).expect("a repair has a finding");
+        finding.schedule(now, scope);
         self.end_attempt(now)
     }
 

@@ -603,6 +603,29 @@ fn a_finding_is_dropped_if_the_block_is_intact_freed_or_doubtful() {
 }
 
 #[test]
+fn a_block_that_is_overwritten_or_freed_during_a_long_backoff_is_soon_forgotten() {
+    let after_long_backoff = |state| {
+        let mut it = Rig::new([(state, 10), (Lost, 0), (Lost, 0)]);
+        (0..8).for_each(|nth| assert_eq!(it.run(nth * BACKOFF_MS.1), Nothing));
+        it
+    };
+    let last_ms = 7 * BACKOFF_MS.1;
+    for state in [Proven, Unwritten] {
+        let mut it = after_long_backoff(Corrupt);
+        let (steps, counters) = (it.steps, it.healing.counters());
+        assert_eq!(it.run(last_ms + RECHECK_MS), Nothing);
+        assert_eq!((it.steps, it.healing.counters()), (steps + 1, counters));
+        let irreparable = it.healing.irreparable_blocks(ms(last_ms + RECHECK_MS), 0);
+        assert_eq!(irreparable, [rot(5)]);
+        it.slices[0] = report((state, 20));
+        assert_eq!(it.run(last_ms + 2 * RECHECK_MS), Nothing);
+        assert!(it.healing.damage_of(0).is_empty());
+    }
+    let next_read = after_long_backoff(Unreadable).healing.next_deadline();
+    assert_eq!(next_read, Some(ms(last_ms + BACKOFF_MS.1)));
+}
+
+#[test]
 fn a_finding_is_kept_if_the_repair_must_be_postponed() {
     let mut it = Rig::new(ONE_CORRUPT).healing;
     it.on_time(ms(0));
