@@ -211,6 +211,7 @@ impl Sim {
         if reply == Reply::Volume(id) {
             self.rare.note(Rare::Cloned);
             self.count_clone_depth(origin);
+            let image = self.cut_to_clone(id, image);
             self.clones.all.insert(id, Clone::new(origin, &image));
             return;
         }
@@ -223,6 +224,53 @@ impl Sim {
             return self.log(format_args!("cannot clone {origin:?}: {reply:?}"));
         }
         self.fail(format!("cannot clone {origin:?}: {reply:?}"));
+    }
+
+    /// Removes the blocks by which the parent has grown since the snapshot. The snapshot must have no data there.
+    pub(crate) fn cut_to_clone(
+        &mut self,
+        id: VolumeId,
+        mut image: BTreeMap<u64, u64>,
+    ) -> BTreeMap<u64, u64> {
+        let beyond = image.split_off(&self.metad.state.volumes[&id].map.size_blocks);
+        if let Some((block, _)) = beyond.iter().find(|(_, value)| **value != 0) {
+            self.fail(format!(
+                "clone {id} is too small for block {block} of its snapshot"
+            ));
+        }
+        image
+    }
+
+    /// Deletes the clones that keep a divergent replica from being recreated, as `ubsctl volume explain` advises.
+    pub(crate) fn delete_clones_of_divergent_replicas(&mut self) {
+        let state = &self.metad.state;
+        let mut obstacles = Vec::new();
+        for (id, volume) in state.volumes.iter() {
+            let texts = volume
+                .divergent
+                .iter()
+                .filter_map(|store| control_state::recreation_obstacle(state, *id, *store));
+            obstacles.extend(
+                texts
+                    .filter(|text| text.contains("flatten or delete it"))
+                    .map(|text| (*id, text)),
+            );
+        }
+        let named = self.clones.all.keys().copied().find(|id| {
+            let name = format!("volume {} on ", state.volume_name(*id));
+            obstacles
+                .iter()
+                .any(|(of, text)| of != id && text.contains(&name))
+        });
+        let child_of = |parent: &VolumeId| {
+            let mut all = self.clones.all.iter();
+            all.find_map(|(id, clone)| (clone.origin.volume == *parent).then_some(*id))
+        };
+        let youngest = std::iter::successors(named, child_of).last();
+        if let Some(id) = youngest.filter(|id| state.clones_of(*id, None).next().is_none()) {
+            self.log(format_args!("operator: deletes {id}: {obstacles:?}"));
+            self.delete_clone(id);
+        }
     }
 
     /// Deletes a clone. It is no longer checked, even if its slices are removed only later.

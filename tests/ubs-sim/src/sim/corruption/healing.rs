@@ -120,6 +120,7 @@ impl Sim {
                 )
             })
             .collect();
+        self.log_volume_state(id);
         self.fail(format!("block {block} of {generation} of {id} is not healed, although it has a good copy: {copies:?}"));
     }
 

@@ -171,6 +171,12 @@ impl Sim {
     fn restore_is_complete(&self) -> bool {
         self.backups.as_ref().is_none_or(|b| !b.may_have_leftovers)
             && self.all_are_verified()
+            && self
+                .metad
+                .state
+                .volumes
+                .values()
+                .all(|v| v.divergent.is_empty())
             && self.postponed_deletions().is_empty()
     }
 
@@ -185,6 +191,9 @@ impl Sim {
         self.report_for_visitor();
         self.report_for_intruder();
         self.handle_leftovers();
+        if self.all_are_verified() {
+            self.delete_clones_of_divergent_replicas();
+        }
         if self.time().unix_ms < self.metad.state.restored_unix_ms() + TRASH_CHECK_AFTER_MS {
             return;
         }

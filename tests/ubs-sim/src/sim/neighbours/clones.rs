@@ -50,11 +50,11 @@ impl Sim {
         let (name, origin) = &parts[index(prng, parts.len())];
         // The contents may be unreadable now, because stores are offline.
         if let Some(image) = self.image_of_part(name, origin.volume) {
-            self.clone_neighbour(*origin, &image);
+            self.clone_neighbour(*origin, image);
         }
     }
 
-    fn clone_neighbour(&mut self, origin: Origin, image: &BTreeMap<u64, u64>) {
+    fn clone_neighbour(&mut self, origin: Origin, image: BTreeMap<u64, u64>) {
         let number = self.neighbours.created;
         self.neighbours.created += 1;
         let id = volume_id(number);
@@ -66,8 +66,9 @@ impl Sim {
         });
         if let Reply::Volume(_) = reply {
             self.rare.note(Rare::NeighbourCloned);
+            let image = self.cut_to_clone(id, image);
             let neighbour = Neighbour {
-                oracle: oracle_from_image(image),
+                oracle: oracle_from_image(&image),
                 ..Neighbour::default()
             };
             self.neighbours.all.insert(id, neighbour);
