@@ -20,6 +20,7 @@ use self::backlog::Backlog;
 use self::damage::DamagedBlocks;
 use self::resident::{Resident, ResidentBlocks};
 use super::checksum_log::ChecksumLog;
+use super::format::checksum_changes::BlockChecksum;
 use super::format::checksums::{CHECKSUM_EXTENTS, CHECKSUMS, Checksums as Values, UNKNOWN, encode};
 use super::in_flight::InFlightExtents;
 use super::io::CommandId;
@@ -501,6 +502,27 @@ impl Checksums {
             self.urgent.push_front(checksum_block);
         }
         again
+    }
+
+    /// Returns the checksums of a block that was just read for which the journal has only older values, because a crash
+    /// lost their entries. The arguments are those of [`Self::on_read`].
+    pub(super) fn unjournaled(
+        &self,
+        checksum_block: u32,
+        values: &Values,
+        next_change: u64,
+    ) -> Vec<BlockChecksum> {
+        let Some(loading) = self.loading.get(&checksum_block) else {
+            return Vec::new();
+        };
+        let mut newer = self.backlog.overtaken(checksum_block, next_change, values);
+        newer.retain(|it| {
+            loading
+                .changes
+                .iter()
+                .all(|(slot, _)| *slot != position(it.block).1)
+        });
+        newer
     }
 
     /// Caches a checksum block that was read, given with the number of the first change that it lacks. `None` means

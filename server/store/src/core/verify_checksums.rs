@@ -277,6 +277,12 @@ impl Core {
             .ok()
             .and_then(Result::ok)
             .zip(read.ok().map(next_change));
+        // If this block is destroyed, the next replay would put the older checksums on newer data (rule J3).
+        if let (Some((values, next)), Phase::Serving) = (&values, &self.phase) {
+            for change in checksums.unjournaled(checksum_block, values, *next) {
+                self.checksum_log.push(change.block, change.checksum);
+            }
+        }
         for (check, sums) in checksums.on_read(checksum_block, values) {
             self.check(check, &sums, out);
         }

@@ -1,7 +1,7 @@
 //! The checksum blocks that are outdated on the device after a crash, and the changes that the journal has for them.
 //! A block is updated when it is loaded, so opening a store reads none of them.
 
-use crate::core::format::checksum_changes::ChecksumChanges;
+use crate::core::format::checksum_changes::{BlockChecksum, ChecksumChanges};
 use crate::core::format::checksums::{CHECKSUMS, Checksums as Values, UNKNOWN};
 use roaring::RoaringBitmap;
 
@@ -104,6 +104,25 @@ impl Backlog {
             changed = true;
         }
         changed
+    }
+
+    /// Returns the data blocks for which a block that was read has a newer checksum than the last replayed change.
+    pub(super) fn overtaken(
+        &self,
+        checksum_block: u32,
+        from: u64,
+        values: &Values,
+    ) -> Vec<BlockChecksum> {
+        let by_block = self
+            .changes_of(checksum_block)
+            .chunk_by(|a, b| a.block == b.block);
+        let newer = by_block.filter_map(|changes| {
+            let last = changes.last()?;
+            let (block, checksum) = (last.block, values[super::position(last.block).1]);
+            (last.number < from && last.checksum != checksum)
+                .then_some(BlockChecksum { block, checksum })
+        });
+        newer.collect()
     }
 
     pub(super) fn on_loaded(&mut self, checksum_block: u32) {

@@ -44,6 +44,24 @@ const IN_MAGIC: usize = 4;
 const IN_CHECKSUMS: usize = 100;
 
 #[test]
+fn a_replay_into_a_damaged_block_does_not_bring_back_a_checksum_from_before_an_earlier_crash() {
+    let mut world = two_blocks();
+    world.ok(1, write(0, 1, false));
+    world.expire_timer();
+    world.settle();
+    // The second checksum reaches its block, but not the journal.
+    world.ok(1, write(0, 1, false));
+    evict_first_block(&mut world);
+    world.ok(1, Command::Flush);
+    power_cycle(&mut world);
+    assert_eq!(states(&mut world, 0, 0, 1), [Proven]);
+    snapshot(&mut world, 2);
+    invert(&mut world, IN_CHECKSUMS);
+    power_cycle(&mut world);
+    assert_eq!(states(&mut world, 1, 0, 1), [Proven]);
+}
+
+#[test]
 fn a_damaged_checksum_block_is_reported_once_until_it_is_rewritten() {
     for at in [IN_CHECKSUMS, IN_MAGIC] {
         let mut world = two_blocks();
