@@ -143,6 +143,7 @@ fn check_may_discard(
 mod test {
     use crate::apply::clone::test::create;
     use crate::desired_state::{UNREACHABLE_ADDRESS, slice_addresses};
+    use crate::placement::moves::{MoveStatus, PlanInput, moves};
     use crate::test::{TestCluster, VOL, replicas, requests};
     use crate::{Command, RefusalCode, Reply, VolumeChange};
     use shardmap::level::Level;
@@ -319,6 +320,24 @@ mod test {
         let reply = set_isr(&mut it, VOL, &[1, 2, target.0]);
         assert!(matches!(reply, Reply::IsrSet(_)), "{reply:?}");
         assert!(it.state.slices[&old].dropped);
+    }
+
+    #[test]
+    fn clones_leave_a_divergent_replica_that_a_move_has_replaced() {
+        let (mut it, _) = with_snapshot();
+        add_clone(&mut it);
+        it.run(crate::test::server(4));
+        it.run(crate::test::store(4, 4));
+        let (volume, from, to) = (VOL, ReplicaId(3), ReplicaId(4));
+        let change = VolumeChange::Move { from, to };
+        it.run(Command::ChangeVolume { volume, change });
+        it.confirm_all();
+        set_isr(&mut it, VOL, &[1, 2, 3, 4]);
+        set_isr(&mut it, VOL, &[1, 2, 4]);
+        it.state.volumes.get_mut(&VOL).unwrap().divergent = replicas(&[3]);
+        let planned = moves(&it.state, &PlanInput::default()).into_iter();
+        let planned: Vec<_> = planned.map(|m| (m.volume, m.from, m.step)).collect();
+        assert_eq!(planned, [(CLONE, from, MoveStatus::Next(to))]);
     }
 
     #[test]

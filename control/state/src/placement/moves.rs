@@ -19,7 +19,7 @@ mod usage;
 
 use crate::model::{AdminState, Phase, State, Volume};
 use crate::query::{has_clones_on, joining_replacement, joining_replicas, successor};
-use clones::{CloneMoves, left_for_lost_target};
+use clones::{CloneMoves, left_for_lost_target, replaced_divergent};
 use loads::{Loads, RebalanceMove};
 use planner::Planner;
 use s3_replica::S3Plan;
@@ -214,7 +214,9 @@ fn replicas_to_move(
         let comes = |replacement: ReplicaId| {
             goes_on(replacement) || input.can_still_join(replacement.real_id(), drained)
         };
-        joining_replacement(volume, *store).is_some_and(comes)
+        joining_replacement(volume, *store)
+            .filter(|to| replaced_divergent(volume).all(|old| old != *to))
+            .is_some_and(comes)
     };
     let leaves = |store: &ReplicaId| {
         drained.contains(&store.real_id())

@@ -3,7 +3,7 @@
 use super::{PlanInput, is_unwanted, misplaced};
 use crate::model::{State, Volume};
 use crate::placement::replication::family;
-use crate::query::{clones_on, successor};
+use crate::query::{clones_on, is_replaced, successor};
 use crate::refusal::Refusal;
 use shardmap::level::Level;
 use shardmap::map::ShardGroup;
@@ -32,12 +32,14 @@ impl CloneMoves<'_> {
         if !self.found.contains_key(&id) {
             let mut left = misplaced(state, input, id, parent);
             left.extend(self.stores_of(parent)); // it may be a clone itself
+            left.extend(replaced_divergent(parent));
             let is_unwanted = |store| is_unwanted(input, drained, &left, store);
             let has_replacement = |from: &ReplicaId| {
                 let to = target_of_clones(state, id, parent, *from, is_unwanted);
                 to.is_some_and(|to| parent.isr.contains(&to))
             };
-            let found = parent.isr.iter().copied().filter(has_replacement).collect();
+            let stores = parent.isr.iter().copied().chain(replaced_divergent(parent));
+            let found = stores.filter(has_replacement).collect();
             self.found.insert(id, found);
         }
         let left = &self.found[&id];
@@ -48,6 +50,12 @@ impl CloneMoves<'_> {
         let stores = clone.map.slots().map(|(_, store)| store);
         stores.filter(is_awaited).collect()
     }
+}
+
+/// Iterates over the divergent replicas that a move has replaced. They never rejoin, and stay only for their clones.
+pub(super) fn replaced_divergent(volume: &Volume) -> impl Iterator<Item = ReplicaId> {
+    let divergent = volume.divergent.iter().copied();
+    divergent.filter(|store| is_replaced(volume, *store))
 }
 
 /// Returns the store to which a volume's clones on `from` should move. That is the volume's replacement for `from`, if
