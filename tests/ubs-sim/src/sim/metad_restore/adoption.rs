@@ -184,6 +184,10 @@ impl Sim {
     /// Follows the leader's advice for a volume whose slices are all recorded, and one of which has missed two stamps.
     /// The oracle still requires every write.
     fn accept_lagging_members(&mut self) {
+        // The advice is from the leader's last round, and begins with starting all servers.
+        if !self.leader_view().leftovers(None).silent.is_empty() {
+            return;
+        }
         for (volume, before) in self.backups().before.clone() {
             let is_recorded = before
                 .slices
