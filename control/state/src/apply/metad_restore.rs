@@ -24,6 +24,7 @@ use super::super::table::Table;
 use super::attach::check_members;
 use super::{Step, apply};
 use crate::query::shard_without;
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::grant::StoreFindings;
 use shardmap::level::Level;
@@ -61,7 +62,11 @@ fn await_inventories(state: &mut State) {
 /// Returns whether the inventories support the membership that a holder has found. The holder knows a slice only by its
 /// slot, so it cannot tell a member from a former occupant that has opened late (rule T23).
 fn is_approved(volume: &Volume, seq: MembershipSeq, isr: &BTreeSet<ReplicaId>) -> bool {
-    volume.inventory_check.approval().is_none_or(|approval| {
+    let approval = volume
+        .inventory_check
+        .approval()
+        .filter(|_| enabled(Mechanism::Stamps));
+    approval.is_none_or(|approval| {
         let mut members = volume
             .slices_by_slot()
             .filter(|(_, store, _)| isr.contains(store));
