@@ -45,8 +45,8 @@ spec:
             - -ec
             - |
               cd /inventories
-              for node in *; do gzip -d < "$node" > "/work/$node.json"; done
-              exec metad --config=/etc/ublkstor/metad.toml "$@" --rebuild /work/*.json
+              for node in *; do gzip -d < "$node" > "/unpacked/$node.json"; done
+              exec metad --config=/etc/ublkstor/metad.toml "$@" --rebuild /unpacked/*.json
             - rebuild
             {{- else }}
             {{- if eq $task "recover" }}
@@ -82,8 +82,8 @@ spec:
             - name: inventories
               mountPath: /inventories
               readOnly: true
-            - name: work
-              mountPath: /work
+            - name: unpacked
+              mountPath: /unpacked
             {{- end }}
       volumes:
         - name: data
@@ -91,7 +91,7 @@ spec:
             claimName: data-metad-{{ $ordinal }}
         {{- include "ublkstor.metad.volumes" $ | nindent 8 }}
         {{- if eq $task "rebuild" }}
-        - name: work
+        - name: unpacked
           emptyDir: {}
         # The pod does not start until every Secret has its entry.
         - name: inventories
