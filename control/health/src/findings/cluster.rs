@@ -416,8 +416,9 @@ fn volume(v: &VolumeView, cluster: ClusterContext<'_>) -> Option<Finding> {
     let problems = explain::problems(v, cluster);
     let least = fewest_for_io(v, |_| true);
     let is_replicated = v.map.replicas() > 1 || v.s3_replica.is_some();
-    let alone = is_replicated && fewest_copies(v, |_| true) == 1;
-    let held = least < usize::from(v.min_in_sync);
+    let has_data = v.phase != Phase::Deleting;
+    let alone = has_data && is_replicated && fewest_copies(v, |_| true) == 1;
+    let held = has_data && least < usize::from(v.min_in_sync);
     let restore_blocked = !explain::restore_problems(v, cluster).is_empty();
     let is_blocked =
         awaits_acceptance(v) || !v.unfinished.is_nothing() || blocking_growth(v).next().is_some();
@@ -700,5 +701,17 @@ mod test {
         let found = volume(&v, EMPTY_CLUSTER).unwrap();
         assert_eq!(found.level, Level::Warning, "{found:?}");
         assert!(found.remedy.contains("start storaged"), "{found:?}");
+    }
+
+    #[test]
+    fn a_volume_that_is_being_deleted_lacks_no_replicas() {
+        for in_sync in [[false; 3], [true, false, false]] {
+            let mut v = crate::fixtures::volume(in_sync);
+            let counts_replicas =
+                |v: &VolumeView| format!("{:?}", volume(v, EMPTY_CLUSTER)).contains("a shard has");
+            assert!(counts_replicas(&v));
+            v.phase = Phase::Deleting;
+            assert!(!counts_replicas(&v));
+        }
     }
 }
