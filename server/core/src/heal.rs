@@ -53,6 +53,9 @@ const LOOKUP_TIMEOUT_MS: u64 = 60_000;
 const REPLICAS_AGE_MS: u64 = 30_000;
 /// How long a bad block waits for an in-sync replica before a stale copy may be used.
 const IN_SYNC_WAIT_MS: u64 = 60_000;
+/// How long a bad block waits for an offline, out-of-sync replica before it is reported as lost. Until then no replica
+/// with that block is usable, which holds up the moves that would replace the offline one.
+const STALE_WAIT_MS: u64 = 1_200_000;
 const NO_LOOKUP: &str = "cannot get the volume's replicas from metad";
 
 /// The outcome for a corrupt block, for the log.
@@ -138,7 +141,7 @@ struct Finding {
     reason: &'static str,
     /// The last attempt has shown that no replica can supply the block.
     has_no_source: bool,
-    /// An attempt has found the block irreparable, and no replica has shown since that it may have the block.
+    /// No in-sync or online replica could supply the block, and none has shown since that it may have it.
     is_lost: bool,
 }
 
@@ -585,8 +588,10 @@ impl Healing {
         };
         let finding = self.findings.get_mut(&key).expect("a repair has a finding");
         finding.has_no_source = results.has_no_source;
-        finding.is_lost =
-            finding.is_irreparable(now) || finding.is_lost && results.has_no_online_source;
+        let has_waited =
+            !results.has_offline_member && now >= finding.found_at.plus_ms(STALE_WAIT_MS);
+        finding.is_lost = finding.is_irreparable(now)
+            || (finding.is_lost || has_waited) && results.has_no_online_source;
         let (volume, backoff_ms) = (finding.volume, finding.backoff_ms);
         for lba in results.adopted.iter().map(|block| block.lba) {
             self.add(

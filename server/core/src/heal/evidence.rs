@@ -201,6 +201,11 @@ impl Evidence {
             && peer.report().is_none_or(|report| !report.incomplete)
     }
 
+    pub(super) fn has_offline_member(&self) -> bool {
+        let mut peers = self.peers.iter();
+        peers.any(|peer| peer.answer == Some(PeerAnswer::Offline) && self.is_in_sync(peer))
+    }
+
     fn is_local_in_sync(&self) -> bool {
         let isr = self.in_sync_set();
         self.position.is_some_and(|at| names(isr, at)) && !self.local.incomplete

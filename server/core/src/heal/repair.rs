@@ -36,6 +36,8 @@ pub(super) struct Results {
     pub(super) has_no_source: bool,
     /// No replica that is online can supply a block.
     pub(super) has_no_online_source: bool,
+    /// An in-sync replica did not answer.
+    pub(super) has_offline_member: bool,
 }
 
 impl Results {
@@ -168,6 +170,7 @@ impl Repair {
             reason == NO_COPY && self.evidence.is_conclusive(self.open[0]);
         self.results.has_no_online_source |=
             matches!(reason, NO_COPY | OFFLINE) && self.evidence.is_conclusive_online(self.open[0]);
+        self.results.has_offline_member |= self.evidence.has_offline_member();
         self.results.postponed.get_or_insert((lba, state, reason));
         self.open.pop_front();
     }

@@ -752,3 +752,16 @@ fn a_block_is_lost_only_after_six_minutes_and_stays_lost_while_a_replica_is_offl
         );
     }
 }
+
+#[test]
+fn only_an_in_sync_replica_that_is_offline_keeps_a_block_from_being_reported_as_lost() {
+    for (offline, lost) in [(1, 0), (2, 1)] {
+        let mut rig = Rig::new([(Corrupt, 10); 3]).degraded(0b011);
+        for now_ms in [0, STALE_WAIT_MS] {
+            rig.answers = [(offline, PeerAnswer::Offline)].into_iter().collect();
+            assert_eq!(rig.run(now_ms), Nothing);
+        }
+        assert_eq!(rig.healing.damage_of(0)[0].lost_blocks, lost);
+        assert_eq!(rig.healing.irreparable_blocks(ms(STALE_WAIT_MS), 0), []);
+    }
+}
