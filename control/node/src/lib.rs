@@ -13,6 +13,7 @@ mod server;
 
 pub use control_leader::ClusterHealth;
 pub use server::{
-    BackupSummary, EncodedBackup, MetadataBackup, Node, NodeConfig, Quorum, RecoverError, Restore,
-    RestoreError, SignatureError, StartError, cluster_in, listen, prepare_directory, recover,
+    BackupSummary, EncodedBackup, MetadataBackup, Node, NodeConfig, Quorum, RecoverError,
+    Recovered, Restore, RestoreError, SignatureError, StartError, cluster_in, listen,
+    prepare_directory, recover,
 };

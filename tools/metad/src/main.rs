@@ -182,15 +182,15 @@ fn usage(error: &dyn std::fmt::Display) -> ExitCode {
 
 async fn recover_alone(config: &NodeConfig, cluster: &str, confirmed: bool) -> Result<(), Failure> {
     let key = RecoveryKey::load(config, false).map_err(StartError::from)?;
-    let old = control_node::recover(config, cluster, confirmed).await?;
+    let recovered = control_node::recover(config, cluster, confirmed).await?;
     println!(
         "member {} is now the only member of cluster {cluster}. Start it, then start the other members with empty \
          data directories: they are admitted within minutes, unless an upgrade is unfinished (`ubsctl upgrade \
          check`). Then run `ubsctl doctor` to list the remaining steps. The previous data is in {}",
         config.id,
-        old.display()
+        recovered.old_data.display()
     );
-    key.print_next_steps();
+    key.print_next_steps(&recovered.keys);
     Ok(())
 }
 

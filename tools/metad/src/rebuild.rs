@@ -97,7 +97,7 @@ pub(crate) async fn run(
         None => restore.lineage(0)?,
     };
     key.save()?;
-    restore.begin(lineage).await?;
+    let valid = restore.begin(lineage).await?;
     println!(
         "member {} is now the only member of cluster {}. Start it, then the other members with empty data \
          directories, then storaged and clientd everywhere, and run `ubsctl doctor`. The stores do not record names, \
@@ -105,7 +105,7 @@ pub(crate) async fn run(
          set VOLUME --sector-size 512 --yes`",
         config.id, config.cluster_name
     );
-    key.print_next_steps();
+    key.print_next_steps(&valid);
     Ok(())
 }
 

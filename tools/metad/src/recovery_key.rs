@@ -2,6 +2,7 @@
 
 use control_api::key_files::{KeyFileError, read_key_ring, write_key_ring};
 use control_node::NodeConfig;
+use control_state::KeyId;
 use std::path::PathBuf;
 use trust::{ClusterKey, KeyRing};
 
@@ -9,7 +10,6 @@ pub(crate) struct RecoveryKey {
     /// `None` for a cluster without security.
     pub(crate) ring: Option<KeyRing>,
     is_new: bool,
-    keeps_previous: bool,
     /// The file for a key that was generated.
     unsaved: Option<PathBuf>,
 }
@@ -23,7 +23,6 @@ impl RecoveryKey {
         Ok(Self {
             ring: stored.or_else(|| must_generate.then(|| KeyRing::new(ClusterKey::generate()))),
             is_new,
-            keeps_previous: config.keeps_previous_key,
             unsaved: must_generate.then_some(path),
         })
     }
@@ -34,7 +33,7 @@ impl RecoveryKey {
         unsaved.map_or(Ok(()), |(path, ring)| write_key_ring(path, ring))
     }
 
-    pub(crate) fn print_next_steps(&self) {
+    pub(crate) fn print_next_steps(&self, valid: &[KeyId]) {
         let Some(ring) = &self.ring else {
             return;
         };
@@ -55,7 +54,7 @@ impl RecoveryKey {
             );
         }
         match ring.ids()[..] {
-            [previous, _] if self.keeps_previous => println!(
+            [previous, _] if valid.contains(&KeyId(previous.0)) => println!(
                 "The previous key {previous} stays valid until you run `ubsctl security rekey --finish`"
             ),
             [previous, _] => println!(

@@ -142,13 +142,13 @@ pub(crate) async fn run(
     let how = format!("restored by member {} from {id}", config.id);
     let lineage = reserve_lineage(metadata_backups, &restore, known.cluster, &how).await?;
     key.save()?;
-    restore.begin(lineage).await?;
+    let valid = restore.begin(lineage).await?;
     println!(
         "member {} is now the only member of cluster {}: {what}. Start it, then start the other members with empty \
          data directories: they are admitted within minutes. Then detach every attached volume and attach it again",
         config.id, known.name
     );
-    key.print_next_steps();
+    key.print_next_steps(&valid);
     Ok(())
 }
 

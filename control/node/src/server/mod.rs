@@ -48,7 +48,7 @@ pub use election::Quorum;
 pub use metadata_backup::EncodedBackup;
 pub use node::Node;
 pub use prepared_state::prepare_directory;
-pub use recover::{RecoverError, recover};
+pub use recover::{RecoverError, Recovered, recover};
 pub use restore::{BackupSummary, MetadataBackup, Restore, RestoreError, cluster_in};
 pub use rpc::listen;
 

@@ -21,6 +21,7 @@ use control_leader::members::{
 use control_state::{DesiredMember, KeyId, State};
 use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
 use openraft::{BasicNode, StorageError, StoredMembership, Vote};
+use shardmap::level::Level;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
@@ -83,14 +84,22 @@ impl From<StorageError<u64>> for RecoverError {
     }
 }
 
-/// Makes this stopped member the only member of the cluster called `name`, and returns where the old data is kept. A
-/// member that was removed needs `confirmed`, the operator's confirmation that all others are lost. After any error
-/// except `Unfinished`, nothing was changed.
+/// The result of a recovery.
+#[derive(Debug)]
+pub struct Recovered {
+    /// Where the old data is kept.
+    pub old_data: PathBuf,
+    /// The cluster keys that are valid.
+    pub keys: Vec<KeyId>,
+}
+
+/// Makes this stopped member the only member of the cluster called `name`. A member that was removed needs `confirmed`,
+/// the operator's confirmation that all others are lost. After any error except `Unfinished`, nothing was changed.
 pub async fn recover(
     config: &NodeConfig,
     name: &str,
     confirmed: bool,
-) -> Result<PathBuf, RecoverError> {
+) -> Result<Recovered, RecoverError> {
     let dir = &config.data_dir;
     let data = |source| StartError::Data {
         dir: dir.display().to_string(),
@@ -107,9 +116,9 @@ pub async fn recover(
     let begun = begin(config, &marker, name, confirmed, &mut log, &mut machine).await;
     log.close();
     machine.close();
-    let lineage = begun?;
+    let recovered = begun?;
     install_recovered(dir).map_err(RecoverError::Unfinished)?;
-    Ok(dir.join(aside(lineage)))
+    Ok(recovered)
 }
 
 /// Writes the new lineage next to the old data.
@@ -120,7 +129,7 @@ async fn begin(
     confirmed: bool,
     log: &mut LogStore,
     machine: &mut Machine,
-) -> Result<u16, RecoverError> {
+) -> Result<Recovered, RecoverError> {
     let (applied, _) = machine.applied_state().await?;
     // Apply all remaining entries, because it is no longer known which of them were committed.
     let behind = log.entries_after(applied.map_or(0, |id| id.index));
@@ -163,8 +172,12 @@ async fn begin(
         ..marker.identity()
     };
     let term = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
+    let keys = history.state.security().keys.clone();
     write_single_member(config, history, at, term).await?;
-    Ok(lineage)
+    Ok(Recovered {
+        old_data: old,
+        keys,
+    })
 }
 
 /// Writes a complete new lineage with this member as the only one, next to the directory's current data. Its vote is in
@@ -191,7 +204,8 @@ pub(super) async fn write_single_member(
 }
 
 /// Makes the newest key of the key file the cluster's only key, unless the operator keeps the previous one. A rotation
-/// that the state has missed may have retired that key.
+/// that the state has missed may have retired that key. A rotation that is recorded below level 14 continues, as it
+/// did in release 0.3.
 pub(super) fn choose_keys(state: &mut State, config: &NodeConfig) -> Result<(), RecoverError> {
     let path = config.cluster_key_path();
     let ring = read_key_ring(&path).map_err(StartError::from)?;
@@ -199,6 +213,11 @@ pub(super) fn choose_keys(state: &mut State, config: &NodeConfig) -> Result<(), 
     let (path, keeps_previous) = (path.display().to_string(), config.keeps_previous_key);
     if keeps_previous && stored.len() < 2 {
         return Err(RecoverError::NoPreviousKey(path));
+    }
+    // A rebuilt state, or one with a new key, has no identities, and lists both keys only because the file has them.
+    let security = state.security();
+    if state.level() < Level(14) && security.keys == stored && !security.identities.is_empty() {
+        return Ok(());
     }
     let (Some(&newest), Some(cluster)) = (stored.last(), &mut state.cluster) else {
         return Ok(());

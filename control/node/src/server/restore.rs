@@ -19,7 +19,7 @@ use control_api::{MemberAddress, Stage};
 use control_leader::members::{
     LINEAGES_SKIPPED, MemberIdentity, lineage_class, member_of, next_incarnation,
 };
-use control_state::{Security, State};
+use control_state::{KeyId, Security, State};
 use openraft::{CommittedLeaderId, StoredMembership};
 use std::collections::BTreeMap;
 use std::io;
@@ -181,7 +181,8 @@ impl<'a> Restore<'a> {
     }
 
     /// Makes this member the only member of the cluster, in this lineage. It starts serving at its next start.
-    pub async fn begin(self, lineage: u16) -> Result<(), RestoreError> {
+    /// Returns the cluster keys that are valid.
+    pub async fn begin(self, lineage: u16) -> Result<Vec<KeyId>, RestoreError> {
         let Self { config, image } = self;
         let at = MemberIdentity {
             cluster: image.summary().cluster,
@@ -189,9 +190,10 @@ impl<'a> Restore<'a> {
             incarnation: next_incarnation(image.0.membership.nodes().map(|(id, _)| *id), 0),
         };
         let term = image.0.last.leader_id.term;
+        let keys = image.0.state.security().keys.clone();
         write_single_member(config, image.0, at, term).await?;
         install_recovered(&config.data_dir).map_err(RecoverError::Unfinished)?;
-        Ok(())
+        Ok(keys)
     }
 }
 

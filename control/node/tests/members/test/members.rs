@@ -376,7 +376,7 @@ fn the_last_member_recovers_alone_and_admits_the_others_again() {
             refused.to_string().contains("ublkstor, not of other"),
             "{refused}"
         );
-        let old = recover(&config, "ublkstor", false).await.unwrap();
+        let old = recover(&config, "ublkstor", false).await.unwrap().old_data;
         assert!(old.join("member.toml").exists(), "kept");
 
         cluster.restart(1).await;
