@@ -272,8 +272,8 @@ fn corruption(v: &VolumeView) -> Vec<Problem> {
             Problem::new(format!("{store} on {server} has {blocks}"), remedy)
         });
     let lost = lost_blocks(v);
-    let remedy = "the log of storaged has the offsets; overwrite them with data from a backup, and delete the \
-                  snapshots that have them";
+    let remedy = "the log of storaged has the offsets; if no offline replica can return, overwrite them with data \
+                  from a backup, and delete the snapshots that have them";
     let blocks = count_of(lost as usize, "block");
     let lost =
         (lost > 0).then(|| Problem::new(format!("no replica can read at least {blocks}"), remedy));
