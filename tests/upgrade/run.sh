@@ -192,7 +192,7 @@ same "$old" "with the old ubsctl and new servers"
 say "rollback"
 for daemon in "${clientds[@]}" "${storageds[@]}" "${metads[@]}"; do exchange "$daemon" old; done
 same "$new" "with the new ubsctl and old servers"
-refused "not \(know \)\?level $new_level" ctl upgrade finish
+refused "not \(know \|support \)\?level $new_level" ctl upgrade finish
 [ "$(level level)" = "$old_level" ] || fail "a refused upgrade changed the level"
 
 say "second upgrade"
