@@ -40,6 +40,7 @@ const TIMER_READY: u64 = 0;
 const TIMER_RAMPED: u64 = 1;
 const TIMER_MEASURED: u64 = 2;
 const TIMER_STOP: u64 = 3;
+const TIMER_BEGIN: u64 = 4;
 
 /// The state of one of the `iodepth` concurrent requests.
 #[derive(Debug, Default)]
@@ -56,6 +57,7 @@ struct Load<E> {
     engine: E,
     options: LoadOptions,
     stage: Stage,
+    has_begun: bool,
     pattern: Option<Pattern>,
     ledger: Option<Ledger>,
     slots: Vec<Slot>,
@@ -86,7 +88,8 @@ pub(crate) fn run<E: Engine>(
     let engine = make(&mut driver)?;
     let credentials = engine.credentials();
     let mut secured = Secured::new(Load::new(engine, options), credentials.clone());
-    secured.with_io(&mut driver, Load::begin);
+    // The driver's clock has stood still while the engine waited for metad, so the load begins with its first event.
+    arm(&mut driver, TIMER_BEGIN, 0);
     let (mut begin, mut end) = (Counters::default(), None);
     while secured.app().stage != Stage::Over {
         let before = secured.app().stage;
@@ -202,6 +205,7 @@ impl<E: Engine> Load<E> {
         Self {
             engine,
             stage: Stage::Starting,
+            has_begun: false,
             pattern: None,
             ledger: None,
             slots: Vec::new(),
@@ -544,6 +548,9 @@ impl<E: Engine> Load<E> {
 
 impl<E: Engine> App for Load<E> {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
+        if !std::mem::replace(&mut self.has_begun, true) {
+            self.begin(io);
+        }
         let mut events = std::mem::take(&mut self.events);
         match (completion.token.owner, &completion.event) {
             (OWNER_LOAD, Event::Timer(_)) => self.on_timer(io, completion.token.value),
