@@ -38,6 +38,12 @@ fn every_member_serves_the_dashboard() {
         let members = status["members"].as_array().unwrap();
         assert_eq!(members.iter().filter(|m| m["role"] == "leader").count(), 1);
         assert_eq!(status["events"][0]["text"], "<b>seen</b>");
+        // Two members can commit while the third is still starting.
+        until("no member waits for another", || {
+            !http_get(at, "/overview.json")
+                .1
+                .contains("waits for member")
+        });
         let overview: serde_json::Value =
             serde_json::from_str(&http_get(at, "/overview.json").1).unwrap();
         assert_eq!(overview["level"], "attention");
