@@ -25,7 +25,8 @@ fn a_refusal_for_the_last_object_leaves_the_first_unchanged() {
         &lab,
         "volume create two --size 1GiB --replicas 2 --stride 2 --wait",
     );
-    ok(&lab, "volume delete old b --yes --keep-for 1d");
+    // With a retention of an hour or more, the leader would change the stores' provisioned bytes during the test.
+    ok(&lab, "volume delete old b --yes --keep-for 30m");
     ok(&lab, "volume create b --size 1GiB --wait");
     ok(&lab, "volume attach v --on h1 --wait");
     ok(&lab, "snapshot create v mon");
