@@ -24,6 +24,9 @@ struct Cli {
     /// Label the node with this topology key.
     #[arg(long, env = "UBS_TOPOLOGY_KEY", value_enum, default_value = "shared")]
     topology_key: TopologyKey,
+    /// Report this node name as topology, so that a local volume is created on the server with the same name.
+    #[arg(long, env = "UBS_NODE_NAME", value_name = "NAME")]
+    node_name: Option<String>,
     /// Trim each mounted file system at this interval, which frees the space of deleted files. 0 disables this.
     #[arg(
         long,
@@ -41,7 +44,7 @@ fn main() -> ExitCode {
     // kubelet uses the socket, so its directory is on the host and outlives the pod.
     let trim_list = cli.service.endpoint.0.with_extension("trim");
     cli.service
-        .run(|| node::services(cli.host, cli.topology_key, trim_interval, trim_list))
+        .run(|| node::services(cli.host, cli.topology_key, cli.node_name, trim_interval, trim_list))
 }
 
 #[cfg(test)]

@@ -3,11 +3,12 @@
 use crate::call::Deadline;
 use crate::core::{Next, names};
 use control_api::client::{MetadClient, MetadError};
-use control_api::{Filter, HostView, SnapshotView, VolumeView};
-use control_state::{Command, Origin, RefusalCode, VolumeChange, limits};
+use control_api::{Filter, HostView, PlannedCommand, Question, SnapshotView, VolumeView};
+use control_state::{ClientId, Command, Origin, RefusalCode, VolumeChange, limits};
 use shardmap::units::VolumeId;
 use std::time::Duration;
 use tonic::{Code, Status};
+use uuid::Uuid;
 
 /// The poll interval. A call may wait for something that changes no state in metad, such as a host going offline.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,6 +32,9 @@ pub(super) async fn reconcile<Observed, Reply>(
             Next::Do(command) => match client.command(command.clone()).await {
                 Ok(_) if !deadline.has_passed() => continue,
                 Ok(_) => "the operation is in progress".to_owned(),
+                Err(MetadError::Refused(refusal)) if has_no_stores(&command, refusal.code) => {
+                    return Err(Status::resource_exhausted(refusal.to_string()));
+                }
                 Err(MetadError::Refused(refusal)) if is_transient(&command, refusal.code) => {
                     refusal.to_string()
                 }
@@ -42,6 +46,32 @@ pub(super) async fn reconcile<Observed, Reply>(
             return Err(Status::aborted(reason));
         }
     }
+}
+
+/// Returns whether the pool or the server of a new volume does not exist. Kubernetes may then choose another node.
+fn has_no_stores(command: &Command, code: RefusalCode) -> bool {
+    matches!(command, Command::CreateVolume(_)) && code == RefusalCode::NotFound
+}
+
+/// Asks metad whether it would accept all these changes of a volume, in this order.
+pub(super) async fn dry_run(
+    client: &MetadClient,
+    volume: VolumeId,
+    changes: Vec<VolumeChange>,
+) -> Result<(), MetadError> {
+    let id = ClientId(Uuid::new_v4());
+    let mut planned = Vec::new();
+    for (sequence, change) in (1..).zip(changes) {
+        let command = Command::ChangeVolume { volume, change };
+        client.check_level(&command).await?;
+        planned.push(PlannedCommand {
+            client: id,
+            sequence,
+            command,
+        });
+    }
+    let accepted = client.query::<u32>(Question::DryRun(planned));
+    accepted.await.map(drop)
 }
 
 /// Returns whether a refusal may be transient, because a concurrent call won a race or something is not ready yet.

@@ -72,6 +72,13 @@ impl CreateRequest {
             check_minimum_size(min_bytes, &class, &usages)?;
         }
         let topologies = request.accessibility_requirements.unwrap_or_default();
+        // A clone shares the stores of its source. The provisioner lists the selected node first.
+        if !is_copy {
+            let selected = topologies.preferred.first().map(|first| &first.segments);
+            class
+                .select_node(selected)
+                .map_err(Status::resource_exhausted)?;
+        }
         let claim = Claim {
             name,
             min_bytes,
@@ -352,11 +359,14 @@ pub(super) async fn show(
 /// Returns the size of the largest volume of this class that could be created.
 pub(super) async fn capacity(
     client: MetadClient,
-    class: Class,
+    mut class: Class,
     location: Option<Topology>,
 ) -> Result<i64, Status> {
     let cluster = client.cluster().await.map_err(status)?;
-    if location.is_some_and(|location| !is_accessible_from(cluster.uuid, &location.segments)) {
+    let location = location.as_ref().map(|location| &location.segments);
+    if location.is_some_and(|location| !is_accessible_from(cluster.uuid, location))
+        || class.select_node(location).is_err()
+    {
         return Ok(0);
     }
     let id = VolumeId(Uuid::new_v4().into_bytes());
@@ -374,14 +384,20 @@ pub(super) async fn modify(
     wanted: Result<Attributes, String>,
 ) -> Result<(), Status> {
     let volume = existing(&client, &id).await?;
-    let wanted = wanted.map_err(Status::invalid_argument)?;
-    let planned = match modify::copies(&volume, wanted) {
+    let wanted = &wanted.map_err(Status::invalid_argument)?;
+    let changes_pool = modify::new_pool(&volume, wanted).is_some();
+    // metad plans moves only within the volume's current pool.
+    let planned = match modify::copies(&volume, wanted).filter(|_| !changes_pool) {
         Some(copies) => client.moves_for(copies).await.map_err(infeasible)?,
         None => Vec::new(),
     };
     modify::check(&volume, wanted, &planned).map_err(Status::invalid_argument)?;
+    if changes_pool || wanted.io_limits.change(&volume).is_some() {
+        let tried = metad::dry_run(&client, volume.id, modify::requests(&volume, wanted));
+        tried.await.map_err(infeasible)?;
+    }
     let observe = async || {
-        let moves = match wanted.changes_replication() {
+        let moves = match wanted.changes_replication() || wanted.pool.is_some() {
             true => client.moves(BTreeSet::new(), false).await?,
             false => Vec::new(),
         };
@@ -398,7 +414,7 @@ fn infeasible(error: MetadError) -> Status {
     let status = status(error);
     let is_final = matches!(
         status.code(),
-        Code::ResourceExhausted | Code::FailedPrecondition
+        Code::ResourceExhausted | Code::FailedPrecondition | Code::NotFound
     );
     match is_final {
         true => Status::invalid_argument(status.message()),

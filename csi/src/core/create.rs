@@ -15,7 +15,7 @@ use super::stage::is_encrypted;
 use super::{Code, Next};
 use control_api::{S3ReplicaState, S3ReplicaView, SnapshotView, VolumeView};
 use control_state::placement::degraded::replicas_to_start;
-use control_state::{Command, Origin, Phase, Reservation, VolumeChange};
+use control_state::{Command, Origin, Phase, Refusal, Reservation, VolumeChange, limits};
 use shardmap::level::Level;
 use shardmap::map::Shape;
 use shardmap::units::{BLOCK_BYTES, ReplicaId, VolumeId};
@@ -132,6 +132,9 @@ fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, Vo
     let wanted = claim.class.min_in_sync;
     if let Some(wanted) = wanted.filter(|wanted| *wanted != made.min_in_sync) {
         let change = VolumeChange::MinInSync(wanted);
+        return Next::Do(Command::ChangeVolume { volume, change });
+    }
+    if let Some(change) = claim.class.io_limits.change(made) {
         return Next::Do(Command::ChangeVolume { volume, change });
     }
     let mut labels = claim.labels.clone();
@@ -257,10 +260,16 @@ fn clone(claim: &Claim, source: Source, seen: &Observed) -> Next<Command, Volume
     let encryption = encryption.map(|is| encryption_mismatch(of, is));
     if let Some(reason) = layout_mismatch(claim, of)
         .or(encryption)
+        .or_else(|| pool_mismatch(claim, of))
         .or_else(|| s3_replica_mismatch(claim, of))
         .or_else(|| sector_size_mismatch(claim, of, seen))
     {
         return Next::Refuse(Code::InvalidArgument, reason);
+    }
+    // metad would refuse the limits only after the clone exists.
+    if seen.level < Level(14) && claim.class.io_limits.change(of).is_some() {
+        let refusal = Refusal::needs_level(Level(14), seen.level);
+        return Next::Refuse(Code::FailedPrecondition, refusal.to_string());
     }
     let has = seen
         .snapshot
@@ -304,7 +313,7 @@ fn clone(claim: &Claim, source: Source, seen: &Observed) -> Next<Command, Volume
 /// Returns an error message if the class asks for a layout that a clone cannot have. A clone has the layout of its
 /// source, whose replicas and stride may have been modified since it was created from its class.
 fn layout_mismatch(claim: &Claim, of: &VolumeView) -> Option<String> {
-    let (class, attributes, shape) = (&claim.class, claim.attributes, of.map.shape);
+    let (class, attributes, shape) = (&claim.class, &claim.attributes, of.map.shape);
     let Shape {
         shard_blocks,
         layout,
@@ -316,7 +325,7 @@ fn layout_mismatch(claim: &Claim, of: &VolumeView) -> Option<String> {
     // A clone shares the blocks of its source, so it can exceed the replicas of its StorageClass without a copy.
     let is_exceeded = |r: u8| attributes.replicas.is_none() && (1..replicas).contains(&r);
     let other_replicas = |r| r != replicas && Some(r) != had_replicas && !is_exceeded(r);
-    let other_stride = |s| s != stride && Some(s) != had_stride;
+    let other_stride = |s| s != stride && Some(s) != had_stride && s != limits::STRIDE_WIDEST;
     let shard_bytes = u64::from(shard_blocks) * u64::from(BLOCK_BYTES);
     let wanted_domain = class.domain.as_ref().map(ToString::to_string);
     let checks = [
@@ -334,6 +343,16 @@ fn layout_mismatch(claim: &Claim, of: &VolumeView) -> Option<String> {
          {stride} stores, domain {}; the class sets a different value for {key}: use a class that sets the same \
          value, or omits it",
         of.name, of.domain
+    ))
+}
+
+/// Returns an error message if the class asks for another pool than that of the source, whose stores a clone shares.
+fn pool_mismatch(claim: &Claim, of: &VolumeView) -> Option<String> {
+    let wanted = claim.class.pool.as_ref().filter(|pool| **pool != of.pool)?;
+    Some(format!(
+        "a clone of volume {} is in pool {}, like its source, but the class has pool {wanted}; use a class with the \
+         same pool, or with none",
+        of.name, of.pool
     ))
 }
 

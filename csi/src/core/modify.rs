@@ -1,16 +1,16 @@
 //! Decides the steps that apply a VolumeAttributesClass to a volume. The steps are, in order: lower `minInSync`,
-//! request the new replicas and stride, wait for the missing replicas, and raise `minInSync`.
+//! request the new limits, pool, replicas and stride, wait for the new replicas, and raise `minInSync`.
 //!
 //! The cluster removes surplus replicas afterwards on its own.
 
 use super::Next;
 use super::params::{Attributes, domain};
 use control_api::{MoveStage, MoveView, VolumeView};
-use control_state::{Command, Replication, VolumeChange};
+use control_state::{Command, Pool, Replication, VolumeChange};
 use shardmap::map::FREE_SLOT;
 
 /// Returns the requested replicas and stride, or `None` if the volume already has them.
-pub fn copies(volume: &VolumeView, wanted: Attributes) -> Option<Replication> {
+pub fn copies(volume: &VolumeView, wanted: &Attributes) -> Option<Replication> {
     let (replicas, stride) = (volume.map.replicas(), volume.map.stride());
     let copies = Replication {
         replicas: wanted.replicas.unwrap_or(replicas),
@@ -21,9 +21,36 @@ pub fn copies(volume: &VolumeView, wanted: Attributes) -> Option<Replication> {
     ((copies.replicas, copies.stride) != (replicas, stride)).then_some(copies)
 }
 
+/// Returns the pool to which the volume must move, or `None` if it already has the requested one.
+pub fn new_pool(volume: &VolumeView, wanted: &Attributes) -> Option<Pool> {
+    wanted.pool.clone().filter(|pool| *pool != volume.pool)
+}
+
+/// Returns, in order, the remaining changes that need not wait for new replicas.
+pub fn requests(volume: &VolumeView, wanted: &Attributes) -> Vec<VolumeChange> {
+    let lower = wanted.min_in_sync.filter(|n| *n < volume.min_in_sync);
+    let pool = new_pool(volume, wanted).map(VolumeChange::Pool);
+    let replication = copies(volume, wanted).map(|copies| VolumeChange::Replication {
+        replicas: copies.replicas,
+        domain: copies.domain,
+        stride: copies.stride,
+    });
+    // The old pool may be too small for more replicas, and the new pool too small for the current number.
+    let placement = if wanted.replicas.is_some_and(|n| n < volume.map.replicas()) {
+        [replication, pool]
+    } else {
+        [pool, replication]
+    };
+    let settings = [
+        lower.map(VolumeChange::MinInSync),
+        wanted.io_limits.change(volume),
+    ];
+    settings.into_iter().chain(placement).flatten().collect()
+}
+
 /// Checks, before anything is changed, for problems that metad does not refuse by itself. `planned` holds the moves
 /// that the change would cause.
-pub fn check(volume: &VolumeView, wanted: Attributes, planned: &[MoveView]) -> Result<(), String> {
+pub fn check(volume: &VolumeView, wanted: &Attributes, planned: &[MoveView]) -> Result<(), String> {
     let name = &volume.name;
     let replicas = wanted.replicas.unwrap_or_else(|| volume.map.replicas());
     let min_in_sync = wanted.min_in_sync.unwrap_or(volume.min_in_sync);
@@ -47,7 +74,7 @@ pub fn check(volume: &VolumeView, wanted: Attributes, planned: &[MoveView]) -> R
 pub fn modify(
     volume: Option<&VolumeView>,
     asked: &str,
-    wanted: Attributes,
+    wanted: &Attributes,
     moves: &[MoveView],
 ) -> Next<Command, ()> {
     let Some(volume) = volume.filter(|v| !v.is_deleted()) else {
@@ -57,22 +84,20 @@ pub fn modify(
         let volume = volume.id;
         Next::Do(Command::ChangeVolume { volume, change })
     };
-    let min_in_sync = wanted.min_in_sync.unwrap_or(volume.min_in_sync);
-    if min_in_sync < volume.min_in_sync {
-        return change(VolumeChange::MinInSync(min_in_sync));
+    if let Some(first) = requests(volume, wanted).into_iter().next() {
+        return change(first);
     }
-    if let Some(copies) = copies(volume, wanted) {
-        return change(VolumeChange::Replication {
-            replicas: copies.replicas,
-            domain: copies.domain,
-            stride: copies.stride,
-        });
+    if wanted.pool.is_some() && volume.changing_pool && !volume.outside_pool.is_empty() {
+        return Next::Wait(format!(
+            "volume {} stays usable while it moves to pool {}{}; `ubsctl moves` shows the progress",
+            volume.name,
+            volume.pool,
+            first_note(moves.iter().filter(|m| m.volume == volume.id))
+        ));
     }
     let missing: Vec<&MoveView> = moves.iter().filter(|m| adds_replica(volume, m)).collect();
     if wanted.changes_replication() && !missing.is_empty() {
-        let note = missing.iter().map(|m| m.note.as_str());
-        let note = note.filter(|note| !note.is_empty()).take(1);
-        let note: String = note.map(|note| format!(" ({note})")).collect();
+        let note = first_note(missing.iter().copied());
         return Next::Wait(format!(
             "volume {} stays usable while its replicas are added, and {} slices are still missing{note}; `ubsctl \
              moves` shows the progress",
@@ -80,10 +105,16 @@ pub fn modify(
             missing.len()
         ));
     }
-    if min_in_sync > volume.min_in_sync {
+    if let Some(min_in_sync) = wanted.min_in_sync.filter(|n| *n > volume.min_in_sync) {
         return change(VolumeChange::MinInSync(min_in_sync));
     }
     Next::Done(())
+}
+
+/// Returns, in parentheses, why one of these moves is waiting.
+fn first_note<'a>(mut moves: impl Iterator<Item = &'a MoveView>) -> String {
+    let waiting = moves.find(|m| !m.note.is_empty());
+    waiting.map_or(String::new(), |m| format!(" ({})", m.note))
 }
 
 /// Returns whether a move adds a replica to the volume, as opposed to relocating an existing one.

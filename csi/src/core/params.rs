@@ -1,6 +1,10 @@
 //! Parses the parameters of a StorageClass and of a VolumeAttributesClass.
 
-use control_state::{Domain, NewVolume, Reservation, check_name, limits};
+use super::topology::{NODE_KEY, Segments, node_of};
+use control_api::VolumeView;
+use control_state::{
+    Domain, NewVolume, Pool, Reservation, VolumeChange, check_io_limits, check_name, limits,
+};
 use input::size;
 use shardmap::device::SectorSize;
 use shardmap::level::Level;
@@ -11,7 +15,7 @@ use std::num::{NonZeroU8, NonZeroU16};
 
 /// The parameters that a StorageClass may have.
 const KEYS: &str = "replicas, s3Replica, minInSync, shard, stride, layout, domain, sectorSize, reserve, encrypted, \
-     allowDegraded, trash, trim";
+     allowDegraded, trash, trim, pool, iopsMax, bytesPerSecondMax, local";
 /// The nodes read this parameter from the volume context.
 const ENCRYPTED: &str = "encrypted";
 /// The controller reads this parameter from the volume context, and puts its decision into the publish context.
@@ -35,7 +39,7 @@ pub struct Class {
     /// IO is paused while fewer replicas than this are in sync.
     pub min_in_sync: Option<u8>,
     pub shard_bytes: Option<u64>,
-    /// The number of stores that a volume is spread over.
+    /// The number of stores that a volume is spread over, or [`limits::STRIDE_WIDEST`].
     pub stride: Option<u16>,
     /// How shards are distributed over the stores.
     pub layout: Option<Layout>,
@@ -52,6 +56,33 @@ pub struct Class {
     pub bypasses_trash: bool,
     /// Whether the nodes trim the file system periodically. [`publish_context`] has the default.
     pub trim: Option<bool>,
+    pub pool: Option<Pool>,
+    pub io_limits: IoLimits,
+    /// Whether the only full replica is created on the node of the claim's first pod.
+    pub local: bool,
+    /// The server of that node, after [`Self::select_node`]. Empty means any server.
+    pub server: String,
+}
+
+/// The limits on a volume's IO that a class sets. 0 means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct IoLimits {
+    pub iops_max: Option<u64>,
+    pub bytes_per_s_max: Option<u64>,
+}
+
+impl IoLimits {
+    /// Returns the change that gives a volume these limits, unless it already has them.
+    pub fn change(self, volume: &VolumeView) -> Option<VolumeChange> {
+        let iops_max = self.iops_max.filter(|max| *max != volume.iops_max);
+        let bytes_per_s_max = self
+            .bytes_per_s_max
+            .filter(|max| *max != volume.bytes_per_s_max);
+        (iops_max.is_some() || bytes_per_s_max.is_some()).then_some(VolumeChange::Limits {
+            iops_max,
+            bytes_per_s_max,
+        })
+    }
 }
 
 impl Class {
@@ -63,7 +94,25 @@ impl Class {
         {
             class.set(key, value)?;
         }
+        if let Some(replicas) = class.replicas.filter(|n| class.local && *n != 1) {
+            return Err(format!(
+                "a local class has one replica, but replicas is {replicas}; set it to \"1\", or remove local"
+            ));
+        }
         Ok(class)
+    }
+
+    /// Restricts a local class to the server that has the name of the node at this location.
+    pub fn select_node(&mut self, location: Option<&Segments>) -> Result<(), String> {
+        if self.local {
+            self.server = location.and_then(node_of).ok_or_else(|| {
+                format!(
+                    "the class is local, but the requested topology has no {NODE_KEY}; set csi.localVolumes in the \
+                     chart, and use volumeBindingMode: WaitForFirstConsumer"
+                )
+            })?;
+        }
+        Ok(())
     }
 
     fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
@@ -75,7 +124,12 @@ impl Class {
                 self.s3_replica = Some(value.to_owned());
             }
             "minInSync" => self.min_in_sync = Some(number(key, value)?),
-            "stride" => self.stride = Some(number(key, value)?),
+            "stride" if value == "max" => self.stride = Some(limits::STRIDE_WIDEST),
+            "stride" => self.stride = Some(number::<u8>(key, value)?.into()),
+            "pool" => self.pool = Some(value.parse()?),
+            "iopsMax" => self.io_limits.iops_max = Some(iops_limit(key, value)?),
+            "bytesPerSecondMax" => self.io_limits.bytes_per_s_max = Some(bytes_limit(key, value)?),
+            "local" => self.local = boolean(key, value)?,
             "shard" => {
                 let bytes = size::parse(value).map_err(|reason| format!("{key}: {reason}"))?;
                 self.shard_bytes = Some(bytes);
@@ -116,7 +170,11 @@ impl Class {
     pub fn volume(&self, id: VolumeId, name: String, size_bytes: u64, level: Level) -> NewVolume {
         NewVolume {
             allow_degraded: !self.needs_all_replicas && level >= Level(14),
-            replicas: self.replicas.unwrap_or(3),
+            replicas: self.replicas.unwrap_or(if self.local { 1 } else { 3 }),
+            pool: self.pool.clone().unwrap_or_default(),
+            server: self.server.clone(),
+            iops_max: self.io_limits.iops_max.unwrap_or(0),
+            bytes_per_s_max: self.io_limits.bytes_per_s_max.unwrap_or(0),
             s3_replica: self.s3_replica.clone().unwrap_or_default(),
             shard_bytes: self.shard_bytes.unwrap_or(64 << 20),
             layout: self.layout.unwrap_or(Layout::Ring),
@@ -167,11 +225,14 @@ fn boolean(key: &str, value: &str) -> Result<bool, String> {
 
 /// The parameters of a VolumeAttributesClass: the StorageClass parameters that can change while a volume is in use. An
 /// omitted parameter keeps its value.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attributes {
     pub replicas: Option<u8>,
     pub min_in_sync: Option<u8>,
+    /// Never [`limits::STRIDE_WIDEST`], because the driver could not see that a volume has reached it.
     pub stride: Option<NonZeroU16>,
+    pub pool: Option<Pool>,
+    pub io_limits: IoLimits,
 }
 
 impl Attributes {
@@ -187,11 +248,16 @@ impl Attributes {
                     attributes.replicas = Some(replicas.get());
                 }
                 "minInSync" => attributes.min_in_sync = Some(number(key, value)?),
-                "stride" => attributes.stride = Some(number(key, value)?),
+                "stride" => attributes.stride = Some(number::<NonZeroU8>(key, value)?.into()),
+                "pool" => attributes.pool = Some(value.parse()?),
+                "iopsMax" => attributes.io_limits.iops_max = Some(iops_limit(key, value)?),
+                "bytesPerSecondMax" => {
+                    attributes.io_limits.bytes_per_s_max = Some(bytes_limit(key, value)?);
+                }
                 _ => {
                     return Err(format!(
                         "a VolumeAttributesClass has no parameter {key:?}; the valid parameters are replicas, \
-                         minInSync and stride"
+                         minInSync, stride, pool, iopsMax and bytesPerSecondMax"
                     ));
                 }
             }
@@ -200,15 +266,21 @@ impl Attributes {
     }
 
     /// Returns whether the attributes set the number of replicas or the stride.
-    pub const fn changes_replication(self) -> bool {
+    pub const fn changes_replication(&self) -> bool {
         self.replicas.is_some() || self.stride.is_some()
     }
 
     /// Applies the attributes to the class, so that a new volume is created with them.
-    pub fn apply_to(self, class: &mut Class) {
+    pub fn apply_to(&self, class: &mut Class) {
         class.replicas = self.replicas.or(class.replicas);
         class.min_in_sync = self.min_in_sync.or(class.min_in_sync);
         class.stride = self.stride.map(Into::into).or(class.stride);
+        class.pool = self.pool.clone().or(class.pool.take());
+        let (new, old) = (self.io_limits, class.io_limits);
+        class.io_limits = IoLimits {
+            iops_max: new.iops_max.or(old.iops_max),
+            bytes_per_s_max: new.bytes_per_s_max.or(old.bytes_per_s_max),
+        };
     }
 }
 
@@ -230,6 +302,19 @@ fn number<N: std::str::FromStr>(key: &str, value: &str) -> Result<N, String> {
             "{key}: {value:?} is not a valid number for this parameter; use a number such as \"2\""
         )
     })
+}
+
+fn iops_limit(key: &str, value: &str) -> Result<u64, String> {
+    let invalid = |_| format!("{key}: {value:?} is not a whole number; use one such as \"5000\"");
+    let iops = value.parse::<u64>().map_err(invalid)?;
+    check_io_limits(iops, 0).map_err(|reason| format!("{key}: {reason}"))?;
+    Ok(iops)
+}
+
+fn bytes_limit(key: &str, value: &str) -> Result<u64, String> {
+    let bytes = size::parse(value).map_err(|reason| format!("{key}: {reason}"))?;
+    check_io_limits(0, bytes).map_err(|reason| format!("{key}: {reason}"))?;
+    Ok(bytes)
 }
 
 /// Parses a failure domain in the form that `ubsctl` accepts and metad reports.
@@ -299,6 +384,11 @@ mod test {
             ("minInSync", "2"),
             ("shard", "16MiB"),
             ("stride", "4"),
+            ("stride", "max"),
+            ("pool", "hdd"),
+            ("iopsMax", "5000"),
+            ("bytesPerSecondMax", "200MiB"),
+            ("local", "true"),
             ("layout", "ring"),
             ("layout", "block"),
             ("domain", "store"),
@@ -355,6 +445,11 @@ mod test {
             ("encrypted", "yes", "true"),
             ("trim", "daily", "true"),
             ("reserve", "10Gi", "true"),
+            ("pool", "hard disks", "letters"),
+            ("iopsMax", "99", "100"),
+            ("iopsMax", "-1", "5000"),
+            ("bytesPerSecondMax", "8MB", "MiB"),
+            ("local", "node1", "true"),
         ] {
             let reason = Class::read(&map(&[(key, value)])).unwrap_err();
             assert!(
@@ -365,6 +460,10 @@ mod test {
         for (key, value, text) in [
             ("iops", "5", "minInSync"),
             ("layout", "ring", "stride"),
+            ("local", "true", "pool"),
+            ("stride", "max", "number"),
+            ("stride", "65535", "number"),
+            ("iopsMax", "99", "100"),
             ("replicas", "two", "\"two\""),
             ("stride", "0", "\"0\""),
         ] {

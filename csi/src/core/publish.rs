@@ -35,6 +35,18 @@ pub fn publish(at_target: TargetState, others: &[String], single_pod: bool) -> N
     }
 }
 
+/// Returns whether a raw block device must be write-protected after a publish, or `None` to leave it as it is.
+///
+/// A writable mount does not prove that a pod writes, because kubelet makes its own mounts of a reader's device. Such a
+/// mount therefore prevents a new protection, but only a writer's publish ends an existing one.
+pub const fn write_protection(read_only: bool, has_writable_mount: bool) -> Option<bool> {
+    if read_only && has_writable_mount {
+        None
+    } else {
+        Some(read_only)
+    }
+}
+
 #[cfg(test)]
 mod test {
     use super::*;

@@ -1,4 +1,4 @@
-//! Decides which nodes can use the volumes of a cluster.
+//! Decides which nodes can use the volumes of a cluster, and which node a local volume is for.
 //!
 //! kubelet copies the topology that the node plugin reports to the labels of its node. It never removes such a label,
 //! and refuses to register a driver that reports another value for it.
@@ -8,6 +8,11 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 pub type Segments = BTreeMap<String, String>;
+
+/// The topology key that holds the name of a node. No volume requires it.
+pub const NODE_KEY: &str = "csi.ublkstor.io/node";
+/// The longest value that Kubernetes accepts for a label.
+const LABEL_BYTES_MAX: usize = 63;
 
 /// The label by which a node shows which cluster it belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -39,9 +44,34 @@ pub fn is_accessible_from(cluster: Uuid, location: &Segments) -> bool {
         || !location.keys().any(|key| key.starts_with(TOPOLOGY))
 }
 
+/// Returns the segment that names a node. A name that is too long for a label has none, because kubelet could not
+/// register the driver. No server can have such a name.
+pub fn node_segment(name: &str) -> Option<(String, String)> {
+    let is_valid = (1..=LABEL_BYTES_MAX).contains(&name.len());
+    is_valid.then(|| (NODE_KEY.to_owned(), name.to_owned()))
+}
+
+/// Returns the node that a location names.
+pub fn node_of(location: &Segments) -> Option<String> {
+    location
+        .get(NODE_KEY)
+        .filter(|name| !name.is_empty())
+        .cloned()
+}
+
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn a_node_reports_only_a_name_that_fits_a_label() {
+        for (length, is_reported) in [(0, false), (63, true), (64, false)] {
+            let name = "n".repeat(length);
+            let location: Segments = node_segment(&name).into_iter().collect();
+            assert_eq!(node_of(&location), is_reported.then_some(name));
+            assert!(is_accessible_from(Uuid::nil(), &location));
+        }
+    }
 
     #[test]
     fn the_keys_of_two_clusters_do_not_conflict() {

@@ -8,10 +8,11 @@ mod programs;
 mod staging;
 mod trim;
 mod trim_list;
+mod write_protection;
 
 use crate::call::{Deadline, is_block, is_read_only_many, is_single_pod, requested_fs, required};
 use crate::core::params::{self, is_encrypted};
-use crate::core::topology::TopologyKey;
+use crate::core::topology::{TopologyKey, node_segment};
 use crate::identity::Driver;
 use crate::local_executor::LocalExecutor;
 use crate::proto::identity_server::IdentityServer;
@@ -37,6 +38,8 @@ type Answer<T> = Result<Response<T>, Status>;
 struct Node {
     work: LocalExecutor<Rc<Operations>>,
     topology_key: TopologyKey,
+    /// The name of the node in Kubernetes, if the node offers local volumes.
+    name: Option<String>,
 }
 
 /// Builds the gRPC services of a node whose clientd listens at `host`, and starts the periodic trim unless its interval
@@ -44,6 +47,7 @@ struct Node {
 pub fn services(
     host: PathBuf,
     topology_key: TopologyKey,
+    node_name: Option<String>,
     trim_interval: Duration,
     trim_list: PathBuf,
 ) -> Router {
@@ -54,7 +58,11 @@ pub fn services(
     let work = LocalExecutor::open(operations);
     Server::builder()
         .add_service(IdentityServer::new(Driver))
-        .add_service(NodeServer::new(Node { work, topology_key }))
+        .add_service(NodeServer::new(Node {
+            work,
+            topology_key,
+            name: node_name,
+        }))
 }
 
 /// The node's capabilities. `VOLUME_MOUNT_GROUP` is absent because kubelet changes the group of the files by itself.
@@ -113,12 +121,12 @@ impl node_server::Node for Node {
     async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> Answer<NodeGetInfoResponse> {
         let host = self.work.run(|work| async move { work.host().await });
         let host = host.await?;
+        let mut segments = self.topology_key.segments(host.cluster);
+        segments.extend(self.name.as_deref().and_then(node_segment));
         Ok(Response::new(NodeGetInfoResponse {
             node_id: host.name,
             max_volumes_per_node: host.devices_max.into(),
-            accessible_topology: Some(Topology {
-                segments: self.topology_key.segments(host.cluster),
-            }),
+            accessible_topology: Some(Topology { segments }),
         }))
     }
 

@@ -50,6 +50,22 @@ impl Mounts {
         self.0.iter().find(is_writable)
     }
 
+    /// Returns the device whose node is bind-mounted at a path.
+    pub(super) fn bound_device(&self, path: &Path) -> Option<Device> {
+        let mount = self.at(path)?;
+        Some(Device {
+            path: mount.path.clone(),
+            number: mount.shown?,
+        })
+    }
+
+    /// Returns whether the device has a writable mount at another path.
+    pub(super) fn has_other_writer(&self, device: &Device, path: &Path) -> bool {
+        let path = resolved(path);
+        let is_writer = |m: &Mount| m.shows(device) && !m.is_read_only && m.path != path;
+        self.0.iter().any(is_writer)
+    }
+
     /// Returns whether the device, something else or nothing is mounted at a pod's path.
     pub(super) fn shows(&self, path: &Path, device: &Device) -> TargetState {
         match self.at(path) {
@@ -191,6 +207,9 @@ broken line";
         assert_eq!(at("/pods/b", &zero), TargetState::Other);
         assert_eq!(at("/pods/c", &zero), TargetState::Nothing);
         let staged = Path::new("/mnt one");
+        assert!(mounts.has_other_writer(&one, staged));
+        assert!(!mounts.has_other_writer(&one, Path::new("/pods/b")));
+        assert_eq!(mounts.bound_device(staged), None);
         assert_eq!(mounts.others(&zero, [staged, staged]), ["/pods/a"]);
     }
 

@@ -6,6 +6,7 @@ use super::mounts::{Device, Mounts};
 use super::programs;
 use super::staging::{Staging, grow};
 use super::trim_list::TrimList;
+use super::write_protection;
 use crate::call::Deadline;
 use crate::core::{Next, names, publish};
 use crate::proto::volume_usage::Unit;
@@ -277,7 +278,12 @@ impl Operations {
             }
             let others = mounts.others(&device, [target, staged]);
             match publish::publish(mounts.shows(target, &device), &others, wanted.single_pod) {
-                Next::Done(()) => return Ok(()),
+                Next::Done(()) if wanted.staging.fs.is_some() => return Ok(()),
+                Next::Done(()) => {
+                    let read_only = wanted.read_only;
+                    return write_protection::after_publish(&mounts, &device, target, read_only)
+                        .await;
+                }
                 Next::Refuse(code, reason) => return Err(Status::new(code, reason)),
                 Next::Wait(reason) => return Err(Status::aborted(reason)),
                 Next::Do(publish::Action::Unmount) => programs::unmount(target).await?,
@@ -296,9 +302,10 @@ impl Operations {
         }
     }
 
-    /// Unmounts and removes a pod's path. This needs only the mount table, so pods can terminate while clientd is down.
+    /// Unmounts and removes a pod's path. This does no IO on the volume, so pods can terminate while clientd is down.
     pub(super) async fn unpublish(&self, volume: String, target: PathBuf) -> Result<(), Status> {
         let _lock = self.lock_volume(&volume)?;
+        write_protection::before_unpublish(&mounts()?, &target).await?;
         self.unmount_all(&target).await?;
         let removed = match fs::symlink_metadata(&target) {
             Ok(found) if found.is_dir() => fs::remove_dir(&target),

@@ -3,7 +3,7 @@
 use super::luks::{self, Key, Mapped};
 use super::mounts::{Device, Mounts};
 use super::operations::{Operations, clientd_unavailable, device_of, failed, mapped, mounts};
-use super::programs;
+use super::{programs, write_protection};
 use crate::call::Deadline;
 use crate::core::Next;
 use crate::core::stage::{self, Action, Done, Fs, Mapping, Observed, Wanted};
@@ -201,7 +201,12 @@ pub(super) async fn grow(
     path: &Path,
 ) -> Result<(), Status> {
     if let Some(open) = open {
-        luks::grow(&open.name).await?;
+        // cryptsetup would reload a protected mapping as read-only, which a later writer could not undo.
+        let is_protected = write_protection::is_set(&open.device)?;
+        write_protection::set(&open.device, false).await?;
+        let grown = luks::grow(&open.name).await;
+        write_protection::set(&open.device, is_protected).await?;
+        grown?;
     }
     let mounts: Mounts = mounts()?;
     if mounts.at(path).is_none_or(|m| m.number != device.number) {

@@ -11,6 +11,7 @@ mod test {
     mod mounts;
     mod needs_csi_sanity;
     mod node;
+    mod placement;
     mod snapshots;
     mod velero;
     mod volumes;

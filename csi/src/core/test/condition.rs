@@ -34,6 +34,7 @@ fn a_volume_is_healthy_unless_its_host_or_its_replicas_report_a_problem() {
             device: String::new(),
             note: "as its host says".into(),
             full_stores: [].into(),
+            rates: None,
         });
         assert_eq!(condition(&volume), (is_abnormal, "as its host says".into()));
     }

@@ -70,6 +70,7 @@ fn a_volume_whose_writes_wait_for_space_is_abnormal() {
         device: String::new(),
         note: String::new(),
         full_stores: [volume.slices[0].store].into(),
+        rates: None,
     });
     let (is_abnormal, message) = condition(&volume);
     assert!(is_abnormal && message.contains("is full"), "{message}");

@@ -95,6 +95,7 @@ impl Node {
                     device: "/dev/ublkb0".into(),
                     note: String::new(),
                     full_stores: [].into(),
+                    rates: None,
                 },
                 epoch: Epoch(self.epoch),
                 wanted: true,

@@ -7,7 +7,7 @@ use control_api::{
     FlattenView, HostView, Liveness, S3ReplicaView, SliceView, SnapshotView, VolumeView,
 };
 use control_state::{
-    ClientId, Command, Envelope, HostId, NewHost, NewServer, NewStore, Phase, Refusal, Reply,
+    ClientId, Command, Envelope, HostId, NewHost, NewServer, NewStore, Phase, Pool, Refusal, Reply,
     State, Volume, VolumeChange, apply, fsck,
 };
 use shardmap::generations::SnapshotState;
@@ -48,6 +48,7 @@ impl World {
                 uuid: Uuid::from_u128(u128::from(20 + i)),
                 size_bytes: 1 << 30,
                 address: None,
+                pool: Pool::default(),
             }));
         }
         for (i, name) in (30..).zip(HOSTS) {

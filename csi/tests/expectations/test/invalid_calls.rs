@@ -421,6 +421,7 @@ fn calls_fail_as_unavailable_while_metad_or_clientd_is_down() {
         let services = ubs_csi::node::services(
             socket,
             TopologyKey::Shared,
+            None,
             std::time::Duration::ZERO,
             lab.dir.path().join("trim"),
         );

@@ -124,6 +124,7 @@ impl Lab {
         let node = ubs_csi::node::services(
             dir.path().join(SOCKET),
             TopologyKey::Shared,
+            None,
             trim_interval,
             dir.path().join("trim"),
         );
@@ -331,6 +332,7 @@ fn publish_state(shown: watch::Sender<HostState>, mut disks: Option<Disks>) -> H
                 device: device(v),
                 note: String::new(),
                 full_stores: [].into(),
+                rates: None,
             },
             epoch: v.epoch.unwrap_or_default(),
             wanted: v.wanted,

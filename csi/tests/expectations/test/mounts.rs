@@ -1,7 +1,7 @@
 //! Tests of staging on loop devices, without a VM. They must run as root, in their own mount namespace.
 //! `tests/vm/scripts/csi_failed_mounts.sh` covers the same on ublk devices, and with encryption.
 
-use super::lab::{GIB, Lab, refused, size, usage, with_disks};
+use super::lab::{GIB, Lab, block, refused, size, usage, with_disks};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
@@ -43,6 +43,42 @@ async fn unstage(lab: &mut Lab, stage: &NodeStageVolumeRequest) {
 
 mod as_root {
     use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_raw_device_is_write_protected_unless_a_pod_may_write() {
+        with_disks(async |lab| {
+            let volume_id = lab.create("v").await;
+            lab.publish(&volume_id, "h1").await.unwrap();
+            let dir = lab.dir.path().to_owned();
+            let path = |name: &str| dir.join(name).display().to_string();
+            let mut writable = Vec::new();
+            // Each entry says whether a pod is read-only. The pods of one list share the device.
+            for pods in [&[true, true][..], &[true, false, true], &[false, true]] {
+                for (pod, readonly) in pods.iter().enumerate() {
+                    let publish = NodePublishVolumeRequest {
+                        volume_id: volume_id.clone(),
+                        staging_target_path: path("staged"),
+                        target_path: path(&pod.to_string()),
+                        volume_capability: Some(block()),
+                        readonly: *readonly,
+                        ..Default::default()
+                    };
+                    lab.node.node_publish_volume(publish).await.unwrap();
+                }
+                for pod in 0..pods.len() {
+                    let target_path = path(&pod.to_string());
+                    writable.push(fs::write(&target_path, [1_u8; 4096]).is_ok());
+                    let unpublish = NodeUnpublishVolumeRequest {
+                        volume_id: volume_id.clone(),
+                        target_path,
+                    };
+                    lab.node.node_unpublish_volume(unpublish).await.unwrap();
+                }
+            }
+            assert_eq!(writable, [false, false, true, true, true, true, true]);
+        });
+    }
 
     #[test]
     #[ignore = "needs root"]
