@@ -343,6 +343,8 @@ impl<'a> Rules<'a> {
             | VolumeChange::Release { .. }
             | VolumeChange::Replication { .. }
             | VolumeChange::Reserve(_)
+            | VolumeChange::Pool(_)
+            | VolumeChange::Limits { .. }
             | VolumeChange::Flatten => self.is_csi_of(volume),
             VolumeChange::OwnedSnapshot { owner, .. } => {
                 self.has(Role::Backup) && *owner != SnapshotOwner::User

@@ -107,6 +107,21 @@ impl HealthReports {
         last.map_or(&[], |last| &last.contents.data_path.plaintext_peers)
     }
 
+    /// Returns whether an online host repeats its last report, apart from the rates of its volumes.
+    pub(crate) fn repeats_all_but_rates(&self, report: &Report) -> bool {
+        let without_rates = |contents: &ReportContents| {
+            let mut contents = contents.clone();
+            contents.volumes.iter_mut().for_each(|v| v.rates = None);
+            contents
+        };
+        let both = self.reports.get(&report.from).zip(report.contents.as_ref());
+        matches!(report.from, Reporter::Host(_))
+            && both.is_some_and(|(last, contents)| {
+                (last.run, last.liveness) == (report.run, Liveness::Online)
+                    && without_rates(&last.contents) == without_rates(contents)
+            })
+    }
+
     /// Records a report. The first result is false if the daemon must send the full contents again.
     pub(crate) fn on_report(
         &mut self,

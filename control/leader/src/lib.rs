@@ -155,6 +155,12 @@ impl Leader {
         }
     }
 
+    /// Returns whether this report, which is not recorded yet, must wake the clients that wait for a listing to change.
+    /// New rates alone do not, because a busy host has them in every report.
+    pub fn changes_listings(&self, report: &Report) -> bool {
+        report.contents.is_some() && !self.health.repeats_all_but_rates(report)
+    }
+
     /// Records a report or a heartbeat. Returns false if the daemon must send the full contents again.
     pub fn on_report(
         &mut self,

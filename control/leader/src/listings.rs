@@ -69,6 +69,14 @@ fn shown_map(volume: &Volume) -> VolumeMap {
     }
 }
 
+/// Returns the daemon whose report describes a volume.
+fn reporter_of(volume: &Volume) -> Option<Reporter> {
+    let user = volume.attachment.map(|a| a.host).or(volume.desired);
+    let user = user.filter(|_| volume.rollback.is_none()); // the desired host waits for the rollback
+    let server = volume.offline_resilver.map(|m| Reporter::Server(m.server));
+    user.map(Reporter::Host).or(server)
+}
+
 /// The cluster as the leader sees it, for metrics.
 #[derive(Debug, Default)]
 pub struct ClusterHealth {
@@ -161,6 +169,7 @@ impl LeaderView<'_> {
                 uuid: s.uuid,
                 server: s.server,
                 server_name: self.state.server_name(s.server),
+                pool: s.pool.clone(),
                 size_bytes: s.size_bytes,
                 provisioned_bytes: here().map(|(_, slice)| slice.provisioned_bytes).sum(),
                 slices: count(here().filter(|(_, slice)| !slice.dropped)),
@@ -249,10 +258,7 @@ impl LeaderView<'_> {
         let snapshot = |origin| self.state.snapshot_name(origin);
         let holder = volume.attachment.map(|a| a.host);
         let resilver_server = volume.offline_resilver.map(|m| m.server);
-        let user = holder.or(volume.desired);
-        let user = user.filter(|_| volume.rollback.is_none()); // the desired host waits for the rollback
-        let host_or_server = user.map(Reporter::Host);
-        let reporter = host_or_server.or(resilver_server.map(Reporter::Server));
+        let reporter = reporter_of(volume);
         let domain = self.state.domain_of(volume);
         let restore = volume.instant_restore.as_ref();
         VolumeView {
@@ -311,6 +317,11 @@ impl LeaderView<'_> {
             guesses: GuessesView::summary(&volume.guesses),
             reservation: volume.reservation,
             unreserved_stores: self.unreserved_stores(volume),
+            pool: volume.pool.clone(),
+            changing_pool: volume.changing_pool,
+            outside_pool: self.state.stores_outside_pool(volume),
+            iops_max: volume.iops_max,
+            bytes_per_s_max: volume.bytes_per_s_max,
         }
     }
 

@@ -283,6 +283,7 @@ mod test {
             device: "/dev/ublkb0".into(),
             note: String::new(),
             full_stores: [].into(),
+            rates: None,
         };
         let contents = ReportContents {
             volumes: volumes.iter().map(of).collect(),

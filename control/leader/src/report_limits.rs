@@ -141,6 +141,7 @@ mod test {
                 device: "x".repeat(REPORT_TEXT_MAX + 1),
                 note: String::new(),
                 full_stores: [].into(),
+                rates: None,
             }],
             ..ReportContents::default()
         };

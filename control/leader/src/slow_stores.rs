@@ -252,6 +252,15 @@ impl LeaderView<'_> {
             AdminState::Cordoned => return Err("it is cordoned or in maintenance mode".into()),
             AdminState::Draining => return Err("it is already being drained".into()),
         }
+        // A host compares the replicas of a volume with each other, and a healthy hard disk is slower than an SSD.
+        let pool = &self.state.stores[&id].pool;
+        let mut attached = self.volumes_on(id).filter(|v| v.attachment.is_some());
+        if let Some(volume) = attached.find(|v| !stores_of(v).all(|s| self.state.in_pool(s, pool))) {
+            return Err(format!(
+                "volume {} also has replicas in another pool, whose disks may be faster",
+                volume.name
+            ));
+        }
         match self
             .volumes_on(id)
             .find(|v| v.keep_slow_replicas && !v.is_deleted())

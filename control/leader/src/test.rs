@@ -3,6 +3,10 @@
 //! A volume has two copies. The command would stop or discard the good one, and the other one has a fault. The state
 //! machine, the planner and the listings are the real ones.
 
+mod pools;
+mod rates;
+mod running_cluster;
+
 use crate::LeaderView;
 use crate::Page;
 use crate::fixtures::{server_report, view};

@@ -410,3 +410,16 @@ fn give_to_csi_is_suggested_only_if_it_would_help() {
         assert!(refusal.remedy.contains(remedy), "{refusal}");
     }
 }
+
+#[test]
+fn the_csi_driver_changes_the_pool_and_the_limits_of_its_own_volumes_only() {
+    let (it, _) = cluster();
+    let limits = VolumeChange::Limits {
+        iops_max: Some(100),
+        bytes_per_s_max: None,
+    };
+    for what in [VolumeChange::Pool("hdd".parse().unwrap()), limits] {
+        let table = [(change(CLAIMED, what.clone()), "csi"), (change(VOL, what), "")];
+        check_commands(&it.state, table);
+    }
+}

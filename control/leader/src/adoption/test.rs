@@ -4,6 +4,7 @@ mod approvals;
 mod limits;
 mod new_volumes;
 mod operator;
+mod pools;
 
 use super::*;
 use crate::access::{Caller, may};
