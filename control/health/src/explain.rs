@@ -14,9 +14,9 @@ use crate::operations::{
 };
 use crate::problem::Problem;
 use crate::recovery::{how_to_delete, verification_problems};
-use crate::s3_replica;
 use crate::slow_stores::replica_problem;
 use crate::text::{count_of, size, time};
+use crate::{io_limits, pools, s3_replica};
 use control_api::{
     Liveness, MoveStage, MoveView, SliceView, StoreHealth, StoreView, VolumeHealth, VolumeView,
     connection_errors,
@@ -65,6 +65,8 @@ pub fn lines(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<String> {
     }
     lines.extend(s3_replica::summary(v));
     lines.extend(pending_reservation(v));
+    lines.extend(pools::summary(v));
+    lines.extend(io_limits::summary(v));
     if is_idle(v) {
         lines.push("it is detached, and no attach is pending".into());
     }

@@ -5,6 +5,7 @@ mod cluster;
 mod finding;
 mod flattens;
 mod guesses;
+mod pools;
 mod replicas;
 mod s3_replicas;
 mod schedules;
@@ -22,6 +23,7 @@ use std::cmp::Reverse;
 pub fn of_cluster(replies: &[MemberReply], listings: &Listings) -> Vec<Finding> {
     let mut found = members(replies, &listings.members);
     found.extend(cluster::check_listings(listings));
+    found.extend(pools::findings(listings));
     found.extend(replicas::stuck_moves(&listings.moves));
     found.extend(MetadataBackups::of(replies).finding());
     found

@@ -6,7 +6,7 @@ use control_api::{
     Liveness, Resilvers, S3ReplicaState, S3ReplicaView, SliceView, StoreReport, StoreView,
     VolumeHealth, VolumeReport, VolumeView,
 };
-use control_state::{AdminState, Phase};
+use control_state::{AdminState, Phase, Pool};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use shardmap::map::{Layout, Shape, VolumeMap};
@@ -88,6 +88,7 @@ pub fn volume(in_sync: [bool; 3]) -> VolumeView {
             device: String::new(),
             note: String::new(),
             full_stores: [].into(),
+            rates: None,
         }),
         holder_liveness: Liveness::Online,
         head: Generation(1),
@@ -130,6 +131,7 @@ pub fn store(used_percent: u64, metadata_percent: u8) -> StoreView {
         slow: None,
         largest: Vec::new(),
         pending_adoptions: 0,
+        pool: Pool::default(),
     }
 }
 

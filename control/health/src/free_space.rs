@@ -55,9 +55,13 @@ pub fn remedies(store: &StoreView) -> String {
         .first()
         .map_or(store.size_bytes, |volume| volume.bytes);
     let new_size = size(store.size_bytes.max(largest_bytes.saturating_mul(2)));
+    let pool = match store.pool.is_default() {
+        true => String::new(),
+        false => format!(" in pool {}", store.pool),
+    };
     format!(
         "choose one of these: discard unused blocks (`fstrim`){kept}; {delete}; {lower}add a server with a store of at \
-         least {new_size} to take over replicas; or enlarge the device on {} and run `ubsctl store grow {}`",
+         least {new_size}{pool} to take over replicas; or enlarge the device on {} and run `ubsctl store grow {}`",
         store.server_name, store.id
     )
 }
@@ -223,6 +227,7 @@ mod test {
             !without_snapshots.contains("snapshot") && !without_snapshots.contains("--reserve")
         );
         store.report.as_mut().unwrap().reserved_free_bytes = 1;
+        store.pool = "hdd".parse().unwrap();
         store.largest = vec![VolumeOnStore {
             name: "db".into(),
             bytes: 3 << 28,
@@ -235,7 +240,7 @@ mod test {
             "`fstrim`",
             "`ubsctl snapshot rm` (`ubsctl volume space db`",
             "lower a reservation",
-            "add a server with a store of at least 1.5 GiB",
+            "add a server with a store of at least 1.5 GiB in pool hdd",
             "`ubsctl store grow store-3`",
         ] {
             assert!(message.contains(way), "{way}: {message}");

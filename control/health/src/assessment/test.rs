@@ -136,6 +136,7 @@ fn the_report_of_a_host_counts_while_the_host_is_online() {
             device: String::new(),
             note: String::new(),
             full_stores: [].into(),
+            rates: None,
         });
         v.holder_liveness = Online;
         assert_eq!(cause(&v), expected);
@@ -154,6 +155,7 @@ fn a_volume_is_unavailable_while_its_online_host_reports_a_full_store() {
         device: String::new(),
         note: String::new(),
         full_stores: [v.slices[1].store].into(),
+        rates: None,
     });
     let found = assess(&v).unwrap();
     assert_eq!(
@@ -188,6 +190,7 @@ fn an_unverified_volume_is_unavailable_once_opening_it_has_failed() {
             device: String::new(),
             note: note.into(),
             full_stores: [].into(),
+            rates: None,
         });
         assert_eq!(cause(&v), Some(expected), "{health:?} {note}");
         v.unverified = None;
