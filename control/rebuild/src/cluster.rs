@@ -61,6 +61,7 @@ fn register_server(
             uuid: store.uuid,
             size_bytes: store.capacity_bytes,
             address: None,
+            pool: store.pool.clone(),
         };
         run(state, Command::RegisterStore(new), options)?;
     }

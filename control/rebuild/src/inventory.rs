@@ -1,6 +1,7 @@
 //! The format of an *inventory*: a JSON document that describes one storage server, its stores and their slices.
 //! `docs/internals/formats.md` specifies it.
 
+pub use control_state::Pool;
 pub use control_state::inventory::{Parent, Slice, Stamp};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +49,9 @@ pub struct Store {
     pub uuid: Uuid,
     pub path: String,
     pub capacity_bytes: u64,
+    /// Omitted for the default pool, so that release 0.3 can read the inventory.
+    #[serde(default, skip_serializing_if = "Pool::is_default")]
+    pub pool: Pool,
     pub slices: Vec<Slice>,
 }
 

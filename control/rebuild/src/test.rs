@@ -4,8 +4,9 @@ mod histories;
 mod input;
 mod model;
 mod outdated;
+mod pools;
 
-use crate::inventory::{FORMAT, Parent, Server, Slice, Stamp, Store, VERSION};
+use crate::inventory::{FORMAT, Parent, Pool, Server, Slice, Stamp, Store, VERSION};
 use crate::*;
 use control_state::desired_state::slices_of_server;
 use control_state::fixtures::{CLUSTER, VOL};
@@ -84,6 +85,7 @@ fn file(number: u8, servers: u8, slices: Vec<Slice>) -> InventoryFile {
             uuid: Uuid::from_u128(1000 + u128::from(number)),
             path: "/dev/sdb".into(),
             capacity_bytes: 64 << 30,
+            pool: Pool::default(),
             slices,
         }],
     };
