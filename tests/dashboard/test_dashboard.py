@@ -109,6 +109,9 @@ def healthy(page: Dashboard) -> None:
     assert fetches(page, "volumes.json") + fetches(page, "status.json") == 0, page.browser.requests
     assert 0 < page.listed_volumes() < VOLUMES
     page.expect_view(f"0 of {VOLUMES} volumes have one", "Metadata backups: off", "Without a backup: database, web-01")
+    page.expect_view("IOPS", "Bandwidth", "No host reports any IO")
+    line = "document.querySelector('.graphs path').getBBox().width"
+    page.wait("a line in the graph", lambda: bool(page.browser.evaluate(line) > 0))
     page.screenshot("healthy")
 
     page.click(f"Show all {VOLUMES} volumes")
@@ -121,7 +124,7 @@ def healthy(page: Dashboard) -> None:
     page.expect_view(f"1 of {VOLUMES}", "database")
     page.screenshot("volume-list")
     page.click("database")
-    page.expect_view("3 of 3", "storaged3", "monday", "Moves", "Backups")
+    page.expect_view("3 of 3", "storaged3", "monday", "Moves", "Backups", "Pool")
     page.screenshot("volume-healthy")
 
 

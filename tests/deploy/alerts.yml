@@ -174,3 +174,23 @@ tests:
           - {labels: '{alertname="UblkstorS3ReplicaProblem",volume="broken"}', value: 1}
           - {labels: '{alertname="UblkstorS3ReplicaLag",volume="late"}', value: 1}
           - {labels: '{alertname="UblkstorS3ReplicaLag",volume="filling"}', value: 1}
+
+  - name: a small pool fills beside an empty one and an offline one, and the leader changes
+    interval: 1m
+    input_series:
+      - {series: 'ubs_metad_pool_bytes{instance="m1",pool="ssd",kind="free"}', values: 14x4 stale}
+      - {series: 'ubs_metad_pool_bytes{instance="m1",pool="ssd",kind="online"}', values: 100x4 stale}
+      - {series: 'ubs_metad_pool_bytes{instance="m2",pool="ssd",kind="free"}', values: _x5 14x10}
+      - {series: 'ubs_metad_pool_bytes{instance="m2",pool="ssd",kind="online"}', values: _x5 100x10}
+      - {series: 'ubs_metad_pool_bytes{pool="hdd",kind="free"}', values: 9000x15}
+      - {series: 'ubs_metad_pool_bytes{pool="hdd",kind="online"}', values: 9000x15}
+      - {series: 'ubs_metad_pool_bytes{pool="offline",kind="free"}', values: 0x15}
+      - {series: 'ubs_metad_pool_bytes{pool="offline",kind="online"}', values: 0x15}
+    promql_expr_test:
+      - expr: &pools 'count by (alertname, pool) (ALERTS{alertstate="firing"})'
+        eval_time: 9m
+        exp_samples: []
+      - expr: *pools
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="UblkstorPoolFilling",pool="ssd"}', value: 1}

@@ -2,9 +2,10 @@
 //! them.
 
 use control_api::{
-    FreeSpace, Liveness, MoveStage, ServerView, SlowStoreView, StoreHealth, StoreView,
+    FreeSpace, Liveness, MoveStage, PoolView, ServerView, SlowStoreView, StoreHealth, StoreView,
 };
 use control_health::assessment::Health;
+use control_health::pools::OnlineSpace;
 use control_node::ClusterHealth;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -80,6 +81,7 @@ pub(super) fn register(registry: &mut Registry, cluster: &ClusterHealth) {
     );
     register_slow_stores(registry, &cluster.stores);
     register_space(registry, &cluster.stores);
+    register_pools(registry, &cluster.stores);
     register_volumes(registry, cluster);
 }
 
@@ -139,6 +141,25 @@ fn register_space(registry: &mut Registry, stores: &[StoreView]) {
     });
     let help = "The space that one of the store's largest volumes has allocated or reserved, with its snapshots";
     add(registry, "store_volume_bytes", help, largest);
+}
+
+fn register_pools(registry: &mut Registry, stores: &[StoreView]) {
+    let series = PoolView::list(stores).into_iter().flat_map(|view| {
+        let online = OnlineSpace::of(&view.pool, stores);
+        let kinds = [
+            ("capacity", view.size_bytes),
+            ("used", view.used_bytes),
+            ("provisioned", view.provisioned_bytes),
+            ("online", online.size_bytes),
+            ("free", online.size_bytes - online.taken_bytes),
+        ];
+        kinds.map(|(kind, bytes)| {
+            let labels = vec![("pool", view.pool.to_string()), ("kind", kind.to_owned())];
+            (labels, usize::try_from(bytes).unwrap_or(usize::MAX))
+        })
+    });
+    let help = "The space of the pool's stores; online and free count only those that are online";
+    add(registry, "pool_bytes", help, series);
 }
 
 fn register_volumes(registry: &mut Registry, cluster: &ClusterHealth) {
@@ -244,6 +265,7 @@ mod test {
             replaced_in_s: None,
             pending_adoptions: 0,
             slow: None,
+            pool: "hdd".parse().unwrap(),
             largest: Vec::new(),
         }
     }
@@ -284,6 +306,9 @@ mod test {
             r#"ubs_metad_store_space{store="store-1",server="s1"} 0"#,
             r#"ubs_metad_store_space{store="store-2",server="s1"} 2"#,
             r#"ubs_metad_store_volume_bytes{store="store-2",server="s1",volume="data"} 90"#,
+            r#"ubs_metad_pool_bytes{pool="hdd",kind="capacity"} 200"#,
+            r#"ubs_metad_pool_bytes{pool="hdd",kind="online"} 100"#,
+            r#"ubs_metad_pool_bytes{pool="hdd",kind="free"} 0"#,
             r#"ubs_metad_volumes{kind="unavailable"} 1"#,
             r#"ubs_metad_volume_health{volume="data",uuid="00000000-0000-0000-0000-000000000000"} 2"#,
             r#"ubs_metad_volume_replicas{volume="data",kind="wanted"} 3"#,

@@ -4,18 +4,20 @@
 use control_api::client::{MetadClient, MetadError};
 use control_api::wall_clock::unix_ms;
 use control_api::{
-    BackupView, ClusterView, Filter, MemberStatus, MoveStage, MoveView, Question, SchedulesView,
-    SnapshotView, VolumeView,
+    BackupView, ClusterView, Filter, MemberStatus, MoveStage, MoveView, PoolView, Question,
+    SchedulesView, SnapshotView, StoreView, VolumeRates, VolumeView,
 };
 use control_health::assessment::{SUMMARY_VOLUMES_MAX, backup_is_late, run_is_late, summarize};
 use control_health::copies::has_problem;
 use control_health::findings::{Finding, health};
 use control_health::listings::Listings;
+use control_health::pools::OnlineSpace;
 use control_health::protection::{MetadataBackups, least_protected_first, newest_backup};
 use control_state::{EventRecord, RunRecord, Schedule, ScheduleAction, Subject};
 use documents::{event, host, member, moves, resilver, server, store, volume};
 use serde_json::{Value, json};
 use shardmap::level::Level;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
@@ -48,6 +50,7 @@ pub(crate) fn overview(
 ) -> Value {
     all.moves.sort_by_key(|m| m.stage != MoveStage::Stuck);
     let protection = protection(&all.volumes, members);
+    let io = io(&all.volumes);
     let (view, volumes) = (all.cluster, summarize(all.volumes, &[], unix_ms()));
     json!({
         "cluster": { "name": view.name, "leader": view.leader.id, "highWaterPercent": view.space.high_water_percent },
@@ -69,10 +72,51 @@ pub(crate) fn overview(
             "worst": list(&volumes.worst, volume_row),
         },
         "protection": protection,
+        "pools": pools(&all.stores),
+        "io": io,
         "moves": list(all.moves.iter().take(COPIES_MAX), moves::to_json),
         "movesTotal": all.moves.len(),
         "resilvers": list(all.resilvers.running.iter().take(COPIES_MAX), resilver::to_json),
         "events": list(events.iter().rev().take(EVENTS_MAX), event::to_json),
+    })
+}
+
+fn pools(stores: &[StoreView]) -> Value {
+    let row = |view: &PoolView| {
+        let online = OnlineSpace::of(&view.pool, stores);
+        json!({
+            "name": view.pool.name(),
+            "stores": view.stores,
+            "servers": view.servers,
+            "onlineBytes": online.size_bytes,
+            "takenBytes": online.taken_bytes,
+            "provisionedBytes": view.provisioned_bytes,
+        })
+    };
+    PoolView::list(stores).iter().map(row).collect()
+}
+
+/// Adds up the rates of all volumes, and lists those with the most IOPS.
+fn io(volumes: &[VolumeView]) -> Value {
+    let mut busy = Vec::from_iter(volumes.iter().filter_map(|v| Some((v, v.rates()?))));
+    busy.retain(|(_, rates)| *rates != VolumeRates::default());
+    busy.sort_by_key(|(_, rates)| Reverse(rates.iops()));
+    let sum = |of: fn(&VolumeRates) -> u64| {
+        busy.iter().map(|(_, rates)| of(rates)).fold(0, u64::saturating_add)
+    };
+    let silent = volumes.iter().filter(|v| !v.held_by.is_empty() && v.rates().is_none());
+    let busiest = busy.iter().map(|(v, _)| *v).take(SUMMARY_VOLUMES_MAX);
+    json!({
+        "total": {
+            "readIops": sum(|r| r.read_iops),
+            "writeIops": sum(|r| r.write_iops),
+            "readBytesPerSecond": sum(|r| r.read_bytes_per_s),
+            "writeBytesPerSecond": sum(|r| r.write_bytes_per_s),
+        },
+        "unreported": silent.count(),
+        "busiest": list(busiest, |v| {
+            json!({ "id": v.id.to_string(), "name": v.name, "attachedOn": v.held_by, "rates": volume::rates(v) })
+        }),
     })
 }
 
@@ -122,6 +166,7 @@ fn volume_row(v: &VolumeView) -> Value {
         "attachedOn": v.held_by,
         "desiredOn": v.desired_on,
         "labels": v.labels,
+        "pool": v.pool.name(),
         "isView": !v.shows.is_empty(),
         "backup": newest_backup(v).map(|b| json!({
             "bucket": b.bucket,
@@ -171,6 +216,7 @@ pub(super) async fn one_volume(client: &MetadClient, id: Uuid) -> Result<Value, 
         .filter(|e| e.subject == Subject::Volume(found.id));
     Ok(json!({
         "volume": volume::to_json(found),
+        "rates": volume::rates(found),
         "snapshots": list(&snapshots.list, snapshot_row),
         "schedules": runs.collect::<Vec<_>>(),
         "backups": list(&found.backups, backup_row),
@@ -207,4 +253,29 @@ fn backup_row(b: &BackupView) -> Value {
         "lastUnixMs": b.last_unix_ms,
         "late": backup_is_late(b, unix_ms()),
     })
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use control_api::Liveness;
+
+    #[test]
+    fn the_overview_adds_up_all_current_rates_and_lists_only_the_busiest_volumes() {
+        let mut volumes = Vec::from_iter((0..=100).map(|read_iops| {
+            let mut v = control_health::fixtures::volume([true; 3]);
+            v.report.as_mut().unwrap().rates = Some(VolumeRates {
+                read_iops,
+                ..VolumeRates::default()
+            });
+            v
+        }));
+        volumes[100].holder_liveness = Liveness::Offline;
+        let found = io(&volumes);
+        assert_eq!(found["total"]["readIops"], 4950);
+        assert_eq!(found["unreported"], 1);
+        assert_eq!(found["busiest"][0]["rates"]["readIops"], 99);
+        assert_eq!(found["busiest"].as_array().unwrap().len(), SUMMARY_VOLUMES_MAX);
+        assert_eq!(io(&volumes[..1])["busiest"], json!([]), "it is idle");
+    }
 }

@@ -8,6 +8,9 @@ const POLL_MS_MAX = 20000;
 const TIMEOUT_MS = 6000;
 const VOLUME_LIST_MS = 60000;
 const ROWS_MAX = 200;
+const GRAPH_MS = 300000;
+// A hidden tab polls once a minute. A graph has a gap where two samples are further apart.
+const GRAPH_GAP_MS = 75000;
 
 const TONES = {
   good: ["healthy", "online", "leader", "follower", "complete", "in sync", "on"],
@@ -31,6 +34,8 @@ const duration = (seconds) => {
   const [length, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([n]) => seconds >= n) ?? [1, "s"];
   return `${+(seconds / length).toFixed(1)} ${unit}`;
 };
+const bandwidth = (bytes) => `${size(bytes)}/s`;
+const latency = (micros) => (micros ? `${+(micros / 1000).toFixed(2)} ms` : null);
 const time = (ms) => (ms ? new Date(ms).toLocaleString() : null);
 const percent = (part, whole) => (whole ? Math.floor((100 * part) / whole) : 0);
 const sum = (items, of) => items.reduce((total, item) => total + (of(item) ?? 0), 0);
@@ -86,6 +91,7 @@ const usage = (store, cluster) => {
   return [bar(100, [store.usedBytes && Math.max(fill, 0.1), fillTone(fill, cluster)]),
     note(`${size(store.usedBytes)} of ${size(store.sizeBytes)} (${fill} %)`)];
 };
+const poolNote = (item) => note(item?.pool && item.pool !== "default" && `pool ${item.pool}`);
 const device = (store) => store?.path && [element("code", store.path), note(store.serial && `serial ${store.serial}`), note(store.note)];
 
 const backupAge = ({ backup, isView }) => {
@@ -94,7 +100,7 @@ const backupAge = ({ backup, isView }) => {
 };
 
 const volumeTable = (volumes, empty) => table([
-  ["Name", (v) => volumeLink(v.id, v.name)],
+  ["Name", (v) => [volumeLink(v.id, v.name), poolNote(v)]],
   ["Health", (v) => pills(v.overallHealth)],
   ["Replicas", (v) => `${v.replicasAvailable}/${v.replicas}${v.s3Replica ? "+S3" : ""}`],
   ["Size", (v) => size(v.sizeBytes), "number"],
@@ -118,7 +124,7 @@ const resilverCard = (resilvers) => resilvers.length > 0 && card("Resilvers", re
   ["Volume", (r) => volumeLink(r.volumeId, r.volume)],
   ["To", (r) => r.storeName],
   ["Copied", (r) => progress(r.doneBytes, r.totalBytes), "meter"],
-  ["Rate", (r) => `${size(r.bytesPerSecond)}/s`, "number"],
+  ["Rate", (r) => bandwidth(r.bytesPerSecond), "number"],
   ["Time left", (r) => duration(r.etaSeconds)],
 ], resilvers));
 
@@ -135,7 +141,68 @@ const eventCard = (events) => card("Recent events", null, table([
   ["Event", (e) => withCode(e.text), "text"],
 ], events, "No recent events."));
 
+// Rates and their graphs
+
+// The samples of the last minutes, oldest first. `rates` has the key "cluster", and the ID of each volume in that poll.
+let samples = [];
+
+const recordSample = ({ overview, detail, failure }) => {
+  const [now, rates] = [Date.now(), {}];
+  if (!failure) {
+    rates.cluster = overview.io.total;
+    for (const volume of overview.io.busiest) rates[volume.id] = volume.rates;
+    if (detail?.body.volume) rates[detail.body.volume.id] = detail.body.rates;
+  }
+  samples = [...samples.filter((s) => s.at <= now && now - s.at <= GRAPH_MS), { at: now, rates }];
+};
+
+// `measure` completes the names of two rates, such as readIops and writeIops.
+const graph = (key, title, measure, format) => {
+  const kinds = ["read", "write"];
+  const value = (sample, kind) => sample?.rates[key]?.[kind + measure];
+  const peak = Math.max(0, ...samples.flatMap((sample) => kinds.map((kind) => value(sample, kind) ?? 0)));
+  const newest = samples.at(-1);
+  const line = (kind) => samples.map((sample, i) => {
+    if (value(sample, kind) == null) return "";
+    const point = `${100 - (100 * (newest.at - sample.at)) / GRAPH_MS} ${100 - (100 * value(sample, kind)) / (peak || 1)}`;
+    const continues = value(samples[i - 1], kind) != null && sample.at - samples[i - 1].at < GRAPH_GAP_MS;
+    return continues ? `L${point}` : `M${point}h0`;
+  }).join("");
+  const plot = at("graph").content.firstElementChild.cloneNode(true);
+  plot.ariaLabel = `Graph of ${title}`;
+  for (const kind of kinds) plot.querySelector(`.${kind}`).setAttribute("d", line(kind));
+  const current = (kind) => element(`span.${kind}`, `${kind} `, value(newest, kind) == null ? "–" : format(value(newest, kind)));
+  return element("div",
+    element("p", element("b", title), kinds.map(current), note(`peak ${format(peak)}`)),
+    plot,
+    element("p", note(`−${duration(GRAPH_MS / 1000)}`), note("now")));
+};
+
+const ioCard = (key, aside, volumes, empty) => card("IO", aside,
+  element("div.graphs", graph(key, "IOPS", "Iops", String), graph(key, "Bandwidth", "BytesPerSecond", bandwidth)),
+  table([
+    ["Volume", (v) => volumeLink(v.id, v.name)],
+    ["Host", (v) => v.attachedOn],
+    ["Read IOPS", (v) => v.rates.readIops, "number"],
+    ["Write IOPS", (v) => v.rates.writeIops, "number"],
+    ["Read", (v) => bandwidth(v.rates.readBytesPerSecond), "number"],
+    ["Write", (v) => bandwidth(v.rates.writeBytesPerSecond), "number"],
+    ["Mean latency", (v) => latency(v.rates.meanLatencyMicros), "number"],
+    ["Throttled", (v) => `${v.rates.throttledPercent} %`, "number"],
+  ], volumes, empty));
+
 // The overview
+
+const poolCard = ({ cluster, pools }) => pools.length > 1 && card("Pools", pools.length, table([
+  ["Name", (p) => element("b", p.name)],
+  ["Stores", (p) => p.stores, "number"],
+  ["Servers", (p) => p.servers, "number"],
+  ["Used or reserved on online stores", ({ takenBytes, onlineBytes }) => {
+    const fill = percent(takenBytes, onlineBytes);
+    return [bar(onlineBytes, [takenBytes, fillTone(fill, cluster)]), note(`${size(takenBytes)} of ${size(onlineBytes)} (${fill} %)`)];
+  }, "meter"],
+  ["Provisioned", (p) => size(p.provisionedBytes), "number"],
+], pools));
 
 const tiles = ({ cluster, servers, stores, volumes, members }) => {
   const serversThatAre = (liveness) => servers.filter((s) => s.liveness === liveness).length;
@@ -170,7 +237,7 @@ const serverCard = ({ cluster, servers, stores }) => {
   return card("Servers", servers.length, table([
     ["Server", ({ server }) => (server ? [element("b", server.name), note([server.address, labels(server.labels)].filter(Boolean).join(" · "))] : [])],
     ["State", ({ server }) => (server ? pills(server.state) : [])],
-    ["Store", ({ store }) => store && [`store-${store.id} `, pills(store.state)]],
+    ["Store", ({ store }) => store && [`store-${store.id} `, pills(store.state), poolNote(store)]],
     ["Device", ({ store }) => device(store) || note(store?.note), "text"],
     ["Used", ({ store }) => store && usage(store, cluster), "meter"],
     ["Provisioned", ({ store }) => size(store?.promisedBytes), "number"],
@@ -192,13 +259,15 @@ const protectionCard = ({ backedUp, oldest, withoutBackup, firstWithoutBackup, m
 };
 
 const overviewView = (overview) => {
-  const { volumes, moves, movesTotal, resilvers, hosts, members, events } = overview;
+  const { volumes, moves, movesTotal, resilvers, hosts, members, events, io } = overview;
   const total = sum(HEALTH, (health) => volumes[health]);
   const rest = total > volumes.worst.length && element("p.more", link("#volumes", `Show all ${total} volumes`));
   const hostState = (h) => (h.standard ? "standard" : h.liveness);
   return [
     tiles(overview),
+    poolCard(overview),
     serverCard(overview),
+    ioCard("cluster", io.unreported ? `attached volumes without a report: ${io.unreported}` : null, io.busiest, "No host reports any IO."),
     resilverCard(resilvers),
     movesTotal > 0 && card("Moves", movesTotal, moveTable(moves)),
     card("Volumes", total, volumeTable(volumes.worst, "There are no volumes."), rest),
@@ -216,7 +285,7 @@ const overviewView = (overview) => {
 
 const volumeListView = ({ volumes }) => {
   const wanted = at("filter").value.trim().toLowerCase();
-  const text = (v) => [v.name, v.id, v.overallHealth, v.state, v.attachedOn, labels(v.labels), v.backup || v.isView ? "" : "no backup"].join(" ").toLowerCase();
+  const text = (v) => [v.name, v.id, v.overallHealth, v.state, v.attachedOn, v.pool, labels(v.labels), v.backup || v.isView ? "" : "no backup"].join(" ").toLowerCase();
   const shown = volumes.filter((v) => text(v).includes(wanted))
     .sort((a, b) => HEALTH.indexOf(a.overallHealth) - HEALTH.indexOf(b.overallHealth) || byName(a.name, b.name));
   return [card("Volumes", wanted ? `${shown.length} of ${volumes.length}` : volumes.length, volumeTable(shown, "No volume matches."))];
@@ -236,6 +305,9 @@ const volumeFacts = (v) => element("dl", [
   ["State", v.state],
   ["Host", v.attachedOn || v.desiredOn],
   ["Device", v.device],
+  ["Pool", v.changingPool ? `moving to ${v.pool}` : v.pool],
+  ["IOPS limit", v.iopsMax],
+  ["Bandwidth limit", v.bytesPerSecondMax && bandwidth(v.bytesPerSecondMax)],
   ["Failure domain", v.domain],
   ["Sector size", `${v.sectorSize} bytes`],
   ["Labels", labels(v.labels)],
@@ -254,7 +326,7 @@ const sliceState = (s) => {
   return [main, main === "in sync" && !s.usable && "not usable", s.leaving && "leaving", s.full && "full"].filter(Boolean).join(",");
 };
 
-const volumeView = ({ volume, snapshots, backups, schedules, moves, resilvers, events }, overview) => {
+const volumeView = ({ volume, rates, snapshots, backups, schedules, moves, resilvers, events }, overview) => {
   if (!volume) return [card("Unknown volume", null, element("p", "This volume does not exist any more. ", link("#volumes", "Show all volumes")))];
   const storeOf = (slice) => overview.stores.find((store) => store.id === slice.store);
   const fullSlices = volume.slices.filter((s) => !s.s3).length;
@@ -262,9 +334,10 @@ const volumeView = ({ volume, snapshots, backups, schedules, moves, resilvers, e
   return [
     element("section", element("h2.title", volume.name, volume.overallHealth && pills(volume.overallHealth), note(volume.healthReason)),
       volumeFacts(volume), element("p.more", note(volume.id))),
+    volume.attachedOn && ioCard(volume.id, null, rates ? [{ ...volume, rates }] : [], "Its host does not report."),
     card("Replicas", spread || null, table([
       ["Server", (s) => [element("b", s.server), note(s.address)]],
-      ["Store", (s) => [`store-${s.store} `, pills(storeOf(s)?.state ?? s.serverLiveness)]],
+      ["Store", (s) => [`store-${s.store} `, pills(storeOf(s)?.state ?? s.serverLiveness), poolNote(storeOf(s))]],
       ["Replica", (s) => [pills(sliceState(s)), note(s.s3 && "S3 gateway")]],
       ["Device", (s) => device(storeOf(s)), "text"],
       ["Store usage", (s) => storeOf(s) && usage(storeOf(s), overview.cluster), "meter"],
@@ -385,6 +458,7 @@ const poll = async () => {
   // A large cluster takes longer to answer, and is asked less often.
   const pause = state.failure ? POLL_MS : Math.min(POLL_MS_MAX, Math.max(POLL_MS, 10 * (performance.now() - began)));
   timer = setTimeout(poll, pause);
+  recordSample(state);
   showBanner();
   // Redrawing would clear the text that the operator is selecting.
   if (!at("view").contains(getSelection().anchorNode) || getSelection().isCollapsed) showView();
