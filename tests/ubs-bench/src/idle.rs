@@ -114,6 +114,8 @@ pub(crate) fn run(options: &IdleOptions) -> Result<Idle> {
         driver,
         app: Secured::new(idle_volumes, credentials.clone()),
     };
+    // The driver's clock has stood still while metad was asked. One iteration updates it before any timeout starts.
+    reactor.wait(Duration::ZERO, |_| false)?;
     reactor.attach()?;
     reactor.wait(TIMEOUT, |it| it.attached == held)?;
     reactor.wait(Duration::from_secs_f64(options.settle), |_| false)?;
