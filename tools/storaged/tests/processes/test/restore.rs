@@ -9,6 +9,12 @@ const MODES: [&str; 2] = ["", " --instant"];
 
 /// Starts a cluster with a volume `v` of this many MiB of data, and backs it up. Returns the data.
 async fn start(dir: &Path, mebibytes: usize, options: &str) -> (Programs, Vec<u8>) {
+    let (it, image) = start_without_backup(dir, mebibytes, options).await;
+    it.ctl("backup create v --bucket site").await;
+    (it, image)
+}
+
+async fn start_without_backup(dir: &Path, mebibytes: usize, options: &str) -> (Programs, Vec<u8>) {
     let mut it = Programs::new(dir);
     it.write_bucket_file("site", it.start_s3_server(), None);
     it.start().await;
@@ -20,7 +26,6 @@ async fn start(dir: &Path, mebibytes: usize, options: &str) -> (Programs, Vec<u8
     let from = path.display();
     it.ctl(&format!("volume import v --from {from}{options}"))
         .await;
-    it.ctl("backup create v --bucket site").await;
     (it, image)
 }
 
@@ -132,8 +137,11 @@ fn remove_packs(dir: &Path) {
 #[test]
 fn each_backup_of_a_chain_has_the_size_of_its_snapshot() {
     run_in_dir(async |dir| {
-        let (it, mut image) = start(dir, 4, "").await;
+        let (it, mut image) = start_without_backup(dir, 4, " --replicas 1").await;
+        it.ctl("snapshot create v@small").await;
         it.ctl("volume grow v --size 8MiB --wait").await;
+        // For an S3 replica, the run first backs up the older snapshot, which is smaller than the volume is now.
+        it.ctl("volume set v --replicas 1 --s3-replica site").await;
         it.ctl("backup create v --bucket site").await;
         for (backup, mebibytes) in [("v@1", 4), ("v@2", 8)] {
             image.resize(mebibytes << 20, 0);
