@@ -8,6 +8,7 @@ use super::pack::{Codec, compress, decompress};
 use super::{BackupError, Job, UnreadableBlocks};
 use bucket::frame::{self, Kind};
 use bytes::Bytes;
+use control_state::Pool;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shardmap::device::SectorSize;
@@ -103,7 +104,8 @@ pub struct Volume {
     pub options: VolumeOptions,
 }
 
-/// The other options of `volume create`. Backups of release 0.2 have none of them.
+/// The other options of `volume create`. Backups of release 0.2 have none of them, and release 0.3 ignores the pool
+/// and the limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct VolumeOptions {
@@ -113,6 +115,12 @@ pub struct VolumeOptions {
     pub min_in_sync: Option<u8>,
     pub layout: Option<Layout>,
     pub labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Pool::is_default")]
+    pub pool: Pool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub iops_max: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes_per_s_max: Option<u64>,
 }
 
 impl VolumeOptions {

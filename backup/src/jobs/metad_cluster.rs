@@ -291,6 +291,9 @@ fn volume_record(view: &VolumeView) -> Volume {
             min_in_sync: Some(view.min_in_sync),
             layout: Some(shape.layout),
             labels: view.labels.clone(),
+            pool: view.pool.clone(),
+            iops_max: (view.iops_max > 0).then_some(view.iops_max),
+            bytes_per_s_max: (view.bytes_per_s_max > 0).then_some(view.bytes_per_s_max),
         },
     }
 }

@@ -3,7 +3,7 @@
 use crate::format::Volume;
 use crate::jobs::JobError;
 use control_state::limits::LABELS_MAX;
-use control_state::{Domain, NewVolume, check_name};
+use control_state::{Domain, NewVolume, Pool, check_name};
 use shardmap::device::SectorSize;
 use shardmap::map::Layout;
 use shardmap::units::{BLOCK_BYTES, VolumeId};
@@ -20,6 +20,12 @@ pub struct Overrides {
     pub stride: Option<u16>,
     pub domain: Option<Domain>,
     pub sector_size: Option<SectorSize>,
+    pub pool: Option<Pool>,
+    /// See [`NewVolume::server`]. Backups do not record it.
+    pub server: String,
+    /// For both limits, 0 removes the recorded one.
+    pub iops_max: Option<u64>,
+    pub bytes_per_s_max: Option<u64>,
     /// Added to the labels of the backup. An empty value removes a label.
     pub labels: Vec<(String, String)>,
 }
@@ -76,6 +82,10 @@ impl Overrides {
             stride: self.stride.or(stride),
             domain: (self.domain.clone().or(domain)).unwrap_or_else(|| default.domain.clone()),
             sector_size: self.sector_size.unwrap_or(stored.sector_size),
+            pool: self.pool.as_ref().unwrap_or(&options.pool).clone(),
+            server: self.server.clone(),
+            iops_max: self.iops_max.or(options.iops_max).unwrap_or(0),
+            bytes_per_s_max: self.bytes_per_s_max.or(options.bytes_per_s_max).unwrap_or(0),
             ..default
         })
     }
@@ -109,6 +119,9 @@ mod test {
                 min_in_sync: Some(2),
                 layout: Some(Layout::Block),
                 labels: [pair("app", "db"), pair("tier", "gold")].into(),
+                pool: "hdd".parse().unwrap(),
+                iops_max: Some(500),
+                bytes_per_s_max: Some(8 << 20),
             },
             ..crate::test_backups::volume(2048)
         }
@@ -124,6 +137,9 @@ mod test {
             stride: Some(4),
             domain: Domain::Label("rack".into()),
             sector_size: SectorSize::Bytes512,
+            pool: "hdd".parse().unwrap(),
+            iops_max: 500,
+            bytes_per_s_max: 8 << 20,
             ..NewVolume::new(ID, "w", 8 << 20)
         };
         let none = Overrides::default();
@@ -142,6 +158,13 @@ mod test {
         assert_eq!((new.replicas, new.min_in_sync, new.stride), (1, 1, None));
         let labels = [pair("app", "db"), pair("copy", "yes")];
         assert_eq!(overrides.labels(&stored()), labels.into());
+    }
+
+    #[test]
+    fn options_without_a_pool_and_limits_are_stored_as_in_release_0_3() {
+        let text = r#"{"domain":"server","stride":3,"minInSync":1,"layout":null,"labels":{}}"#;
+        let options: VolumeOptions = serde_json::from_str(text).unwrap();
+        assert_eq!(serde_json::to_string(&options).unwrap(), text);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::jobs::{JobError, Observer};
 use bucket::Bucket;
 use control_api::client::MetadClient;
 use control_api::{Filter, PlanView, StoreView};
-use control_state::{Command, NewVolume, RefusalCode};
+use control_state::{Command, NewVolume, Pool, RefusalCode};
 use shardmap::level::Level;
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
@@ -49,7 +49,8 @@ pub async fn plan(
     mode: Mode,
     observer: &impl Observer,
 ) -> Result<Plan, JobError> {
-    if client.cluster().await?.level < Level(12) {
+    let level = client.cluster().await?.level;
+    if level < Level(12) {
         return Err(JobError::Unsafe(
             "the cluster is still at level 11; finish the upgrade first (`ubsctl upgrade check`)"
                 .into(),
@@ -59,6 +60,17 @@ pub async fn plan(
     let mut volume = overrides.volume(stored, VolumeId(Uuid::new_v4().into_bytes()), name)?;
     let labels = overrides.labels(stored);
     super::check_labels(&labels)?;
+    if overrides.pool.is_none() {
+        check_recorded_pool(client, &volume.pool).await?;
+    }
+    if level < Level(14) && stored.options.iops_max.or(stored.options.bytes_per_s_max).is_some() {
+        volume.iops_max = overrides.iops_max.unwrap_or(0);
+        volume.bytes_per_s_max = overrides.bytes_per_s_max.unwrap_or(0);
+        observer.warning(&format!(
+            "{name} does not get the limits on IOPS and bandwidth that the backup records; set them with `ubsctl \
+             volume set` after `ubsctl upgrade finish`"
+        ));
+    }
     let create = Command::CreateVolume(volume.clone());
     client.check_level(&create).await?;
     let placement = plan_placement(client, &volume, overrides, observer).await?;
@@ -77,6 +89,19 @@ pub async fn plan(
     };
     check_space(client, reader, &mut plan, mode).await?;
     Ok(plan)
+}
+
+/// Fails if all stores are in other pools. Only the operator knows which of them has suitable disks.
+async fn check_recorded_pool(client: &MetadClient, pool: &Pool) -> Result<(), JobError> {
+    let pools = client.pools().await?;
+    let names: Vec<&str> = pools.iter().map(|view| view.pool.name()).collect();
+    if names.is_empty() || names.contains(&pool.name()) {
+        return Ok(());
+    }
+    Err(JobError::NotFound(format!(
+        "the volume was in pool {pool}, which has no stores in this cluster; pass --pool with one of: {}",
+        names.join(", ")
+    )))
 }
 
 /// Asks metad for a placement. The recorded stride affects performance, not redundancy, so it is dropped if this
