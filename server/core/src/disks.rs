@@ -5,7 +5,7 @@ use crate::event::{Effect, RegisteredStore, Request, StoreUpdate};
 use crate::metad_queue::MetadRequest;
 use crate::reopen::Fault;
 use crate::server::Server;
-use control_state::{Command, NewStore, Refusal};
+use control_state::{Command, NewStore, Pool, Refusal};
 use shardmap::level::Level;
 use shardmap::units::{Moment, Nsid, OpenId, StoreId};
 use std::collections::BTreeSet;
@@ -13,9 +13,13 @@ use std::path::PathBuf;
 use store::{OpenStatus, RevertCheck};
 use uuid::Uuid;
 
+/// The first level at which metad records the pool of a store.
+pub(crate) const POOLS_SINCE: Level = Level(14);
+
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
     pub(crate) path: PathBuf,
+    pool: Pool,
     /// The result of opening the store, while it is open.
     pub(crate) open_status: Option<OpenStatus>,
     /// Why the store is not open or does not respond.
@@ -34,9 +38,10 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    pub(crate) fn new(path: PathBuf) -> Self {
+    pub(crate) fn new(path: PathBuf, pool: Pool) -> Self {
         Self {
             path,
+            pool,
             ..Self::default()
         }
     }
@@ -275,12 +280,19 @@ impl Server {
         let Some(server) = self.id() else { return };
         let disk = &self.disks[index];
         if let Some(open_status) = &disk.open_status {
+            let pool = match self.level {
+                Some(level) if level >= POOLS_SINCE => disk.pool.clone(),
+                // The store waits for the level. Without its pool, it could receive slices of the default pool.
+                None if !disk.pool.is_default() => return,
+                Some(_) | None => Pool::default(),
+            };
             let new = NewStore {
                 cluster: self.cluster,
                 server,
                 uuid: Uuid::from_bytes(open_status.store),
                 size_bytes: open_status.capacity_bytes,
                 address: self.reactors.address_of(index),
+                pool,
             };
             self.metad_queue
                 .push_back(MetadRequest::RegisterStore(index, new));
@@ -290,6 +302,15 @@ impl Server {
         {
             self.metad_queue
                 .push_back(MetadRequest::FindStoreId(index, store));
+        }
+    }
+
+    /// Registers the stores outside the default pool, whose registration depends on the cluster's level.
+    pub(crate) fn register_pools(&mut self) {
+        for index in 0..self.disks.len() {
+            if !self.disks[index].pool.is_default() {
+                self.register_store(index);
+            }
         }
     }
 

@@ -40,7 +40,7 @@ impl MetadRequest {
                 return MetadCall::FindStore(*store);
             }
             Self::RegisterServer(new) => Command::RegisterServer(new.clone()),
-            Self::RegisterStore(_, new) => Command::RegisterStore(*new),
+            Self::RegisterStore(_, new) => Command::RegisterStore(new.clone()),
             Self::ReportReverted(_, store) => Command::ReportReverted { store: *store },
             Self::ReportGuesses(report) => report.command(),
             Self::Command(command) => command.clone(),

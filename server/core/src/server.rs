@@ -4,7 +4,7 @@
 use crate::access::{AccessRules, HostSecrets};
 use crate::access_tracker::AccessTracker;
 use crate::desired_slices::DesiredSlices;
-use crate::disks::Disk;
+use crate::disks::{Disk, POOLS_SINCE};
 use crate::event::{Answer, Effect, Event, Request, SliceOutcome, SliceUpdate};
 use crate::flatten::FlattenStatus;
 use crate::inventory_reports::InventoryReports;
@@ -14,7 +14,7 @@ use crate::reactors::Reactors;
 use crate::reopen::ReopenSchedule;
 use control_state::desired_state::{lineage_of, was_restored_between};
 use control_state::inventory::InventoryPage;
-use control_state::{Command, DataPathPolicy, DesiredSlice, NewServer, Reply, VolumeChange};
+use control_state::{Command, DataPathPolicy, DesiredSlice, NewServer, Pool, Reply, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::{Moment, Nsid, OpenId, ServerId, StoreId, VolumeId};
 use slice::wire::OWN_NQN_PREFIX;
@@ -43,6 +43,8 @@ const UNCHECKED_SLICES_MAX: usize = 4096;
 pub struct ServerConfig {
     pub cluster: Uuid,
     pub paths: Vec<PathBuf>,
+    /// The pool of the store at each path. A path without an entry is in the default pool.
+    pub pools: BTreeMap<PathBuf, Pool>,
     /// The number of reactors over which the stores are distributed.
     pub reactors: usize,
     /// `None` if the server has no certificate.
@@ -92,8 +94,8 @@ pub struct Server {
     id: Option<ServerId>,
     /// The index of the last desired state that was received.
     desired_index: u64,
-    /// The level that metad has reported last.
-    level: Level,
+    /// The level that metad has reported last, if any.
+    pub(crate) level: Option<Level>,
 }
 
 impl Server {
@@ -102,6 +104,7 @@ impl Server {
         ServerConfig {
             cluster,
             paths,
+            pools,
             reactors,
             verifier,
         }: ServerConfig,
@@ -114,11 +117,15 @@ impl Server {
         } else {
             SLOW_STORES_WAIT_MS
         };
+        let disk = |path: PathBuf| {
+            let pool = pools.get(&path).cloned().unwrap_or_default();
+            Disk::new(path, pool)
+        };
         let mut server = Self {
             cluster,
             reactors: Reactors::new(reactors),
             reopen_schedule: ReopenSchedule::new(paths.len()),
-            disks: paths.into_iter().map(Disk::new).collect(),
+            disks: paths.into_iter().map(disk).collect(),
             slices: DesiredSlices::default(),
             inventory_reports: InventoryReports::default(),
             offloads: Offloads::new(saved_state.s3_slices),
@@ -132,7 +139,7 @@ impl Server {
             registration: None,
             id: None,
             desired_index: 0,
-            level: Level::FIRST,
+            level: None,
         };
         // Hosts that were admitted before the restart may reconnect before metad is reachable.
         out.push(Effect::Request(Request::Hosts(saved_state.hosts)));
@@ -371,9 +378,12 @@ impl Server {
     }
 
     fn on_level(&mut self, level: Level, out: &mut Vec<Effect>) {
-        let before = std::mem::replace(&mut self.level, level);
+        let before = self.level.replace(level);
         self.slices.flattens.set_level(level);
-        if before < CHECKSUM_JOURNAL_SINCE && level >= CHECKSUM_JOURNAL_SINCE {
+        if before.is_none_or(|before| before < POOLS_SINCE && level >= POOLS_SINCE) {
+            self.register_pools();
+        }
+        if before < Some(CHECKSUM_JOURNAL_SINCE) && level >= CHECKSUM_JOURNAL_SINCE {
             out.push(Effect::Request(Request::EnableChecksumJournal));
         }
     }

@@ -3,6 +3,7 @@
 mod crash_trace;
 pub(crate) mod deletion;
 mod guesses;
+mod pools;
 mod restored_metad;
 
 use crate::reopen::Fault;
@@ -10,7 +11,7 @@ use crate::{
     Answer, Effect, Event, MetadCall, RegisteredStore, Request, SavedState, Server, ServerConfig,
     SliceOutcome, SliceUpdate, StoreUpdate,
 };
-use control_state::{Command, DesiredSlice, NewServer, NewStore, Refusal, RefusalCode, Reply};
+use control_state::{Command, DesiredSlice, NewServer, NewStore, Pool, Refusal, RefusalCode, Reply};
 use shardmap::map::Shape;
 use shardmap::units::{Incarnation, Moment, Nsid, OpenId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -115,6 +116,7 @@ impl Fixture {
         let config = ServerConfig {
             cluster: CLUSTER,
             paths: (0..disks).map(path).collect(),
+            pools: BTreeMap::new(),
             reactors,
             verifier: None,
         };
@@ -213,6 +215,7 @@ fn the_server_registers_before_its_stores_one_request_at_a_time() {
             uuid,
             size_bytes: 1 << 30,
             address: None,
+            pool: Pool::default(),
         }))
     };
     assert_eq!(asked(&fixture.reply(Reply::Server(US))), [&of(A)]);

@@ -6,6 +6,7 @@
 use crate::disks::{Disk, DiskError, Disks};
 use control_rebuild::Inventory;
 use control_rebuild::inventory::{FORMAT, Server, Store, VERSION};
+pub use control_state::Pool;
 use control_state::STORAGED_HOST_NQN_PREFIX;
 use serde::Deserialize;
 use shardmap::units::OpenId;
@@ -25,6 +26,8 @@ pub struct ServerSettings {
     pub data_dir: PathBuf,
     /// The stores to read.
     pub stores: Vec<PathBuf>,
+    /// The pool of each store.
+    pub pools: BTreeMap<PathBuf, Pool>,
     /// The configured stores that the operator has excluded.
     pub excluded: Vec<PathBuf>,
 }
@@ -113,7 +116,7 @@ pub fn take_inventory(settings: &ServerSettings) -> Result<Inventory, InventoryF
         list_index: list_index.and_then(|index| index.parse().ok()).unwrap_or(0),
         known_servers: servers.collect(),
         excluded_stores: excluded.map(|path| path.display().to_string()).collect(),
-        stores: disks.iter().map(describe_store).collect(),
+        stores: disks.iter().map(|disk| describe_store(disk, settings)).collect(),
     })
 }
 
@@ -146,7 +149,7 @@ fn is_reverted(disk: &Disk, open_ids: &str) -> bool {
     ours.any(|open_id| disk.store.is_older_than(OpenId(open_id)))
 }
 
-fn describe_store(disk: &Disk) -> Store {
+fn describe_store(disk: &Disk, settings: &ServerSettings) -> Store {
     let slices = disk.store.slices().map(|state| {
         let generations = disk.store.generations(state.spec.nsid);
         describe_slice(
@@ -158,6 +161,7 @@ fn describe_store(disk: &Disk) -> Store {
         uuid: disk.uuid(),
         path: disk.path.display().to_string(),
         capacity_bytes: disk.store.status().capacity_bytes,
+        pool: settings.pools.get(&disk.path).cloned().unwrap_or_default(),
         slices: slices.collect(),
     }
 }

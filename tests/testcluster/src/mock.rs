@@ -4,7 +4,7 @@ use crate::loopback::{FIRST_MOCK_PORT, PROCESS_IP};
 use crate::until_async;
 use control_api::client::{MetadClient, MetadError, ReportHandle};
 use control_api::{Filter, Liveness, Reporter, StoreReport, VolumeHealth, VolumeReport};
-use control_state::{CLIENTD_NQN_PREFIX, DesiredAttachment, HostId, NewHost, NewServer, NewStore};
+use control_state::{CLIENTD_NQN_PREFIX, DesiredAttachment, HostId, NewHost, NewServer, NewStore, Pool};
 use futures::future::LocalBoxFuture;
 use shardmap::device::Via;
 use shardmap::generations::VolumeGenerations;
@@ -43,6 +43,7 @@ pub fn register_server(
             uuid: Uuid::from_u128(100 + u128::from(number)),
             size_bytes: STORE_BYTES,
             address: None,
+            pool: Pool::default(),
         };
         (server, client.register_store(store).await.unwrap())
     })
@@ -173,6 +174,7 @@ fn rolling_back(volume: VolumeId) -> VolumeReport {
         device: String::new(),
         note: "rolling back, 40 %".into(),
         full_stores: [].into(),
+        rates: None,
     }
 }
 

@@ -55,6 +55,8 @@ pub struct Programs {
     pub snapshot_entries: u64,
     /// Additional top-level lines of storaged's configuration.
     pub more: String,
+    /// The pool of each server's store, from the server's next start. The others are in the default pool.
+    pub pools: BTreeMap<u16, &'static str>,
     /// The bucket file that metad uses for metadata backups.
     pub metad_bucket: Option<&'static str>,
 }
@@ -70,6 +72,7 @@ impl Programs {
             running: BTreeMap::new(),
             snapshot_entries: 5_000,
             more: String::new(),
+            pools: BTreeMap::new(),
             metad_bucket: None,
         }
     }
@@ -140,6 +143,8 @@ impl Programs {
 
     pub fn start_server(&mut self, number: u16) {
         let (name, metrics) = (format!("s{number}"), self.addresses.metrics(number));
+        let pool = self.pools.get(&number).map(|name| format!("pool = \"{name}\"\n"));
+        let pool = pool.unwrap_or_default();
         let setup = Setup {
             name: &name,
             listen: &self.addresses.server(number),
@@ -148,7 +153,7 @@ impl Programs {
                 self.more
             ),
             tables: &format!(
-                "[[store]]\npath = \"{}\"\ncreate_bytes = {STORE_BYTES}\n",
+                "[[store]]\npath = \"{}\"\ncreate_bytes = {STORE_BYTES}\n{pool}",
                 self.store(number).display()
             ),
         };

@@ -3,7 +3,7 @@
 //! `make reference` copies the doc comments of the fields to `docs/reference/configuration.md`.
 
 use crate::advertise;
-use control_state::{check_labels_of, check_name};
+use control_state::{Pool, check_labels_of, check_name};
 use daemon::config::{
     ArenaConfig, Config, InvalidValue, IoDriver, check_metrics_listen, check_spin,
 };
@@ -144,6 +144,9 @@ const RESILVER_BYTES_PER_S_MIN: u64 = 1 << 20;
 pub(crate) struct StoreConfig {
     /// A block device or file that was prepared with `ubsctl store prepare` or `storaged --prepare-stores`.
     pub(crate) path: PathBuf,
+    /// The store's [pool](../operating/pools.md). Changing it moves no data.
+    #[serde(default)]
+    pub(crate) pool: Pool,
     /// If the path does not exist, create and prepare a file of this size: at least 32 MiB, rounded up to 4 KiB.
     #[serde(default, deserialize_with = "input::size::deserialize_some")]
     pub(crate) create_bytes: Option<u64>,
@@ -521,6 +524,15 @@ mod test {
             assert_eq!(refused.key, "reactors");
             assert!(refused.remedy.contains(reason), "{refused:?}");
         }
+    }
+
+    #[test]
+    fn a_store_is_in_the_default_pool_unless_it_names_a_valid_one() {
+        assert!(parse(GOOD).stores[0].pool.is_default());
+        let with = |name: &str| toml::from_str::<StoragedConfig>(&format!("{GOOD}pool = {name:?}"));
+        assert_eq!(with("hdd").unwrap().stores[0].pool.name(), "hdd");
+        let refused = with("h d").unwrap_err();
+        assert!(refused.message().contains("not a valid pool name"));
     }
 
     #[test]

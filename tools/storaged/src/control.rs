@@ -126,9 +126,11 @@ fn begin_server(
     reactors: &Reactors,
     security: &Security,
 ) -> Result<(Server, Vec<Effect>)> {
+    let stores = config.stores.iter();
     let parts = ServerConfig {
         cluster,
         paths: config.stores.iter().map(|s| s.path.clone()).collect(),
+        pools: stores.map(|s| (s.path.clone(), s.pool.clone())).collect(),
         reactors: reactors.count(),
         verifier: security.verifier(),
     };

@@ -339,6 +339,7 @@ impl ResilverControl {
                 device: String::new(),
                 note: crate::report::truncate_note(note),
                 full_stores: [].into(),
+                rates: None,
             });
         (volumes.collect(), self.resilvers.reports())
     }

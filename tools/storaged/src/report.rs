@@ -3,7 +3,7 @@
 use crate::bucket_names::bucket_names;
 use crate::config::StoreConfig;
 use crate::device_monitor::DeviceMonitor;
-use crate::serial;
+use crate::disk_properties::DiskProperties;
 use crate::slice_usage::SliceUsage;
 use backup::s3_replica::slice_reports;
 use control_api::wall_clock::unix_ms;
@@ -39,19 +39,18 @@ struct Passes {
 #[derive(Debug)]
 struct Device {
     path: PathBuf,
-    /// The serial number of the disk that last held the open store. It is kept after a failure, when the operator needs
-    /// it most.
-    serial: String,
+    /// The disk that last held the open store. It is kept after a failure, when the operator needs its serial number.
+    disk: DiskProperties,
     was_open: bool,
     /// Present while the store is open, with the ID of that opening.
     monitor: Option<(OpenId, DeviceMonitor)>,
 }
 
 impl Device {
-    /// Reads the serial number once after each opening, because sysfs may ask the disk for it.
+    /// Reads the properties once after each opening, because sysfs may ask the disk for them.
     fn refresh(&mut self, is_open: bool) {
         if is_open && !self.was_open {
-            self.serial = serial::of(&self.path).unwrap_or_default();
+            self.disk = DiskProperties::of(&self.path);
         }
         self.was_open = is_open;
     }
@@ -90,7 +89,7 @@ impl Reports {
     ) -> Self {
         let device = |store: &StoreConfig| Device {
             path: store.path.clone(),
-            serial: String::new(),
+            disk: DiskProperties::default(),
             was_open: false,
             monitor: None,
         };
@@ -141,7 +140,8 @@ impl Reports {
             let warning = integrity.and_then(|it| it.warning());
             StoreReport {
                 path: truncate_note(&device.path.to_string_lossy()),
-                serial: truncate_note(&device.serial),
+                serial: truncate_note(&device.disk.serial),
+                medium: device.disk.medium,
                 store,
                 health: match failure {
                     Some(_) => StoreHealth::Faulted,

@@ -1,7 +1,7 @@
 //! `ubs-rescue inventory`: describes the stores of this server for `metad --rebuild`.
 
 use crate::failure::Failure;
-use rescue::inventory::{InventoryFault, ServerSettings, take_inventory};
+use rescue::inventory::{InventoryFault, Pool, ServerSettings, take_inventory};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
@@ -46,6 +46,8 @@ struct StoragedConfig {
 #[derive(Deserialize)]
 struct StoreConfig {
     path: PathBuf,
+    #[serde(default)]
+    pool: Pool,
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
@@ -85,7 +87,7 @@ fn settings(args: &Args) -> Result<ServerSettings, Failure> {
     if address.port() == 0 {
         address.set_port(config.listen.port());
     }
-    let paths = config.store.into_iter().map(|store| store.path);
+    let paths = config.store.iter().map(|store| store.path.clone());
     let (excluded, stores): (Vec<_>, Vec<_>) = paths.partition(|path| args.exclude.contains(path));
     if let Some(unknown) = args.exclude.iter().find(|path| !excluded.contains(path)) {
         return Err(Failure::Usage(format!(
@@ -99,6 +101,7 @@ fn settings(args: &Args) -> Result<ServerSettings, Failure> {
         labels: config.labels,
         data_dir: config.data_dir,
         stores,
+        pools: config.store.into_iter().map(|store| (store.path, store.pool)).collect(),
         excluded,
     })
 }

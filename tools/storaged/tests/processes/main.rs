@@ -20,6 +20,7 @@ mod test {
     mod many_slices;
     mod metad_restore;
     mod offline_resilver;
+    mod pools;
     mod prepare_stores;
     mod probes;
     mod reactors;

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail};
 use control_api::client::MetadClient;
 use control_api::{Filter, Reporter, StoreReport};
 use control_state::limits::VOLUME_BYTES_MIN;
-use control_state::{NewServer, NewStore, NewVolume, Phase};
+use control_state::{NewServer, NewStore, Pool, NewVolume, Phase};
 use futures::{StreamExt as _, TryStreamExt as _};
 use shardmap::units::{ServerId, StoreId};
 use std::collections::BTreeSet;
@@ -100,6 +100,7 @@ async fn register(client: &MetadClient, number: u32) -> Result<(ServerId, StoreI
         uuid: Uuid::from_u128(u128::from(number)),
         size_bytes: MOCK_STORE_BYTES,
         address: None,
+        pool: Pool::default(),
     };
     Ok((server, client.register_store(store).await?))
 }

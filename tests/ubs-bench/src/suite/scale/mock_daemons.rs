@@ -138,6 +138,7 @@ async fn run_daemon(
                     device: "/dev/ublkb0".into(),
                     note: String::new(),
                     full_stores: [].into(),
+                    rates: None,
                 });
                 let contents = ReportContents {
                     volumes: volumes.collect(),

@@ -4,7 +4,7 @@ use anyhow::{Result, bail, ensure};
 use control_api::wall_clock::unix_ms;
 use control_state::{
     Attachment, Certificate, ClientId, Command, Domain, Envelope, HostId, KeyId, NewHost,
-    NewServer, NewStore, NewVolume, Reply, SecurityChange, Slice, State, Volume, apply, fsck,
+    NewServer, NewStore, Pool, NewVolume, Reply, SecurityChange, Slice, State, Volume, apply, fsck,
 };
 use shardmap::device::SectorSize;
 use shardmap::level::Level;
@@ -56,6 +56,7 @@ pub(super) fn make(size: Size) -> Result<State> {
             uuid: Uuid::from_u128(0x2_0000 + u128::from(store)),
             size_bytes: 20_000 * GIB,
             address: None,
+            pool: Pool::default(),
         }))?;
     }
     for host in 1..=size.hosts {
@@ -179,6 +180,10 @@ impl StateBuilder {
             reservation: control_state::Reservation::None,
             allow_degraded: false,
             offline: BTreeSet::new(),
+            pool: Pool::default(),
+            server: String::new(),
+            iops_max: 0,
+            bytes_per_s_max: 0,
         }))?;
         let made = &self.state.volumes[&volume];
         let size_blocks = made.map.size_blocks;

@@ -109,6 +109,7 @@ async fn report(it: &Programs, volume: VolumeId) -> ReportHandle {
             device: "/dev/ublkb0".into(),
             note: "a note".into(),
             full_stores: [].into(),
+            rates: None,
         }];
         all.resilvers = vec![ResilverReport {
             volume,

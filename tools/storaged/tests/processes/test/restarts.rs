@@ -4,7 +4,7 @@
 use control_api::client::{ClientConfig, MetadClient};
 use control_api::{Filter, Liveness, StoreHealth, StoreView};
 use control_node::NodeConfig;
-use control_state::{Command, NewServer, NewStore};
+use control_state::{Command, NewServer, NewStore, Pool};
 use std::fs::File;
 use std::time::Duration;
 use testcluster::metad::Metad;
@@ -87,6 +87,7 @@ fn servers_and_stores_register_again_with_a_restored_metad() {
             uuid: store.uuid,
             size_bytes: store.size_bytes / 2,
             address: None,
+            pool: Pool::default(),
         };
         client.register_store(old).await.unwrap();
         let halved = |stores: &[StoreView]| stores[0].size_bytes == store.size_bytes / 2;
