@@ -143,6 +143,10 @@ drills: deps ## Test the manual's procedures on a secure cluster (DRILL="NAME...
 drills-s3: deps ## Test the manual's procedures that need a bucket against MinIO (DRILL="NAME..." for some)
 	@tests/drills/s3_replicas/run.sh $(DRILL)
 
+.PHONY: drills-shared
+drills-shared: deps ## Test pools, limits and local reads with real daemons (DRILL="NAME..." for some)
+	@PROFILE=$(PROFILE) tests/drills/shared_cluster/run.sh $(DRILL)
+
 .PHONY: tla
 tla: deps ## Check the models with TLC at small sizes, including the expected failures (minutes)
 	@$(CARGO) xtask tla

@@ -62,6 +62,7 @@ run_part() {
         long-postgres) tests/postgres/run.sh vm ;;
         drills) tests/drills/run.sh ;;
         drills-s3) tests/drills/s3_replicas/run.sh ;;
+        drills-shared) tests/drills/shared_cluster/run.sh ;;
         s3) tests/conform/s3.sh moto ;;
         demo-unprivileged) needs_root && tests/demo/run.sh unprivileged ;;
         demo-no-io-uring) tests/demo/run.sh no-io-uring ;;
