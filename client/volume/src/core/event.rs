@@ -225,6 +225,8 @@ pub enum Event {
     Start,
     /// The connection to the store's server is up, so commands can be sent.
     PathUp(Position),
+    /// The store's server runs on this machine. Follows [`Event::PathUp`], and holds for that connection.
+    PathIsLocal(Position),
     /// The paths to these stores, which share a server, were lost together. Every command that was outstanding on them
     /// has ended and will get no [`Event::Done`].
     PathLost(Members),

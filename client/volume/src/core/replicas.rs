@@ -92,6 +92,8 @@ pub(super) struct Replica {
     pub(super) awaits_first_offload: bool,
     /// The connection is up, so commands can be sent.
     has_path: bool,
+    /// The connection leads to a server on this machine.
+    pub(super) is_local: bool,
     /// The server has announced on this connection that it is about to stop.
     is_stopping: bool,
     /// When the server last announced a stop.

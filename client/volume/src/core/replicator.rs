@@ -107,6 +107,7 @@ impl Replicator {
         match event {
             Event::Start => self.on_start(step),
             Event::PathUp(at) => self.on_path_up(at, step),
+            Event::PathIsLocal(at) => self.replicas[at].is_local = true,
             Event::PathLost(lost) => self.on_path_lost(lost, step),
             Event::Stopping(stopping) => self.on_stopping(stopping, step),
             Event::Done { command, result } => self.on_done(command, result, step),

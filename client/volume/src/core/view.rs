@@ -179,6 +179,7 @@ impl View {
                 }
             }
             Event::PathUp(at) => self.ask(at, step),
+            Event::PathIsLocal(_) => {} // a view measures no latencies, and reads from the least busy store
             Event::PathLost(lost) => self.on_lost(lost, step),
             Event::Done { command, result } => self.on_done(command, result, step),
             Event::Host { op, what } => self.on_host(op, what, step),

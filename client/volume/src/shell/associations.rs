@@ -140,6 +140,8 @@ pub(super) struct Server {
     pub(super) subsystem_nqn: String,
     /// The isolated store, if this association is only for that store.
     pub(super) isolated: Option<StoreId>,
+    /// The last connection showed that the server runs on this machine.
+    pub(super) is_local: bool,
     pub(super) link: Link,
     /// The protection of the association. Its peer is known once the link is ready.
     pub(super) protection: Protection,
@@ -172,6 +174,7 @@ impl Server {
             address,
             subsystem_nqn,
             isolated,
+            is_local: false,
             link: Link::Down,
             protection: Protection::default(),
             connect_failure: None,

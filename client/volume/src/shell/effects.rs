@@ -24,6 +24,9 @@ impl Volumes {
     pub(super) fn drain_events(&mut self, io: &mut dyn Driver) {
         let mut out = std::mem::take(&mut self.outbox);
         while let Some((slot, slot_gen, event)) = self.work.pop_front() {
+            if let Event::PathUp(at) = event {
+                self.announce_if_local(slot, slot_gen, at);
+            }
             let Some(entry) = self.entry(slot, slot_gen) else {
                 continue;
             };

@@ -10,6 +10,7 @@ mod associations;
 mod effects;
 mod failed_commands;
 mod late_reads;
+mod local_stores;
 mod nvme_requests;
 mod open_ids;
 mod paths;
@@ -33,7 +34,7 @@ use crate::core::{
 use crate::limits::{FULL_GRACE_MS, HOST_OPS_MAX};
 use associations::{Link, Path, Server};
 use nvmf::initiator::{self, AssociationId, Initiator, InitiatorEvent};
-use reactor::{Completion, Driver, TimerId, Token};
+use reactor::{Completion, Done, Driver, Op, TimerId, Token};
 use security::Replacement;
 use shardmap::generations::VolumeGenerations;
 use shardmap::map::VolumeMap;
@@ -501,6 +502,20 @@ impl Volumes {
         true
     }
 
+    /// Returns a token with the shell's owner for a timer of the caller, which must handle that timer itself.
+    pub const fn caller_token(&self, index: u32) -> Token {
+        Token {
+            owner: self.config.owner,
+            index,
+            value: CALLER_TIMER,
+        }
+    }
+
+    #[inline]
+    pub const fn is_caller_token(&self, token: Token) -> bool {
+        token.value == CALLER_TIMER && token.owner == self.config.owner
+    }
+
     /// Handles a completion of the shell or of its initiator, and appends the resulting events to `out`.
     pub fn on_completion(
         &mut self,
@@ -516,6 +531,13 @@ impl Volumes {
                 }
             }
         } else {
+            if let reactor::Event::Op {
+                op: Op::Connect { to },
+                result: Ok(Done::Socket { handle, .. }),
+            } = &completion.event
+            {
+                self.note_connected(io, *handle, *to);
+            }
             let mut events = std::mem::take(&mut self.from_initiator);
             self.initiator.on_completion(io, completion, &mut events);
             events
@@ -687,6 +709,7 @@ fn call_of(op: HostOp) -> (HostOpKind, CallBuffer) {
 
 const SERVER_TIMER: u64 = u64::MAX;
 const RENEWAL_TIMER: u64 = u64::MAX - 1;
+const CALLER_TIMER: u64 = u64::MAX - 2;
 
 /// Encodes a timer as a token value.
 fn timer_value(timer: Timer) -> u64 {

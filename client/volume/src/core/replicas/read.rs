@@ -22,10 +22,12 @@ impl Replica {
     }
 
     /// Estimates the latency of a read on this store, to a factor of two. Smaller differences are noise, and the least
-    /// busy store is then the better choice. A store that has served no read yet ranks first.
+    /// busy store is then the better choice. A store that has served no read yet ranks first. That rounding can hide
+    /// the network's latency, so a store on this machine counts as twice as fast.
     fn read_cost(&self) -> u32 {
         let cost_ns = self.read_ns.saturating_mul(u64::from(self.outstanding) + 1);
-        cost_ns.checked_ilog2().unwrap_or(0)
+        let cost = cost_ns.checked_ilog2().unwrap_or(0);
+        cost.saturating_sub(self.is_local.into())
     }
 }
 
@@ -81,8 +83,8 @@ impl Replicas {
     }
 
     /// Chooses the store for a read: the fastest one that is not suspect, and among about equally fast ones the least
-    /// busy. Ties are broken round-robin. Members that are slow, late or about to be removed come after the others, and
-    /// S3 slices come last (rule X1).
+    /// busy. A local store wins a tie, and other ties are broken round-robin. Members that are slow, late or about to be
+    /// removed come after the others, and S3 slices come last (rule X1).
     pub(in crate::core) fn choose_reader(
         &self,
         readable: Members,
@@ -105,6 +107,7 @@ impl Replicas {
                 replica.eviction.is_some() || replica.is_stopping || replica.slow_at.is_some(),
                 replica.read_cost(),
                 replica.outstanding,
+                !replica.is_local,
                 (order + count - start) % count,
             )
         };

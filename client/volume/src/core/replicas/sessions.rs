@@ -18,7 +18,7 @@ impl Replicator {
         let replica = &mut self.replicas[at];
         let quiet = !replica.has_path && replica.outstanding == 0;
         assert!(quiet, "position {at}: two paths");
-        replica.has_path = true;
+        (replica.has_path, replica.is_local) = (true, false);
         step.wake_waiting = true;
     }
 

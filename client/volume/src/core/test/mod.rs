@@ -20,6 +20,7 @@ mod join_stamps;
 mod late_reads;
 mod liveness;
 mod load;
+mod local_reads;
 mod long_copies;
 mod offline_resilver;
 mod oracle;
