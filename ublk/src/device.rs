@@ -16,7 +16,7 @@ use crate::control_job::{Job, JobResult, Prepared};
 use crate::error::{ControlError, DeviceError};
 use crate::lifecycle::{Lifecycle, LifecycleEffect, LifecycleEvent, Origin, Phase, Report};
 use crate::limits::{BLOCK_BYTES, BLOCK_SECTORS, QUEUE_DEPTH_MAX, QUEUES_MAX, SECTOR_BYTES};
-use crate::request_path::{TagEffect, TagEvent, TagIndex, Tags};
+use crate::request_path::{self, TagEffect, TagEvent, TagIndex, Tags};
 use crate::status::Fault;
 use crate::sys::Descriptors;
 use reactor::driver::Doorbell;
@@ -232,6 +232,19 @@ impl Device {
             size_blocks,
         });
         Ok(())
+    }
+
+    /// Returns the request that a completion delivers, if it delivers a valid one. The owner can make the request wait
+    /// without a buffer by passing the completion to [`Self::on_completion`] later. A stop waits for that.
+    pub fn peek_request(&self, completion: &Completion) -> Option<request_path::Request> {
+        if let (Purpose::Command, tag) = Purpose::split(completion.token.value)
+            && let Event::Op { result, .. } = completion.event
+            && let TagEvent::Offered { desc, .. } = self.command_ended(tag, result)
+        {
+            let size_blocks = self.serving.as_ref()?.tags.size_blocks();
+            return request_path::parse(desc, size_blocks).ok();
+        }
+        None
     }
 
     pub fn on_completion(

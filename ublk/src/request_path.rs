@@ -412,7 +412,7 @@ impl Tags {
 
 /// Decodes a request descriptor. The driver should respect the device's limits; a request that exceeds them fails and
 /// accesses no data. The owner of the device checks alignment to its logical sectors.
-fn parse(desc: IoDesc, size_blocks: u64) -> Result<Request, Fault> {
+pub(crate) fn parse(desc: IoDesc, size_blocks: u64) -> Result<Request, Fault> {
     let op = desc.op_flags & uapi::OP_MASK;
     if op == uapi::OP_FLUSH {
         return Ok(Request::Flush);

@@ -1,7 +1,7 @@
 //! Translates between the NBD server's exports and pieces, and volumes and their requests.
 
-use host::{DeviceOp, Gate};
-use nbd::{ExportSpec, Fault, Outcome, Piece, PieceId, Server, Transport};
+use host::{Cost, DeviceOp, Gate};
+use nbd::{Demand, ExportSpec, Fault, Outcome, Piece, PieceId, Server, Transport};
 use reactor::Driver;
 use shardmap::dirty::BlockSet;
 use shardmap::grant::AttachGrant;
@@ -28,6 +28,21 @@ pub(crate) fn export_spec(granted: &AttachGrant, name: String, transport: Transp
         sector_bytes: granted.sector_size.bytes(),
         read_only: granted.view.is_some(),
     }
+}
+
+pub(crate) fn admit(
+    io: &mut dyn Driver,
+    gate: &mut Gate,
+    volume: VolumeId,
+    connection: u32,
+    demand: Demand,
+) -> bool {
+    let cost = match demand {
+        Demand::Transfer(bytes) => Cost::Transfer(bytes),
+        Demand::Zero => Cost::Discard,
+        Demand::Other => Cost::Free,
+    };
+    gate.admit(io, volume, connection.into(), cost)
 }
 
 pub(crate) fn submit(

@@ -6,13 +6,14 @@ use crate::settings::UblkSettings;
 use crate::takeover_state::TakeoverStore;
 use crate::ublk_leftovers;
 use crate::udev::Udev;
-use host::{DeviceEvent, DeviceOp, FrontEnd, Gate};
+use host::{Cost, DeviceEvent, DeviceOp, FrontEnd, Gate};
 use reactor::{Completion, Driver};
 use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
 use shardmap::units::{BLOCK_BYTES, Incarnation, ReplicaId, VolumeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
+use ublk::request_path::Request;
 use ublk::{
     ControlError, Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, RequestOp, TagIndex,
     UblkEvent,
@@ -51,6 +52,51 @@ struct UblkDevice {
     /// The N of `/dev/ublkbN`.
     number: u32,
     device: Device,
+    /// The completions whose requests the gate has not admitted yet, oldest first. There is at most one for each tag.
+    waiting: VecDeque<(Cost, Completion)>,
+}
+
+impl UblkDevice {
+    /// A device is the only queue of its volume at the gate.
+    const QUEUE: u64 = 0;
+
+    /// Returns the completion, unless it delivers a request that must wait.
+    fn admit(
+        &mut self,
+        io: &mut dyn Driver,
+        gate: &mut Gate,
+        completion: Completion,
+    ) -> Option<Completion> {
+        let Some(cost) = self.device.peek_request(&completion).map(cost_of) else {
+            return Some(completion);
+        };
+        let may_ask = self.waiting.is_empty() || cost == Cost::Free;
+        if may_ask && gate.admit(io, self.volume, Self::QUEUE, cost) {
+            return Some(completion);
+        }
+        self.waiting.push_back((cost, completion));
+        None
+    }
+
+    /// Starts the waiting requests that the gate now admits.
+    fn start_admitted(&mut self, io: &mut dyn Driver, gate: &mut Gate, out: &mut Vec<UblkEvent>) {
+        while let Some(&(cost, _)) = self.waiting.front()
+            && gate.admit(io, self.volume, Self::QUEUE, cost)
+        {
+            let (_, completion) = self.waiting.pop_front().expect("just seen");
+            self.device.on_completion(io, completion, out);
+        }
+    }
+}
+
+const fn cost_of(request: Request) -> Cost {
+    match request {
+        Request::Read { len_bytes, .. } | Request::Write { len_bytes, .. } => {
+            Cost::Transfer(len_bytes)
+        }
+        Request::Discard { .. } | Request::WriteZeroes { .. } => Cost::Discard,
+        Request::Flush => Cost::Free,
+    }
 }
 
 /// The properties of a volume's device, reserved before it is created.
@@ -178,6 +224,7 @@ impl UblkFrontEnd {
             volume,
             number,
             device,
+            waiting: VecDeque::new(),
         };
         self.disks.insert(index, disk);
         Ok(())
@@ -225,11 +272,11 @@ impl UblkFrontEnd {
         io: &mut dyn Driver,
         gate: &mut Gate,
         index: u32,
-        act: impl FnOnce(&mut Device, &mut dyn Driver, &mut Vec<UblkEvent>),
+        act: impl FnOnce(&mut UblkDevice, &mut dyn Driver, &mut Gate, &mut Vec<UblkEvent>),
     ) {
         let mut events = std::mem::take(&mut self.scratch);
         if let Some(disk) = self.disks.get_mut(&index) {
-            act(&mut disk.device, io, &mut events);
+            act(disk, io, gate, &mut events);
         }
         self.handle(io, gate, index, events);
     }
@@ -334,10 +381,9 @@ impl FrontEnd for UblkFrontEnd {
         let Some(index) = self.index_of(volume) else {
             return false;
         };
-        let stop = |device: &mut Device, io: &mut dyn Driver, events: &mut Vec<UblkEvent>| {
-            device.stop(io, false, events);
-        };
-        self.with_device(io, gate, index, stop);
+        self.with_device(io, gate, index, |disk, io, _, events| {
+            disk.device.stop(io, false, events);
+        });
         true
     }
 
@@ -392,17 +438,22 @@ impl FrontEnd for UblkFrontEnd {
 
     fn on_completion(&mut self, io: &mut dyn Driver, gate: &mut Gate, completion: Completion) {
         let index = completion.token.index;
-        self.with_device(io, gate, index, |device, io, events| {
-            device.on_completion(io, completion, events);
+        self.with_device(io, gate, index, |disk, io, gate, events| {
+            if gate.admits_all() {
+                disk.device.on_completion(io, completion, events);
+            } else if let Some(completion) = disk.admit(io, gate, completion) {
+                disk.device.on_completion(io, completion, events);
+            }
         });
     }
 
-    /// Retries the requests that waited for a buffer.
+    /// Retries the requests that waited for the gate or for a buffer.
     fn on_iteration_end(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
         let indices: Vec<u32> = self.disks.keys().copied().collect();
         for index in indices {
-            self.with_device(io, gate, index, |device, io, events| {
-                device.on_iteration_end(io, events);
+            self.with_device(io, gate, index, |disk, io, gate, events| {
+                disk.start_admitted(io, gate, events);
+                disk.device.on_iteration_end(io, events);
             });
         }
     }

@@ -8,9 +8,12 @@
 //! A device that is still in use returns to `Device`. A device that is lost, or was never created, goes on to
 //! `Detaching`.
 
+use crate::core::rate_limit::RateLimits;
 use crate::core::{OutOfSync, Request, VolumeEvent as HostEvent};
 use crate::front_end::{DeviceEvent, FrontEnd};
 use crate::gate::Gate;
+use crate::rate_sampler::RateSampler;
+use control_api::VolumeRates;
 use reactor::{Completion, Driver};
 use shardmap::generations::SnapshotReport;
 use shardmap::grant::{AttachGrant as Granted, MembershipRequest};
@@ -21,6 +24,10 @@ use volume::{
     AttachFault, AttachGrant, MetadAnswer, Progress, Resilvered, StoreState, TraceEvent,
     VolumeEvent, VolumeOptions, Volumes, VolumesConfig, explain_attach,
 };
+
+/// The indexes of the timers, for [`Volumes::caller_token`].
+const ADMISSION_TIMER: u32 = 0;
+const RATES_TIMER: u32 = 1;
 
 /// The stage of a volume's attachment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +61,8 @@ pub enum Notice<S = Infallible> {
     /// The volume's resilver was aborted. It restarts as soon as possible.
     ResilverAborted(VolumeId),
     Resilvered(VolumeId, Resilvered),
+    /// The rates of all volumes of this reactor, for [`crate::Event::Rates`].
+    Rates(Vec<(VolumeId, Option<VolumeRates>)>),
     /// A value that [`FrontEnd::on_event`] has returned. It precedes the notices that the same event causes.
     Observed(S),
 }
@@ -61,6 +70,7 @@ pub enum Notice<S = Infallible> {
 #[derive(Debug)]
 pub struct AttachedVolumes<F: FrontEnd> {
     gate: Gate,
+    sampler: RateSampler,
     options: VolumeOptions,
     front_end: F,
     attached: BTreeMap<VolumeId, Attached>,
@@ -70,8 +80,11 @@ pub struct AttachedVolumes<F: FrontEnd> {
 
 impl<F: FrontEnd> AttachedVolumes<F> {
     pub fn new(config: VolumesConfig, options: VolumeOptions, front_end: F) -> Self {
+        let volumes = Volumes::new(config);
+        let admission_token = volumes.caller_token(ADMISSION_TIMER);
         Self {
-            gate: Gate::new(Volumes::new(config)),
+            sampler: RateSampler::new(volumes.caller_token(RATES_TIMER)),
+            gate: Gate::new(volumes, admission_token),
             options,
             front_end,
             attached: BTreeMap::new(),
@@ -80,12 +93,21 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         }
     }
 
+    /// Requests a [`Notice::Rates`] at this interval, for as long as a volume has IO.
+    pub const fn report_rates_every(&mut self, interval_ms: u64) {
+        self.sampler.interval_ms = Some(interval_ms);
+    }
+
     pub const fn volumes(&self) -> &Volumes {
         self.gate.volumes()
     }
 
     pub const fn volumes_mut(&mut self) -> &mut Volumes {
         self.gate.volumes_mut()
+    }
+
+    pub const fn gate(&self) -> &Gate {
+        &self.gate
     }
 
     pub const fn gate_mut(&mut self) -> &mut Gate {
@@ -120,6 +142,11 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             Request::FenceIfStalled { timeout_ms } => {
                 self.volumes_mut().fence_if_stalled(io, volume, timeout_ms);
             }
+            Request::Limits(limits) => {
+                if self.attached.contains_key(&volume) {
+                    self.gate.set_limits(io, volume, limits);
+                }
+            }
             Request::KeepSlowReplicas(keep) => {
                 self.volumes_mut().set_remove_slow(io, volume, !keep);
             }
@@ -133,8 +160,21 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     }
 
     pub fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
+        if self.volumes().is_caller_token(completion.token) {
+            return self.on_timer(io, completion.token.index);
+        }
         self.gate.on_completion(io, completion, &mut self.events);
         self.process_events(io);
+    }
+
+    fn on_timer(&mut self, io: &mut dyn Driver, timer: u32) {
+        if timer == ADMISSION_TIMER {
+            return self.gate.on_admission_timer(io);
+        }
+        let totals = |volume: &VolumeId| Some((*volume, self.gate.totals(*volume)?));
+        let totals = self.attached.keys().filter_map(totals).collect();
+        let rates = self.sampler.on_timer(io, totals);
+        self.notices.push(Notice::Rates(rates));
     }
 
     pub fn on_device_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
@@ -188,6 +228,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             is_live: false,
         };
         self.attached.insert(volume, attached);
+        self.sampler.reset(volume);
     }
 
     fn detach(&mut self, io: &mut dyn Driver, volume: VolumeId) {
@@ -249,9 +290,8 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     /// Updates the attachment and queues notices for an event. The front end handles the completions of IO requests.
     fn track_event(&mut self, io: &mut dyn Driver, event: &VolumeEvent) {
         match event {
-            VolumeEvent::HostDone { .. }
-            | VolumeEvent::WaitsForSpace { .. }
-            | VolumeEvent::SaveTakeoverState { .. } => {}
+            VolumeEvent::HostDone { .. } => self.sampler.on_activity(io),
+            VolumeEvent::WaitsForSpace { .. } | VolumeEvent::SaveTakeoverState { .. } => {}
             VolumeEvent::AskMetad(_) => unreachable!("passed on as a notice"),
             VolumeEvent::Attached { volume } => self.create_device(io, *volume),
             VolumeEvent::AttachFailed {
@@ -267,6 +307,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             VolumeEvent::Failed { volume, reason } => {
                 tracing::error!(%volume, why = %reason, "the device returns IO errors from now on");
                 self.front_end.forbid_takeover(*volume); // no later process may take the device over
+                self.gate.set_limits(io, *volume, RateLimits::default()); // errors need not wait
                 self.notify(*volume, HostEvent::Failed(reason.to_string()));
             }
             VolumeEvent::Transition { volume, what } => {

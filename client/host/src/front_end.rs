@@ -12,7 +12,7 @@ use volume::VolumeEvent;
 
 /// A front end. [`AttachedVolumes`](crate::AttachedVolumes) calls it in this order: `reserve` before a volume is
 /// attached, `open` after the attach, `stop` before the detach, and `release` after it. The front end sends IO requests
-/// to [`Gate::submit`] and receives their completions in [`Self::on_event`].
+/// through [`Gate::admit`] to [`Gate::submit`], and receives their completions in [`Self::on_event`].
 ///
 /// Errors are messages for the operator.
 pub trait FrontEnd {

@@ -1,16 +1,20 @@
 //! Converts the byte-addressed IO requests of the front ends (ublk and NBD) into the 4 KiB block requests that volumes
-//! accept.
+//! accept. Before a front end takes a buffer for a request, it asks [`Gate::admit`].
 //!
 //! A request to a device with 4096-byte sectors passes unchanged. Requests to a device with 512-byte sectors, or to an
 //! NBD export, go through an [`Emulator`], which turns partial blocks into read-modify-write cycles.
 
+mod admission;
 mod emulator;
 
+use crate::core::rate_limit::RateLimiter;
+use crate::core::rates::{Durations, Totals, Traffic};
 use emulator::Emulator;
-use reactor::{Buf, BufMut, Completion, Driver};
+use reactor::{Buf, BufMut, Completion, Driver, TimerId, Token};
 use shardmap::device::SectorSize;
-use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba, RegionIndex, VolumeId};
+use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba, Moment, RegionIndex, VolumeId};
 use std::collections::BTreeMap;
+use volume::latency::Histogram;
 use volume::{AttachGrant, HostFault, HostOp, HostRequest, VolumeEvent, Volumes};
 
 /// A request of a front end. Offsets and lengths are multiples of the volume's sector size, within the limits of
@@ -105,14 +109,21 @@ pub struct Gate {
     emulators: BTreeMap<VolumeId, Emulator>,
     /// Events of the volumes that the emulators have not seen yet.
     unfiltered: Vec<VolumeEvent>,
+    /// One for each volume that has had a limit since its attach.
+    limiters: BTreeMap<VolumeId, RateLimiter>,
+    admission_token: Token,
+    admission_timer: Option<(Moment, TimerId)>,
 }
 
 impl Gate {
-    pub(crate) const fn new(volumes: Volumes) -> Self {
+    pub(crate) const fn new(volumes: Volumes, admission_token: Token) -> Self {
         Self {
             volumes,
             emulators: BTreeMap::new(),
             unfiltered: Vec::new(),
+            limiters: BTreeMap::new(),
+            admission_token,
+            admission_timer: None,
         }
     }
 
@@ -176,6 +187,31 @@ impl Gate {
         }
     }
 
+    /// Returns the counters of a volume, or `None` if it is not attached.
+    pub(crate) fn totals(&self, volume: VolumeId) -> Option<Totals> {
+        let counters = self.volumes.status(volume)?.counters;
+        let latencies = self.volumes.latencies(volume)?;
+        let traffic = |requests, bytes| Traffic { requests, bytes };
+        let (reads, writes) = match self.emulators.get(&volume) {
+            Some(emulator) => (emulator.reads, emulator.writes),
+            None => (
+                traffic(counters.reads, counters.read_bytes),
+                traffic(counters.writes + counters.zeroes, counters.written_bytes),
+            ),
+        };
+        let durations = |of: &Histogram| Durations {
+            count: of.count(),
+            sum_ns: of.sum_ns(),
+        };
+        Some(Totals {
+            reads,
+            writes,
+            read_durations: durations(&latencies.reads),
+            write_durations: durations(&latencies.writes),
+            throttled_ns: self.throttled_ns(volume),
+        })
+    }
+
     /// Handles a completion, as [`Volumes::on_completion`] does.
     pub(crate) fn on_completion(
         &mut self,
@@ -213,9 +249,11 @@ impl Gate {
             }
             if let VolumeEvent::Detached { volume } | VolumeEvent::AttachFailed { volume, .. } =
                 &event
-                && let Some(emulator) = self.emulators.remove(volume)
             {
-                emulator.fail_all(out);
+                self.limiters.remove(volume);
+                if let Some(emulator) = self.emulators.remove(volume) {
+                    emulator.fail_all(out);
+                }
             }
             if let VolumeEvent::HostDone { volume, .. } = &event
                 && let Some(emulator) = self.emulators.get_mut(volume)

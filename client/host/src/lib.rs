@@ -16,6 +16,7 @@ mod attached;
 mod core;
 mod front_end;
 mod gate;
+mod rate_sampler;
 
 pub use self::core::{
     Effect, Event, Host, OutOfSync, Readiness, Request, STOP_TIMEOUT_MS, TakeoverState,
@@ -23,5 +24,6 @@ pub use self::core::{
 };
 pub use attached::{AttachedVolumes, Notice};
 pub use core::front_end_choice::{FrontEndKind, FrontEndPolicy, KernelDevices};
+pub use core::rate_limit::{Cost, RateLimits};
 pub use front_end::{DeviceEvent, FrontEnd};
 pub use gate::{DeviceOp, Gate};

@@ -59,7 +59,31 @@ impl std::fmt::Debug for Outcome<'_> {
     }
 }
 
+/// The work that a connection is about to start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Demand {
+    /// This many bytes of a read or write, at most [`crate::limits::CONNECTION_BUFFER_BYTES_MAX`].
+    Transfer(u32),
+    /// A whole trim or write of zeroes.
+    Zero,
+    /// A flush or a block status query.
+    Other,
+}
+
 pub trait Backend {
+    /// Decides whether a connection may take the buffers for this work and submit it. After a refusal the connection
+    /// starts nothing else, and asks again in each reactor iteration. The backend must wake the reactor for that.
+    fn may_start(
+        &mut self,
+        io: &mut dyn Driver,
+        export: ExportId,
+        connection: u32,
+        demand: Demand,
+    ) -> bool;
+
+    /// Reports that a connection has ended. Another one may get its number.
+    fn on_closed(&mut self, export: ExportId, connection: u32);
+
     /// Starts a piece. Unless this fails, the backend calls [`crate::Server::complete`] for it exactly once.
     fn submit(
         &mut self,

@@ -15,7 +15,7 @@ pub mod limits;
 mod proto;
 mod server;
 
-pub use backend::{Backend, ExportId, Outcome, Piece, PieceId};
+pub use backend::{Backend, Demand, ExportId, Outcome, Piece, PieceId};
 pub use exports::{ExportSpec, Transport};
 pub use handover::SharedExports;
 pub use proto::reply::Fault;

@@ -338,6 +338,7 @@ impl Server {
             return false;
         }
         if let Some(export) = self.connections.remove(&index).and_then(|c| c.export()) {
+            backend.on_closed(export, index);
             let members = &mut self.exports.get_mut(export).members;
             members.retain(|member| member.connection != index);
             if members.is_empty() {

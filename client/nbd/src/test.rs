@@ -1,5 +1,6 @@
 //! Tests of the server against scripted clients and an in-memory backend, in virtual time.
 
+mod admission;
 mod client;
 mod fuzz;
 mod handover;

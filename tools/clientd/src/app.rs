@@ -49,7 +49,12 @@ impl Clientd {
             ToReactor::Metad(answer) => self.attached.on_metad(io, answer),
             ToReactor::Policy(policy) => self.attached.volumes_mut().set_path_policy(io, policy),
             ToReactor::Metrics(answer) => {
-                let metrics = ReactorMetrics::of(self.attached.volumes(), io.counters());
+                let metrics = ReactorMetrics::of(
+                    self.attached.volumes(),
+                    |volume| self.attached.gate().throttled_ns(volume),
+                    io.arena().in_use_bytes(),
+                    io.counters(),
+                );
                 drop(answer.send(metrics));
             }
         }

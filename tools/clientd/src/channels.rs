@@ -118,6 +118,7 @@ fn replaces(message: &Notice, earlier: &Notice) -> bool {
         (Notice::Progress(volume, now), Notice::Progress(other, then)) => {
             (volume, now.store) == (other, then.store)
         }
+        (Notice::Rates(_), Notice::Rates(_)) => true,
         _ => false,
     }
 }

@@ -318,6 +318,7 @@ impl Control {
             Event::Volume(..)
             | Event::Policy(_)
             | Event::Certificate(_)
+            | Event::Rates(_)
             | Event::Due
             | Event::Stop => false,
         };
@@ -375,6 +376,7 @@ impl Control {
                 }
                 return Some(Event::Volume(volume, event));
             }
+            Notice::Rates(rates) => return Some(Event::Rates(rates)),
             Notice::Membership(request) => self.ask_for_membership(request),
             Notice::Snapshot(report) => {
                 let client = self.client.clone();
@@ -446,10 +448,12 @@ fn held_volumes(host: &Host, desired: &[DesiredAttachment]) -> Vec<HeldVolume> {
         device: String::new(),
         note: String::new(),
         full_stores: [].into(),
+        rates: None,
     });
     let reports = waited_for.chain(host.reports());
     let reports: BTreeMap<VolumeId, VolumeReport> = reports.map(|r| (r.volume, r)).collect();
-    let held = reports.into_values().map(|report| {
+    let held = reports.into_values().map(|mut report| {
+        report.rates = None; // they would wake every watcher in each report interval
         let desired = desired.iter().find(|d| d.volume == report.volume);
         HeldVolume {
             epoch: host.attached(report.volume).unwrap_or_default(),

@@ -20,13 +20,20 @@ pub(crate) struct ReactorMetrics {
     statuses: BTreeMap<VolumeId, VolumeStatus>,
     latencies: BTreeMap<VolumeId, Latencies>,
     store_latencies: BTreeMap<(VolumeId, ReplicaId), Latencies>,
+    throttled_ns: BTreeMap<VolumeId, u64>,
+    buffer_bytes: u64,
     security: SecurityStatus,
     digest_errors: u64,
     counters: reactor::Counters,
 }
 
 impl ReactorMetrics {
-    pub(crate) fn of(volumes: &Volumes, counters: reactor::Counters) -> Self {
+    pub(crate) fn of(
+        volumes: &Volumes,
+        throttled_ns: impl Fn(VolumeId) -> u64,
+        buffer_bytes: u64,
+        counters: reactor::Counters,
+    ) -> Self {
         let status = |id| Some((id, volumes.status(id)?));
         let latencies = |id| Some((id, *volumes.latencies(id)?));
         let of_stores = |id| {
@@ -38,6 +45,8 @@ impl ReactorMetrics {
             statuses: volumes.list().filter_map(status).collect(),
             latencies: volumes.list().filter_map(latencies).collect(),
             store_latencies: volumes.list().flat_map(of_stores).collect(),
+            throttled_ns: volumes.list().map(|id| (id, throttled_ns(id))).collect(),
+            buffer_bytes,
             security: volumes.security_status(),
             digest_errors: volumes.initiator_counters().wrong_digests,
             counters,
@@ -173,6 +182,7 @@ pub(crate) fn registry(reactors: &[ReactorMetrics], tls: reactor_tls::Counters) 
     registry.register("volume_latency_seconds", help, Histograms::of(reactors));
     register_store_latencies(&mut registry, reactors);
     register_waiting_writes(&mut registry, reactors);
+    register_throttling(&mut registry, reactors);
     register_reactors(&mut registry, reactors);
     register_security(&mut registry, reactors);
     daemon::metrics::register_tls(&mut registry, tls);
@@ -189,6 +199,18 @@ fn register_waiting_writes(registry: &mut Registry, reactors: &[ReactorMetrics])
     }
     let help = "Writes that wait for space on a full store";
     registry.register("volume_waiting_writes", help, waiting);
+}
+
+fn register_throttling(registry: &mut Registry, reactors: &[ReactorMetrics]) {
+    let seconds = Family::<[(&'static str, String); 1], Counter<f64, AtomicU64>>::default();
+    let all: BTreeMap<_, _> = reactors.iter().flat_map(|r| &r.throttled_ns).collect();
+    for (id, ns) in all {
+        seconds
+            .get_or_create(&[("volume", id.to_string())])
+            .inc_by(Duration::from_nanos(*ns).as_secs_f64());
+    }
+    let help = "Time in which a request of a volume waited for its IOPS or bandwidth limit";
+    registry.register("volume_throttled_seconds", help, seconds);
 }
 
 /// Registers the number and the total duration of the requests to each store. Histograms would add hundreds of series
@@ -216,7 +238,7 @@ fn register_store_latencies(registry: &mut Registry, reactors: &[ReactorMetrics]
     registry.register("replica_request_seconds", help, seconds);
 }
 
-/// Registers the reactor of each volume, and the sum of the reactors' counters.
+/// Registers the reactor of each volume, and the sums of the reactors' counters and buffers.
 fn register_reactors(registry: &mut Registry, reactors: &[ReactorMetrics]) {
     let placement = Family::<[(&'static str, String); 1], Gauge>::default();
     let mut sum = reactor::Counters::default();
@@ -229,6 +251,11 @@ fn register_reactors(registry: &mut Registry, reactors: &[ReactorMetrics]) {
     }
     let help = "The index of the reactor that serves a volume";
     registry.register("volume_reactor", help, placement);
+    let buffers: Gauge = Gauge::default();
+    let bytes: u64 = reactors.iter().map(|reactor| reactor.buffer_bytes).sum();
+    buffers.set(i64::try_from(bytes).expect("they fit into memory"));
+    let help = "Size of the IO buffers that are in use";
+    registry.register("host_buffer_bytes", help, buffers);
     daemon::metrics::register_reactor(registry, sum);
 }
 
@@ -337,7 +364,7 @@ mod test {
             iterations: 3,
             ..reactor::Counters::default()
         };
-        ReactorMetrics::of(&volumes, counters)
+        ReactorMetrics::of(&volumes, |_| 1_500_000_000, 4096, counters)
     }
 
     #[test]
@@ -346,6 +373,8 @@ mod test {
         let text = scrape(&[one, two, one]);
         for line in [
             "ubs_reactor_events_total{kind=\"turns\"} 9\n".to_owned(),
+            "ubs_host_buffer_bytes 12288\n".to_owned(),
+            format!("ubs_volume_throttled_seconds_total{{volume=\"{one}\"}} 1.5\n"),
             format!("ubs_volume_reactor{{volume=\"{two}\"}} 1\n"),
             format!(
                 "ubs_replica_request_seconds_total{{volume=\"{two}\",store=\"store-1\",kind=\"writes\"}} 0"

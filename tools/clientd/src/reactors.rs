@@ -100,7 +100,8 @@ impl ReactorSetup {
             seed: seed ^ (index as u64) << 32,
         };
         let front_ends = FrontEnds::new(&mut driver, self.front_ends.clone(), listeners)?;
-        let attached = AttachedVolumes::new(volumes, config.volume.options(), front_ends);
+        let mut attached = AttachedVolumes::new(volumes, config.volume.options(), front_ends);
+        attached.report_rates_every(config.report_interval_ms);
         let control = ControlSender::new(self.to_control.clone());
         let app = Clientd::new(mailbox.clone(), control, attached);
         Ok(Reactor {

@@ -540,3 +540,27 @@ fn impossible_devices_are_refused_with_the_rule() {
         assert!(error.to_string().contains("must be"), "{error}");
     }
 }
+
+#[test]
+fn a_request_whose_completion_is_held_back_has_no_buffer_and_lets_a_flush_pass() {
+    let mut rig = Rig::live(1, &[desc(uapi::OP_READ, 2, 1), desc(uapi::OP_FLUSH, 0, 0)]);
+    let (token, op) = rig.io.asked.remove(0);
+    let result = Ok(Done::Value(0));
+    let event = Event::Op { op, result };
+    let held = Completion { token, event };
+    let read = request_path::Request::Read {
+        offset_bytes: 8192,
+        len_bytes: 4096,
+    };
+    assert_eq!(rig.device.peek_request(&held), Some(read));
+    rig.offer(1);
+    assert_eq!((rig.out.len(), rig.io.arena.in_use_bytes()), (1, 0));
+    rig.device.on_completion(&mut rig.io, held, &mut rig.out);
+    assert!(matches!(
+        rig.out[1],
+        UblkEvent::Request {
+            tag: TagIndex(0),
+            op: RequestOp::Read { .. }
+        }
+    ));
+}

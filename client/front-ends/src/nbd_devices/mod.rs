@@ -11,7 +11,7 @@ use crate::owners::{OWNER_NBD_DEVICE_IO, OWNER_NBD_DEVICE_JOBS};
 use host::{DeviceEvent, FrontEnd, Gate};
 use jobs::{Job, JobResult, Jobs};
 use nbd::kernel::{Action, Device, Event, Lifecycle, Report};
-use nbd::{ExportId, ExportSpec, Fault, Piece, PieceId, Server, Transport};
+use nbd::{Demand, ExportId, ExportSpec, Fault, Piece, PieceId, Server, Transport};
 use reactor::{Completion, Driver, SetupError, TimerId, Token};
 use shardmap::grant::AttachGrant;
 use shardmap::units::{Incarnation, ReplicaId, VolumeId};
@@ -194,6 +194,23 @@ struct Backend<'a> {
 }
 
 impl nbd::Backend for Backend<'_> {
+    fn may_start(
+        &mut self,
+        io: &mut dyn Driver,
+        export: ExportId,
+        connection: u32,
+        demand: Demand,
+    ) -> bool {
+        let volumes = &self.table.volumes;
+        self.gate.admits_all()
+            || nbd_pieces::admit(io, self.gate, volumes[&export], connection, demand)
+    }
+
+    fn on_closed(&mut self, export: ExportId, connection: u32) {
+        let volume = self.table.volumes[&export];
+        self.gate.withdraw(volume, connection.into());
+    }
+
     fn submit(
         &mut self,
         io: &mut dyn Driver,

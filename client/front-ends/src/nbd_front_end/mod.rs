@@ -11,7 +11,7 @@ use crate::nbd_pieces::{self, BLOCK};
 use crate::settings::Settings;
 use host::{DeviceEvent, DeviceOp, FrontEnd, Gate};
 use listeners::Addresses;
-use nbd::{ExportId, ExportSpec, Fault, Piece, PieceId, Server, SharedExports, Transport};
+use nbd::{Demand, ExportId, ExportSpec, Fault, Piece, PieceId, Server, SharedExports, Transport};
 use reactor::{Completion, Driver};
 use records::Records;
 use shardmap::device::{SectorSize, Via};
@@ -179,6 +179,23 @@ struct Backend<'a> {
 }
 
 impl nbd::Backend for Backend<'_> {
+    fn may_start(
+        &mut self,
+        io: &mut dyn Driver,
+        export: ExportId,
+        connection: u32,
+        demand: Demand,
+    ) -> bool {
+        let volumes = &self.table.volumes;
+        self.gate.admits_all()
+            || nbd_pieces::admit(io, self.gate, volumes[&export], connection, demand)
+    }
+
+    fn on_closed(&mut self, export: ExportId, connection: u32) {
+        let volume = self.table.volumes[&export];
+        self.gate.withdraw(volume, connection.into());
+    }
+
     fn submit(
         &mut self,
         io: &mut dyn Driver,

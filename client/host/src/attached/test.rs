@@ -1,6 +1,7 @@
-//! Tests of failed attaches, with a store that never answers and a front end that records its calls.
+//! Tests of failed attaches and of timers, with a store that never answers and a front end that records its calls.
 
 use super::*;
+use crate::{Cost, DeviceOp};
 use nvmf::initiator;
 use reactor::App;
 use reactor::sim::{NodeId, SimConfig, SimWorld};
@@ -19,6 +20,7 @@ const OWNER_VOLUMES: u8 = 1;
 #[derive(Debug, PartialEq, Eq)]
 enum Call {
     Reserve,
+    ForbidTakeover,
     Release { keep_device: bool },
 }
 
@@ -26,6 +28,9 @@ enum Call {
 struct MockFrontEnd {
     is_full: bool,
     calls: Vec<Call>,
+    /// The number of requests that the gate has not admitted yet.
+    waiting: u32,
+    iterations: u32,
 }
 
 impl FrontEnd for MockFrontEnd {
@@ -52,7 +57,7 @@ impl FrontEnd for MockFrontEnd {
     }
 
     fn forbid_takeover(&mut self, _: VolumeId) {
-        panic!("no store has lost anything")
+        self.calls.push(Call::ForbidTakeover);
     }
 
     fn release(&mut self, _: VolumeId, keep_device: bool) {
@@ -65,7 +70,12 @@ impl FrontEnd for MockFrontEnd {
 
     fn on_completion(&mut self, _: &mut dyn Driver, _: &mut Gate, _: Completion) {}
 
-    fn on_iteration_end(&mut self, _: &mut dyn Driver, _: &mut Gate) {}
+    fn on_iteration_end(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
+        self.iterations += 1;
+        while self.waiting > 0 && gate.admit(io, VOLUME, 0, Cost::Discard) {
+            self.waiting -= 1;
+        }
+    }
 
     fn take_events(&mut self) -> Vec<DeviceEvent> {
         Vec::new()
@@ -136,6 +146,23 @@ impl Fixture {
         events
             .filter(|event| !matches!(event, HostEvent::Status { .. }))
             .collect()
+    }
+
+    fn on(&mut self, act: impl FnOnce(&mut AttachedVolumes<MockFrontEnd>, &mut dyn Driver)) {
+        let program = &self.program;
+        self.world
+            .on(self.node, |io| act(&mut program.borrow_mut().0, io));
+    }
+
+    fn waiting_after(&mut self, ms: u64) -> u32 {
+        self.world.run_for(ms * 1_000_000);
+        self.program.borrow().0.front_end.waiting
+    }
+
+    fn assert_sleeps(&mut self) {
+        let before = self.program.borrow().0.front_end.iterations;
+        self.world.run_for(60_000_000_000);
+        assert_eq!(self.program.borrow().0.front_end.iterations, before);
     }
 
     fn calls(&self) -> Vec<Call> {
@@ -212,4 +239,76 @@ fn a_failed_attach_releases_its_reservation_and_keeps_a_leftover_device() {
     }
     assert_eq!(fixture.ask(Request::Detach), [], "it is not attached");
     assert_eq!(fixture.ask(Request::PrepareExit), [HostEvent::ReadyToExit]);
+}
+
+const LOWEST: RateLimits = RateLimits {
+    iops_max: 100,
+    bytes_per_s_max: 8 << 20,
+};
+
+#[test]
+fn the_gate_wakes_the_reactor_only_while_a_request_waits() {
+    let mut fixture = Fixture::new(MockFrontEnd::default());
+    fixture.on(|attached, io| {
+        attached.gate.set_limits(io, VOLUME, LOWEST);
+        attached.front_end.waiting = 300;
+    });
+    assert_eq!(fixture.waiting_after(1_005), 100);
+    assert_eq!(fixture.waiting_after(1_000), 0);
+    fixture.assert_sleeps();
+
+    fixture.on(|attached, _| attached.front_end.waiting = 300);
+    assert_eq!(fixture.waiting_after(1), 200);
+    fixture.on(|attached, io| attached.gate.set_limits(io, VOLUME, RateLimits::default()));
+    assert_eq!(fixture.waiting_after(5), 0);
+    fixture.assert_sleeps();
+}
+
+#[test]
+fn limits_end_with_a_failure_or_with_the_attachment() {
+    for fails in [false, true] {
+        let mut fixture = Fixture::new(MockFrontEnd::default());
+        fixture.on(|attached, io| {
+            attached.request(io, VOLUME, attach());
+            attached.request(io, VOLUME, Request::Limits(LOWEST));
+            attached.front_end.waiting = 10_000;
+        });
+        assert_eq!(fixture.waiting_after(5), 9_900);
+        if fails {
+            let (volume, reason) = (VOLUME, volume::FailReason::Fenced);
+            fixture.on(|attached, io| attached.on_event(io, VolumeEvent::Failed { volume, reason }));
+            assert_eq!(fixture.waiting_after(5), 0);
+        }
+        assert_eq!(fixture.waiting_after(10_000), 0);
+        fixture.ask(Request::Limits(LOWEST));
+        assert!(fixture.program.borrow().0.gate.admits_all());
+    }
+}
+
+#[test]
+fn a_partial_discard_counts_once_and_sampling_stops_after_an_idle_interval() {
+    let mut fixture = Fixture::new(MockFrontEnd::default());
+    let Request::Attach(mut granted) = attach() else {
+        unreachable!("it is an attach")
+    };
+    granted.sector_size = SectorSize::Bytes512;
+    fixture.on(|attached, io| {
+        attached.report_rates_every(100);
+        attached.request(io, VOLUME, Request::Attach(granted));
+        let op = DeviceOp::Zero {
+            offset_bytes: 512,
+            len_bytes: 8192,
+            no_unmap: false,
+            fua: false,
+        };
+        attached.gate.submit(io, VOLUME, 1, op).unwrap();
+    });
+    fixture.world.run_for(900_000_000);
+    let mut iops = Vec::new();
+    for notice in fixture.program.borrow_mut().0.take_notices() {
+        if let Notice::Rates(all) = notice {
+            iops.push(all[0].1.map(|rates| (rates.read_iops, rates.write_iops)));
+        }
+    }
+    assert_eq!(iops, [Some((0, 10)), None]);
 }

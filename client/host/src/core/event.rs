@@ -1,6 +1,8 @@
 //! Defines the inputs (`Event`) and outputs (`Effect`) of the state machine that attaches and detaches a host's
 //! volumes. The state machine performs no IO: its caller carries out the effects and reports the results as events.
 
+use super::rate_limit::RateLimits;
+use control_api::VolumeRates;
 use control_state::{DataPathPolicy, DesiredAttachment};
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::{AttachGrant, SliceAddress};
@@ -22,6 +24,8 @@ pub enum Event {
     /// The operator has asked the process to stop. Ends in [`Effect::Exit`]. A repeated request is ignored.
     Stop,
     Volume(VolumeId, VolumeEvent),
+    /// The rates of one reactor's volumes in the last report interval. An idle volume has none.
+    Rates(Vec<(VolumeId, Option<VolumeRates>)>),
 }
 
 /// An event of one volume. The texts are messages for the operator.
@@ -117,6 +121,8 @@ pub enum Request {
     Ticket(Vec<u8>),
     /// Whether to keep a replica that is much slower than the others. A new attachment does not.
     KeepSlowReplicas(bool),
+    /// The limits on IOPS and bandwidth. A new attachment has none.
+    Limits(RateLimits),
     /// Fail the device if an IO request has waited this long. metad has ended the attachment.
     FenceIfStalled {
         timeout_ms: u64,

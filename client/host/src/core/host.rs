@@ -4,6 +4,7 @@
 use super::event::{Effect, Event, OutOfSync, Request, VolumeEvent};
 use super::placement;
 use super::planned_stop::PlannedStop;
+use super::rate_limit::RateLimits;
 use super::security::Security;
 use super::volume_state::{Attachment, Stage, VolumeState};
 use control_api::{SlowReplica, VolumeHealth, VolumeReport, connection_errors};
@@ -68,6 +69,14 @@ impl Host {
                 }
             }
             Event::Volume(volume, event) => self.on_volume(now, volume, event, out),
+            Event::Rates(all) => {
+                for (volume, rates) in all {
+                    let state = self.volumes.get_mut(&volume);
+                    if let Some(attachment) = state.and_then(VolumeState::attachment) {
+                        attachment.rates = rates;
+                    }
+                }
+            }
         }
         let mut security = std::mem::take(&mut self.security);
         out.extend(security.advance(|| self.have_tickets()).map(Effect::Secure));
@@ -106,6 +115,7 @@ impl Host {
             device: state.device.clone(),
             note: state.note(),
             full_stores: state.full_stores(),
+            rates: self.attachment_of(*volume).and_then(|a| a.rates),
         };
         self.volumes.iter().map(report).collect()
     }
@@ -254,6 +264,7 @@ impl Host {
         }
         self.pass_slices(volume, out);
         self.pass_ticket(volume, out);
+        self.pass_limits(volume, out); // a device that is in use continues to serve IO
     }
 
     /// Passes metad's changes of snapshots, slices, ticket, settings and size to an attached volume.
@@ -261,6 +272,7 @@ impl Host {
         self.pass_generations(volume, out);
         self.pass_slices(volume, out);
         self.pass_ticket(volume, out);
+        self.pass_limits(volume, out);
         let Some((desired, attachment)) = self.attachment(volume) else {
             return;
         };
@@ -322,6 +334,20 @@ impl Host {
                 volume,
                 Request::Ticket(desired.ticket.clone()),
             ));
+        }
+    }
+
+    /// Passes changed limits to the volume. A failed volume has dropped its limits, and gets no new ones.
+    fn pass_limits(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
+        let Some((desired, attachment)) = self.attachment(volume) else {
+            return;
+        };
+        let limits = RateLimits {
+            iops_max: desired.iops_max,
+            bytes_per_s_max: desired.bytes_per_s_max,
+        };
+        if !attachment.failed && std::mem::replace(&mut attachment.limits, limits) != limits {
+            out.push(Effect::Request(volume, Request::Limits(limits)));
         }
     }
 

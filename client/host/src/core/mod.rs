@@ -1,5 +1,5 @@
-//! Decides when a client host attaches, retries and detaches its volumes, and how it splits and orders requests in
-//! 512-byte sectors. This module performs no IO.
+//! Decides when a client host attaches, retries and detaches its volumes, how it splits and orders requests in
+//! 512-byte sectors, and when a request waits for a limit. This module performs no IO.
 
 pub(crate) mod block_locks;
 mod event;
@@ -7,6 +7,8 @@ pub(crate) mod front_end_choice;
 mod host;
 mod placement;
 mod planned_stop;
+pub(crate) mod rate_limit;
+pub(crate) mod rates;
 mod readiness;
 pub(crate) mod sectors;
 mod security;

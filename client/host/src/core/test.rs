@@ -14,6 +14,8 @@ use std::num::NonZeroUsize;
 
 mod placement;
 mod planned_stop;
+mod rate_limit;
+mod rates;
 mod readiness;
 mod security;
 mod slow_stores;
@@ -37,6 +39,8 @@ fn desired(wanted: bool) -> DesiredAttachment {
         unverified: false,
         ticket: Vec::new(),
         keep_slow_replicas: false,
+        iops_max: 0,
+        bytes_per_s_max: 0,
     }
 }
 

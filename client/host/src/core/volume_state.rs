@@ -1,7 +1,8 @@
 //! Tracks one volume in the host's state machine: how far attaching or detaching it has come, when a failed step is
 //! retried, and the health that is reported to metad.
 
-use control_api::VolumeHealth;
+use super::rate_limit::RateLimits;
+use control_api::{VolumeHealth, VolumeRates};
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::{AttachGrant, SliceAddress};
 use shardmap::units::{Epoch, Moment, ReplicaId, StoreId};
@@ -63,6 +64,9 @@ pub(crate) struct Attachment {
     /// Empty if there is none.
     pub(crate) ticket: Vec<u8>,
     pub(crate) keep_slow_replicas: bool,
+    pub(crate) limits: RateLimits,
+    /// `None` while the volume is idle.
+    pub(crate) rates: Option<VolumeRates>,
     /// The stores that the volume currently finds slow.
     pub(crate) slow_stores: BTreeSet<StoreId>,
     /// The in-sync stores that currently refuse the volume's writes for lack of space.
@@ -87,6 +91,8 @@ impl Attachment {
             slices: granted.slices.clone(),
             ticket: granted.ticket.clone(),
             keep_slow_replicas: false,
+            limits: RateLimits::default(),
+            rates: None,
             slow_stores: BTreeSet::new(),
             full_stores: BTreeSet::new(),
             failed: false,

@@ -8,6 +8,7 @@
 
 use super::DeviceOp;
 use crate::core::block_locks::BlockLocks;
+use crate::core::rates::Traffic;
 use crate::core::sectors::{Span, split};
 use reactor::{Buf, BufMut, Driver};
 use shardmap::device::SectorSize;
@@ -64,6 +65,9 @@ pub(super) struct Emulator {
     ready: VecDeque<(u64, HostOp)>,
     /// A scratch buffer that only this volume uses. Requests that wait here may hold every other buffer of the arena.
     spare: Option<Buf>,
+    /// The front end's requests. The volume's own counters include the extra reads of partial writes.
+    pub(super) reads: Traffic,
+    pub(super) writes: Traffic,
 }
 
 impl Emulator {
@@ -81,6 +85,8 @@ impl Emulator {
             unread: VecDeque::new(),
             ready: VecDeque::new(),
             spare: Some(spare.freeze()),
+            reads: Traffic::default(),
+            writes: Traffic::default(),
         })
     }
 
@@ -99,6 +105,12 @@ impl Emulator {
         };
         if let Some((offset_bytes, len_bytes)) = op.extent() {
             let spans = split(offset_bytes, len_bytes).ok_or(HostFault::Range)?;
+            match op {
+                DeviceOp::Read { .. } => self.reads.count(len_bytes),
+                DeviceOp::Write { .. } => self.writes.count(len_bytes),
+                DeviceOp::Zero { .. } => self.writes.count(0),
+                DeviceOp::Flush | DeviceOp::Allocation { .. } => {}
+            }
             for ((span, part), part_id) in spans.zip(&mut request.parts).zip(number * PARTS..) {
                 *part = part_of(&mut op, span);
                 if !request.is_write || self.locks.acquire(part_id, span.blocks, span.is_partial())
@@ -350,6 +362,8 @@ mod test {
     /// Returns an emulator whose spare buffer is in use, and an arena with one buffer of each size.
     fn without_spare() -> (Emulator, Arena) {
         let emulator = Emulator {
+            reads: Traffic::default(),
+            writes: Traffic::default(),
             volume: VolumeId([7; 16]),
             requests: BTreeMap::new(),
             next_request: 0,

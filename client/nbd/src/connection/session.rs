@@ -5,7 +5,7 @@ use super::in_flight::InFlight;
 use super::inbox::Inbox;
 use super::outbox::Outbox;
 use super::{Pause, Shared};
-use crate::backend::{Backend, ExportId, Outcome, Piece, PieceId};
+use crate::backend::{Backend, Demand, ExportId, Outcome, Piece, PieceId};
 use crate::budget::{self, BufferCounts};
 use crate::exports::{Exports, Transport};
 use crate::limits::{CONNECTION_BUFFER_BYTES_MAX, CONNECTION_PIECES_MAX, EXPORT_PIECES_MAX};
@@ -43,6 +43,8 @@ pub(super) struct Session {
     header: Vec<u8>,
     /// What remains to be submitted of the newest request.
     current: Option<Request>,
+    /// How much of that the backend has admitted.
+    admitted_bytes: u32,
     /// The buffer of the next piece of a write, how much of it is filled, and when it was taken.
     filling: Option<(BufMut, usize, u64)>,
     pub(super) in_flight: InFlight,
@@ -68,6 +70,7 @@ impl Session {
             may_start: false,
             header: Vec::with_capacity(HEADER_BYTES),
             current: None,
+            admitted_bytes: 0,
             filling: None,
             in_flight: InFlight::new(terms.structured_replies),
             pieces: 0,
@@ -138,6 +141,7 @@ impl Session {
             return Err(Pause::Limit);
         }
         let (offset_bytes, len_bytes) = (request.offset_bytes, request.first_piece_bytes());
+        self.admit(io, shared.backend, request, len_bytes)?;
         let (piece, buffer_bytes) = match request.command {
             Command::Read => {
                 let into = self.take_buffer(io, shared.exports, len_bytes)?;
@@ -174,6 +178,7 @@ impl Session {
         };
         let id = PieceId::new(self.connection, self.in_flight.add_piece(buffer_bytes));
         self.current = request.rest();
+        self.admitted_bytes = self.admitted_bytes.saturating_sub(len_bytes);
         if self.current.is_none() {
             self.in_flight.seal();
         }
@@ -182,6 +187,33 @@ impl Session {
         if let Err(fault) = shared.backend.submit(io, self.export, id, piece) {
             self.complete(shared.exports, id, Err(fault));
         }
+        Ok(())
+    }
+
+    /// Asks the backend to admit the next piece, unless it has done so. As much is admitted at once as the connection can
+    /// buffer, so that a wait never causes a read to be streamed.
+    fn admit(
+        &mut self,
+        io: &mut dyn Driver,
+        backend: &mut dyn Backend,
+        request: Request,
+        piece_bytes: u32,
+    ) -> Result<(), Pause> {
+        let (demand, bytes) = match request.command {
+            Command::Flush | Command::BlockStatus { .. } => (Demand::Other, 0),
+            Command::Invalid(_) | Command::Disconnect => return Ok(()),
+            _ if self.admitted_bytes >= piece_bytes => return Ok(()),
+            Command::Zero { .. } => (Demand::Zero, request.len_bytes),
+            Command::Read | Command::Write { .. } => {
+                let rest = request.len_bytes - self.admitted_bytes;
+                let bytes = rest.min(CONNECTION_BUFFER_BYTES_MAX);
+                (Demand::Transfer(bytes), bytes)
+            }
+        };
+        if !backend.may_start(io, self.export, self.connection, demand) {
+            return Err(Pause::Limit);
+        }
+        self.admitted_bytes += bytes;
         Ok(())
     }
 

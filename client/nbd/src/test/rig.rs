@@ -2,7 +2,7 @@
 //! queues, and with a mock storage backend whose operations complete when the test completes them.
 
 use crate::{
-    Backend, ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, SharedExports, Transport,
+    Backend, Demand, ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, SharedExports, Transport,
 };
 use reactor::{
     Arena, ArenaConfig, Completion, Counters, Done, Doorbell, Driver, Errno, Event, FileInfo,
@@ -212,9 +212,23 @@ pub(super) struct Memory {
     pub(super) refusal: Option<String>,
     pub(super) unused: Vec<ExportId>,
     pub(super) cancelled: Vec<PieceId>,
+    pub(super) admitted: Vec<Demand>,
+    /// If set, the backend admits no more demands than this in total.
+    pub(super) admitted_max: Option<usize>,
+    pub(super) closed: Vec<u32>,
 }
 
 impl Backend for Memory {
+    fn may_start(&mut self, _: &mut dyn Driver, _: ExportId, _: u32, demand: Demand) -> bool {
+        let may_start = self.admitted_max != Some(self.admitted.len());
+        self.admitted.extend(may_start.then_some(demand));
+        may_start
+    }
+
+    fn on_closed(&mut self, _: ExportId, connection: u32) {
+        self.closed.push(connection);
+    }
+
     fn submit(
         &mut self,
         _: &mut dyn Driver,

@@ -16,6 +16,7 @@ fn reports(health: VolumeHealth, device: &str, note: &str) -> [VolumeReport; 1] 
         device: device.into(),
         note: note.into(),
         full_stores: [].into(),
+        rates: None,
     }]
 }
 
