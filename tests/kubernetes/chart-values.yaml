@@ -15,14 +15,20 @@ storaged:
       reactors: 2
       stores:
         - {device: /dev/disk/by-id/kept, checksumCache: 1GiB}
-        - {device: /dev/disk/by-id/wiped, wipe: true}
+        - {device: /dev/disk/by-id/wiped, wipe: true, pool: hdd}
     node2:
       stores:
         - {device: /dev/sdb, wipe: false}
     node3:
       stores:
-        - {file: store.img, size: 100GiB}
-csi: {seLinuxMount: true}
+        - {file: store.img, size: 100GiB, pool: files}
+csi: {seLinuxMount: true, localVolumes: true}
+storageClasses:
+  nearby:
+    parameters: {local: "true", pool: hdd, stride: max, iopsMax: "100", bytesPerSecondMax: 8MiB}
+volumeAttributesClasses:
+  fast:
+    parameters: {pool: default, iopsMax: "0", bytesPerSecondMax: "0"}
 snapshotClass: {enabled: true}
 groupSnapshotClass: {enabled: true}
 changedBlocks: {enabled: true, caCert: Y2E=}

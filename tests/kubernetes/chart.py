@@ -88,6 +88,11 @@ WRONG_VALUES: list[tuple[str, Any, str]] = [
     ("storageClasses.ublkstor-single.parameters.minInSync", "2", "lower its minInSync"),
     ("storageClasses.ublkstor.parameters.s3Replica", "site", "set backups.secretName"),
     ("storageClasses.ublkstor.parameters.s3Replica", "site.toml", "without .toml"),
+    ("storageClasses.ublkstor.parameters.local", "true", "set its replicas to 1"),
+    ("storageClasses.ublkstor-single.parameters.local", "true", "set csi.localVolumes"),
+    ("storageClasses.ublkstor.parameters.iopsMax", "99", "iopsMax"),
+    ("volumeAttributesClasses.slow.parameters.bytesPerSecondMax", "8MB", "at least 8MiB"),
+    ("storaged.nodes.a.stores", [{"device": "/dev/sdb", "pool": "hard disks"}], "pool"),
     ("backups.metadataBucket", "site", "set backups.secretName"),
     ("backups", {"secretName": "s", "metadataBucket": "site.toml"}, "without .toml"),
     ("backups.schedules.a", {"bucket": "site.toml", "every": "1h"}, "without .toml"),
@@ -321,6 +326,18 @@ class ChartTest(unittest.TestCase):
         servers = config(self.everything, "storaged")["server"]
         self.assertEqual([server.get("advertise") for server in servers], ["198.51.100.1", None, None])
         self.assertEqual([store.get("checksum_cache_bytes") for store in servers[0]["store"]], ["1GiB", None])
+
+    def test_each_store_has_its_own_pool(self) -> None:
+        stores = [store for server in config(self.everything, "storaged")["server"] for store in server["store"]]
+        self.assertEqual([store.get("pool") for store in stores], [None, "hdd", None, "files"])
+
+    def test_a_local_class_waits_for_a_node_that_reports_its_name(self) -> None:
+        modes = [self.everything[f"StorageClass/{name}"]["volumeBindingMode"] for name in ["nearby", "ublkstor"]]
+        self.assertEqual(modes, ["WaitForFirstConsumer", "Immediate"])
+        without = render(with_value(CLUSTER, "csi.localVolumes", None))
+        for word in ["UBS_NODE_NAME", "--strict-topology"]:
+            self.assertIn(word, json.dumps(self.everything))
+            self.assertNotIn(word, json.dumps(without))
 
     def test_the_trim_can_be_disabled(self) -> None:
         plugin = pod(render(with_value(CLUSTER, "csi.node.trimIntervalSeconds", 0)), "DaemonSet/ubs-csi-node")

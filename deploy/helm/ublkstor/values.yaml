@@ -101,6 +101,7 @@ storaged:
   #         checksumCache: 256MiB           # default: 16 MiB, plus 16 MiB for each TiB
   #       - device: /dev/disk/by-id/nvme-Y
   #         wipe: true                      # erased once, unless it is already a ublkstor store
+  #         pool: hdd                       # default: the pool `default`
   #       - {file: store.img, size: 100GiB} # created in dataDir; the name ends in .img
   nodes: {}
   # The directory on each node for the server's identity and for stores in files.
@@ -155,6 +156,8 @@ csi:
   # The label that ties a node to the cluster. `per-cluster` lets a node join a new cluster later. `shared` is required
   # by PersistentVolumes that release 0.2 created. Empty means per-cluster with the chart's metad, and shared otherwise.
   topologyKey: ""
+  # Lets storage classes have the parameter `local`. Each node then gets the label csi.ublkstor.io/node.
+  localVolumes: false
   controller:
     replicas: 2
     extraContainers: []

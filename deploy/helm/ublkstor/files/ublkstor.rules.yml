@@ -105,6 +105,14 @@ groups:
           summary: "{{ $labels.store }} on {{ $labels.server }} has no space for writes"
           description: "Run `fstrim`, delete snapshots or volumes, add a server, or grow the store. `ubsctl store show {{ $labels.store }}` names its largest volumes."
 
+      - alert: UblkstorPoolFilling
+        expr: min without (instance) (ubs_metad_pool_bytes{kind="free"} / ignoring(kind) ubs_metad_pool_bytes{kind="online"}) < 0.15
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: pool {{ $labels.pool }} has {{ $value | humanizePercentage }} free
+          description: "Repairs cannot use other pools. Add stores to this one, delete data, or move a volume with `ubsctl volume set --pool`."
+
       - alert: UblkstorStoreSlow
         expr: max without (instance) (ubs_metad_store_slow_hosts) > 0
         labels: {severity: warning}

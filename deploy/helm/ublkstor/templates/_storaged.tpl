@@ -30,6 +30,9 @@ wipe = true
 path = "/var/lib/ublkstor/storaged/{{ .file }}"
 create_bytes = "{{ .size }}"
 {{- end }}
+{{- with .pool }}
+pool = "{{ . }}"
+{{- end }}
 {{- with .checksumCache }}
 checksum_cache_bytes = "{{ . }}"
 {{- end }}

@@ -206,9 +206,26 @@
     {{- if and (eq $encrypted "false") $class.keySecret }}
       {{- fail (printf "storageClasses.%s has a keySecret, but `encrypted` is false; remove one of them" $name) }}
     {{- end }}
-    {{- $replicas := int (get $parameters "replicas" | default 3) }}
+    {{- $isLocal := eq (get $parameters "local") "true" }}
+    {{- $replicas := int (get $parameters "replicas" | default ($isLocal | ternary 1 3)) }}
+    {{- if and $isLocal (ne $replicas 1) }}
+      {{- fail (printf "storageClasses.%s is local, but has %d replicas; set its replicas to 1" $name $replicas) }}
+    {{- end }}
+    {{- if and $isLocal (not $.Values.csi.localVolumes) }}
+      {{- fail (printf "storageClasses.%s is local, but the nodes do not report their names; set csi.localVolumes" $name) }}
+    {{- end }}
     {{- if and (not $parameters.s3Replica) (gt (int $parameters.minInSync) $replicas) }}
       {{- fail (printf "storageClasses.%s has %d replicas; lower its minInSync to at most that" $name $replicas) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- range $kind := list "storageClasses" "volumeAttributesClasses" }}
+  {{- range $name, $class := get $.Values $kind }}
+    {{- with dig "parameters" "bytesPerSecondMax" "" $class }}
+      {{- $bytes := include "ublkstor.bytes" . | float64 }}
+      {{- if and (gt $bytes 0.0) (lt $bytes 8388608.0) }}
+        {{- fail (printf "%s.%s has the bytesPerSecondMax %s; use at least 8MiB, or 0 for no limit" $kind $name .) }}
+      {{- end }}
     {{- end }}
   {{- end }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- /* The classes bind immediately, because every node that runs clientd can reach every storage server. */ -}}
+{{- /* Only a local class waits for a pod, because every node that runs clientd can reach every storage server. */ -}}
 {{- range $name, $class := .Values.storageClasses }}
 {{- if dig "enabled" true $class }}
 {{- $parameters := deepCopy ($class.parameters | default dict) }}
@@ -20,7 +20,7 @@ metadata:
   {{- end }}
 provisioner: csi.ublkstor.io
 allowVolumeExpansion: true
-volumeBindingMode: Immediate
+volumeBindingMode: {{ eq (get $parameters "local") "true" | ternary "WaitForFirstConsumer" "Immediate" }}
 reclaimPolicy: {{ $class.reclaimPolicy | default "Delete" }}
 {{- with $class.mountOptions }}
 mountOptions:

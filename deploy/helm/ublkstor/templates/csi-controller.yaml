@@ -1,7 +1,12 @@
 {{- $controller := .Values.csi.controller }}
 {{- $shared := list "--leader-election" "--timeout=60s" }}
+{{- $provisioner := list "--default-fstype=ext4" "--extra-create-metadata" "--enable-capacity" "--capacity-ownerref-level=2" }}
+{{- if .Values.csi.localVolumes }}
+  {{- /* Without this, the allowedTopologies of a class would replace the selected node in the request. */}}
+  {{- $provisioner = append $provisioner "--strict-topology" }}
+{{- end }}
 {{- $arguments := dict
-  "provisioner" (list "--default-fstype=ext4" "--extra-create-metadata" "--enable-capacity" "--capacity-ownerref-level=2")
+  "provisioner" $provisioner
   "attacher" (list "--max-entries=1000")
   "resizer" (list)
   "snapshotter" (.Values.groupSnapshotClass.enabled | ternary (list "--feature-gates=CSIVolumeGroupSnapshot=true") (list)) -}}

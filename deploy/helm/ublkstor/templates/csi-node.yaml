@@ -38,6 +38,9 @@ spec:
               value: {{ $node.hostSocket }}
             - name: UBS_TOPOLOGY_KEY
               value: {{ .Values.csi.topologyKey | default (.Values.metad.enabled | ternary "per-cluster" "shared") }}
+            {{- if .Values.csi.localVolumes }}
+            {{- include "ublkstor.fieldVariable" (list "UBS_NODE_NAME" "spec.nodeName") | nindent 12 }}
+            {{- end }}
             {{- if hasKey $node "trimIntervalSeconds" }}
             - name: UBS_TRIM_INTERVAL
               value: {{ int $node.trimIntervalSeconds | quote }}
