@@ -12,6 +12,7 @@ SCENARIOS = [
     "rolling-update",
     "drain",
     "degraded-claims",
+    "placement",
     "node-death",
     "storage-network",
     "metad-restore",

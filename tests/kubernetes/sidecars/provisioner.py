@@ -1,6 +1,9 @@
 """Stands in for csi-provisioner: creates a volume for each claim, and deletes released volumes."""
 
+import os
+
 from .api import (
+    CAPACITY,
     CLAIM,
     CSI_NODE,
     EVENT,
@@ -18,6 +21,7 @@ from .driver import Driver, DriverError, capability
 
 PROVISIONER = "volume.kubernetes.io/storage-provisioner"
 PROVISIONED_BY = "pv.kubernetes.io/provisioned-by"
+SELECTED_NODE = "volume.kubernetes.io/selected-node"
 RESERVED = "csi.storage.k8s.io/"
 
 
@@ -28,6 +32,22 @@ class Provisioner:
     def start(self) -> None:
         ControlLoop(self.api, CLAIM, self.provision).start()
         ControlLoop(self.api, VOLUME, self.delete).start()
+        ControlLoop(self.api, CSI_NODE, self.publish_capacity).start()
+
+    def publish_capacity(self, node: Object) -> None:
+        """Tells the scheduler how large a volume can be on a node. The watch repeats this call every minute."""
+        name = node["metadata"]["name"]
+        for storage_class in filter(waits_for_pod, self.api.all(STORAGE_CLASS)):
+            class_name = storage_class["metadata"]["name"]
+            for topology in self.topologies(name):
+                request = {"parameters": storage_class.get("parameters"), "accessible_topology": topology}
+                size = self.driver.call("Controller/GetCapacity", request).get("available_capacity", "0")
+                new = {
+                    "metadata": {"name": f"{class_name}-{name}", "namespace": os.environ["NAMESPACE"]},
+                    "storageClassName": class_name,
+                    "nodeTopology": {"matchLabels": {"kubernetes.io/hostname": name}},
+                }
+                self.api.patch(CAPACITY, self.api.ensure(CAPACITY, new), {"capacity": size})
 
     def provision(self, claim: Object) -> None:
         metadata, spec = claim["metadata"], claim["spec"]
@@ -36,10 +56,13 @@ class Provisioner:
         if not is_ours or spec.get("volumeName") or self.api.find(VOLUME, name):
             return
         storage_class = self.api.get(STORAGE_CLASS, spec["storageClassName"])
+        node = metadata["annotations"].get(SELECTED_NODE)
+        if waits_for_pod(storage_class) and not node:
+            return
         parameters = storage_class.get("parameters", {})
         fs_type = parameters.get(f"{RESERVED}fstype", "ext4")
         extra = {"pvc/name": metadata["name"], "pvc/namespace": metadata["namespace"], "pv/name": name}
-        topologies = self.topologies()
+        topologies = self.topologies(node)
         request = {
             "name": name,
             "capacity_range": {"required_bytes": bytes_of(spec["resources"]["requests"]["storage"])},
@@ -81,14 +104,14 @@ class Provisioner:
             self.api.create(EVENT, event)
             raise
 
-    def topologies(self) -> list[Object]:
-        """Returns the distinct topologies of the nodes that have the driver."""
+    def topologies(self, selected: str | None) -> list[Object]:
+        """Returns the distinct topologies of the nodes that have the driver, or only that of the selected node."""
         labels = {node["metadata"]["name"]: node["metadata"]["labels"] for node in self.api.all(NODE)}
         found: list[Object] = []
         for node in self.api.all(CSI_NODE):
             for driver in node["spec"]["drivers"] or []:
                 topology = {"segments": {key: labels[node["metadata"]["name"]][key] for key in driver["topologyKeys"]}}
-                if topology not in found:
+                if topology not in found and selected in (None, node["metadata"]["name"]):
                     found.append(topology)
         return found
 
@@ -112,6 +135,10 @@ class Provisioner:
         if is_released and volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete":
             self.driver.call("Controller/DeleteVolume", {"volume_id": volume["spec"]["csi"]["volumeHandle"]})
             self.api.delete(VOLUME, volume)
+
+
+def waits_for_pod(storage_class: Object) -> bool:
+    return bool(storage_class["volumeBindingMode"] == "WaitForFirstConsumer")
 
 
 def term(topology: Object) -> Object:

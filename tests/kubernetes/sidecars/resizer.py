@@ -1,6 +1,6 @@
-"""Stands in for csi-resizer: expands a volume when its claim requests more, and leaves the file system to kubelet."""
+"""Stands in for csi-resizer: expands or modifies a volume when its claim changes. kubelet grows the file system."""
 
-from .api import CLAIM, VOLUME, Api, Object, bytes_of
+from .api import ATTRIBUTES_CLASS, CLAIM, VOLUME, Api, Object, bytes_of
 from .control_loop import ControlLoop
 from .driver import Driver, capability
 
@@ -10,9 +10,21 @@ class Resizer:
         self.api, self.driver = api, driver
 
     def start(self) -> None:
-        ControlLoop(self.api, CLAIM, self.reconcile).start()
+        ControlLoop(self.api, CLAIM, self.expand).start()
+        ControlLoop(self.api, CLAIM, self.modify).start()
 
-    def reconcile(self, claim: Object) -> None:
+    def modify(self, claim: Object) -> None:
+        status, wanted = claim["status"], claim["spec"].get("volumeAttributesClassName")
+        if status["phase"] != "Bound" or wanted in (None, status.get("currentVolumeAttributesClassName")):
+            return
+        volume = self.api.get(VOLUME, claim["spec"]["volumeName"])
+        parameters = self.api.get(ATTRIBUTES_CLASS, wanted)["parameters"]
+        request = {"volume_id": volume["spec"]["csi"]["volumeHandle"], "mutable_parameters": parameters}
+        self.driver.call("Controller/ControllerModifyVolume", request)
+        self.api.patch(VOLUME, volume, {"spec": {"volumeAttributesClassName": wanted}})
+        self.api.patch_status(CLAIM, claim, {"currentVolumeAttributesClassName": wanted})
+
+    def expand(self, claim: Object) -> None:
         status, wanted = claim["status"], claim["spec"]["resources"]["requests"]["storage"]
         if status["phase"] != "Bound":
             return
