@@ -25,7 +25,8 @@ fn a_volume_without_a_record_gets_the_pool_of_most_of_its_stores() {
 }
 
 #[test]
-fn a_replica_that_moved_to_another_pool_after_the_backup_is_adopted_and_reported() {
-    let found = adopted(Lab::moved(), VOL, &[4]);
-    assert_eq!(found, ("default".into(), stores(&[4])));
+fn a_recorded_volume_gets_the_pool_of_the_stores_that_it_moved_to_after_the_backup() {
+    let with = |hard_disks: &[u32]| adopted(Lab::moved(), VOL, hard_disks);
+    assert_eq!(with(&[4]), ("hdd".into(), stores(&[2, 3])));
+    assert_eq!(with(&[2, 3]), ("default".into(), stores(&[2, 3])));
 }
