@@ -166,6 +166,12 @@ mechanisms! {
     OutageSum = "outage-sum";
     /// Hazard: a move or a replacement puts two replicas of a shard into one failure domain.
     FailureDomains = "failure-domains";
+    /// Hazard: a move or a replacement puts a replica on a store of another pool.
+    PoolInReplacement = "pool-in-replacement";
+    /// Hazard: while a volume changes its pool, a new replica shares a failure domain with one in the old pool.
+    DomainAcrossPools = "domain-across-pools";
+    /// Hazard: requests that wait for the rate limit of their volume hold the buffers that other volumes need.
+    AdmitBeforeBuffer = "admit-before-buffer";
     /// Hazard: a detached volume is reported as healthy although the server of an in-sync replica is down.
     ReplicaLiveness = "replica-liveness";
     /// Hazard: a server may stop because of a replica that cannot be read, and a volume becomes unavailable.

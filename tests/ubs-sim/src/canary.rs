@@ -8,6 +8,7 @@ mod search;
 
 use self::search::{Finding, Search};
 use crate::cost_plan::cost_seeds;
+use crate::plan::FIRST_POOL_SEED;
 use crate::sim::run::run;
 use crate::sim::s3::s3_seeds;
 use crate::sim::security::FIRST_SECURE_SEED;
@@ -18,6 +19,12 @@ use std::collections::BTreeMap;
 
 /// The canaries that only seeds with security can catch.
 const SECURITY_CANARIES: [&str; 3] = ["ticket", "proved-name", "revoked"];
+/// The canaries that only seeds with pools and rate limits can catch.
+const POOL_CANARIES: [&str; 3] = [
+    "pool-in-replacement",
+    "domain-across-pools",
+    "admit-before-buffer",
+];
 /// The canaries that cost seeds must catch.
 const COST_CANARIES: [&str; 13] = [
     "join-flush",
@@ -46,7 +53,7 @@ pub(crate) struct Canary {
     /// Try at most this many seeds for each canary
     #[arg(long, default_value_t = 200)]
     seeds: usize,
-    /// Start at this seed; the canaries of S3 replicas add 10^13, those of cost 6 * 10^13, and those of security 7 * 10^13
+    /// Start at this seed; the canaries of S3 replicas add 10^13, those of cost 6 * 10^13, those of security 7 * 10^13, and those of pools 14 * 10^13
     #[arg(long, default_value_t = 1)]
     first: u64,
     /// Run only this seed
@@ -70,6 +77,8 @@ impl Canary {
             s3_seeds(self.first).take(self.seeds).collect()
         } else if COST_CANARIES.contains(&mechanism.name()) {
             cost_seeds(self.first).take(self.seeds).collect()
+        } else if POOL_CANARIES.contains(&mechanism.name()) {
+            (FIRST_POOL_SEED + self.first..).take(self.seeds).collect()
         } else if SECURITY_CANARIES.contains(&mechanism.name()) {
             (FIRST_SECURE_SEED + self.first..)
                 .take(self.seeds)
@@ -185,6 +194,8 @@ mod test {
         assert!(!is_valid("offload-pin", 1));
         assert!(is_valid("ticket", FIRST_SECURE_SEED + 1));
         assert!(!is_valid("ticket", 1));
+        assert!(is_valid("pool-in-replacement", FIRST_POOL_SEED + 1));
+        assert!(!is_valid("pool-in-replacement", 1));
         canary.load_known_seeds().unwrap();
     }
 }

@@ -48,6 +48,14 @@ const THINK_NS: (u64, u64) = (50_000, 12_000_000);
 const PAUSE_NS: (u64, u64) = (100_000_000, 9_000_000_000);
 const STEADY_NS: (u64, u64) = (5_000_000, 200_000_000);
 
+/// This seed and all higher ones have pools and rate limits. It is twice the first seed with security, so adding it to a
+/// seed keeps security, S3 replicas and the scenarios that depend on remainders.
+pub(crate) const FIRST_POOL_SEED: u64 = 140_000_000_000_000;
+
+pub(crate) const fn is_pool_seed(seed: u64) -> bool {
+    seed >= FIRST_POOL_SEED
+}
+
 /// How much of the volume a workload uses.
 #[derive(Clone, Copy, Debug)]
 struct Footprint {

@@ -11,6 +11,8 @@ pub(crate) enum SeedKind {
     WithS3Replicas,
     /// A seed with security is also of one of the other kinds.
     WithSecurity,
+    /// The same holds for a seed with pools and rate limits.
+    WithPools,
 }
 
 macro_rules! rare {
@@ -407,6 +409,15 @@ rare! {
     /// The server had not heard from metad since its start.
     RefusedAfterRestart = "refused from the saved state after a restart", true;
     RefusedAfterRestore = "refused after a restore of metad", false;
+
+    @WithPools
+    MovedToPool = "replica placed during a change of pool", true;
+    MovedWithinPool = "replica moved, replaced or added within its pool", true;
+    CloneChangedPool = "replica of a clone placed during a change of pool", true;
+    PoolChangeReversed = "change of pool reversed halfway", true;
+    PoolReached = "change of pool finished", true;
+    Throttled = "request delayed by a rate limit", true;
+    LimitChangedInWait = "rate limit changed while requests waited", true;
 }
 
 /// The counters of one run, or the sum of many.

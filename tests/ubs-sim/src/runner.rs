@@ -2,6 +2,7 @@
 
 use crate::args::{Many, Record};
 use crate::cost_plan::is_cost_seed;
+use crate::plan::is_pool_seed;
 use crate::rare_paths::{Counts, Rare, SeedKind};
 use crate::seeds::seeds_to_run;
 use crate::sim::run::{Outcome, run};
@@ -18,6 +19,8 @@ const SEEDS_FOR_COVERAGE: u64 = 200;
 const S3_SEEDS_FOR_COVERAGE: u64 = 50;
 /// The same for the seeds with security.
 const SECURE_SEEDS_FOR_COVERAGE: u64 = 50;
+/// The same for the seeds with pools and rate limits.
+const POOL_SEEDS_FOR_COVERAGE: u64 = 50;
 /// The number of seeds between two progress messages.
 const PROGRESS_EVERY: u64 = 200;
 
@@ -74,6 +77,7 @@ struct Summary {
     /// How many of the seeds had S3 replicas.
     s3_seeds: u64,
     secure_seeds: u64,
+    pool_seeds: u64,
     cost_seeds: u64,
     virtual_ns: u64,
     faults: u64,
@@ -89,6 +93,7 @@ impl Summary {
         self.seeds += 1;
         self.s3_seeds += u64::from(has_s3_replicas(outcome.seed));
         self.secure_seeds += u64::from(has_security(outcome.seed));
+        self.pool_seeds += u64::from(is_pool_seed(outcome.seed));
         self.cost_seeds += u64::from(is_cost_seed(outcome.seed));
         self.virtual_ns += outcome.virtual_ns;
         self.faults += outcome.faults;
@@ -109,6 +114,7 @@ impl Summary {
             ),
             SeedKind::WithS3Replicas => (self.s3_seeds, S3_SEEDS_FOR_COVERAGE),
             SeedKind::WithSecurity => (self.secure_seeds, SECURE_SEEDS_FOR_COVERAGE),
+            SeedKind::WithPools => (self.pool_seeds, POOL_SEEDS_FOR_COVERAGE),
         }
     }
 
@@ -180,6 +186,7 @@ fn print_text(summary: &Summary, missing: &[&str], elapsed_s: f64) {
         (SeedKind::WithoutS3Replicas, "without S3 replicas"),
         (SeedKind::WithS3Replicas, "with S3 replicas"),
         (SeedKind::WithSecurity, "with security"),
+        (SeedKind::WithPools, "with pools"),
     ] {
         let (ran, needed) = summary.coverage_seeds(kind);
         if ran < needed {
@@ -211,6 +218,7 @@ fn print_json(summary: &Summary, missing: &[&str], elapsed_s: f64) {
         "seeds": summary.seeds,
         "s3_seeds": summary.s3_seeds,
         "secure_seeds": summary.secure_seeds,
+        "pool_seeds": summary.pool_seeds,
         "cost_seeds": summary.cost_seeds,
         "simulated_s": seconds(summary.virtual_ns),
         "elapsed_s": elapsed_s,

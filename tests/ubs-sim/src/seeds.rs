@@ -2,6 +2,7 @@
 
 use crate::args::Many;
 use crate::cost_plan::cost_seeds;
+use crate::plan::FIRST_POOL_SEED;
 use crate::sim::s3::s3_seeds;
 use crate::sim::security::FIRST_SECURE_SEED;
 use anyhow::{Context, Result};
@@ -12,6 +13,8 @@ const S3_PERIOD: usize = 4;
 const COST_PERIOD: usize = 16;
 /// One new seed in this many is replaced by a seed with security.
 const SECURE_PERIOD: u64 = 3;
+/// One new seed in this many is replaced by a seed with pools. The number is coprime to the other periods.
+const POOL_PERIOD: u64 = 5;
 
 /// Returns the seeds of the files, followed by the requested number of new ones.
 pub(crate) fn seeds_to_run(many: &Many) -> Result<Vec<u64>> {
@@ -23,7 +26,7 @@ pub(crate) fn seeds_to_run(many: &Many) -> Result<Vec<u64>> {
         (0, many.seeds)
     } else if many.s3_replicas {
         (many.seeds, 0)
-    } else if many.secure {
+    } else if many.secure || many.pools {
         (many.seeds / S3_PERIOD, 0)
     } else {
         (many.seeds / S3_PERIOD, many.seeds / COST_PERIOD)
@@ -36,10 +39,18 @@ pub(crate) fn seeds_to_run(many: &Many) -> Result<Vec<u64>> {
             seed
         }
     };
+    let with_pools = |seed: u64| {
+        if many.pools || seed % POOL_PERIOD == 1 {
+            FIRST_POOL_SEED + seed % FIRST_POOL_SEED
+        } else {
+            seed
+        }
+    };
+    let vary = |seed: u64| with_pools(with_security(seed));
     let new = (many.first..)
         .take(many.seeds - s3_count - cost_count)
-        .map(with_security);
-    let s3 = s3_seeds(many.first).take(s3_count).map(with_security);
+        .map(vary);
+    let s3 = s3_seeds(many.first).take(s3_count).map(vary);
     let seeds = interleave(from_files.into_iter().chain(new), s3, S3_PERIOD);
     let cost = cost_seeds(many.first).take(cost_count);
     Ok(interleave(seeds.into_iter(), cost, COST_PERIOD))
@@ -78,6 +89,7 @@ fn load_seeds(path: &std::path::Path) -> Result<Vec<u64>> {
 mod test {
     use super::*;
     use crate::cost_plan::FIRST_COST_SEED as COST;
+    use crate::plan::FIRST_POOL_SEED as POOLS;
     use crate::sim::s3::FIRST_S3_SEED as S3;
     use crate::sim::security::FIRST_SECURE_SEED as SECURE;
 
@@ -88,6 +100,7 @@ mod test {
             file: Vec::new(),
             s3_replicas: false,
             secure: false,
+            pools: false,
             cost: false,
             jobs: None,
             json: false,
@@ -102,7 +115,7 @@ mod test {
             4,
             5,
             S3 + 3,
-            SECURE + 6,
+            POOLS + SECURE + 6,
             7,
             8,
             SECURE + S3 + 5,
@@ -123,7 +136,7 @@ mod test {
         assert_eq!(seeds.remove(3), S3 + 1_000_000);
         assert_eq!(
             seeds,
-            [from_file, vec![1_000_000, 1_000_001, SECURE + 1_000_002]].concat()
+            [from_file, vec![1_000_000, POOLS + 1_000_001, SECURE + 1_000_002]].concat()
         );
     }
 
@@ -149,8 +162,21 @@ mod test {
         };
         assert_eq!(
             seeds_to_run(&many).unwrap(),
-            [S3 + 3, SECURE + S3 + 5, S3 + 6]
+            [S3 + 3, SECURE + S3 + 5, POOLS + S3 + 6]
         );
+    }
+
+    #[test]
+    fn seeds_with_pools_keep_their_security_and_s3_replicas() {
+        use crate::sim::{s3::has_s3_replicas, security::has_security};
+        let many = Many {
+            pools: true,
+            ..many(1, 4)
+        };
+        let expected = [1, 2, SECURE + 3, S3 + 1].map(|seed| POOLS + seed);
+        assert_eq!(seeds_to_run(&many).unwrap(), expected);
+        assert_eq!(expected.map(has_security), [false, false, true, false]);
+        assert_eq!(expected.map(has_s3_replicas), [false, false, false, true]);
     }
 
     #[test]
@@ -159,7 +185,7 @@ mod test {
             secure: true,
             ..many(1, 4)
         };
-        let expected = [1, 2, 3, S3 + 1].map(|seed| SECURE + seed);
+        let expected = [POOLS + 1, 2, 3, POOLS + S3 + 1].map(|seed| SECURE + seed);
         assert_eq!(seeds_to_run(&many).unwrap(), expected);
     }
 }

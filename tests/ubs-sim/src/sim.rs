@@ -3,6 +3,7 @@
 
 mod accept_reverted;
 mod addresses;
+mod admission;
 mod bay;
 mod clocks;
 mod clones;
@@ -29,7 +30,9 @@ mod metad_restore;
 mod moves;
 mod neighbours;
 mod offline_resilver;
+mod pools;
 mod probe;
+mod rate_limits;
 pub(crate) mod recorder;
 mod reports;
 mod reverted_disks;
@@ -61,6 +64,8 @@ use self::metad_restore::Backups;
 use self::moves::Moves;
 use self::neighbours::Neighbours;
 use self::offline_resilver::OfflineResilverModel;
+use self::pools::Pools;
+use self::rate_limits::LimitedLoad;
 use self::recorder::Recorder;
 use self::reverted_disks::Reverts;
 use self::rollbacks::Rollbacks;
@@ -136,14 +141,29 @@ fn hosts_of(world: &mut SimWorld, plan: &Plan, seed: u64) -> Vec<Host> {
     hosts
 }
 
+/// Draws the disks and their pools. A cluster with a small gateway store has one pool.
 fn disk_layout_of(
     seed: u64,
     plan: &mut Plan,
     losses: Option<&mut Losses>,
     s3: Option<&S3Plan>,
-) -> DiskLayout {
-    let small = s3.and_then(S3Plan::small_disk_layout);
-    small.unwrap_or_else(|| DiskLayout::draw(seed, plan, losses))
+) -> (DiskLayout, Option<Pools>) {
+    if let Some(small) = s3.and_then(S3Plan::small_disk_layout) {
+        return (small, None);
+    }
+    let mut layout = DiskLayout::draw(seed, plan, losses);
+    let pools = Pools::draw(seed, plan);
+    if pools.is_some() {
+        layout.add_second_pool();
+    }
+    (layout, pools)
+}
+
+/// Draws the snapshot user. It has its own random stream, so that runs without snapshots are unaffected by it.
+fn snapshots_of(seed: u64, plan: &mut Plan) -> Snapshots {
+    let mut snapshots = Snapshots::new(Prng::new(seed ^ USER_SALT));
+    plan.snapshot_every_ms = snapshots.draw_pause_ms();
+    snapshots
 }
 
 /// Draws the other volumes, and gives the plan enough hosts and buffers for them.
@@ -214,6 +234,10 @@ pub(crate) struct Sim {
     /// Present in runs that grow stores.
     pub(crate) growths: Option<Growths>,
     pub(crate) moves: Option<Moves>,
+    /// Present in runs with two pools.
+    pub(crate) pools: Option<Pools>,
+    /// Present in runs with rate limits.
+    pub(crate) limited: Option<LimitedLoad>,
     pub(crate) rollbacks: Option<Rollbacks>,
     /// Present in runs that revert disks to older images.
     pub(crate) reverts: Option<Reverts>,
@@ -289,11 +313,8 @@ impl Sim {
         let mut world = world_of(seed);
         let mut plan = Plan::of(seed, &mut world.fork_prng());
         let mut losses = draw_losses(seed, &mut plan);
-        let s3_plan = draw_s3(seed, &mut plan);
-        let disk_layout = disk_layout_of(seed, &mut plan, losses.as_mut(), s3_plan.as_ref());
-        // The snapshot user has its own random stream, so that runs without snapshots are unaffected by it.
-        let mut snapshots = Snapshots::new(Prng::new(seed ^ USER_SALT));
-        plan.snapshot_every_ms = snapshots.draw_pause_ms();
+        let s3 = draw_s3(seed, &mut plan);
+        let (disk_layout, pools) = disk_layout_of(seed, &mut plan, losses.as_mut(), s3.as_ref());
         let neighbours = neighbours_of(seed, &mut plan);
         let [control_prng, load_prng, fault_prng] = std::array::from_fn(|_| world.fork_prng());
         let servers = servers_of(&mut world, &disk_layout);
@@ -302,7 +323,7 @@ impl Sim {
         Self {
             growths: Growths::draw(seed, &mut world),
             clones: Clones::draw(seed, &mut world),
-            s3: s3_plan.map(|plan| S3Replicas::new(plan, &mut world)),
+            s3: s3.map(|plan| S3Replicas::new(plan, &mut world)),
             security: Security::draw(seed, &mut world),
             world,
             agenda: BTreeMap::new(),
@@ -314,6 +335,7 @@ impl Sim {
             reattach_prng: Prng::new(seed ^ REATTACH_SALT),
             bay_prng: Prng::new(seed ^ BAY_SALT),
             detached_at_ns: None,
+            snapshots: snapshots_of(seed, &mut plan),
             plan,
             disk_layout,
             metad: Metad::new(),
@@ -326,13 +348,14 @@ impl Sim {
             next_request: 0,
             oracle: Oracle::default(),
             write_log: WriteLog::default(),
-            snapshots,
             corruption: Corruption::new(seed),
             guesses: Guesses::default(),
             jumps: ClockJumps::draw(seed),
             addresses: Addresses::draw(seed),
             neighbours,
-            moves: Moves::draw(seed),
+            moves: Moves::draw(seed, pools.is_some()),
+            pools,
+            limited: LimitedLoad::draw(seed),
             rollbacks: Rollbacks::draw(seed),
             reverts: Reverts::draw(seed),
             losses,
@@ -403,6 +426,7 @@ impl Sim {
             return false;
         }
         self.check_failure_domains(0);
+        self.check_pools(0);
         self.create_neighbours();
         (0..self.servers.len()).for_each(|s| self.send_desired_soon(Party::Server(s)));
         if !self.run_to(60, |s| s.main_volume().phase == Phase::Ready) {
@@ -542,6 +566,7 @@ impl Sim {
                 }
             }
             InboxEvent::Server(..) | InboxEvent::Host(..) => {}
+            InboxEvent::Admitted(host, admitted) => self.on_admitted(host, &admitted),
             InboxEvent::Visitor(number, notice) => self.on_visitor_notice(number, notice),
             InboxEvent::SnapshotView(event) => self.on_snapshot_view_event(event),
         }
@@ -595,6 +620,8 @@ impl Sim {
             Task::RevertDisk => self.on_revert_due(),
             Task::Grow => self.on_grow(),
             Task::Move => self.on_move(),
+            Task::ChangePool => self.on_pool_change_due(),
+            Task::ChangeLimits => self.on_limit_change_due(),
             Task::CutDuringGrowth(server) => self.cut_during_growth(server),
             Task::RollBack => self.on_roll_back(),
             Task::EndVisit(number) => self.on_visit_time(number),
@@ -666,6 +693,8 @@ impl Sim {
             | Task::RevertDisk
             | Task::Grow
             | Task::Move
+            | Task::ChangePool
+            | Task::ChangeLimits
             | Task::CutDuringGrowth(_)
             | Task::RollBack
             | Task::EndVisit(_)

@@ -31,7 +31,11 @@ const DOUBLINGS: u64 = 3;
 const REACTOR_SALT: u64 = 0x7265_6163_746f_7273;
 
 /// The paths of a server's disks, as in its configuration.
-const PATHS: [&str; 4] = ["/store", "/store1", "/store2", "/store3"];
+const PATHS: [&str; 6] = [
+    "/store", "/store1", "/store2", "/store3", "/store4", "/store5",
+];
+/// The maximum number of disks of a server in a cluster with one pool.
+const DISKS_MAX: u64 = 4;
 
 #[derive(Debug)]
 pub(crate) struct DiskLayout {
@@ -67,7 +71,7 @@ impl DiskLayout {
         }
         let fewest = if by_store { SHARED_DISKS } else { 1 };
         let disks = |_| {
-            let count = prng.within(fewest, PATHS.len() as u64);
+            let count = prng.within(fewest, DISKS_MAX);
             let size = |_| DEVICE_BYTES << prng.below(DOUBLINGS + 1);
             (0..count).map(size).collect()
         };
@@ -83,6 +87,16 @@ impl DiskLayout {
             } else {
                 1
             },
+        }
+    }
+
+    /// Gives every server two equal sets of disks, so that each pool can hold every volume.
+    pub(crate) fn add_second_pool(&mut self) {
+        let by_store = matches!(self.domain, Domain::Store);
+        let most = if by_store { SHARED_DISKS } else { DISKS_MAX / 2 };
+        for disks in &mut self.sizes {
+            disks.truncate(usize::try_from(most).expect("few"));
+            disks.extend_from_within(..);
         }
     }
 

@@ -4,6 +4,7 @@
 use crate::plan::Plan;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
+use crate::sim::admission::Admission;
 use crate::sim::device::{Device, SimFrontEnd};
 use crate::sim::host_reactors::REACTORS_MAX;
 use crate::sim::inbox::InboxEvent;
@@ -14,7 +15,10 @@ use crate::sim::workload::InFlight;
 use control_state::{
     CLIENTD_NQN_PREFIX, Command, DesiredAttachment, HostId, NewHost, RefusalCode, Reply,
 };
-use host::{AttachedVolumes, Gate, Notice, Request, TakeoverState, VolumeEvent as Happened};
+use host::{
+    AttachedVolumes, Cost, Gate, Notice, RateLimits, Request, TakeoverState,
+    VolumeEvent as Happened,
+};
 use nvmf::initiator;
 use reactor::sim::NodeId;
 use reactor::{App, Completion, Driver};
@@ -37,6 +41,8 @@ const OWNER_INITIATOR: u8 = 2;
 /// One reactor of clientd, without ublk. The workload submits the requests and receives the events.
 pub(crate) struct Client {
     attached: AttachedVolumes<SimFrontEnd>,
+    /// Present on the hosts of a run with rate limits.
+    pub(crate) admission: Option<Admission>,
     notify: Box<dyn FnMut(Notice<VolumeEvent>)>,
 }
 
@@ -48,6 +54,7 @@ impl Client {
     ) -> Self {
         Self {
             attached: AttachedVolumes::new(config, options, SimFrontEnd::default()),
+            admission: None,
             notify: Box::new(notify),
         }
     }
@@ -64,6 +71,18 @@ impl Client {
         self.attached.gate_mut()
     }
 
+    /// Asks the gate to admit a request to the main volume.
+    pub(crate) fn offer(&mut self, io: &mut dyn Driver, id: u64, cost: Cost) {
+        let admission = self.admission.as_mut().expect("this seed has limits");
+        admission.offer(io, self.attached.gate_mut(), id, cost);
+    }
+
+    fn expect_limits(&mut self, volume: VolumeId, limits: RateLimits) {
+        if let Some(admission) = &mut self.admission {
+            admission.set_limits(volume, limits);
+        }
+    }
+
     /// Carries out a request of the host's state machine. `takeover` applies to the attach of a volume that still has a
     /// device.
     fn request(
@@ -73,16 +92,23 @@ impl Client {
         request: Request,
         takeover: Option<BTreeMap<ReplicaId, Incarnation>>,
     ) {
+        if let Request::Limits(limits) = &request {
+            self.expect_limits(volume, *limits);
+        } else if matches!(request, Request::Attach(_)) {
+            self.expect_limits(volume, RateLimits::default());
+        }
         self.attached.front_end_mut().takeover = takeover;
         self.attached.request(io, volume, request);
         self.forward_notices();
     }
 
     fn forward_notices(&mut self) {
-        self.attached
-            .take_notices()
-            .into_iter()
-            .for_each(&mut self.notify);
+        for notice in self.attached.take_notices() {
+            if let Notice::Volume(volume, Happened::Failed(_) | Happened::Detached) = &notice {
+                self.expect_limits(*volume, RateLimits::default());
+            }
+            (self.notify)(notice);
+        }
     }
 }
 
@@ -93,6 +119,9 @@ impl App for Client {
     }
 
     fn on_iteration_end(&mut self, io: &mut dyn Driver) {
+        if let Some(admission) = &mut self.admission {
+            admission.retry(io, self.attached.gate_mut());
+        }
         self.attached.on_iteration_end(io);
         self.forward_notices();
     }
@@ -303,6 +332,11 @@ impl Sim {
             });
             if self.recorder.is_some() {
                 app.borrow_mut().volumes_mut().record_commands();
+            }
+            if let Some(admission) = self.new_admission(index) {
+                let mut client = app.borrow_mut();
+                client.admission = Some(admission);
+                client.attached.report_rates_every(self.leader.heartbeat_ms);
             }
             self.hosts[index].reactors.push(app);
         }
@@ -518,6 +552,7 @@ impl Sim {
             }
             Notice::Membership(request) => self.request_membership(Party::Host(index), request),
             Notice::Snapshot(report) => self.report_snapshot(Party::Host(index), report),
+            Notice::Rates(rates) => self.step_host(index, host::Event::Rates(rates)),
             Notice::Progress(..) | Notice::ResilverAborted(_) | Notice::Resilvered(..) => {}
         }
     }

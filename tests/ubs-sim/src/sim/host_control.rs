@@ -156,6 +156,7 @@ impl Sim {
                 | Request::PrepareExit
                 | Request::Generations(_)
                 | Request::KeepSlowReplicas(_)
+                | Request::Limits(_)
                 | Request::FenceIfStalled { .. }
                 | Request::Ticket(_),
                 _,

@@ -1,5 +1,6 @@
 //! The queue of events from the simulated daemons to the simulation.
 
+use crate::sim::admission::Admitted;
 use host::Notice;
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -10,6 +11,8 @@ pub(crate) enum InboxEvent {
     /// An event from one of a server's reactors.
     Server(usize, u32, (usize, ReactorEvent)),
     Host(usize, u32, Notice<VolumeEvent>),
+    /// The rate limits have admitted a request on this host.
+    Admitted(usize, Admitted),
     Visitor(u32, Notice<VolumeEvent>),
     /// An event of a snapshot that the backup machine reads.
     SnapshotView(VolumeEvent),

@@ -216,8 +216,12 @@ impl Sim {
         let now_ns = self.world.now_ns();
         let minted = self.metad.state.last_ids.nsid;
         let adopted = self.check_adoption(&command);
+        if let Some(pools) = &mut self.pools {
+            pools.observe(&self.metad.state, &command);
+        }
         let (reply, changes) = self.metad.apply(now_ns, client, sequence, command);
         self.check_failure_domains(minted);
+        self.check_pools(minted);
         self.record_applied(&reply, &changes);
         self.check_verification(&changes);
         let verified = |c: &Change| matches!(c, Change::MembershipVerified { volume: VOLUME, .. });

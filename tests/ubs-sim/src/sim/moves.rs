@@ -37,10 +37,11 @@ pub(crate) struct Moves {
 }
 
 impl Moves {
-    pub(crate) fn draw(seed: u64) -> Option<Self> {
+    /// Every cluster with two pools has such an operator, so that drains and replacements meet changes of pool.
+    pub(crate) fn draw(seed: u64, has_pools: bool) -> Option<Self> {
         let mut prng = Prng::new(seed ^ MOVE_SALT);
         let drains = Prng::new(seed ^ DRAIN_SALT).chance(1, DRAINS_ONE_IN);
-        prng.chance(1, ONE_IN).then_some(Self {
+        (prng.chance(1, ONE_IN) || has_pools).then_some(Self {
             prng,
             drained: drains.then(BTreeSet::new),
         })
@@ -186,6 +187,7 @@ impl Sim {
             let plan = self.plan_of_moves();
             self.fail(format!("the moves do not finish: {plan:?}"));
         }
+        self.check_pools_at_end();
         self.cordon_after_moves();
         was_pending
     }
@@ -241,7 +243,7 @@ impl Sim {
     }
 
     /// Returns the moves that the leader lists.
-    fn plan_of_moves(&self) -> Vec<MoveView> {
+    pub(crate) fn plan_of_moves(&self) -> Vec<MoveView> {
         let plan = self.leader_view().moves(&BTreeSet::new(), false, None);
         plan.expect("only a change of replicas can be refused")
     }

@@ -205,6 +205,7 @@ impl Sim {
                 device: String::new(),
                 note: String::new(),
                 full_stores: [].into(),
+                rates: None,
             });
         let from = Reporter::Server(control.id()?);
         let contents = ReportContents {
@@ -236,6 +237,7 @@ impl Sim {
             Notice::Volume(..)
             | Notice::Observed(_)
             | Notice::Membership(_)
+            | Notice::Rates(_)
             | Notice::Snapshot(_) => {
                 return;
             }

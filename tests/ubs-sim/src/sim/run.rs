@@ -136,6 +136,8 @@ fn run_and_check(sim: &mut Sim, disasters: Disasters) {
     sim.schedule_backup();
     sim.schedule_growth(crate::sim::growth::PAUSE_NS);
     sim.begin_moves();
+    sim.schedule_pool_change();
+    sim.schedule_limit_change();
     sim.schedule_rollback();
     sim.schedule_neighbours();
     sim.schedule_groups();
@@ -281,6 +283,7 @@ impl Sim {
         }
         self.end_all_faults();
         self.run_for(DETECTION_S);
+        self.check_throttling_ends();
         // storaged's backoff after a failure is up to 300 s.
         self.check_rollback_ends(
             2 * RECOVERY_S + self.plan.resilver_s() * (1 + self.snapshot_count()),

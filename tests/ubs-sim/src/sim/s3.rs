@@ -193,6 +193,7 @@ impl Sim {
             s3_replica: if has_s3 { bucket_client::NAME } else { "" }.into(),
             ..self.new_volume()
         };
+        let new = self.in_any_pool(new);
         self.set_small_gateway_state(AdminState::Cordoned);
         let reply = self.metad.init(Command::CreateVolume(new));
         self.set_small_gateway_state(AdminState::Active);

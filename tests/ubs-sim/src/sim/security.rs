@@ -12,7 +12,7 @@ pub(crate) use self::identities::Machine;
 
 use self::identities::Certificates;
 use self::intruder::Intruder;
-use crate::plan::CLUSTER;
+use crate::plan::{CLUSTER, FIRST_POOL_SEED};
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::task::{SecurityTask, Task};
@@ -22,8 +22,8 @@ use std::collections::BTreeMap;
 use trust::{ClusterKey, KeyRing};
 use uuid::Uuid;
 
-/// This seed and all higher ones have security. It is a multiple of 7 and of 16, so adding it to a seed keeps the
-/// scenarios that depend on those remainders.
+/// This seed and the higher ones have security, and the seeds with pools repeat that division. It is a multiple of 7
+/// and of 16, so adding it to a seed keeps the scenarios that depend on those remainders.
 pub(crate) const FIRST_SECURE_SEED: u64 = 70_000_000_000_000;
 const SECOND_NS: u64 = 1_000_000_000;
 /// A salt that gives security a random stream of its own.
@@ -41,7 +41,7 @@ const FINISH_S: u64 = 120;
 const RENEWAL_S: u64 = 20;
 
 pub(crate) const fn has_security(seed: u64) -> bool {
-    seed >= FIRST_SECURE_SEED
+    seed % FIRST_POOL_SEED >= FIRST_SECURE_SEED
 }
 
 pub(crate) struct Security {

@@ -33,6 +33,7 @@ impl Sim {
         let parts = ServerConfig {
             cluster: CLUSTER,
             paths: disks::paths(server.disks.len()),
+            pools: self.configured_pools(index),
             reactors: server.nodes().count(),
             verifier,
         };

@@ -67,6 +67,9 @@ pub(crate) enum Task {
     RevertDisk,
     Grow,
     Move,
+    ChangePool,
+    /// The load exceeds the rate limits, and the operator may change them.
+    ChangeLimits,
     /// A server loses power while its store grows.
     CutDuringGrowth(usize),
     RollBack,

@@ -296,6 +296,7 @@ impl Sim {
             | Notice::Snapshot(_)
             | Notice::Progress(..)
             | Notice::ResilverAborted(_)
+            | Notice::Rates(_)
             | Notice::Resilvered(..) => return,
         };
         match event {

@@ -182,7 +182,8 @@ impl Sim {
             return self.schedule(QUIET_NS, Task::Work(Party::Host(host), boot_id));
         }
         let left = usize::try_from(self.hosts[host].burst_left).expect("small");
-        let free_slots = self.plan.depth.saturating_sub(self.hosts[host].ops.len());
+        let outstanding = self.hosts[host].ops.len() + self.throttled_on(host);
+        let free_slots = self.plan.depth.saturating_sub(outstanding);
         let free_slots = free_slots.min(left.max(SHALLOW));
         let some = if free_slots == 0 {
             0
@@ -220,7 +221,7 @@ impl Sim {
         }
     }
 
-    fn issue(&mut self, host: usize, era: u32) {
+    pub(crate) fn issue(&mut self, host: usize, era: u32) {
         let kind = self.draw_kind();
         let (start, end) = match kind {
             Kind::Flush => (0, 0),
@@ -228,7 +229,7 @@ impl Sim {
                 self.draw_range(kind)
             }
         };
-        self.start_io(host, era, kind, (start, end));
+        self.offer_io(host, era, kind, (start, end));
     }
 
     fn draw_kind(&mut self) -> Kind {

@@ -130,6 +130,7 @@ impl Sim {
                 uuid: store.uuid,
                 path: id.to_string(),
                 capacity_bytes: store.size_bytes,
+                pool: store.pool.clone(),
                 slices,
             })
         });

@@ -38,6 +38,7 @@ impl Sim {
             ..like
         });
         let new = self.neighbours.vary(new);
+        let new = self.in_any_pool(new);
         let (create, oracle) = self.create_command(new);
         let reply = self.execute(create);
         // The operator tries again later if too many servers are offline, or clones have reached the overcommit limit.
