@@ -223,7 +223,7 @@ struct VolumeChange {
     release :group { host @8 :UInt32; force @9 :Bool; }  # host 0: any host
     content :group { epoch @10 :UInt64; content @11 :Content; }
     move :group { from @12 :UInt32; to @13 :UInt32; }    # stores
-    copies :group { replicas @14 :UInt8; domain @15 :Domain; stride @27 :UInt16; }  # stride 0: unchanged
+    copies :group { replicas @14 :UInt8; domain @15 :Domain; stride @27 :UInt16; }  # stride 0: unchanged; 65535: widest
     fill :group { layer @16 :UInt8; position @17 :UInt16; to @18 :UInt32; }
     spare @19 :UInt32;       # a store
     schedule :group { bucket @20 :Text; everyS @21 :UInt64; keep @22 :UInt32; }  # everyS 0: end the schedule
@@ -260,6 +260,10 @@ struct VolumeChange {
     sliceStamped :group { nsid @79 :UInt32; seq @80 :UInt64; }  # level 14
     retireWithoutTrash @81 :Void;      # level 14
     trashUsage :group { nsid @82 :UInt32; bytes @83 :UInt64; }  # level 14; sent by the leader
+    pool @84 :Text;                    # level 14; empty: the default pool
+    limits :group {                    # level 14; 0 removes a limit
+      setsIops @85 :Bool; iopsMax @86 :UInt64; setsBytes @87 :Bool; bytesPerSMax @88 :UInt64;
+    }
   }
 }
 
@@ -339,6 +343,7 @@ struct NewStore {
   uuid @2 :Uuid;
   sizeBytes @3 :UInt64;
   address @4 :Text;          # empty: the server's address
+  pool @5 :Text;             # level 14; empty: the default pool
 }
 
 struct NewHost {
@@ -354,7 +359,7 @@ struct NewVolume {
   replicas @3 :UInt8;
   shardBytes @4 :UInt64;
   layout @5 :Layout;
-  stride @6 :UInt16;         # 0: chosen by metad
+  stride @6 :UInt16;         # 0: chosen by metad; 65535: the widest (level 14)
   minInSync @7 :UInt8;
   domain @8 :Domain;
   openAccess @9 :Bool;
@@ -365,6 +370,10 @@ struct NewVolume {
   reservation @14 :Reservation; # level 14
   allowDegraded @15 :Bool;   # level 14
   offline @16 :List(UInt32); # level 14; filled in by the leader
+  pool @17 :Text;            # level 14, like all that follow; empty: the default pool
+  server @18 :Text;          # the server of its only full replica; empty: any
+  iopsMax @19 :UInt64;       # 0: no limit
+  bytesPerSMax @20 :UInt64;
 }
 
 struct Command {
@@ -528,6 +537,8 @@ struct DesiredAttachment {
   unverified @10 :Bool;      # `generations` come from a metadata backup
   ticket @11 :List(UInt8);   # for `epoch`; empty: none
   keepSlowReplicas @12 :Bool;
+  iopsMax @13 :UInt64;       # 0: no limit
+  bytesPerSMax @14 :UInt64;
 }
 
 struct DesiredMaintenance {

@@ -17,6 +17,7 @@ struct Reporter @0x831e1ba58577c745 {
 enum StoreHealth @0xa29a0b655885917c { online @0; opening @1; faulted @2; }
 enum VolumeHealth @0xd8390ae17c33049a { attaching @0; online @1; degraded @2; stalled @3; failed @4; detaching @5; }
 enum FreeSpace { unreported @0; ample @1; low @2; full @3; }  # whether a store can allocate
+enum Medium { unknown @0; solidState @1; rotating @2; }
 
 struct StoreReport @0xe3a789858999be47 {
   store @0 :UInt32;
@@ -44,6 +45,7 @@ struct StoreReport @0xe3a789858999be47 {
   hasInventory @22 :Bool;
   inventory @23 :Recovery.InventoryPage;
   counters @24 :List(SliceCounters);  # of the slices that were opened or stamped last
+  medium @25 :Medium;
 }
 
 struct SliceCounters {
@@ -110,6 +112,18 @@ struct VolumeReport @0x84a909f90ee0dec3 {
   device @2 :Text;
   note @3 :Text;
   fullStores @4 :List(UInt32);  # they refused a write, and have not had space since
+  hasRates @5 :Bool;         # false: it was idle
+  rates @6 :VolumeRates;
+}
+
+struct VolumeRates {         # means over the last report interval
+  readIops @0 :UInt64;
+  writeIops @1 :UInt64;
+  readBytesPerS @2 :UInt64;
+  writeBytesPerS @3 :UInt64;
+  readLatencyUs @4 :UInt64;
+  writeLatencyUs @5 :UInt64;
+  throttledMsPerS @6 :UInt64;
 }
 
 struct ResilverReport @0x9ff4ce663883a453 {

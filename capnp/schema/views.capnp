@@ -125,6 +125,7 @@ struct StoreView @0xde7b7fc3e3ddb721 {
   slow @17 :Faults.SlowStoreView;
   largest @18 :List(VolumeOnStore);  # a few volumes, the largest first
   pendingAdoptions @19 :UInt32;  # volumes that may still adopt leftover slices on it
+  pool @20 :Text;            # empty: the default pool
 }
 
 struct VolumeOnStore {
@@ -218,6 +219,11 @@ struct VolumeView @0xa8eff2e62e038c3d {
   guesses @49 :Faults.GuessesView;
   reservation @50 :Reservation;
   unreservedStores @51 :List(UInt32);  # they have not reported their share of the reservation yet
+  pool @52 :Text;            # empty: the default pool
+  changingPool @53 :Bool;    # its replicas are moving into `pool`
+  outsidePool @54 :List(UInt32);  # its stores that are in another pool
+  iopsMax @55 :UInt64;       # 0: no limit
+  bytesPerSMax @56 :UInt64;
 }
 
 enum S3ReplicaState @0x94b6b52cb835dfe1 { waitingForBackup @0; unplaced @1; syncing @2; inSync @3; offline @4; removing @5; }

@@ -17,7 +17,9 @@ pub mod key_files;
 mod leftovers;
 pub mod link;
 pub mod machine;
+mod pools;
 mod question;
+mod rates;
 pub mod resolver;
 mod s3_replica;
 mod security;
@@ -27,15 +29,17 @@ mod upgrade;
 pub mod wall_clock;
 mod wire;
 
-pub use control_state::{CorruptSlice, SliceCounters};
+pub use control_state::{CorruptSlice, Pool, SliceCounters};
 pub use flatten::{FlattenReport, FlattenView};
 pub use guesses::GuessesView;
 pub use health_summary::HealthSummary;
 pub use leftovers::{LeftoverState, LeftoverView, Leftovers};
+pub use pools::PoolView;
 pub use question::{
     Answer, Filter, HostDesiredState, Listing, PlannedCommand, Question, Resilvers,
     ServerDesiredState, Versioned,
 };
+pub use rates::VolumeRates;
 pub use s3_replica::{S3ReplicaState, S3ReplicaView, S3SliceReport};
 pub use security::{
     DaemonView, DataPathPeer, DataPathReport, HostSecrets, IdentityView, Issued, NewToken,
@@ -241,6 +245,16 @@ impl VolumeHealth {
     }
 }
 
+/// The kind of disk that holds a store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Wire)]
+pub enum Medium {
+    /// The kernel does not report it, or the storaged is of release 0.3 or earlier.
+    #[default]
+    Unknown,
+    SolidState,
+    Rotating,
+}
+
 /// A store as its storaged sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 pub struct StoreReport {
@@ -293,6 +307,7 @@ pub struct StoreReport {
     /// The slices that were opened or stamped last.
     #[serde(skip)]
     pub counters: Vec<SliceCounters>,
+    pub medium: Medium,
 }
 
 /// The space that one slice uses or reserves on its store.
@@ -338,6 +353,9 @@ pub struct VolumeReport {
     pub note: String,
     /// The in-sync stores that have refused a write for lack of space, and have not had space since.
     pub full_stores: BTreeSet<ReplicaId>,
+    /// `None` if the volume was idle, or if its clientd is of release 0.3 or earlier.
+    #[wire(flag = has_rates)]
+    pub rates: Option<VolumeRates>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Wire)]
@@ -488,6 +506,7 @@ pub struct StoreView {
     pub largest: Vec<VolumeOnStore>,
     /// The number of volumes that may still adopt leftover slices on it.
     pub pending_adoptions: u32,
+    pub pool: Pool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
@@ -628,6 +647,15 @@ pub struct VolumeView {
     pub reservation: Reservation,
     /// The stores that have not reported their share of the reservation yet.
     pub unreserved_stores: BTreeSet<StoreId>,
+    pub pool: Pool,
+    /// Its replicas in other pools are moving into `pool`.
+    pub changing_pool: bool,
+    /// Its stores that are in another pool.
+    pub outside_pool: BTreeSet<StoreId>,
+    /// The limit on operations per second, or 0 if there is none.
+    pub iops_max: u64,
+    /// The limit on bytes per second, or 0 if there is none.
+    pub bytes_per_s_max: u64,
 }
 
 /// The named schedules of the cluster. Their progress is in [`VolumeView::runs`].
@@ -706,6 +734,13 @@ impl BackupView {
 }
 
 impl VolumeView {
+    /// Returns the current rates, or `None` if no host has attached the volume or its host is not reporting.
+    pub fn rates(&self) -> Option<VolumeRates> {
+        let is_current = !self.held_by.is_empty() && self.holder_liveness == Liveness::Online;
+        let report = self.report.as_ref().filter(|_| is_current)?;
+        Some(report.rates.unwrap_or_default())
+    }
+
     /// Returns the reserved bytes of each full replica.
     pub fn reserved_bytes(&self) -> u64 {
         let size_blocks = self.map.size_blocks.max(self.growing_to);

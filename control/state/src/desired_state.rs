@@ -133,6 +133,10 @@ pub struct DesiredAttachment {
     pub ticket: Vec<u8>,
     /// Whether the volume keeps a replica that is much slower than the others, such as a distant one.
     pub keep_slow_replicas: bool,
+    /// The limit on operations per second, or 0 if there is none.
+    pub iops_max: u64,
+    /// The limit on bytes per second, or 0 if there is none.
+    pub bytes_per_s_max: u64,
 }
 
 impl DesiredAttachment {
@@ -410,6 +414,8 @@ pub fn attachments_of_host(state: &State, host: HostId) -> Vec<DesiredAttachment
                 unverified: !volume.verified,
                 ticket: Vec::new(),
                 keep_slow_replicas: volume.keep_slow_replicas,
+                iops_max: volume.iops_max,
+                bytes_per_s_max: volume.bytes_per_s_max,
             })
         })
         .collect()

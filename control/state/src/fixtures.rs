@@ -159,6 +159,20 @@ impl TestCluster {
         VolumeId([8; 16])
     }
 
+    /// Registers a store again, in this pool.
+    pub fn set_store_pool(&mut self, store: u32, pool: &str) {
+        let known = &self.state.stores[&StoreId(store)];
+        let new = NewStore {
+            cluster: CLUSTER,
+            server: known.server,
+            uuid: known.uuid,
+            size_bytes: known.size_bytes,
+            address: known.address,
+            pool: pool.parse().expect("a valid pool name"),
+        };
+        assert_eq!(self.run(Command::RegisterStore(new)), Reply::Store(StoreId(store)));
+    }
+
     pub fn confirm_all(&mut self) {
         let slices: Vec<_> = self.state.slices.keys().copied().collect();
         for nsid in slices {
@@ -283,6 +297,7 @@ pub fn store(i: u32, server: u32) -> Command {
         uuid: Uuid::from_u128(1000 + u128::from(i)),
         size_bytes: 64 << 30,
         address: None,
+        pool: Pool::default(),
     })
 }
 

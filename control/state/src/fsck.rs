@@ -330,6 +330,10 @@ fn check_clone(state: &State, clone: &Volume, found: &mut Findings) {
         found.unless(false, || format!("clone {name}: its parent does not exist"));
         return;
     };
+    let has_same_pool = clone.pool == of.pool && clone.changing_pool == of.changing_pool;
+    found.unless(has_same_pool, || {
+        format!("clone {name} does not follow the pool of its parent")
+    });
     let snapshot = of.snapshots.get(&origin.generation);
     let snapshot = snapshot.or_else(|| of.retained.get(&origin.generation));
     let complete = snapshot.is_some_and(|s| s.state == SnapshotState::Complete);

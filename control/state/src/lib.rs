@@ -23,6 +23,7 @@ pub mod limits;
 pub mod model;
 mod new_volume;
 pub mod placement;
+mod pool;
 pub mod query;
 pub mod refusal;
 mod reservation;
@@ -37,7 +38,7 @@ mod wording;
 
 pub use adoption::{AdoptedSlice, Adoption, LeftoverSlice, RecoveryChange};
 pub use apply::{
-    Woken, apply, apply_and_wake, apply_restore, check_adoption, check_labels_of, check_name,
+    Woken, apply, apply_and_wake, apply_restore, check_adoption, check_io_limits, check_labels_of, check_name,
     check_slice_replacement, list_names, recreation_obstacle, unfinished_remedy,
 };
 pub use command::{
@@ -57,6 +58,7 @@ pub use model::{
     STORAGED_HOST_NQN_PREFIX, Server, SetId, Slice, Snapshot, SpaceLimits, State, Store, StrideSet,
     Trash, Volume, reader_host_nqn, storaged_host_nqn,
 };
+pub use pool::Pool;
 pub use refusal::{Refusal, RefusalCode};
 pub use reservation::Reservation;
 pub use s3_replica::{S3Backup, S3Check, S3Replica};

@@ -105,6 +105,14 @@ pub const REVOCATIONS_MAX: usize = 65_536;
 pub const REVOCATIONS_PER_COMMAND_MAX: usize = 256;
 /// The maximum length of an identity's public key, in bytes.
 pub const PUBLIC_KEY_BYTES_MAX: usize = 64;
+/// The lowest limit on a volume's operations per second. Below it, a full queue could outlast a guest's IO timeout.
+pub const IOPS_LIMIT_MIN: u64 = 100;
+/// The lowest limit on a volume's bytes per second, for the same reason.
+pub const BYTES_PER_S_LIMIT_MIN: u64 = 8 << 20;
+/// As a requested stride, selects the widest one that the volume's pool allows. Available from level 14.
+pub const STRIDE_WIDEST: u16 = u16::MAX;
+/// The widest stride that [`STRIDE_WIDEST`] selects. Each store costs every attachment a connection.
+pub const WIDEST_STRIDE_MAX: u16 = 12;
 
 const _: () = assert!(REPLIES_PER_CLIENT_MAX > CLIENT_IN_FLIGHT_MAX);
 const _: () = assert!(VOLUME_BYTES_MIN.is_multiple_of(shardmap::units::REGION_BYTES));

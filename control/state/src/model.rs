@@ -13,6 +13,7 @@ pub use volume::{
     OfflineResilver, Origin, Phase, Snapshot, Trash, Volume,
 };
 
+use crate::pool::Pool;
 use super::indexes::{SliceKey, VolumeKey};
 use super::limits;
 use super::refusal::Refusal;
@@ -219,6 +220,9 @@ pub struct Store {
     /// The leader set it to draining because it was slow. Cleared when the operator sets its admin state.
     #[serde(with = "Since::<14>")]
     pub evacuated_as_slow: bool,
+    /// The pool in its last registration.
+    #[serde(with = "Since::<14>")]
+    pub pool: Pool,
 }
 
 /// The prefix of a clientd's NQN, which is followed by its UUID. No other host may use this prefix.

@@ -1,5 +1,6 @@
 //! Builds the record of a new volume, so that the initial value of each field is defined once.
 
+use crate::pool::Pool;
 use crate::data_path::ReadNumbers;
 use crate::guesses::Guesses;
 use crate::model::{Content, InventoryCheck, Phase, SetId, Volume};
@@ -63,6 +64,10 @@ impl Volume {
             divergent: BTreeSet::new(),
             reservation: Reservation::None,
             inventory_check: InventoryCheck::NotNeeded,
+            pool: Pool::default(),
+            changing_pool: false,
+            iops_max: 0,
+            bytes_per_s_max: 0,
         }
     }
 }

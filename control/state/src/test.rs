@@ -52,6 +52,7 @@ fn a_store_of_another_cluster_is_refused() {
         uuid: Uuid::from_u128(1),
         size_bytes: 1 << 30,
         address: None,
+        pool: crate::Pool::default(),
     };
     assert_eq!(
         it.refused(Command::RegisterStore(foreign)),
@@ -507,7 +508,7 @@ fn holders_are_sent_to_the_address_of_a_store_if_it_has_one() {
     };
     let own = ([127, 0, 0, 1], 9999).into();
     new.address = Some(own);
-    assert!(!Command::RegisterStore(new).is_known_at(Level::FIRST));
+    assert!(!Command::RegisterStore(new.clone()).is_known_at(Level::FIRST));
     let Reply::Store(id) = it.run(Command::RegisterStore(new)) else {
         panic!("not registered")
     };

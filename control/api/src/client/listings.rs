@@ -2,7 +2,7 @@
 
 use super::{MetadClient, MetadError};
 use crate::{
-    ClusterView, Filter, HostView, Liveness, MemberView, MoveView, Resilvers, SchedulesView,
+    ClusterView, Filter, HostView, Liveness, MemberView, MoveView, PoolView, Resilvers, SchedulesView,
     SecurityView, ServerView, StoreView, VolumeView,
 };
 use control_state::{EventRecord, RefusalCode, SecurityMode};
@@ -61,6 +61,10 @@ impl MetadClient {
             schedules: self.schedules().await?,
             events,
         })
+    }
+
+    pub async fn pools(&self) -> Result<Vec<PoolView>, MetadError> {
+        Ok(PoolView::list(&self.stores(Filter::default()).await?.list))
     }
 
     pub async fn daemons(&self) -> Result<Daemons, MetadError> {

@@ -256,10 +256,14 @@ impl MetadClient {
     /// Refuses a command of level 13 or later if the cluster is not at that level yet. The client has to check
     /// this itself, because an earlier metad ignores fields that it does not know and reports success.
     pub async fn check_level(&self, command: &Command) -> Result<(), MetadError> {
-        if command.is_known_at(Level(12)) {
+        self.require_level(command.required_level()).await
+    }
+
+    async fn require_level(&self, required: Level) -> Result<(), MetadError> {
+        if required <= Level(12) {
             return Ok(());
         }
-        let (required, level) = (command.required_level(), self.cluster().await?.level);
+        let level = self.cluster().await?.level;
         if level < required {
             return Err(MetadError::Refused(Refusal::needs_level(required, level)));
         }

@@ -8,6 +8,7 @@ use crate::{
     Answer, ClusterView, Filter, HostView, Listing, MemberAddress, MemberView, MoveView, PlanView,
     Question, Resilvers, ServerView, SnapshotView, StoreView, UpgradeView, Versioned, VolumeView,
 };
+use control_state::limits::STRIDE_WIDEST;
 use control_state::{
     AdminState, AttachGrant, Command, Content, EventRecord, HostId, NewHost, NewServer,
     NewSpaceLimits, NewStore, NewVolume, Origin, RefusalCode, Replication, Reply, VolumeChange,
@@ -88,6 +89,26 @@ impl MetadClient {
             self.ask(&question).await?
         };
         T::try_from(answer).map_err(|got| MetadError::unexpected(&question, &format_args!("{got}")))
+    }
+
+    /// Asks about the placement of a new volume. An earlier metad would ignore its pool and its server.
+    async fn placement<T>(&self, new: NewVolume, ask: fn(NewVolume) -> Question) -> Result<T, MetadError>
+    where
+        T: TryFrom<Answer, Error = String>,
+    {
+        if !new.pool.is_default() || !new.server.is_empty() || new.stride == Some(STRIDE_WIDEST) {
+            self.require_level(Level(14)).await?;
+        }
+        self.query(ask(new)).await
+    }
+
+    /// Lists the moves that a change of a volume's replicas would cause. It is refused in the same cases as
+    /// [`VolumeChange::Replication`].
+    pub async fn moves_for(&self, copies: Replication) -> Result<Vec<MoveView>, MetadError> {
+        if copies.stride == STRIDE_WIDEST {
+            self.require_level(Level(14)).await?;
+        }
+        self.query(Question::Moves { empty: BTreeSet::new(), even: false, copies: Some(copies) }).await
     }
 
     /// Fetches a whole listing page by page, so that metad can serve other clients in between.
@@ -331,16 +352,12 @@ methods! {
     snapshots(filter: Filter) -> Versioned<SnapshotView> = pages(filter, Question::Snapshots);
     resilvers(filter: Filter) -> Resilvers = query(Question::Resilvers(filter.into()));
     /// Returns where a new volume would be placed. It is refused in the same cases as [`Self::create_volume`].
-    plan_volume(new: NewVolume) -> PlanView = query(Question::Plan(new));
+    plan_volume(new: NewVolume) -> PlanView = placement(new, Question::Plan);
     /// Returns the largest possible size of a volume with these settings, in bytes. The name, ID and size are ignored.
-    largest_volume_bytes(new: NewVolume) -> u64 = query(Question::Room(new));
+    largest_volume_bytes(new: NewVolume) -> u64 = placement(new, Question::Room);
     /// Lists the current moves, plus those that draining the stores in `empty` or a rebalance (`even`) would add.
     moves(empty: BTreeSet<StoreId>, even: bool) -> Vec<MoveView> =
         query(Question::Moves { empty, even, copies: None });
-    /// Lists the moves that a change of a volume's replicas would cause. It is refused in the same cases as
-    /// [`VolumeChange::Replication`].
-    moves_for(copies: Replication) -> Vec<MoveView> =
-        query(Question::Moves { empty: BTreeSet::new(), even: false, copies: Some(copies) });
     /// Returns the inconsistencies of the replicated state, which are normally none.
     fsck() -> Vec<String> = query(Question::Fsck);
     /// Returns the events after an index, oldest first. With `wait`, waits until there is one.

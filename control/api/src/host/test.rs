@@ -15,6 +15,7 @@ fn held(n: u8) -> HeldVolume {
             device: format!("/dev/ublkb{n}"),
             note: "s2 is offline".into(),
             full_stores: [].into(),
+            rates: None,
         },
         epoch: Epoch(u64::from(n)),
         wanted: n == 1,

@@ -463,13 +463,14 @@ impl Node {
             }
         }
         let (id, program) = (origin.connection, &origin.program);
-        let has_contents = report.contents.is_some();
         let connection = Connection { id, program };
-        match self
-            .with_policy(|leader, state, now| leader.on_report(state, now, connection, report))
-        {
+        let (is_new, recorded) = self.with_policy(|leader, state, now| {
+            let is_new = leader.changes_listings(&report);
+            (is_new, leader.on_report(state, now, connection, report))
+        });
+        match recorded {
             Ok(is_known) => {
-                if has_contents {
+                if is_new {
                     self.bump_reported();
                 }
                 Answer::Reported(is_known)

@@ -1,6 +1,7 @@
 //! Records a volume as the inventories of the stores describe it (rules T18 to T22). The volume stays unverified,
 //! because an inventory fences no writer. No slice is deleted: one that loses its record becomes a leftover.
 
+use crate::pool::Pool;
 use super::checks::check_new_name;
 use super::{Step, check_limit};
 use crate::adoption::Adoption;
@@ -205,6 +206,23 @@ fn place(volume: &mut Volume, adoption: &Adoption) {
     };
 }
 
+/// Returns the volume's `pool` and `changing_pool`. New replicas are placed only in a volume's pool, so the stores that
+/// the record lacks show whether the pool has changed since the metadata backup.
+fn adopted_pool(state: &State, adoption: &Adoption) -> (Pool, bool) {
+    if let Some(origin) = adoption.clone_of {
+        let parent = &state.volumes[&origin.volume];
+        return (parent.pool.clone(), parent.changing_pool);
+    }
+    let record = state.volumes.get(&adoption.volume);
+    let mut added: BTreeSet<_> = adoption.map.slots().map(|(_, s)| s.real_id()).collect();
+    added.retain(|store| record.is_none_or(|record| record.aliases_on(*store).next().is_none()));
+    let pool = state.pool_of_most(added.iter().copied());
+    match record.filter(|record| added.is_empty() || record.pool == pool) {
+        Some(record) => (record.pool.clone(), record.changing_pool),
+        None => (pool, false),
+    }
+}
+
 impl Step<'_> {
     pub(super) fn adopt(&mut self, adoption: &Adoption) -> Result<(), Refusal> {
         let id = adoption.volume;
@@ -218,7 +236,9 @@ impl Step<'_> {
         let text = describe(&volume, is_new);
         self.wake_stores(id);
         self.replace_slices(&volume, adoption);
+        let (pool, is_changing) = adopted_pool(self.state, adoption);
         self.state.volumes.insert(id, volume);
+        self.assign_pool(id, &pool, is_changing);
         self.assign_stride_set(id, &domain);
         self.emit(Change::Noted(Subject::Volume(id), text));
         if is_new {
@@ -239,6 +259,7 @@ impl Step<'_> {
             members: members.map(|slice| slice.nsid).collect(),
         };
         self.allow_verification(id, InventoryCheck::Approved(approval));
+        self.end_pool_change(id);
         Ok(())
     }
 
@@ -278,8 +299,8 @@ fn describe(volume: &Volume, is_new: bool) -> String {
     let name = &volume.name;
     match is_new {
         true => format!(
-            "volume {name} was adopted from the stores, which do not record its name, labels, sector size or S3 \
-             replica; set them again before you attach it"
+            "volume {name} was adopted from the stores, which do not record its name, labels, IO limits, sector size \
+             or S3 replica; set them again before you attach it"
         ),
         false => {
             format!("volume {name} has adopted the replicas that it got after the metadata backup")

@@ -50,11 +50,16 @@ impl Step<'_> {
                 store.real_id(),
                 0,
                 bytes_at(self.state.level(), &map, map.size_blocks, slot),
-            )?;
+            )
+            .map_err(|refusal| suggest_wider_stride(self.state, origin.volume, refusal))?;
         }
         let volume = Volume {
             min_in_sync: parent.min_in_sync,
             keep_slow_replicas: parent.keep_slow_replicas,
+            pool: parent.pool.clone(),
+            changing_pool: parent.changing_pool,
+            iops_max: parent.iops_max,
+            bytes_per_s_max: parent.bytes_per_s_max,
             isr,
             clone_of: Some(origin),
             content,
@@ -100,6 +105,24 @@ impl Step<'_> {
             self.release_snapshot(origin, SnapshotEvent::Released);
         }
     }
+}
+
+/// Extends the refusal of a clone that does not fit on its parent's stores, if the pool has other stores.
+fn suggest_wider_stride(state: &State, parent: VolumeId, mut refusal: Refusal) -> Refusal {
+    let first = &state.volumes[&state.first_parent(parent)];
+    let (name, stride) = (&first.name, first.map.stride());
+    let wider = stride + first.map.shape.stride;
+    if state.level() >= Level(14)
+        && wider <= limits::WIDEST_STRIDE_MAX
+        && usize::from(wider) <= state.remaining_stores(&first.pool).count()
+    {
+        refusal.remedy = format!(
+            "clones stay on the stores of {name}, so spread it over more of them (`ubsctl volume set {name} --stride \
+             max`), {}",
+            refusal.remedy
+        );
+    }
+    refusal
 }
 
 /// Returns the volume map of a new clone: the parent's stores, without those that are receiving missing replicas. Such

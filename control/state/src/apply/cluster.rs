@@ -216,6 +216,7 @@ impl Step<'_> {
                 admin_state: AdminState::Active,
                 address: new.address,
                 evacuated_as_slow: false,
+                pool: new.pool,
             };
             self.state.stores.insert(id, store);
             self.emit(Change::StoreRegistered(id));
@@ -238,6 +239,7 @@ impl Step<'_> {
         if elsewhere {
             self.wake_users_of(id);
         }
+        self.set_store_pool(id, &new.pool);
         self.retry_offline_resilvers_on(id);
         Ok(Reply::Store(id))
     }

@@ -9,7 +9,7 @@ use super::super::reservation::Reservation;
 use super::super::schedule::SnapshotOwner;
 use crate::wording::{self, text};
 use shardmap::level::Level;
-use shardmap::units::{Epoch, MembershipSeq, ReplicaId, ServerId, StoreId, VolumeId};
+use shardmap::units::{Epoch, MembershipSeq, ReplicaId, ServerId, StoreId, VolumeId, format_bytes};
 
 /// Appends one event per change.
 pub(super) fn record(state: &mut State, at_unix_ms: u64, changes: &[Change]) {
@@ -295,10 +295,10 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
             "VolumeRetired",
             "is deleted, and its snapshots are kept".into(),
         ),
-        VolumeEvent::Moving(from, to) => {
-            let [from, to] = [from, to].map(|store| state.store_name(store.real_id()));
-            ("VolumeMoving", format!("moves from {from} to {to}"))
-        }
+        VolumeEvent::Moving(from, to) => moving(state, *from, *to),
+        VolumeEvent::Pool(pool) => ("VolumePoolChanging", format!("is moving to pool {pool}")),
+        VolumeEvent::PoolReached(pool) => ("VolumePoolChanged", format!("is now in pool {pool}")),
+        VolumeEvent::Limits(iops, bytes_per_s) => io_limits(*iops, *bytes_per_s),
         VolumeEvent::PlacedAgain(from, to) => placed_again(state, *from, *to),
         VolumeEvent::RevertAccepted => (
             "VolumeRevertAccepted",
@@ -340,6 +340,22 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
         VolumeEvent::GuessesCleared => ("GuessesCleared", "had its list of guesses cleared".into()),
     };
     volume(state, id, kind, &what)
+}
+
+fn moving(state: &State, from: ReplicaId, to: ReplicaId) -> (&'static str, String) {
+    let [from, to] = [from, to].map(|store| state.store_name(store.real_id()));
+    ("VolumeMoving", format!("moves from {from} to {to}"))
+}
+
+fn io_limits(iops: u64, bytes_per_s: u64) -> (&'static str, String) {
+    let bytes = format_bytes(bytes_per_s);
+    let what = match (iops, bytes_per_s) {
+        (0, 0) => "no longer has IO limits".to_owned(),
+        (_, 0) => format!("is limited to {iops} IOPS"),
+        (0, _) => format!("is limited to {bytes}/s"),
+        _ => format!("is limited to {iops} IOPS and {bytes}/s"),
+    };
+    ("VolumeLimits", what)
 }
 
 fn flattened(snapshot: &str) -> (&'static str, String) {

@@ -103,6 +103,7 @@ impl Step<'_> {
 
     /// Sets the requested number of replicas, failure domain and stride.
     pub(super) fn set_replication(&mut self, replication: Replication) -> Result<Reply, Refusal> {
+        let replication = replication.resolved(self.state);
         replication::check(self.state, &replication)?;
         self.apply_replication(replication)
     }

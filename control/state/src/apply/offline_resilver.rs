@@ -45,6 +45,7 @@ impl Step<'_> {
             self.end_retired(id);
             self.end_moves(id);
             self.end_s3_removal(id);
+            self.end_pool_change(id);
             self.recreate_divergent_replicas(id);
             if self.can_grow_degraded(id) {
                 self.finish_growth(id);

@@ -26,6 +26,8 @@ impl Step<'_> {
         map.size_blocks = of.snapshot_blocks(origin.generation);
         let view = Volume {
             min_in_sync: of.min_in_sync,
+            pool: of.pool.clone(),
+            changing_pool: of.changing_pool,
             phase: Phase::Ready,
             origin: Some(origin),
             sector_size: of.snapshots[&origin.generation].sector_size,

@@ -1,14 +1,15 @@
 //! Creates and deletes volumes, and records the creation and removal of their slices.
 
+use super::io_limits::check_limits_of;
 use super::super::command::{Change, NewVolume, Reply};
 use super::super::indexes::SliceKey;
 use super::super::limits;
 use super::super::model::{
-    AdminState, Content, Domain, InventoryCheck, Phase, SetId, Slice, State, StrideSet, Volume,
+    AdminState, Content, Domain, InventoryCheck, Phase, SetId, Slice, State, Store, StrideSet, Volume,
 };
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
-use super::checks::check_new_name;
+use super::checks::{check_name, check_new_name};
 use super::clone::{Deletion, check_has_no_clones};
 use super::device::check_sector_size;
 use super::reservation::{check_reservation, check_store_sizes};
@@ -35,6 +36,8 @@ pub fn plan_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
 /// Like `plan_volume`, for a volume that has no name yet.
 pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
     check_numbers(new)?;
+    check_server(state, new)?;
+    state.check_pool(&new.pool)?;
     s3_replica::check_new_volume(state, new)?;
     check_limit("volume", state.volumes.len(), limits::VOLUMES_MAX)?;
     let (unavailable, available) = candidates(state, new);
@@ -58,7 +61,11 @@ pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
         balanced: state.level() >= Level(12),
         last_shard: last_shard_at(state.level()),
     };
-    let choose = |candidates: &[Candidate]| placement::choose(request, candidates, &catalogue);
+    let is_widest = new.stride == Some(limits::STRIDE_WIDEST) && state.level() >= Level(14);
+    let choose = |candidates: &[Candidate]| match is_widest {
+        true => choose_widest(request, candidates, &catalogue),
+        false => placement::choose(request, candidates, &catalogue),
+    };
     let choice = choose(&available).or_else(|error| {
         let found = degraded::place(new, available, unavailable, |all| choose(all).ok());
         found.ok_or_else(|| {
@@ -75,6 +82,43 @@ pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
         check_slots(&new.name, choice.shape.stride, 1)?;
     }
     Ok(choice)
+}
+
+/// Places a volume with the widest stride that works. The error is that of the narrowest stride.
+fn choose_widest(
+    request: PlacementRequest,
+    candidates: &[Candidate],
+    catalogue: &[KnownSet],
+) -> Result<Choice, PlacementError> {
+    let with = |stride: u16| {
+        let stride = Some(stride);
+        placement::choose(PlacementRequest { stride, ..request }, candidates, catalogue)
+    };
+    let narrowest = u16::from(request.replicas);
+    let mut wider = (narrowest + 1..=limits::WIDEST_STRIDE_MAX).rev();
+    let found = wider.find_map(|stride| with(stride).ok());
+    found.map_or_else(|| with(narrowest), Ok)
+}
+
+fn check_server(state: &State, new: &NewVolume) -> Result<(), Refusal> {
+    if new.server.is_empty() {
+        return Ok(());
+    }
+    check_name("server", &new.server)?;
+    if new.replicas != 1 {
+        return Err(Refusal::invalid(
+            format!("volume {}: --server places one replica, not {}", new.name, new.replicas),
+            "use --replicas 1, or leave out --server",
+        ));
+    }
+    let found = state.server_named(&new.server).map(|_| ());
+    found.ok_or_else(|| Refusal::not_found("server", &new.server))
+}
+
+/// Returns whether a store is in the requested pool, and on the requested server if there is one.
+fn is_requested(state: &State, new: &NewVolume, store: &Store) -> bool {
+    let server = || state.servers.get(&store.server);
+    store.pool == new.pool && (new.server.is_empty() || server().is_some_and(|s| s.name == new.server))
 }
 
 pub(super) fn check_size(name: &str, size: u64) -> Result<(), Refusal> {
@@ -136,6 +180,7 @@ fn check_numbers(new: &NewVolume) -> Result<(), Refusal> {
         return Err(bad_shard(shard));
     }
     check_sector_size(name, new.sector_size, new.open_access)?;
+    check_limits_of(name, new.open_access, (new.iops_max, new.bytes_per_s_max))?;
     if new.open_access && (new.replicas != 1 || new.stride.is_some_and(|s| s != 1)) {
         return Err(Refusal::invalid(
             format!("volume {name}: open access with {} replicas", new.replicas),
@@ -187,14 +232,16 @@ fn placement_problem(error: &PlacementError) -> String {
     }
 }
 
-fn placement_refusal(state: &State, new: &NewVolume, error: &PlacementError) -> Refusal {
+/// Returns the clause that counts the requested stores which accept no new slices, or an empty string.
+fn unusable_stores(state: &State, new: &NewVolume) -> String {
     let stores = state.stores.iter();
+    let stores = stores.filter(|(_, store)| is_requested(state, new, store));
     let unused = stores.filter(|(id, store)| {
         new.avoid.contains(id)
             || new.offline.contains(id)
             || state.admin_state_of(store) != AdminState::Active
     });
-    let unused = match unused.count() {
+    match unused.count() {
         0 => String::new(),
         n => {
             text!(
@@ -202,10 +249,22 @@ fn placement_refusal(state: &State, new: &NewVolume, error: &PlacementError) -> 
                 count = n
             )
         }
-    };
-    let problem = placement_problem(error);
-    let sentence = format!("volume {}: {problem}{unused}", new.name);
+    }
+}
+
+fn placement_refusal(state: &State, new: &NewVolume, error: &PlacementError) -> Refusal {
+    let (problem, unused) = (placement_problem(error), unusable_stores(state, new));
+    let (name, server, pool) = (&new.name, &new.server, state.pool_clause(&new.pool));
+    let sentence = format!("volume {name}{pool}: {problem}{unused}");
     match error {
+        PlacementError::TooFewDomains { .. } | PlacementError::NoCapacity { .. } if !server.is_empty() => Refusal::new(
+            RefusalCode::NoRoom,
+            format!(
+                "volume {name}: server {server} has no usable store{pool} that can provision {}{unused}",
+                format_bytes(new.size_bytes)
+            ),
+            "choose another --server, add a store or delete volumes there, or make the volume smaller",
+        ),
         PlacementError::TooFewDomains { .. } => too_few_domains(state, new, sentence),
         PlacementError::TooFewStores {
             stride,
@@ -271,7 +330,7 @@ fn candidates(state: &State, new: &NewVolume) -> (Vec<Candidate>, Vec<Candidate>
     state
         .stores
         .iter()
-        .filter(|(id, _)| !new.avoid.contains(id))
+        .filter(|(id, store)| !new.avoid.contains(id) && is_requested(state, new, store))
         .filter_map(|(id, store)| {
             if state.admin_state_of(store) != AdminState::Active && !unavailable.contains(id) {
                 return None;
@@ -319,6 +378,9 @@ impl Step<'_> {
             min_in_sync: new.min_in_sync,
             keep_slow_replicas: new.keep_slow_replicas,
             reservation: new.reservation,
+            pool: new.pool,
+            iops_max: new.iops_max,
+            bytes_per_s_max: new.bytes_per_s_max,
             open_access: new.open_access,
             content,
             sector_size: new.sector_size,

@@ -1,5 +1,6 @@
 //! The arguments of the commands that register daemons and stores, create volumes and set the cluster's limits.
 
+use crate::pool::Pool;
 use crate::model::Domain;
 use crate::reservation::Reservation;
 use serde::{Deserialize, Serialize};
@@ -45,7 +46,7 @@ pub struct NewServer {
 }
 
 /// A store as its superblock describes it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub struct NewStore {
     pub cluster: Uuid,
     pub server: ServerId,
@@ -55,6 +56,9 @@ pub struct NewStore {
     /// The store's own address, if it differs from its server's.
     #[serde(with = "Since::<12>")]
     pub address: Option<SocketAddr>,
+    /// The pool that `storaged.toml` gives the store.
+    #[serde(with = "Since::<14>")]
+    pub pool: Pool,
 }
 
 /// The registration of a host. A clientd registers itself, and the operator adds a standard NVMe host.
@@ -79,7 +83,7 @@ pub struct NewVolume {
     pub shard_bytes: u64,
     pub layout: Layout,
     /// The number of stores to spread the volume over. `None` means one per failure domain, up to twice the number of
-    /// replicas.
+    /// replicas. See also [`crate::limits::STRIDE_WIDEST`].
     pub stride: Option<u16>,
     /// IO is held while a shard has fewer in-sync replicas than this. The range is `1..=replicas`.
     pub min_in_sync: u8,
@@ -105,6 +109,17 @@ pub struct NewVolume {
     /// Stores that can take only such replicas, because they do not answer. The leader fills this in.
     #[serde(with = "Since::<14>")]
     pub offline: BTreeSet<StoreId>,
+    #[serde(with = "Since::<14>")]
+    pub pool: Pool,
+    /// The name of the server that must hold its only full replica, or empty. Later moves ignore it.
+    #[serde(with = "Since::<14>")]
+    pub server: String,
+    /// The limit on operations per second, or 0 if there is none.
+    #[serde(with = "Since::<14>")]
+    pub iops_max: u64,
+    /// The limit on bytes per second, or 0 if there is none.
+    #[serde(with = "Since::<14>")]
+    pub bytes_per_s_max: u64,
 }
 
 impl NewVolume {
@@ -128,6 +143,10 @@ impl NewVolume {
             reservation: Reservation::None,
             allow_degraded: false,
             offline: BTreeSet::new(),
+            pool: Pool::default(),
+            server: String::new(),
+            iops_max: 0,
+            bytes_per_s_max: 0,
         }
     }
 }

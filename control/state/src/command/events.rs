@@ -1,5 +1,6 @@
 //! The changes that a command reports. `apply/event.rs` turns them into the texts of the event log.
 
+use crate::pool::Pool;
 use crate::model::{AdminState, Domain, HostId, SpaceLimits, Subject};
 use crate::reservation::Reservation;
 use crate::schedule::SnapshotOwner;
@@ -160,6 +161,12 @@ pub enum VolumeEvent {
     GuessesCleared,
     /// The volume now has this reservation.
     Reservation(Reservation),
+    /// The volume has begun to move into this pool.
+    Pool(Pool),
+    /// All replicas of the volume and of its clones are in this pool.
+    PoolReached(Pool),
+    /// The volume now has these limits on operations and on bytes per second. 0 means no limit.
+    Limits(u64, u64),
 }
 
 /// A stage of a rollback.

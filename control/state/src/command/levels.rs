@@ -1,6 +1,7 @@
 //! Decides which commands a cluster accepts at each level.
 
-use super::Command;
+use super::{Command, VolumeChange};
+use crate::limits::STRIDE_WIDEST;
 use crate::model::AdminState;
 use serde::Serialize;
 use shardmap::level::{self, Level};
@@ -54,6 +55,20 @@ impl Command {
     pub fn required_level(&self) -> Level {
         let mut earlier = (Level::FIRST.0..Level::NEWEST.0).map(Level);
         let found = earlier.find(|level| self.is_known_at(*level));
-        found.unwrap_or(Level::NEWEST)
+        let level = found.unwrap_or(Level::NEWEST);
+        match self.requested_stride() {
+            Some(STRIDE_WIDEST) => level.max(Level(14)), // earlier levels decode it as an invalid stride
+            _ => level,
+        }
+    }
+
+    const fn requested_stride(&self) -> Option<u16> {
+        if let Self::CreateVolume(new) | Self::RestoreVolume { new, .. } = self {
+            new.stride
+        } else if let Self::ChangeVolume { change: VolumeChange::Replication { stride, .. }, .. } = self {
+            Some(*stride)
+        } else {
+            None
+        }
     }
 }

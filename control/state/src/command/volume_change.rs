@@ -1,5 +1,6 @@
 //! The commands that change the record of one volume.
 
+use crate::pool::Pool;
 use crate::guesses::GuessedRange;
 use crate::model::{Content, Domain, HostId, Rollback};
 use crate::reservation::Reservation;
@@ -212,6 +213,15 @@ pub enum VolumeChange {
     RetireWithoutTrash,
     /// Count a slice of a volume in the trash with the bytes that it uses. The leader proposes this.
     TrashUsage { nsid: Nsid, bytes: u64 },
+    /// Move the volume and its clones into this pool. With its current pool, move the replicas whose stores have left it.
+    Pool(Pool),
+    /// Change the limits on the volume's IO. `None` keeps a limit, and 0 removes it.
+    Limits {
+        #[wire(flag = sets_iops)]
+        iops_max: Option<u64>,
+        #[wire(flag = sets_bytes)]
+        bytes_per_s_max: Option<u64>,
+    },
 }
 
 /// The requested replication of a volume: the number of replicas, their failure domain and the stride.

@@ -1,5 +1,6 @@
 //! The record of a volume, with its attachment, snapshots and backups.
 
+use crate::pool::Pool;
 use super::ids::{HostId, SetId};
 use super::recovery::InventoryCheck;
 use crate::data_path::ReadNumbers;
@@ -269,6 +270,18 @@ pub struct Volume {
     pub reservation: Reservation,
     #[serde(with = "Since::<14>")]
     pub inventory_check: InventoryCheck,
+    /// The pool that receives its new replicas. A clone or a view has its origin's pool.
+    #[serde(with = "Since::<14>")]
+    pub pool: Pool,
+    /// Its replicas in other pools are moving into `pool`.
+    #[serde(with = "Since::<14>")]
+    pub changing_pool: bool,
+    /// The limit on operations per second, or 0 if there is none.
+    #[serde(with = "Since::<14>")]
+    pub iops_max: u64,
+    /// The limit on bytes per second, or 0 if there is none.
+    #[serde(with = "Since::<14>")]
+    pub bytes_per_s_max: u64,
 }
 
 /// The schedule and the latest backup of a volume in one bucket.

@@ -1,5 +1,5 @@
 //! Plans the moves of replicas: draining and replacing stores, relieving those that fill up, rebalancing, and adding or
-//! removing replicas after the requested replication has changed.
+//! removing replicas after the requested replication or the pool has changed.
 //!
 //! The plan is not stored. The current leader derives it each time from the requested and the actual placement.
 
@@ -7,6 +7,7 @@ mod balance;
 mod capacity;
 mod clones;
 mod creation;
+mod drained;
 mod loads;
 mod planner;
 mod relief;
@@ -17,15 +18,16 @@ mod types;
 mod unwanted;
 mod usage;
 
-use crate::model::{AdminState, Phase, State, Volume};
+use crate::model::{Phase, State, Volume};
 use crate::query::{has_clones_on, joining_replacement, joining_replicas, successor};
 use clones::{CloneMoves, left_for_lost_target, replaced_divergent};
+use drained::Drained;
 use loads::{Loads, RebalanceMove};
 use planner::Planner;
 use s3_replica::S3Plan;
 use shardmap::map::FREE_SLOT;
 use shardmap::units::{Nsid, ReplicaId, StoreId, VolumeId};
-use split::{Splitter, Unplaced};
+use split::Unplaced;
 use std::collections::{BTreeMap, BTreeSet};
 use surplus::Surplus;
 use types::MoveReason;
@@ -39,11 +41,12 @@ const REPLANS_MAX: usize = 3;
 
 /// Returns all pending moves, each with its status.
 pub fn moves(state: &State, input: &PlanInput) -> Vec<Move> {
-    let stores = state.stores.iter();
-    let drained =
-        stores.filter(|(id, s)| input.admin_state_of(state, **id, s) == AdminState::Draining);
-    let drained: BTreeSet<StoreId> = drained.map(|(id, _)| *id).collect();
-    let drained = &drained | &input.to_drain;
+    let dry_run = input.replication.as_ref().map(|replication| PlanInput {
+        replication: Some(replication.resolved(state)),
+        ..input.clone()
+    });
+    let input = dry_run.as_ref().unwrap_or(input);
+    let drained = Drained::new(state, input);
     let mut unplaced = Unplaced::new();
     for _ in 0..REPLANS_MAX {
         let (moves, to_split) = plan(state, input, &drained, &unplaced);
@@ -60,27 +63,23 @@ pub fn moves(state: &State, input: &PlanInput) -> Vec<Move> {
 fn plan(
     state: &State,
     input: &PlanInput,
-    drained: &BTreeSet<StoreId>,
+    drains: &Drained,
     unplaced: &Unplaced,
 ) -> (Vec<Move>, Unplaced) {
     let even = input.is_rebalancing(state);
     let gone = &input.lost | &input.full;
     let (mut all, mut yielding) = (Vec::new(), BTreeMap::new());
-    let mut spare = Surplus {
-        state,
-        input,
-        drained,
-        pieces: Splitter::new(state, input, drained, unplaced),
-        left: BTreeMap::new(),
-    };
+    let mut spare = Surplus::new(state, input, &drains.for_all, unplaced);
     let mut awaited = CloneMoves {
         state,
         input,
-        drained,
+        drained: &drains.for_all,
         found: BTreeMap::new(),
     };
     let volumes = state.volumes.iter();
     for (id, volume) in volumes.filter(|(_, v)| v.origin.is_none() && v.phase != Phase::Deleting) {
+        let drained = drains.of(volume);
+        (spare.drained, spare.pieces.drained, awaited.drained) = (drained, drained, drained);
         let blocking = creation::blocking_stores(state, input, drained, volume);
         if !blocking.is_empty() {
             all.extend(
@@ -105,7 +104,7 @@ fn plan(
         return (Vec::new(), Unplaced::new());
     }
     sort_by_urgency(state, input, &mut all);
-    let mut planner = Planner::new(state, input, drained, yielding);
+    let mut planner = Planner::new(state, input, drains, yielding);
     let each = |(volume, part)| planner.part(volume, part);
     let mut moves: Vec<Move> = all.into_iter().map(each).collect();
     for rebalance_move in rebalance_moves {
@@ -119,6 +118,7 @@ fn plan(
     let mut to_split = planner.unplaced;
     to_split.retain(|(id, group)| {
         let volume = input.as_requested(*id, &state.volumes[id]);
+        spare.pieces.drained = drains.of(&volume);
         spare.pieces.can_split(&volume, *group)
     });
     (moves, to_split)

@@ -5,8 +5,8 @@
 
 use crate::command::Replication;
 use crate::indexes::VolumeKey;
-use crate::model::{AdminState, Domain, Phase, State, Volume};
-use crate::query::{domain_of, may_move, no_such_label};
+use crate::model::{Domain, Phase, State, Volume};
+use crate::query::{domain_of, domains, may_move, no_such_label};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::wording::text;
 use shardmap::level::Level;
@@ -314,7 +314,7 @@ pub fn check(state: &State, replication: &Replication) -> Result<(), Refusal> {
     let volume = state.volumes.get(&replication.volume);
     check_with_s3(
         state,
-        replication,
+        &replication.resolved(state),
         volume.is_some_and(|v| v.wanted_s3_replica().is_some()),
     )
 }
@@ -343,14 +343,12 @@ pub(crate) fn check_with_s3(
             format!("use 1 to {REPLICAS_MAX}"),
         ));
     }
-    let stores = state.stores.iter();
-    let used = stores.filter(|(_, store)| state.admin_state_of(store) != AdminState::Draining);
-    let domains = used.filter_map(|(id, _)| domain_of(state, &replication.domain, *id));
-    let found = domains.collect::<BTreeSet<_>>().len();
+    let found = domains(state, &volume.pool, &replication.domain).len();
     if found < usize::from(replicas) {
         let sentence = format!(
-            "volume {name}: {replicas} replicas need as many failure domains ({}), and there are {found}",
-            replication.domain
+            "volume {name}: {replicas} replicas need as many failure domains ({}), and there are {found}{}",
+            replication.domain,
+            state.pool_clause(&volume.pool)
         );
         let misspelt = no_such_label(state, &replication.domain, &sentence);
         return Err(misspelt.unwrap_or_else(|| {

@@ -9,6 +9,13 @@ use crate::wording::text;
 use shardmap::units::{Nsid, ReplicaId, VolumeId};
 
 impl State {
+    /// Returns the first volume of a chain of clones, which determines the stores of all of them.
+    pub(crate) fn first_parent(&self, id: VolumeId) -> VolumeId {
+        let origin = self.volumes[&id].clone_of;
+        let origin = origin.filter(|origin| self.volumes.contains_key(&origin.volume));
+        origin.map_or(id, |origin| self.first_parent(origin.volume))
+    }
+
     /// Returns the number of parents in a volume's chain, which is 0 if it is not a clone.
     pub fn clone_depth(&self, volume: &Volume) -> usize {
         let parent = |v: &&Volume| v.clone_of.and_then(|o| self.volumes.get(&o.volume));

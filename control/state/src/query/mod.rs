@@ -6,6 +6,7 @@ mod data_path;
 mod move_checks;
 mod nsids;
 mod offline_resilver;
+mod pools;
 mod replica_slots;
 pub mod reservations;
 mod s3_replica;
@@ -15,7 +16,7 @@ mod trash;
 pub(crate) use clones::{check_no_clones_on, clones_joining, clones_on, has_clones_on};
 pub use data_path::{policy_of_host, policy_of_server};
 pub(crate) use move_checks::{
-    check_not_view, domain_of, may_move, may_place_again, may_start_without, may_take, movable,
+    check_not_view, domain_of, domains, may_move, may_place_again, may_start_without, may_take, movable,
     no_free_slot, no_such_label, not_ready,
 };
 pub(crate) use offline_resilver::{

@@ -18,6 +18,15 @@ fn any_epoch() -> impl Strategy<Value = Epoch> {
     (1u16..3, 0u64..6).prop_map(|(lineage, counter)| Epoch::new(lineage, counter).unwrap())
 }
 
+fn any_pool_or_limits() -> impl Strategy<Value = VolumeChange> {
+    let limit = || proptest::sample::select(vec![None, Some(0), Some(1), Some(1u64 << 30)]);
+    let name = proptest::sample::select(vec!["default", "hdd"]);
+    prop_oneof![
+        name.prop_map(|name| VolumeChange::Pool(name.parse().unwrap())),
+        (limit(), limit()).prop_map(|(iops_max, bytes_per_s_max)| VolumeChange::Limits { iops_max, bytes_per_s_max }),
+    ]
+}
+
 fn any_stores() -> impl Strategy<Value = BTreeSet<StoreId>> {
     proptest::collection::btree_set((0u32..7).prop_map(StoreId), 0..5)
 }
@@ -338,6 +347,7 @@ fn any_change() -> impl Strategy<Value = Command> {
             any::<bool>().prop_map(VolumeChange::KeepSlowReplicas),
             any_reservation().prop_map(VolumeChange::Reserve),
             any_s3_check(),
+            any_pool_or_limits(),
         ],
         (1u64..4, 1u32..4).prop_map(|(epoch, store)| VolumeChange::RecreateReplica {
             epoch: Epoch(epoch),

@@ -22,7 +22,7 @@ pub(crate) fn check_new_volume(state: &State, new: &NewVolume) -> Result<(), Ref
     if new.open_access {
         return Err(open_access(&new.name));
     }
-    check_domains(state, &new.name, new.replicas, &new.domain)
+    check_domains(state, &new.name, &new.pool, new.replicas, &new.domain)
 }
 
 /// Checks that a volume can get an S3 replica in `bucket`, or lose its S3 replica if that is empty.

@@ -1,11 +1,13 @@
-//! Rebalancing: volumes leave the fullest stores for the emptiest ones.
+//! Rebalancing: volumes leave the fullest stores for the emptiest ones of the same pool.
 //!
 //! Used space is evened out first, and provisioned space after it. The second step never makes the used space uneven
 //! again, so the two do not undo each other.
 
 use super::loads::{Candidate, Load, Loads, UNEVEN};
+use crate::pool::Pool;
 use shardmap::units::StoreId;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 /// A move for used space must reduce the higher of the two shares by more than this, because the figures are estimates.
 const GAIN_MIN: u64 = 10;
@@ -32,19 +34,26 @@ impl Load {
 impl Loads<'_> {
     /// Plans the moves that even out the stores.
     pub(super) fn plan_rebalance(&mut self) {
+        let state = self.state;
+        let mut pools = BTreeMap::<&Pool, Vec<StoreId>>::new();
+        for id in self.stores.keys() {
+            pools.entry(&state.stores[id].pool).or_default().push(*id);
+        }
         for measure in [Measure::Used, Measure::Provisioned] {
-            self.begin(measure);
-            while self.planned.len() < PLANNED_MAX
-                && let Some((part, to)) = self.next(measure)
-            {
-                self.execute(part, to);
+            self.sort_parts(measure);
+            for pool in pools.values() {
+                self.begin_search();
+                while self.planned.len() < PLANNED_MAX
+                    && let Some((part, to)) = self.next(pool, measure)
+                {
+                    self.execute(part, to);
+                }
             }
         }
     }
 
     /// Sorts the slices of each store by the measure, the largest first.
-    fn begin(&mut self, measure: Measure) {
-        self.begin_search();
+    fn sort_parts(&mut self, measure: Measure) {
         for load in self.stores.values_mut() {
             load.parts.sort_unstable_by_key(|part| {
                 let used_bytes = (measure == Measure::Used).then_some(part.used_bytes);
@@ -54,8 +63,8 @@ impl Loads<'_> {
     }
 
     /// Returns the slice that moves next, and its target.
-    fn next(&self, measure: Measure) -> Option<(Candidate, StoreId)> {
-        let mut by_load: Vec<StoreId> = self.stores.keys().copied().collect();
+    fn next(&self, pool: &[StoreId], measure: Measure) -> Option<(Candidate, StoreId)> {
+        let mut by_load = pool.to_vec();
         by_load.sort_by_cached_key(|store| (self.stores[store].share(measure), *store));
         let targets = by_load
             .iter()
@@ -67,7 +76,7 @@ impl Loads<'_> {
                 if more <= less + UNEVEN {
                     break; // the remaining stores are fuller
                 }
-                if let Some(part) = self.part(from, to, measure) {
+                if let Some(part) = self.part(pool, from, to, measure) {
                     return Some((part, to));
                 }
             }
@@ -76,9 +85,9 @@ impl Loads<'_> {
     }
 
     /// Finds the largest slice whose move makes two stores more even.
-    fn part(&self, from: StoreId, to: StoreId, measure: Measure) -> Option<Candidate> {
+    fn part(&self, pool: &[StoreId], from: StoreId, to: StoreId, measure: Measure) -> Option<Candidate> {
         let (source, target) = (&self.stores[&from], &self.stores[&to]);
-        let used_range = self.used_range();
+        let used_range = self.used_range(pool);
         self.find(&source.parts, to, |part| {
             is_improvement(measure, (source, target), part, used_range)
                 && self.state.volumes[&part.volume]
@@ -89,8 +98,8 @@ impl Loads<'_> {
     }
 
     /// Returns the lowest and the highest share of used space.
-    fn used_range(&self) -> (u64, u64) {
-        let shares = || self.stores.values().map(|load| load.share(Measure::Used));
+    fn used_range(&self, pool: &[StoreId]) -> (u64, u64) {
+        let shares = || pool.iter().map(|id| self.stores[id].share(Measure::Used));
         (shares().min().unwrap_or(0), shares().max().unwrap_or(0))
     }
 }

@@ -156,8 +156,9 @@ pub(super) fn no_capacity_for_clone(state: &State, clone: &Volume, lacks: &Short
     Refusal::new(
         RefusalCode::NoRoom,
         format!(
-            "volume {} is a clone and must follow its parent{}",
+            "volume {} is a clone and must follow its parent{}{}",
             clone.name,
+            state.pool_clause(&clone.pool),
             lacks.describe(state)
         ),
         "delete volumes or snapshots there, or raise the overcommit limit (`ubsctl cluster limits`) if there is \
@@ -189,12 +190,13 @@ pub(super) fn no_target(
         0 => String::new(),
         others => format!(", and {others} other stores lack capacity"),
     };
+    let pool = state.pool_clause(&state.volumes[&id].pool);
     let clones = if own == all { "" } else { " with its clones" };
     Refusal::new(
         RefusalCode::NoRoom,
         format!(
-            "volume {}: no store can {what}: it needs {} of free space{clones} and {} of provisioned space, in a \
-             failure domain that has no other replica of it{named}{others}",
+            "volume {}: no store{pool} can {what}: it needs {} of free space{clones} and {} of provisioned space, in \
+             a failure domain that has no other replica of it{named}{others}",
             state.volume_name(id),
             format_bytes(all.space),
             format_bytes(all.provisioned),

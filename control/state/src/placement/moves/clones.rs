@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct CloneMoves<'a> {
     pub(super) state: &'a State,
     pub(super) input: &'a PlanInput,
+    /// The stores that the current volume must leave.
     pub(super) drained: &'a BTreeSet<StoreId>,
     pub(super) found: BTreeMap<VolumeId, Vec<ReplicaId>>,
 }

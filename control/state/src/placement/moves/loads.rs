@@ -205,6 +205,7 @@ impl<'a> Loads<'a> {
     fn can_go(&self, id: VolumeId) -> bool {
         let volume = &self.state.volumes[&id];
         volume.map.has_one_store_per_group()
+            && !volume.changing_pool
             && volume.leaving.is_empty()
             && volume.joining.is_empty()
             && volume

@@ -3,6 +3,7 @@
 use super::capacity::{Capacity, Need, no_capacity_for_clone, no_target};
 use super::clones::{clones_at, gathering_disk, split_clones, target_of_clones};
 use super::creation::{Substitute, has_failed, should_start_without, substitutes};
+use super::drained::Drained;
 use super::loads::RebalanceMove;
 use super::s3_replica::{kept_replicas, would_join_both_kinds};
 use super::split::Unplaced;
@@ -30,6 +31,8 @@ pub(super) const CONCURRENT_MOVES_MAX: usize = 2;
 pub(super) struct Planner<'a> {
     state: &'a State,
     input: &'a PlanInput,
+    drains: &'a Drained,
+    /// The stores that the current volume must leave.
     drained: &'a BTreeSet<StoreId>,
     held: UsageEstimator<'a>,
     targets: Vec<Capacity>,
@@ -50,10 +53,10 @@ impl<'a> Planner<'a> {
     pub(super) fn new(
         state: &'a State,
         input: &'a PlanInput,
-        drained: &'a BTreeSet<StoreId>,
+        drains: &'a Drained,
         yielding: BTreeMap<VolumeId, Vec<ReplicaId>>,
     ) -> Self {
-        let provisioned = state.provisioned_bytes();
+        let (provisioned, drained) = (state.provisioned_bytes(), &drains.for_all);
         let is_target = |id: &StoreId| !input.avoid.contains(id) && !drained.contains(id);
         let stores = state.stores.iter();
         let active = stores.filter(|(id, s)| {
@@ -67,6 +70,7 @@ impl<'a> Planner<'a> {
         let mut planner = Self {
             state,
             input,
+            drains,
             drained,
             held: UsageEstimator::new(state, input, provisioned),
             targets,
@@ -86,6 +90,7 @@ impl<'a> Planner<'a> {
         let (state, input) = (self.state, self.input);
         let busy = |(id, v): &(&VolumeId, &Volume)| is_moving(v) || input.moved.contains(id);
         for (id, volume) in state.volumes.iter().filter(busy) {
+            self.drained = self.drains.of(volume);
             self.count_work(*id, volume);
             for (slot, store, nsid) in volume.slices_by_slot() {
                 let shard_group = volume.map.group_of_slot(slot);
@@ -208,6 +213,7 @@ impl<'a> Planner<'a> {
 
     pub(super) fn part(&mut self, id: VolumeId, part: MoveReason) -> Move {
         let volume = &self.state.volumes[&id];
+        self.drained = self.drains.of(volume);
         let at = |store| {
             volume
                 .map
@@ -570,18 +576,19 @@ impl<'a> Planner<'a> {
             .filter_map(|(_, s)| domains.get(&s.real_id()))
             .collect();
         let is_gone = |target: &Capacity| gone.iter().any(|s| s.real_id() == target.store);
-        let usable = |target: &&mut Capacity| is_free(&target.store) && !is_gone(target);
+        let usable = |target: &&mut Capacity| {
+            is_free(&target.store) && !is_gone(target) && state.pool_allows(volume, target.store)
+        };
+        let home = domain_to_keep(state, volume, leaves, domains);
         let mut targets: Vec<&mut Capacity> = self.targets.iter_mut().filter(usable).collect();
         let fits = |target: &Capacity, need| {
             target.has(need) && !self.input.too_small.contains(&(id, target.store))
         };
-        let s3 = volume
-            .s3_replica
-            .as_ref()
-            .filter(|_| shard_group.replica_set.is_s3());
+        let s3 = volume.s3_replica.as_ref();
+        let s3 = s3.filter(|_| shard_group.replica_set.is_s3());
         let gateways = s3.and_then(|s3| self.input.gateways.get(&s3.bucket));
-        // Prefer a gateway that has the bucket's file, then the store with the fewest slices of the volume, then one in
-        // a failure domain without any, then an idle one, then the one with the most free capacity.
+        // Prefer a gateway that has the bucket's file, then the domain to keep, then the store with the fewest slices of
+        // the volume, then one in a failure domain without any, then an idle one, then the emptiest.
         let best_for = |targets: &[&mut Capacity], need| {
             let fitting = targets.iter().enumerate().filter(|(_, p)| fits(p, need));
             let best = fitting.max_by_key(|(_, target)| {
@@ -589,14 +596,9 @@ impl<'a> Planner<'a> {
                 let is_apart = !domains.get(&target.store).is_some_and(|d| ours.contains(d));
                 let is_idle = target.receiving < CONCURRENT_MOVES_MAX;
                 let has_file = gateways.is_some_and(|stores| stores.contains(&target.store));
-                (
-                    has_file,
-                    parts,
-                    is_apart,
-                    is_idle,
-                    target.share_left(),
-                    target.store,
-                )
+                let is_home = domains.get(&target.store) == home;
+                let load = (is_idle, target.share_left(), target.store);
+                (has_file, is_home, parts, is_apart, load)
             });
             best.map(|(at, _)| (at, need))
         };
@@ -643,6 +645,7 @@ impl<'a> Planner<'a> {
         });
         let others = conflicting_stores(volume, shard_group, gone)
             .chain(kept)
+            .filter(|s| self.state.occupies_domain(volume, *s))
             .filter(|s| yielding.is_none_or(|yielding| !yielding.contains(s)))
             .filter_map(|s| domains.get(&s.real_id()).copied());
         let placed = self.placed.get(&id).into_iter().flatten();
@@ -735,6 +738,18 @@ impl<'a> Planner<'a> {
         }
         MoveStatus::Next(to)
     }
+}
+
+/// Returns the failure domain of a replica that leaves its store for another pool. If it stays in that domain, it cannot
+/// take the only domain that another replica could move to.
+fn domain_to_keep<'d>(
+    state: &State,
+    volume: &Volume,
+    leaves: Option<ReplicaId>,
+    domains: &'d BTreeMap<StoreId, usize>,
+) -> Option<&'d usize> {
+    let from = leaves.filter(|from| volume.changing_pool && state.occupies_domain(volume, *from))?;
+    domains.get(&from.real_id())
 }
 
 /// Returns an in-sync store from which some or all shards of a shard group can be copied.

@@ -6,8 +6,10 @@
 use super::PlanInput;
 use super::loads::{Candidate, Loads};
 use crate::model::State;
+use crate::pool::Pool;
 use shardmap::units::StoreId;
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 /// A target keeps this fraction of the space below its high-water mark free. With a mark of 85 %, it is at most 74 %
 /// full after the move.
@@ -84,7 +86,7 @@ impl Loads<'_> {
             true => URGENT_MARGIN_DIVISOR,
             false => MARGIN_DIVISOR,
         };
-        self.targets().into_iter().find_map(|to| {
+        self.targets(&parts).into_iter().find_map(|to| {
             let target = &self.stores[&to];
             let mark_bytes = mark_bytes(self.state, target.size_bytes);
             let part = self.find(&parts, to, |part| {
@@ -96,10 +98,13 @@ impl Loads<'_> {
         })
     }
 
-    /// Returns the stores that accept new slices and have reported their usage, the emptiest first.
-    fn targets(&self) -> Vec<StoreId> {
+    /// Returns the stores that accept new slices and have reported their usage, the emptiest first. Stores of
+    /// pools that none of `parts` may enter are left out, because they would use up the budget of the search.
+    fn targets(&self, parts: &[Candidate]) -> Vec<StoreId> {
+        let state = self.state;
+        let pools: BTreeSet<&Pool> = parts.iter().map(|part| &state.volumes[&part.volume].pool).collect();
         let is_target = |store: &StoreId| {
-            !self.input.avoid.contains(store) && self.input.usage.contains_key(store)
+            !self.input.avoid.contains(store) && self.input.usage.contains_key(store) && pools.contains(&state.stores[store].pool)
         };
         let mut targets: Vec<StoreId> = self.stores.keys().copied().filter(is_target).collect();
         targets.sort_by_cached_key(|store| self.stores[store].used_share());

@@ -8,6 +8,7 @@
 
 use super::PlanInput;
 use crate::model::{AdminState, Domain, State, Volume};
+use crate::pool::Pool;
 use crate::query::{conflicting_stores, domain_of, next_free_slot, successor};
 use shardmap::map::ShardGroup;
 use shardmap::replica_set::ReplicaSet;
@@ -20,10 +21,11 @@ pub(super) type Unplaced = BTreeSet<(VolumeId, ShardGroup)>;
 pub(super) struct Splitter<'a> {
     state: &'a State,
     input: &'a PlanInput,
-    drained: &'a BTreeSet<StoreId>,
+    /// The stores that the current volume must leave.
+    pub(super) drained: &'a BTreeSet<StoreId>,
     unplaced: &'a Unplaced,
-    /// Caches the failure domains that accept new slices, for each kind of failure domain.
-    domains: BTreeMap<&'a Domain, BTreeSet<String>>,
+    /// Caches the failure domains that accept new slices, for each pool and kind of failure domain.
+    domains: BTreeMap<(Pool, &'a Domain), BTreeSet<String>>,
 }
 
 impl<'a> Splitter<'a> {
@@ -95,8 +97,10 @@ impl<'a> Splitter<'a> {
         let Some((rule, taken)) = self.domains_for_pieces(volume, shard_group) else {
             return false;
         };
-        let all = self.domains.entry(rule).or_insert_with(|| {
+        let key = (volume.pool.clone(), rule);
+        let all = self.domains.entry(key).or_insert_with(|| {
             let stores = state.stores.iter().filter(|(id, _)| !drained.contains(id));
+            let stores = stores.filter(|(id, _)| state.pool_allows(volume, **id));
             let active = stores.filter(|(_, s)| state.admin_state_of(s) == AdminState::Active);
             active
                 .filter_map(|(id, _)| domain_of(state, rule, *id))

@@ -3,7 +3,7 @@
 //! A clone is placed on its parent's stores, so both must eventually leave the same ones. Stores with clones are
 //! therefore removed last, and a clone leaves the stores that its parent is about to leave.
 
-use super::split::Splitter;
+use super::split::{Splitter, Unplaced};
 use super::{PlanInput, is_unwanted, misplaced};
 use crate::model::{Phase, State, Volume};
 use crate::query::is_beside_s3_slice;
@@ -15,13 +15,29 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Surplus<'a> {
     pub(super) state: &'a State,
     pub(super) input: &'a PlanInput,
+    /// The stores that the current volume must leave.
     pub(super) drained: &'a BTreeSet<StoreId>,
     pub(super) pieces: Splitter<'a>,
     /// Caches the shard groups that each parent is about to leave.
-    pub(super) left: BTreeMap<VolumeId, BTreeSet<ShardGroup>>,
+    left: BTreeMap<VolumeId, BTreeSet<ShardGroup>>,
 }
 
-impl Surplus<'_> {
+impl<'a> Surplus<'a> {
+    pub(super) const fn new(
+        state: &'a State,
+        input: &'a PlanInput,
+        drained: &'a BTreeSet<StoreId>,
+        unplaced: &'a Unplaced,
+    ) -> Self {
+        Self {
+            state,
+            input,
+            drained,
+            pieces: Splitter::new(state, input, drained, unplaced),
+            left: BTreeMap::new(),
+        }
+    }
+
     /// Returns the surplus full replicas. Unreachable stores go first, then unwanted ones, then those in the failure
     /// domain of an S3 slice. A replacement has the same rank as the store that it replaces, because it would
     /// otherwise be removed and added again forever.

@@ -3,7 +3,7 @@
 use super::planner::CONCURRENT_MOVES_MAX;
 use super::*;
 use crate::test::{TestCluster, VOL, server, store, stores, volume};
-use crate::{Command, Domain, NewVolume, RefusalCode, VolumeChange};
+use crate::{AdminState, Command, Domain, NewVolume, RefusalCode, VolumeChange};
 use shardmap::units::ServerId;
 
 fn drain(it: &mut TestCluster, server: u32) {

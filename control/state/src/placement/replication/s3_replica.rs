@@ -2,30 +2,23 @@
 
 use crate::command::Replication;
 use crate::indexes::VolumeKey;
-use crate::model::{AdminState, Domain, Phase, State, Volume};
-use crate::query::domain_of;
+use crate::model::{Domain, Phase, State, Volume};
+use crate::pool::Pool;
+use crate::query::{domain_of, domains};
 use crate::refusal::{Refusal, RefusalCode};
 use shardmap::map::SLOTS_MAX;
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
 
-/// Returns the failure domains of the stores that are not draining.
-fn domains(state: &State, domain: &Domain) -> BTreeSet<String> {
-    let stores = state.stores.iter();
-    let stores = stores.filter(|(_, store)| state.admin_state_of(store) != AdminState::Draining);
-    stores
-        .filter_map(|(id, _)| domain_of(state, domain, *id))
-        .collect()
-}
-
-/// Checks that the cluster has a failure domain for each full replica, and another one for the gateway.
+/// Checks that the pool has a failure domain for each full replica, and another one for the gateway.
 pub(crate) fn check_domains(
     state: &State,
     name: &str,
+    pool: &Pool,
     replicas: u8,
     domain: &Domain,
 ) -> Result<(), Refusal> {
-    let (needed, found) = (usize::from(replicas) + 1, domains(state, domain).len());
+    let (needed, found) = (usize::from(replicas) + 1, domains(state, pool, domain).len());
     if found >= needed {
         return Ok(());
     }
@@ -33,7 +26,8 @@ pub(crate) fn check_domains(
         RefusalCode::LastReplica,
         format!(
             "volume {name}: its full replicas and its S3 replica need {needed} failure domains ({domain}), and there \
-             are {found}"
+             are {found}{}",
+            state.pool_clause(pool)
         ),
         "add a server, ask for fewer --replicas, or choose another --domain",
     ))
@@ -62,7 +56,7 @@ pub(crate) fn check_layout(
     domain: &Domain,
 ) -> Result<(), Refusal> {
     let (name, map) = (&volume.name, &volume.map);
-    check_domains(state, name, replicas, domain)?;
+    check_domains(state, name, &volume.pool, replicas, domain)?;
     if volume.strides() != [map.stride()].into() {
         return Err(Refusal::new(
             RefusalCode::StillUsed,
@@ -83,7 +77,7 @@ pub(crate) fn check_layout(
         u16::from(replicas) * u16::from(map.stride_factor()),
     )?;
     // An S3 slice has the original stride, so it shares shards with several stores of each wider replica set.
-    let all = domains(state, domain);
+    let all = domains(state, &volume.pool, domain);
     let has_free_domain = |group| {
         let full = map
             .full_slots()

@@ -2,12 +2,15 @@
 
 use super::family;
 use crate::command::Replication;
-use crate::model::{AdminState, State, Volume};
+use crate::limits::{STRIDE_WIDEST, WIDEST_STRIDE_MAX};
+use crate::model::{State, Volume};
 use crate::query::domain_of;
 use crate::refusal::{Refusal, RefusalCode};
 use crate::wording::text;
+use shardmap::level::Level;
 use shardmap::map::SLOTS_MAX;
 use shardmap::placement::STRIDE_MAX;
+use shardmap::units::StoreId;
 use std::collections::BTreeSet;
 
 /// The number of strides that a volume can have at once: the old one and the new one.
@@ -26,6 +29,32 @@ impl Volume {
     }
 }
 
+impl Replication {
+    /// Returns the request with a number in place of [`STRIDE_WIDEST`]. That never narrows the volume.
+    pub(crate) fn resolved(&self, state: &State) -> Self {
+        let mut resolved = self.clone();
+        if self.stride == STRIDE_WIDEST
+            && state.level() >= Level(14)
+            && let Some(volume) = state.volumes.get(&self.volume)
+        {
+            let (now, stores) = (volume.map.stride(), count_stores(state, volume, self));
+            let widest = (now..=WIDEST_STRIDE_MAX).rfind(|stride| {
+                stride.is_multiple_of(volume.map.shape.stride)
+                    && usize::from(*stride) <= stores
+                    && short_of_slots(state, self, *stride).is_none()
+            });
+            resolved.stride = widest.unwrap_or(now);
+        }
+        resolved
+    }
+}
+
+/// Counts the stores that the volume can be spread over.
+fn count_stores(state: &State, volume: &Volume, replication: &Replication) -> usize {
+    let has_domain = |id: &StoreId| domain_of(state, &replication.domain, *id).is_some();
+    state.remaining_stores(&volume.pool).filter(has_domain).count()
+}
+
 /// Refuses an impossible stride, and suggests one that works.
 pub(super) fn check(state: &State, replication: &Replication) -> Result<(), Refusal> {
     let volume = &state.volumes[&replication.volume];
@@ -35,12 +64,7 @@ pub(super) fn check(state: &State, replication: &Replication) -> Result<(), Refu
     if !is_new && replication.replicas <= volume.map.replicas() {
         return Ok(());
     }
-    let stores = state.stores.iter();
-    let stores = stores.filter(|(id, store)| {
-        state.admin_state_of(store) != AdminState::Draining
-            && domain_of(state, &replication.domain, **id).is_some()
-    });
-    let stores = stores.count();
+    let stores = count_stores(state, volume, replication);
     let most = u16::try_from(stores).unwrap_or(u16::MAX).min(STRIDE_MAX);
     let (code, sentence) = if is_new && !stride.is_multiple_of(first) {
         let sentence = text!(
@@ -53,7 +77,7 @@ pub(super) fn check(state: &State, replication: &Replication) -> Result<(), Refu
     } else if is_new && stride > most.max(first) && !volume.strides().contains(&stride) {
         let sentence = text!(
             "volume {name}: --stride {stride} is too large: there are {stores} stores, and the maximum is {max}",
-            name,
+            name = format!("{name}{}", state.pool_clause(&volume.pool)),
             stride,
             stores,
             max = STRIDE_MAX

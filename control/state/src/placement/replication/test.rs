@@ -319,6 +319,7 @@ fn replicas_move_until_they_are_in_different_failure_domains() {
 }
 
 mod capacity;
+mod pools;
 mod random_runs;
 mod rebalance;
 mod split;

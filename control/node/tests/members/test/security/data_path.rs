@@ -233,20 +233,21 @@ fn a_server_gets_the_store_of_another_only_after_the_operator_has_allowed_it() {
             uuid: Uuid::from_u128(101),
             size_bytes: 1 << 36,
             address: None,
+        pool: control_state::Pool::default(),
         };
         assert_refused(
-            s2.register_store(new).await,
+            s2.register_store(new.clone()).await,
             RefusalCode::StillUsed,
             "allow-move",
         );
         let allow = SecurityChange::AllowStoreMove { store, server };
         assert_forbidden(s2.change_security(allow.clone()).await, "AllowStoreMove");
         root.change_security(allow).await.unwrap();
-        assert_eq!(s2.register_store(new).await.unwrap(), store);
+        assert_eq!(s2.register_store(new.clone()).await.unwrap(), store);
 
         let back = NewStore {
             server: first,
-            ..new
+            ..new.clone()
         };
         root.register_store(back).await.unwrap();
         assert_refused(
