@@ -4,6 +4,7 @@ use crate::context::Globals;
 use crate::failure::Failure;
 use control_api::identity_file::{IdentityFile, IdentityFileError};
 use control_api::key_files::{CLUSTER_KEY_FILE, IDENTITY_FILE, KeyFileError};
+use control_state::Pool;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
@@ -34,6 +35,8 @@ pub(crate) struct DaemonConfig {
 #[derive(Debug, Deserialize)]
 struct StoreEntry {
     path: PathBuf,
+    #[serde(default)]
+    pool: Pool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -43,8 +46,8 @@ struct ServerEntry {
 }
 
 impl DaemonConfig {
-    /// Returns the paths of the stores. Those of the server's `[[server]]` entry replace the others.
-    pub(crate) fn store_paths(&self) -> impl Iterator<Item = &Path> {
+    /// Returns the paths and the pools of the stores. Those of the server's `[[server]]` entry replace the others.
+    pub(crate) fn stores(&self) -> impl Iterator<Item = (&Path, &Pool)> {
         let own = self
             .server
             .iter()
@@ -53,7 +56,7 @@ impl DaemonConfig {
         stores
             .unwrap_or(&self.store)
             .iter()
-            .map(|s| s.path.as_path())
+            .map(|s| (s.path.as_path(), &s.pool))
     }
 
     /// Returns `None` if the file does not exist.

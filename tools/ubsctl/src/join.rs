@@ -15,6 +15,7 @@ mod report;
 mod request;
 mod settings;
 mod stable_path;
+mod store_option;
 mod stores;
 mod unit;
 mod wait;
@@ -52,6 +53,7 @@ pub(crate) const HELP: &str = "The command contacts the metad in the daemon's co
     disk replaces a missing store. If the command fails, correct the cause and repeat it.\n\
     \nExamples:\n  \
     ubsctl join ubs1... --store /dev/sdb\n  \
+    ubsctl join ubs1... --store /dev/nvme0n1 --store /dev/sdb=hdd\n  \
     ubsctl token storage,client | ubsctl join - --store /dev/sdb\n  \
     ubsctl token csi | ubsctl join - --name kubernetes --identity csi.pem";
 

@@ -1,8 +1,10 @@
 //! The arguments of `ubsctl join` and `ubsctl init`, and the defaults and checks that all roles share.
 
 use super::network;
+use super::store_option::StoreOption;
 use crate::context::Globals;
 use crate::failure::Failure;
+use clap::builder::{PathBufValueParser, TypedValueParser as _};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use trust::{Role, Token};
@@ -29,9 +31,10 @@ pub(crate) struct MachineArgs {
     #[arg(long)]
     pub(super) name: Option<String>,
     /// Prepare this device or existing file as a store, which erases it. A store of this cluster is kept. Repeat the
-    /// option for several devices.
-    #[arg(long = "store", value_name = "DEVICE")]
-    pub(super) stores: Vec<PathBuf>,
+    /// option for several devices. DEVICE=POOL puts the store into that pool.
+    #[arg(long = "store", value_name = "DEVICE", value_hint = clap::ValueHint::AnyPath,
+        value_parser = PathBufValueParser::new().try_map(StoreOption::parse))]
+    pub(super) stores: Vec<StoreOption>,
     /// Overwrite a device even if it contains a file system, a partition table or a store of another cluster.
     #[arg(long, requires = "stores")]
     pub(super) wipe: bool,
@@ -52,6 +55,11 @@ pub(crate) struct MachineArgs {
 }
 
 impl MachineArgs {
+    /// Returns the stores that the daemon of this role gets.
+    pub(super) fn stores_of(&self, role: Role) -> &[StoreOption] {
+        if role == Role::Storage { &self.stores } else { &[] }
+    }
+
     pub(super) fn name_or_hostname(&self) -> Result<String, Failure> {
         valid_name(self.name.clone().unwrap_or_else(hostname))
     }

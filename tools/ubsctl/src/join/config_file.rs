@@ -2,6 +2,7 @@
 
 use super::kernel::FrontEnd;
 use super::network;
+use super::store_option::StoreOption;
 use crate::context::{Globals, listed_members, personal_config};
 use crate::failure::Failure;
 use std::fs::{File, Permissions};
@@ -43,7 +44,7 @@ pub(super) struct NewConfig {
     pub(super) front_end: Option<FrontEnd>,
     /// Only for storaged, like the stores.
     pub(super) listen: Option<SocketAddr>,
-    pub(super) stores: Vec<PathBuf>,
+    pub(super) stores: Vec<StoreOption>,
     /// What the operator should know about these settings.
     pub(super) notes: Vec<String>,
 }
@@ -66,7 +67,8 @@ impl NewConfig {
         text.extend(self.uses_poll.then_some("io = \"poll\"\n"));
         text.extend(self.front_end.map(FrontEnd::setting));
         for store in &self.stores {
-            text += &format!("\n[[store]]\npath = {}\n", path(store));
+            text += &format!("\n[[store]]\npath = {}\n", path(&store.path));
+            text.extend(store.pool.iter().map(|pool| format!("pool = \"{pool}\"\n")));
         }
         text
     }

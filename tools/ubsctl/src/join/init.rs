@@ -118,7 +118,7 @@ fn check_is_new(args: &InitArgs, data_dir: &Path, globals: &Globals) -> Result<(
     {
         return refuse(format!("{member} accepts connections"));
     }
-    let mut disks = args.machine.stores.iter();
+    let mut disks = args.machine.stores.iter().map(|store| &store.path);
     match disks.find(|path| !args.machine.wipe && Store::inspect(path).is_ok()) {
         Some(path) => refuse(format!(
             "{} is a store, which --wipe would erase",

@@ -8,6 +8,7 @@ use super::config_file::{self, NewConfig, UNFINISHED_FILE};
 use super::report::Joined;
 use super::request::{Request, STATE_DIR};
 use super::stable_path::is_same;
+use super::store_option::StoreOption;
 use super::stores::{self, Outcome};
 use super::unit::{self, Unit};
 use super::{remedy, settings, wait};
@@ -16,6 +17,7 @@ use crate::failure::Failure;
 use crate::identity::DaemonConfig;
 use control_api::identity_file::IdentityFile;
 use control_api::key_files::IDENTITY_FILE;
+use control_state::Pool;
 use std::path::{Path, PathBuf};
 use trust::{Role, Token};
 
@@ -26,7 +28,7 @@ struct Plan {
     name: String,
     data_dir: PathBuf,
     members: Vec<String>,
-    stores: Vec<PathBuf>,
+    stores: Vec<StoreOption>,
     /// The paths of the stores in the operator's configuration.
     configured_stores: Vec<PathBuf>,
     new_config: Option<NewConfig>,
@@ -59,6 +61,18 @@ pub(super) fn is_set_up(path: &Path) -> bool {
         .is_some_and(|dir| has_joined(&dir))
 }
 
+/// Returns `None` if the configuration does not list the store.
+fn configured_pool<'c>(config: &'c DaemonConfig, store: &StoreOption) -> Option<&'c Pool> {
+    let found = config.stores().find(|(path, _)| is_same(path, &store.path));
+    found.map(|(_, pool)| pool)
+}
+
+/// Makes the path absolute, and adds the pool from the configuration.
+fn resolve(store: &StoreOption, config: &DaemonConfig) -> Result<StoreOption, Failure> {
+    let pool = configured_pool(config, store).or(store.pool.as_ref()).cloned();
+    Ok(StoreOption { path: absolute(&store.path)?, pool })
+}
+
 /// Refuses options that contradict the operator's configuration, which is never changed.
 fn check_options(args: &Args, config: &DaemonConfig, path: &Path) -> Result<(), Failure> {
     let shown = path.display();
@@ -78,8 +92,16 @@ fn check_options(args: &Args, config: &DaemonConfig, path: &Path) -> Result<(), 
             "{shown} already exists; set `listen` there, and {next}"
         )));
     }
-    let is_listed = |store: &&PathBuf| config.store_paths().any(|p| is_same(p, store));
-    let Some(store) = args.machine.stores.iter().find(|s| !is_listed(s)) else {
+    for store in &args.machine.stores {
+        if let (Some(wanted), Some(has)) = (&store.pool, configured_pool(config, store)) && wanted != has {
+            return Err(Failure::usage(format!(
+                "{shown} already exists and puts {} into pool {has}, not {wanted}; set `pool` in that [[store]], or \
+                 omit ={wanted}",
+                store.path.display()
+            )));
+        }
+    }
+    let Some(store) = args.machine.stores.iter().find(|s| configured_pool(config, s).is_none()) else {
         return Ok(());
     };
     let next = match can_repeat {
@@ -90,7 +112,7 @@ fn check_options(args: &Args, config: &DaemonConfig, path: &Path) -> Result<(), 
     };
     Err(Failure::usage(format!(
         "{shown} already exists and does not list {}; {next}",
-        store.display()
+        store.path.display()
     )))
 }
 
@@ -153,9 +175,8 @@ impl Plan {
         let role = token.claims().role;
         let program = program_of(role).expect("the token is for a daemon");
         let (is_storage, path) = (role == Role::Storage, globals.daemon_config(program));
-        let stores = args.machine.stores.iter().filter(|_| is_storage);
-        let stores: Vec<PathBuf> = stores.map(|s| absolute(s)).collect::<Result<_, _>>()?;
-        stores::check(&stores, args.machine.wipe)?;
+        let stores = args.machine.stores_of(role);
+        stores::check(stores, args.machine.wipe)?;
         let is_identity_only = args.data_dir.is_some() && stores.is_empty();
         let config = if is_identity_only {
             None
@@ -176,7 +197,9 @@ impl Plan {
         }
         let default_name = (config.is_some() && !is_storage).then(hostname);
         let config = config.unwrap_or_default();
-        let configured_stores = config.store_paths().map(PathBuf::from).collect();
+        let stores = stores.iter().map(|store| resolve(store, &config));
+        let stores = stores.collect::<Result<Vec<_>, _>>()?;
+        let configured_stores = config.stores().map(|(path, _)| path.to_owned()).collect();
         let configured_name = config.name.or(default_name);
         check_name(args, configured_name.as_deref(), &path)?;
         let name = choose_name(args, &token, configured_name)?;
@@ -282,6 +305,23 @@ mod test {
     use super::*;
 
     #[test]
+    fn a_pool_is_written_to_the_configuration_and_must_then_agree_with_it() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let store = |pool: Option<&str>| StoreOption {
+            path: file.path().to_owned(),
+            pool: pool.map(|pool| pool.parse().unwrap()),
+        };
+        let new = NewConfig { stores: vec![store(Some("hdd"))], ..NewConfig::default() };
+        let config: DaemonConfig = toml::from_str(&new.text("storaged")).unwrap();
+        assert_eq!(resolve(&store(None), &config), Ok(store(Some("hdd"))));
+        for (pool, agrees) in [(None, true), (Some("hdd"), true), (Some("default"), false)] {
+            let machine = MachineArgs { stores: vec![store(pool)], ..MachineArgs::default() };
+            let args = Args { data_dir: None, again: false, machine };
+            assert_eq!(check_options(&args, &config, Path::new("storaged.toml")).is_ok(), agrees);
+        }
+    }
+
+    #[test]
     fn only_a_join_that_can_be_repeated_suggests_deleting_the_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let refusal = |again| {
@@ -289,7 +329,7 @@ mod test {
                 data_dir: Some(dir.path().to_owned()),
                 again,
                 machine: MachineArgs {
-                    stores: vec!["new.img".into()],
+                    stores: vec![StoreOption::parse("new.img".into()).unwrap()],
                     ..MachineArgs::default()
                 },
             };

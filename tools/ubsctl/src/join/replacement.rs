@@ -2,6 +2,7 @@
 //!
 //! The operator has not named the stores, so every volume must be readable without them.
 
+use super::store_option::StoreOption;
 use crate::failure::Failure;
 use crate::store_replace::check_size;
 use control_api::{StoreView, VolumeView};
@@ -10,9 +11,10 @@ use control_health::text::some_names;
 use std::cmp::Reverse;
 use std::path::Path;
 
-/// Pairs empty disks, given with their sizes, with the stores that they replace. Other empty disks become new stores.
+/// Pairs empty disks, given with their sizes, with the stores of the same pool that they replace. Other empty disks
+/// become new stores.
 pub(super) fn choose<'a>(
-    mut empty: Vec<(&'a Path, u64)>,
+    mut empty: Vec<(&'a StoreOption, u64)>,
     missing: &'a [StoreView],
     volumes: Vec<VolumeView>,
 ) -> Result<Vec<(&'a Path, &'a StoreView)>, Failure> {
@@ -55,11 +57,19 @@ pub(super) fn choose<'a>(
     let mut stores = Vec::from_iter(missing);
     stores.sort_by_key(|s| Reverse((s.slices > 0, s.size_bytes.min(s.provisioned_bytes))));
     empty.sort_by_key(|(_, bytes)| Reverse(*bytes));
-    let pairs = empty.into_iter().zip(stores).map(|((path, bytes), store)| {
-        check_size(store, path, bytes).map_err(|failure| refuse(failure.to_string()))?;
-        Ok((path, store))
-    });
-    pairs.collect()
+    let mut pairs = Vec::new();
+    for store in stores {
+        let mut pools = empty.iter().map(|(disk, _)| disk.pool.clone().unwrap_or_default());
+        if let Some(i) = pools.position(|pool| pool == store.pool) {
+            let (disk, bytes) = empty.remove(i);
+            check_size(store, &disk.path, bytes).map_err(|failure| refuse(failure.to_string()))?;
+            pairs.push((disk.path.as_path(), store));
+        } else if store.slices > 0 {
+            let (id, pool) = (store.id, &store.pool);
+            return Err(refuse(format!("{id} needs an empty disk in its pool (--store DEVICE={pool})")));
+        }
+    }
+    Ok(pairs)
 }
 
 #[cfg(test)]
@@ -71,11 +81,12 @@ mod test {
 
     /// Returns the pairs for the disks `a` and `b`, and the missing stores 1 and 2, with these sizes.
     fn pairs(disks: &[u64], stores: &[u64], volume: VolumeView) -> Result<String, String> {
-        pairs_while(Liveness::Offline, disks, stores, volume)
+        pairs_while(Liveness::Offline, "default", disks, stores, volume)
     }
 
     fn pairs_while(
         liveness: Liveness,
+        pool_of_b: &str,
         disks: &[u64],
         stores: &[u64],
         volume: VolumeView,
@@ -97,12 +108,11 @@ mod test {
             pending_adoptions: 0,
             slow: None,
             largest: Vec::new(),
+            pool: Default::default(),
         };
         let missing: Vec<StoreView> = (1..).zip(stores).map(store).collect();
-        let empty = ["a", "b"]
-            .map(Path::new)
-            .into_iter()
-            .zip(disks.iter().copied());
+        let options = [("a", None), ("b", pool_of_b.parse().ok())].map(|(path, pool)| StoreOption { path: path.into(), pool });
+        let empty = options.iter().zip(disks.iter().copied());
         let pairs = choose(empty.collect(), &missing, vec![volume]).map_err(|e| e.to_string())?;
         let shown = pairs
             .iter()
@@ -111,8 +121,15 @@ mod test {
     }
 
     #[test]
+    fn a_disk_replaces_only_a_store_of_its_pool() {
+        let pairs = |stores: &[u64]| pairs_while(Liveness::Offline, "hdd", &[10, 20], stores, volume([true; 3]));
+        assert_eq!(pairs(&[5]).unwrap(), "a=store-1");
+        assert!(pairs(&[5, 5]).unwrap_err().contains("DEVICE=default"));
+    }
+
+    #[test]
     fn a_store_that_is_online_is_not_replaced() {
-        let refusal = pairs_while(Liveness::Online, &[9], &[9], volume([true; 3])).unwrap_err();
+        let refusal = pairs_while(Liveness::Online, "default", &[9], &[9], volume([true; 3])).unwrap_err();
         assert!(refusal.contains("store-1 is still online"), "{refusal}");
     }
 

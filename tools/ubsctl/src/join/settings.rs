@@ -3,16 +3,17 @@
 use super::args::MachineArgs;
 use super::config_file::NewConfig;
 use super::kernel::{self, FrontEnd};
+use super::store_option::StoreOption;
 use super::{network, stable_path};
 use crate::failure::Failure;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::FileTypeExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// Returns the settings of a storaged with these stores, or of a clientd if there are none.
 pub(super) fn choose(
     members: Vec<String>,
-    stores: &[PathBuf],
+    stores: &[StoreOption],
     args: &MachineArgs,
 ) -> Result<NewConfig, Failure> {
     args.check_addresses()?;
@@ -52,7 +53,8 @@ pub(super) fn choose(
     Ok(config)
 }
 
-fn add_store(config: &mut NewConfig, store: &Path) {
+fn add_store(config: &mut NewConfig, option: &StoreOption) {
+    let store = option.path.as_path();
     let stable = stable_path::find(store, Path::new(stable_path::LINKS_DIR));
     let is_device = store
         .metadata()
@@ -68,7 +70,6 @@ fn add_store(config: &mut NewConfig, store: &Path) {
         )),
         Some(_) | None => {}
     }
-    config
-        .stores
-        .push(stable.unwrap_or_else(|| store.to_owned()));
+    let path = stable.unwrap_or_else(|| store.to_owned());
+    config.stores.push(StoreOption { path, pool: option.pool.clone() });
 }

@@ -2,6 +2,7 @@
 
 use super::replacement;
 use super::stable_path::is_same;
+use super::store_option::StoreOption;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
@@ -37,15 +38,15 @@ pub(super) struct Stores {
 
 /// Refuses a device that cannot become a store, before the machine joins. A device that holds a store passes, because
 /// only a machine that has joined can find out whether the store belongs to the cluster.
-pub(super) fn check(paths: &[PathBuf], wipe: bool) -> Result<(), Failure> {
-    for (i, path) in paths.iter().enumerate() {
+pub(super) fn check(stores: &[StoreOption], wipe: bool) -> Result<(), Failure> {
+    for (i, StoreOption { path, .. }) in stores.iter().enumerate() {
         let shown = path.display();
         if matches!(path.try_exists(), Ok(false)) {
             return Err(Failure::NotFound(format!(
                 "{shown} does not exist; name a block device or an existing file"
             )));
         }
-        if paths[..i].iter().any(|other| is_same(other, path)) {
+        if stores[..i].iter().any(|other| is_same(&other.path, path)) {
             return Err(Failure::usage(format!(
                 "--store names {shown} twice; remove one"
             )));
@@ -66,7 +67,7 @@ pub(super) fn check(paths: &[PathBuf], wipe: bool) -> Result<(), Failure> {
 pub(super) async fn prepare(
     context: &Context,
     server: &str,
-    paths: &[PathBuf],
+    stores: &[StoreOption],
     configured: &[PathBuf],
     wipe: bool,
 ) -> Result<Stores, Failure> {
@@ -79,21 +80,16 @@ pub(super) async fn prepare(
                 .store,
         )
     };
-    let present: Vec<Uuid> = paths
-        .iter()
-        .chain(configured)
-        .filter_map(store_on)
-        .collect();
+    let paths = || stores.iter().map(|store| &store.path);
+    let present: Vec<Uuid> = paths().chain(configured).filter_map(store_on).collect();
     let registered = context.client.stores(named("")).await?.list.into_iter();
     let (mut missing, foreign): (Vec<_>, Vec<_>) =
         registered.partition(|store| store.server_name == server);
     missing.retain(|store| !present.contains(&store.uuid));
     let mut empty = Vec::new();
-    for path in paths.iter().filter(|path| store_on(path).is_none()) {
-        empty.push((
-            path.as_path(),
-            Store::device_bytes(path).map_err(|error| refusal(&error))?,
-        ));
+    for store in stores.iter().filter(|s| store_on(&s.path).is_none()) {
+        let bytes = Store::device_bytes(&store.path).map_err(|error| refusal(&error))?;
+        empty.push((store, bytes));
     }
     let volumes = match missing.is_empty() {
         true => Vec::new(),
@@ -101,7 +97,7 @@ pub(super) async fn prepare(
     };
     let replacements = replacement::choose(empty, &missing, volumes)?;
     let mut disks = Vec::new();
-    for path in paths {
+    for path in paths() {
         let replaced = replacements.iter().find(|(disk, _)| disk == path);
         let (uuid, outcome) = match (store_on(path), replaced) {
             (Some(uuid), _) => {
