@@ -8,6 +8,7 @@ pub mod event;
 pub mod host;
 pub mod member;
 pub mod moves;
+pub mod pool;
 pub mod resilver;
 pub mod s3_replica;
 pub mod server;

@@ -32,6 +32,7 @@ pub fn to_json(s: &StoreView) -> Value {
         "id": s.id.0,
         "uuid": s.uuid,
         "server": s.server_name,
+        "pool": s.pool.name(),
         "address": s.address,
         "path": s.report.as_ref().map(|r| &r.path).filter(|path| !path.is_empty()),
         "serial": s.report.as_ref().map(|r| &r.serial).filter(|serial| !serial.is_empty()),

@@ -2,7 +2,7 @@
 //! `ubsctl -o json` prints.
 
 use crate::s3_replica;
-use control_api::{VolumeHealth, VolumeView};
+use control_api::{SliceView, VolumeHealth, VolumeRates, VolumeView};
 pub use control_health::assessment::state;
 use control_health::assessment::{Health, assess};
 use control_health::copies::is_usable;
@@ -67,32 +67,30 @@ fn released_health(reported: Option<VolumeHealth>, overall: Option<Health>) -> O
     }
 }
 
+fn slice_to_json(v: &VolumeView, s: &SliceView) -> Value {
+    json!({
+        "nsid": s.nsid.0,
+        "store": s.store.real_id().0,
+        "server": s.server_name,
+        "address": s.address.to_string(),
+        "position": s.position,
+        "confirmed": s.confirmed,
+        "inSync": s.in_sync,
+        "joining": s.joining,
+        "leaving": s.leaving,
+        "full": s.full,
+        "usable": is_usable(v, s),
+        "corruptBlocks": s.corrupt_blocks,
+        "lostBlocks": s.lost_blocks,
+        "slow": v.slow_stores.contains(&s.store.real_id()),
+        "s3": s.layer.is_s3(),
+        "serverLiveness": format!("{:?}", s.liveness).to_lowercase(),
+    })
+}
+
 /// Formats a volume as `ubsctl volume show` prints it.
 pub fn to_json(v: &VolumeView) -> Value {
-    let slices: Vec<Value> = v
-        .slices
-        .iter()
-        .map(|s| {
-            json!({
-                "nsid": s.nsid.0,
-                "store": s.store.real_id().0,
-                "server": s.server_name,
-                "address": s.address.to_string(),
-                "position": s.position,
-                "confirmed": s.confirmed,
-                "inSync": s.in_sync,
-                "joining": s.joining,
-                "leaving": s.leaving,
-                "full": s.full,
-                "usable": is_usable(v, s),
-                "corruptBlocks": s.corrupt_blocks,
-                "lostBlocks": s.lost_blocks,
-                "slow": v.slow_stores.contains(&s.store.real_id()),
-                "s3": s.layer.is_s3(),
-                "serverLiveness": format!("{:?}", s.liveness).to_lowercase(),
-            })
-        })
-        .collect();
+    let slices: Vec<Value> = v.slices.iter().map(|s| slice_to_json(v, s)).collect();
     let mut document = json!({
         "id": v.id.to_string(),
         "name": v.name,
@@ -135,9 +133,37 @@ pub fn to_json(v: &VolumeView) -> Value {
     document["reservedBytes"] = v.reserved_bytes().into();
     document["reservesFullSize"] = (v.reservation == control_state::Reservation::Full).into();
     document["unreservedStores"] = v.unreserved_stores.iter().map(|store| store.0).collect();
+    document["pool"] = v.pool.name().into();
+    document["changingPool"] = v.changing_pool.into();
+    add_limits(&mut document, v);
     add_flatten(&mut document, v);
     add_health(&mut document, v);
     document
+}
+
+/// Adds the limits on the volume's IO to a JSON object. A limit that is not set is `null`.
+pub fn add_limits(object: &mut Value, v: &VolumeView) {
+    object["iopsMax"] = Some(v.iops_max).filter(|max| *max > 0).into();
+    object["bytesPerSecondMax"] = Some(v.bytes_per_s_max).filter(|max| *max > 0).into();
+}
+
+/// Formats the volume's current IO rates. They are `null` if it is detached, or if its host does not report.
+pub fn rates(v: &VolumeView) -> Value {
+    v.rates().map_or(Value::Null, |rates| {
+        json!({
+            "readIops": rates.read_iops,
+            "writeIops": rates.write_iops,
+            "readBytesPerSecond": rates.read_bytes_per_s,
+            "writeBytesPerSecond": rates.write_bytes_per_s,
+            "meanLatencyMicros": rates.latency_us(),
+            "throttledPercent": throttled_percent(&rates),
+        })
+    })
+}
+
+/// Returns the share of the time in which a request waited for a limit, rounded up so that a short wait is visible.
+pub const fn throttled_percent(rates: &VolumeRates) -> u64 {
+    rates.throttled_ms_per_s.div_ceil(10)
 }
 
 /// Returns what the volume does with a slow replica: `keep` or `remove`.

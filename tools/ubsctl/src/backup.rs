@@ -15,6 +15,7 @@ mod terminal;
 use crate::complete;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
+use crate::idempotent::IfExists;
 use crate::volume::parse_seconds;
 use backup::format::BackupError;
 use backup::jobs::JobError;
@@ -141,6 +142,8 @@ pub(crate) enum Verb {
         yes: bool,
         #[command(flatten)]
         bucket: BucketArg,
+        #[command(flatten)]
+        if_exists: IfExists,
     },
     /// Delete old backups of a volume, according to the retention that the --keep options specify.
     #[command(
@@ -159,6 +162,9 @@ pub(crate) enum Verb {
     NewKey {
         /// Write the key to this file, which must not exist. It gets mode 0600.
         file: PathBuf,
+        /// Do nothing, instead of failing, if the file already contains a valid key.
+        #[arg(long)]
+        if_not_exists: bool,
     },
 }
 
@@ -231,14 +237,15 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
             }
             schedule::run(&context, volume.zip(bucket), setting).await
         }
-        Verb::NewKey { file } => new_key::run(&file, format),
+        Verb::NewKey { file, if_not_exists } => new_key::run(&file, if_not_exists, format),
         Verb::Run { once } => scheduler::run(globals, once).await,
         Verb::Delete {
             points,
             unpin,
             yes,
             bucket,
-        } => prune::delete(globals, &open(&bucket)?, &points, unpin, yes).await,
+            if_exists,
+        } => prune::delete(globals, &open(&bucket)?, &points, unpin, yes, if_exists).await,
         Verb::Prune { args, bucket } => {
             prune::run(&Context::new(globals)?, &open(&bucket)?, args).await
         }

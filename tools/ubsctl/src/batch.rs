@@ -13,6 +13,17 @@ use uuid::Uuid;
 /// A command, and the sentence to print when it has succeeded.
 pub(crate) type Step = (Command, String);
 
+/// Removes repeated steps, and keeps the order.
+pub(crate) fn distinct<T: PartialEq>(steps: Vec<T>) -> Vec<T> {
+    let mut distinct = Vec::new();
+    for step in steps {
+        if !distinct.contains(&step) {
+            distinct.push(step);
+        }
+    }
+    distinct
+}
+
 impl Context {
     /// Asks the leader whether it would accept these commands in this order. Changes nothing.
     ///
@@ -46,12 +57,7 @@ impl Context {
 
     /// Checks all steps, and then runs them. A step that is repeated runs once.
     pub(crate) async fn run_all(&self, steps: Vec<Step>) -> Result<(), Failure> {
-        let mut distinct: Vec<Step> = Vec::new();
-        for step in steps {
-            if !distinct.contains(&step) {
-                distinct.push(step);
-            }
-        }
+        let distinct = distinct(steps);
         let commands = distinct.iter().map(|(command, _)| command.clone());
         self.check_all(commands.collect()).await?;
         for (command, sentence) in distinct {

@@ -1,5 +1,5 @@
-//! Shell completion for the names of volumes, snapshots, schedules, servers, stores and hosts. The user waits while
-//! metad is queried, so the timeout is short, and a failure silently yields no candidates.
+//! Shell completion for the names of volumes, snapshots, schedules, servers, stores, pools and hosts. The user waits
+//! while metad is queried, so the timeout is short, and a failure silently yields no candidates.
 
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
@@ -24,6 +24,7 @@ enum Kind {
     Schedules,
     Servers,
     Stores,
+    Pools,
     Hosts,
 }
 
@@ -45,6 +46,10 @@ pub(crate) fn servers() -> ArgValueCandidates {
 
 pub(crate) fn stores() -> ArgValueCandidates {
     candidates_for(Kind::Stores)
+}
+
+pub(crate) fn pools() -> ArgValueCandidates {
+    candidates_for(Kind::Pools)
 }
 
 pub(crate) fn hosts() -> ArgValueCandidates {
@@ -97,6 +102,7 @@ async fn list_names(context: &Context, kind: Kind) -> Result<Vec<String>, Failur
             let list = client.stores(all).await?.list.into_iter();
             list.map(|s| s.id.to_string()).collect()
         }
+        Kind::Pools => client.pools().await?.iter().map(|p| p.pool.to_string()).collect(),
         Kind::Hosts => {
             let list = client.hosts(all).await?.list.into_iter();
             list.map(|h| h.name).collect()

@@ -4,6 +4,7 @@
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::idempotent::{Deletions, IfExists};
 use crate::lookup::named;
 use crate::output::{Format, Row, document, print_line, print_list};
 use crate::security::explain_refusal;
@@ -32,6 +33,9 @@ pub(crate) enum Verb {
         /// Identify the host by this NQN, from its file /etc/nvme/hostnqn.
         #[arg(long)]
         nqn: String,
+        /// Accept an existing host with this name and NQN. The command does so without this option too.
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Print the options of `nvme connect` with which a standard NVMe host authenticates (DH-HMAC-CHAP). They are
     /// secret. During a rotation of the cluster key, the command prints the new secrets.
@@ -47,15 +51,17 @@ pub(crate) enum Verb {
         /// Names, IDs or UUIDs of the hosts.
         #[arg(required = true, value_name = "HOST", add = complete::hosts())]
         hosts: Vec<String>,
+        #[command(flatten)]
+        if_exists: IfExists,
     },
 }
 
 pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     match verb {
         Verb::Ls => ls(context).await,
-        Verb::Add { name, nqn } => add(context, name, nqn).await,
+        Verb::Add { name, nqn, if_not_exists: _ } => add(context, name, nqn).await,
         Verb::Secret { host } => secret(context, &host).await,
-        Verb::Rm { hosts } => rm(context, &hosts).await,
+        Verb::Rm { hosts, if_exists } => rm(context, &hosts, if_exists).await,
     }
 }
 
@@ -78,8 +84,9 @@ async fn ls(context: &Context) -> Result<(), Failure> {
 }
 
 async fn add(context: &Context, name: String, nqn: String) -> Result<(), Failure> {
+    let uuid = Uuid::new_v4();
     let new = NewHost {
-        uuid: Uuid::new_v4(),
+        uuid,
         name: name.clone(),
         host_nqn: nqn.trim().to_owned(),
     };
@@ -99,7 +106,11 @@ async fn add(context: &Context, name: String, nqn: String) -> Result<(), Failure
                 ));
             }
         }
-        Format::Json => document("Host", with_secrets(&host, secrets.as_ref())),
+        Format::Json => {
+            let mut json = with_secrets(&host, secrets.as_ref());
+            json["changed"] = (host.uuid == uuid).into();
+            document("Host", json);
+        }
         Format::Name => print_line(&name),
     }
     Ok(())
@@ -160,20 +171,21 @@ fn with_secrets(host: &HostView, secrets: Option<&HostSecrets>) -> Value {
     json
 }
 
-async fn rm(context: &Context, names: &[String]) -> Result<(), Failure> {
+async fn rm(context: &Context, names: &[String], if_exists: IfExists) -> Result<(), Failure> {
+    let mut deletions = Deletions::new(context, "host", if_exists);
     let mut steps = Vec::new();
     for name in names {
-        let host = context.host(name).await?;
+        let Some(host) = deletions.found(name, context.host(name).await)? else {
+            continue;
+        };
         if !host.standard && host.liveness == Liveness::Online {
             return Err(Failure::Unsafe(format!(
                 "clientd runs on {name} and would register again; stop it first (`systemctl disable --now \
                  clientd` on that host)"
             )));
         }
-        steps.push((
-            Command::RemoveHost { host: host.id },
-            format!("host {} was removed", host.name),
-        ));
+        let sentence = format!("host {} was removed", host.name);
+        steps.push((host.name, (Command::RemoveHost { host: host.id }, sentence)));
     }
-    context.run_all(steps).await
+    deletions.run_all(steps).await
 }

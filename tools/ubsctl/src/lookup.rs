@@ -21,6 +21,14 @@ pub(crate) fn not_deleted<'v>(
     volume.ok_or_else(|| deleted_meanwhile(name))
 }
 
+/// Converts the result of a lookup to `None` if the object does not exist.
+pub(crate) fn optional<T>(found: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match found {
+        Err(Failure::NotFound(_)) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
 pub(crate) fn deleted_meanwhile(volume: &str) -> Failure {
     Failure::NotFound(format!(
         "volume {volume} was deleted while this command waited; see `ubsctl events`"
@@ -35,6 +43,12 @@ impl Context {
     ) -> Result<Option<VolumeView>, MetadError> {
         let found = self.client.volumes(named(&id.to_string())).await?;
         Ok(found.list.into_iter().next())
+    }
+
+    /// Returns the volume that has exactly this name now. Deleted volumes do not reserve their names.
+    pub(crate) async fn live_volume(&self, name: &str) -> Result<Option<VolumeView>, Failure> {
+        let mut found = self.client.volumes(named(name)).await?.list.into_iter();
+        Ok(found.find(|v| v.name == name && !v.is_deleted()))
     }
 
     pub(crate) async fn volume(&self, name: &str) -> Result<VolumeView, Failure> {

@@ -17,6 +17,7 @@ mod events;
 mod explain;
 mod failure;
 mod host;
+mod idempotent;
 mod identity;
 mod interrupt;
 mod join;
@@ -27,6 +28,7 @@ mod meta;
 mod moves;
 mod output;
 mod paged_query;
+mod pool;
 mod progress;
 mod relief;
 mod resilver;
@@ -76,6 +78,13 @@ enum Noun {
         ubsctl doctor --cluster-only -o json\n\
         The exit code is 1 if there is a problem, and 0 if there are only warnings.")]
     Doctor(doctor::Args),
+    /// Show the IOPS, bandwidth and latency of the attached volumes, the busiest first.
+    #[command(after_help = "Examples:\n  \
+        ubsctl top\n  \
+        ubsctl top --pool hdd --sort bytes\n\
+        On a terminal, the table is refreshed until you press Ctrl-C. THROTTLED is the share of the time in which a \
+        request waited for the volume's limits; LATENCY excludes that wait. The rates are `-` if the host does not report.")]
+    Top(volume::top::Args),
     /// Create, attach, change and delete volumes.
     #[command(subcommand)]
     Volume(volume::Verb),
@@ -97,12 +106,15 @@ enum Noun {
     /// Manage stores, the disks and files of the storage servers.
     #[command(subcommand)]
     Store(store::Verb),
+    /// List pools, the groups of stores that keep different kinds of disks apart.
+    #[command(subcommand)]
+    Pool(pool::Verb),
     /// Show resilvers, which copy missed data to out-of-sync replicas.
     #[command(subcommand)]
     Resilver(resilver::Verb),
     /// Show the replicas that are moving to other stores, and why moves are waiting.
     Moves(moves::MovesArgs),
-    /// Move replicas until the stores are filled evenly, for example after adding stores.
+    /// Move replicas until the stores of each pool are filled evenly, for example after adding stores.
     Rebalance(moves::RebalanceArgs),
     /// List the cluster's recent events.
     Events(events::Args),
@@ -237,6 +249,8 @@ async fn dispatch(globals: &Globals, noun: Noun) -> Result<(), Failure> {
         Noun::Cluster(verb) => cluster::run(verb, &context()?).await,
         Noun::Server(verb) => server::run(verb, &context()?).await,
         Noun::Store(verb) => store::run(verb, &context()?).await,
+        Noun::Pool(pool::Verb::Ls) => pool::ls(&context()?).await,
+        Noun::Top(args) => volume::top::run(&context()?, &args).await,
         Noun::Host(verb) => host::run(verb, &context()?).await,
         Noun::Volume(verb) => {
             let bucket = verb.s3_bucket().map(str::to_owned);

@@ -154,11 +154,14 @@ fn check_not_stopped(remaining: &[MoveView], events: &[EventRecord]) -> Result<(
     ))
 }
 
-/// Describes how evenly the stores are filled after a rebalance has finished.
+/// Describes how evenly the stores of each pool are filled after a rebalance has finished.
 fn describe_balance(stores: &[StoreView]) -> String {
     let used = |s: &StoreView| Some(s.report.as_ref()?.used_bytes);
-    let uneven = extremes(stores, "used", used)
-        .or_else(|| extremes(stores, "provisioned", |s| Some(s.provisioned_bytes)));
+    let pools = BTreeSet::from_iter(stores.iter().map(|s| &s.pool));
+    let uneven = pools.into_iter().find_map(|pool| {
+        let stores = Vec::from_iter(stores.iter().filter(|s| s.pool == *pool).cloned());
+        extremes(&stores, "used", used).or_else(|| extremes(&stores, "provisioned", |s| Some(s.provisioned_bytes)))
+    });
     match uneven {
         Some(extremes) => format!(
             "nothing more can move: {extremes}; the remaining replicas are too large or have no other suitable \

@@ -7,6 +7,8 @@ use crate::backup::{schedule::warn_if_bucket_unusable, scheduler};
 use crate::complete;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
+use crate::idempotent::{Deletions, IfExists, create_or_find};
+use crate::lookup::optional;
 use crate::output::{eprint_line, print_success};
 use clap::{ArgGroup, Subcommand};
 use control_state::{Command, Retention, Schedule, ScheduleAction, Selector, Timing};
@@ -38,6 +40,9 @@ pub(crate) enum Verb {
         snapshots: bool,
         #[command(flatten)]
         settings: Settings,
+        /// Do nothing, instead of failing, if a schedule with this name exists and agrees with the given options.
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Change a schedule. Options that are not given keep their values.
     #[command(after_help = "Examples:\n  ubsctl schedule set nightly --at 03:00\n  \
@@ -85,6 +90,8 @@ pub(crate) enum Verb {
         /// Name of the schedule.
         #[arg(add = complete::schedules())]
         name: String,
+        #[command(flatten)]
+        if_exists: IfExists,
     },
 }
 
@@ -96,8 +103,9 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
             bucket,
             snapshots: _,
             settings,
+            if_not_exists,
         } => {
-            create(context, name, bucket.clone(), settings).await?;
+            create(context, name, bucket.clone(), settings, if_not_exists).await?;
             bucket
                 .iter()
                 .for_each(|bucket| warn_if_bucket_unusable(bucket, globals));
@@ -105,22 +113,18 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
         }
         Verb::Set { name, settings } => set(context, &name, settings).await,
         Verb::Ls => show::list(context).await,
-        Verb::Show { name } => show::show(context, &name).await,
+        Verb::Show { name } => show::show(context, &name, None).await,
         Verb::Run { name } => {
             find(context, &name).await?;
             scheduler::run_once(context, globals, Some(&name)).await
         }
         Verb::Pause { name } => set_paused(context, &name, true).await,
         Verb::Resume { name } => set_paused(context, &name, false).await,
-        Verb::Delete { name } => {
+        Verb::Delete { name, if_exists } => {
             let sentence =
                 format!("schedule {name} is deleted; its backups and snapshots are kept");
-            context
-                .client
-                .command(Command::DeleteSchedule { name })
-                .await?;
-            print_success(context.format, &sentence);
-            Ok(())
+            let step = (Command::DeleteSchedule { name: name.clone() }, sentence);
+            Deletions::new(context, "schedule", if_exists).run_all(vec![(name, step)]).await
         }
     }
 }
@@ -136,6 +140,7 @@ async fn create(
     name: String,
     bucket: Option<String>,
     settings: Settings,
+    if_not_exists: bool,
 ) -> Result<(), Failure> {
     // The command line requires the options that replace this selector and this timing.
     let mut schedule = Schedule {
@@ -147,17 +152,26 @@ async fn create(
         retention: Retention::default(),
         paused: false,
     };
-    settings.apply(context, &mut schedule).await?;
-    let (name, keeps_all) = (schedule.name.clone(), schedule.retention.keeps_all());
-    let update = false;
-    context
-        .client
-        .command(Command::SetSchedule { schedule, update })
-        .await?;
-    if keeps_all {
+    settings.clone().apply(context, &mut schedule).await?;
+    let name = &schedule.name;
+    let create = async || {
+        let (schedule, update) = (schedule.clone(), false);
+        context.client.run::<()>(Command::SetSchedule { schedule, update }).await
+    };
+    let existing = create_or_find(if_not_exists, create, async || optional(find(context, name).await)).await?;
+    if let Some(existing) = &existing {
+        let mut requested = Schedule { action: schedule.action.clone(), ..existing.clone() };
+        settings.apply(context, &mut requested).await?;
+        if requested != *existing {
+            return Err(Failure::error(format!(
+                "schedule {name} already exists with other settings; change it with `ubsctl schedule set {name}`, or \
+                 choose another name"
+            )));
+        }
+    } else if schedule.retention.keeps_all() {
         eprint_line("ubsctl: the schedule has no --keep option, so it keeps all of its backups");
     }
-    show::show(context, &name).await
+    show::show(context, name, if_not_exists.then_some(existing.is_none())).await
 }
 
 async fn set(context: &Context, name: &str, settings: Settings) -> Result<(), Failure> {
@@ -173,7 +187,7 @@ async fn set(context: &Context, name: &str, settings: Settings) -> Result<(), Fa
         .client
         .command(Command::SetSchedule { schedule, update })
         .await?;
-    show::show(context, name).await
+    show::show(context, name, None).await
 }
 
 async fn set_paused(context: &Context, name: &str, paused: bool) -> Result<(), Failure> {

@@ -4,6 +4,7 @@ use crate::admin_state;
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::idempotent::{Deletions, IfExists};
 use crate::lookup::named;
 use crate::maintenance_mode;
 use crate::moves;
@@ -82,6 +83,8 @@ pub(crate) enum Verb {
         /// Names, IDs or UUIDs of the servers.
         #[arg(required = true, value_name = "SERVER", add = complete::servers())]
         servers: Vec<String>,
+        #[command(flatten)]
+        if_exists: IfExists,
     },
 }
 
@@ -103,7 +106,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             maintenance_mode::can_stop(context, &servers, &quorum).await
         }
         Verb::Maintenance(args) => maintenance_mode::set_maintenance(context, &args).await,
-        Verb::Rm { servers } => rm(context, &servers).await,
+        Verb::Rm { servers, if_exists } => rm(context, &servers, if_exists).await,
     }
 }
 
@@ -165,22 +168,23 @@ async fn set_admin_state(
     .await
 }
 
-async fn rm(context: &Context, names: &[String]) -> Result<(), Failure> {
+async fn rm(context: &Context, names: &[String], if_exists: IfExists) -> Result<(), Failure> {
+    let mut deletions = Deletions::new(context, "server", if_exists);
     let mut steps = Vec::new();
     for name in names {
-        let server = context.server(name).await?;
+        let Some(server) = deletions.found(name, context.server(name).await)? else {
+            continue;
+        };
         if server.liveness == Liveness::Online {
             return Err(Failure::Unsafe(format!(
                 "storaged runs on {name} and would register again; stop it first (`systemctl disable --now \
                  storaged` on that server)"
             )));
         }
-        steps.push((
-            Command::RemoveServer { server: server.id },
-            format!("server {} was removed", server.name),
-        ));
+        let sentence = format!("server {} was removed", server.name);
+        steps.push((server.name, (Command::RemoveServer { server: server.id }, sentence)));
     }
-    context.run_all(steps).await
+    deletions.run_all(steps).await
 }
 
 fn labels(s: &ServerView) -> String {

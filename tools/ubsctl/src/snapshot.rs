@@ -10,8 +10,9 @@ mod rollback;
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::lookup::named;
-use crate::output::{Detail, Row, print_detail, print_details, print_list, time};
+use crate::idempotent::{Deletions, IfExists, create_or_find};
+use crate::lookup::{named, optional};
+use crate::output::{Detail, Format, Row, document, print_detail, print_details, print_list, time};
 use clap::Subcommand;
 use control_api::{SnapshotView, VolumeView};
 use control_state::{Command, Origin};
@@ -40,6 +41,9 @@ pub(crate) enum Verb {
         /// Return at once, without waiting until the snapshot is complete.
         #[arg(long)]
         no_wait: bool,
+        /// Do nothing, instead of failing, if the snapshot or the whole group already exists.
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// List the snapshots of one volume or of all volumes.
     #[command(visible_alias = "list")]
@@ -70,6 +74,9 @@ pub(crate) enum Verb {
         /// Name of the new volume.
         #[arg(value_name = "VIEW")]
         name: String,
+        /// Do nothing, instead of failing, if a view of this snapshot already has the name.
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Create a clone: a writable, copy-on-write volume that starts with the contents of a snapshot.
     #[command(after_help = "Examples:\n  \
@@ -90,6 +97,9 @@ pub(crate) enum Verb {
         /// Wait until the clone is ready.
         #[arg(long)]
         wait: bool,
+        /// Do nothing, instead of failing, if a clone of this snapshot already has the name.
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Roll a detached volume back to one of its snapshots. The current contents are saved as a new snapshot.
     #[command(after_help = "Examples:\n  \
@@ -201,24 +211,27 @@ pub(crate) enum Verb {
         /// Do nothing; accepted for consistency with other commands. Snapshots are deleted without confirmation.
         #[arg(long)]
         yes: bool,
+        #[command(flatten)]
+        if_exists: IfExists,
     },
 }
 
 pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     match verb {
-        Verb::Create { snapshots, no_wait } => {
+        Verb::Create { snapshots, no_wait, if_not_exists } => {
             let (volumes, name) = volumes_and_name(&snapshots)?;
-            create(context, &volumes, name, !no_wait).await
+            create(context, &volumes, name, !no_wait, if_not_exists).await
         }
         Verb::Ls { volume } => ls(context, volume.as_deref()).await,
         Verb::Show { snapshots } => show(context, &snapshots).await,
         Verb::Keep { snapshot } => owner::keep(context, &snapshot).await,
-        Verb::View { snapshot, name } => view(context, &snapshot, name).await,
+        Verb::View { snapshot, name, if_not_exists } => view(context, &snapshot, name, if_not_exists).await,
         Verb::Clone {
             snapshot,
             name,
             wait,
-        } => clone(context, &snapshot, name, wait).await,
+            if_not_exists,
+        } => clone(context, &snapshot, name, wait, if_not_exists).await,
         Verb::Rollback {
             snapshot,
             keep_as,
@@ -241,7 +254,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             to,
             overwrite,
         } => import::run(context, &from, &to, overwrite).await,
-        Verb::Rm { snapshots, yes: _ } => rm(context, &snapshots).await,
+        Verb::Rm { snapshots, yes: _, if_exists } => rm(context, &snapshots, if_exists).await,
     }
 }
 
@@ -275,6 +288,7 @@ async fn create(
     volumes: &[&str],
     name: &str,
     wait: bool,
+    if_not_exists: bool,
 ) -> Result<(), Failure> {
     let mut found: Vec<VolumeView> = Vec::new();
     for volume in volumes {
@@ -284,7 +298,9 @@ async fn create(
     if ids.len() < found.len() {
         return Err(Failure::usage("a volume is named twice; name it once"));
     }
-    context.client.create_snapshot(ids, name.to_owned()).await?;
+    let create = async || context.client.create_snapshot(ids.clone(), name.to_owned()).await;
+    let find = async || Ok(group_exists(context, &found, name).await?.then_some(()));
+    let changed = create_or_find(if_not_exists, create, find).await?.is_none();
     let is_single = found.len() == 1;
     let mut made = Vec::new();
     for volume in &found {
@@ -299,8 +315,33 @@ async fn create(
             snapshot(context, &wanted).await?
         });
     }
-    print(context, &made);
+    if context.format == Format::Json {
+        let items: Vec<Value> = made.iter().map(to_json).collect();
+        document("SnapshotList", json!({ "items": items, "changed": changed }));
+    } else {
+        print(context, &made);
+    }
     Ok(())
+}
+
+/// Returns whether all of the volumes have a snapshot with this name. Fails if those were not taken together.
+async fn group_exists(context: &Context, volumes: &[VolumeView], name: &str) -> Result<bool, Failure> {
+    let mut times = BTreeSet::new();
+    for volume in volumes {
+        let wanted = SnapshotName { volume: volume.id.to_string(), name: name.to_owned() };
+        let found = optional(snapshot(context, &wanted).await)?;
+        let Some(found) = found.filter(|_| !volume.is_deleted()) else {
+            return Ok(false);
+        };
+        times.insert(found.created_unix_ms);
+    }
+    if times.len() > 1 {
+        return Err(Failure::error(format!(
+            "the volumes already have snapshots named {name}, but those were not taken at the same moment; choose \
+             another name"
+        )));
+    }
+    Ok(true)
 }
 
 /// Waits until the snapshot is no longer pending. `shown` is its name for messages. `is_single` is true if it is not
@@ -388,16 +429,29 @@ fn detail(s: &SnapshotView) -> Detail {
     }
 }
 
-async fn view(context: &Context, wanted: &SnapshotName, name: String) -> Result<(), Failure> {
+fn not_derived(name: &str, kind: &str, of: &SnapshotView) -> Failure {
+    Failure::error(format!(
+        "volume {name} already exists, but is not a {kind} of {}; choose another name, or delete that volume first",
+        full_name(of)
+    ))
+}
+
+async fn view(context: &Context, wanted: &SnapshotName, name: String, if_not_exists: bool) -> Result<(), Failure> {
     let s = snapshot(context, wanted).await?;
     let id = VolumeId(*Uuid::new_v4().as_bytes());
     let origin = Origin {
         volume: s.volume,
         generation: s.generation,
     };
-    context.client.create_view(id, name.clone(), origin).await?;
+    let create = async || context.client.create_view(id, name.clone(), origin).await;
+    let find = async || context.live_volume(&name).await;
+    let (id, changed) = match create_or_find(if_not_exists, create, find).await? {
+        None => (id, true),
+        Some(existing) if existing.shows == full_name(&s) => (existing.id, false),
+        Some(_) => return Err(not_derived(&name, "view", &s)),
+    };
     let pairs = [("view", name.clone()), ("shows", full_name(&s))];
-    let json = json!({ "name": name, "id": id.to_string(), "shows": full_name(&s) });
+    let json = json!({ "name": name, "id": id.to_string(), "shows": full_name(&s), "changed": changed });
     print_detail(context.format, "View", &name, &pairs, json);
     Ok(())
 }
@@ -407,6 +461,7 @@ async fn clone(
     wanted: &SnapshotName,
     name: String,
     wait: bool,
+    if_not_exists: bool,
 ) -> Result<(), Failure> {
     let s = snapshot(context, wanted).await?;
     let id = VolumeId(*Uuid::new_v4().as_bytes());
@@ -414,30 +469,37 @@ async fn clone(
         volume: s.volume,
         generation: s.generation,
     };
-    context
-        .client
-        .create_clone(id, name.clone(), origin)
-        .await?;
+    let create = async || context.client.create_clone(id, name.clone(), origin).await;
+    let find = async || context.live_volume(&name).await;
+    let (id, changed) = match create_or_find(if_not_exists, create, find).await? {
+        None => (id, true),
+        Some(existing) if existing.shows.is_empty() && existing.begins_with == Some(origin) => (existing.id, false),
+        Some(_) => return Err(not_derived(&name, "clone", &s)),
+    };
     if wait {
         crate::volume::until_ready(context, id, &name).await?;
     }
     let pairs = [("clone", name.clone()), ("clone of", full_name(&s))];
-    let json = json!({ "name": name, "id": id.to_string(), "cloneOf": full_name(&s) });
+    let json = json!({ "name": name, "id": id.to_string(), "cloneOf": full_name(&s), "changed": changed });
     print_detail(context.format, "Clone", &name, &pairs, json);
     Ok(())
 }
 
-async fn rm(context: &Context, all: &[SnapshotName]) -> Result<(), Failure> {
+async fn rm(context: &Context, all: &[SnapshotName], if_exists: IfExists) -> Result<(), Failure> {
+    let mut deletions = Deletions::new(context, "snapshot", if_exists);
     let mut steps = Vec::new();
     for wanted in all {
-        let s = snapshot(context, wanted).await?;
+        let Some(s) = deletions.found(&wanted.to_string(), snapshot(context, wanted).await)? else {
+            continue;
+        };
         let delete = Command::DeleteSnapshot {
             volume: s.volume,
             generation: s.generation,
         };
-        steps.push((delete, format!("snapshot {} is deleted", full_name(&s))));
+        let sentence = format!("snapshot {} is deleted", full_name(&s));
+        steps.push((full_name(&s), (delete, sentence)));
     }
-    context.run_all(steps).await
+    deletions.run_all(steps).await
 }
 
 const fn state(s: &SnapshotView) -> &'static str {

@@ -4,17 +4,17 @@ use crate::colour;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::listings::{check_access, fetch_listings};
-use crate::output::{Format, document, print_line, size};
+use crate::output::{Format, count_of, document, print_line, size};
 use crate::resilver::rate_and_eta;
 use crate::security;
-use control_api::Liveness;
+use control_api::{Liveness, PoolView};
 use control_health::assessment::{Health, assess};
 use control_health::findings;
 use control_health::findings::{Finding, health, needing_attention};
 use control_health::listings::Listings;
 use control_health::members::{MemberReply, Quorum, current_members};
 use control_state::{AdminState, DataPathPolicy};
-use documents::{s3_replica, volume};
+use documents::{pool, s3_replica, volume};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -159,6 +159,33 @@ fn s3_replica_states(summary: &Summary) -> BTreeMap<&'static str, usize> {
     states
 }
 
+fn print_capacity(s: &Listings) {
+    let total: u64 = s.stores.iter().map(|s| s.size_bytes).sum();
+    let reports = s.stores.iter().flat_map(|s| &s.report);
+    let used: u64 = reports.map(|r| r.used_bytes).sum();
+    let promised: u64 = s.stores.iter().map(|s| s.provisioned_bytes).sum();
+    print_line(&format!(
+        "stores    {}: {} used of {}, {} provisioned",
+        s.stores.len(),
+        size(used),
+        size(total),
+        size(promised)
+    ));
+    if s.stores.iter().all(|s| s.pool.is_default()) {
+        return;
+    }
+    for p in PoolView::list(&s.stores) {
+        print_line(&format!(
+            "pool      {} ({}): {} used of {}, {} provisioned",
+            p.pool,
+            count_of(p.stores as usize, "store"),
+            size(p.used_bytes),
+            size(p.size_bytes),
+            size(p.provisioned_bytes)
+        ));
+    }
+}
+
 fn print(summary: &Summary) {
     let s = &summary.listings;
     let c = &s.cluster;
@@ -185,17 +212,7 @@ fn print(summary: &Summary) {
         s.servers.len(),
         cordoned_and_draining(summary)
     ));
-    let total: u64 = s.stores.iter().map(|s| s.size_bytes).sum();
-    let reports = s.stores.iter().flat_map(|s| &s.report);
-    let used: u64 = reports.map(|r| r.used_bytes).sum();
-    let promised: u64 = s.stores.iter().map(|s| s.provisioned_bytes).sum();
-    print_line(&format!(
-        "stores    {}: {} used of {}, {} provisioned",
-        s.stores.len(),
-        size(used),
-        size(total),
-        size(promised)
-    ));
+    print_capacity(s);
     let states: Vec<String> = states(summary)
         .into_iter()
         .map(|(state, count)| format!("{count} {state}"))
@@ -246,6 +263,7 @@ fn to_json(summary: &Summary) -> Value {
         "sizeBytes": s.stores.iter().map(|s| s.size_bytes).sum::<u64>(),
         "usedBytes": s.stores.iter().flat_map(|s| &s.report).map(|r| r.used_bytes).sum::<u64>(),
         "promisedBytes": s.stores.iter().map(|s| s.provisioned_bytes).sum::<u64>(),
+        "pools": Value::from_iter(PoolView::list(&s.stores).iter().map(|p| pool::to_json(p, &s.volumes))),
         "volumes": states(summary),
         "volumeHealth": BTreeMap::from(Health::ALL.map(|health| (health.name(), volumes_with(summary, health)))),
         "s3Replicas": s3_replica_states(summary),

@@ -4,6 +4,7 @@ use crate::admin_state;
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::idempotent::{Deletions, IfExists};
 use crate::lookup::named;
 use crate::moves;
 use crate::output::{
@@ -146,6 +147,8 @@ pub(crate) enum Verb {
         /// IDs or UUIDs of the stores.
         #[arg(required = true, value_name = "STORE", add = complete::stores())]
         stores: Vec<String>,
+        #[command(flatten)]
+        if_exists: IfExists,
     },
     /// Check a store on this machine for corruption, without changing it. The store must not be in use by storaged.
     #[command(
@@ -174,6 +177,9 @@ pub(crate) enum Verb {
         /// Wipe a store of this cluster even if some of its data has no other usable copy.
         #[arg(long, requires = "wipe")]
         yes: bool,
+        /// Do nothing, instead of failing, if the device or file is already a store of this cluster.
+        #[arg(long, conflicts_with_all = ["wipe", "pages"])]
+        if_not_exists: bool,
     },
 }
 
@@ -229,7 +235,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
         Verb::DeleteLeftovers { volume, store, yes } => {
             store_leftovers::delete(context, volume, store, yes).await
         }
-        Verb::Rm { stores } => rm(context, &stores).await,
+        Verb::Rm { stores, if_exists } => rm(context, &stores, if_exists).await,
         Verb::Fsck { path, data } => store_fsck::run(context, &path, data),
         Verb::Evacuate { stores, how } => {
             moves::drain(context, &admin_state::stores(context, &stores).await?, &how).await
@@ -258,8 +264,12 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             device,
             cluster,
             yes,
+            if_not_exists,
         } => {
             let options = device.options(cluster);
+            if if_not_exists && let Ok(info) = Store::inspect(&device.path) {
+                return keep_prepared(context, &device.path, &options, &info).await;
+            }
             if cluster.is_none() && !yes {
                 store_replace::check_may_wipe(context, &device.path, &options).await?;
             }
@@ -285,6 +295,7 @@ async fn ls(context: &Context) -> Result<(), Failure> {
     let stores = context.client.stores(named("")).await?.list;
     let note = |s: &StoreView| s.report.as_ref().map_or("", |r| &r.note).to_owned();
     let has_notes = stores.iter().any(|s| !note(s).is_empty());
+    let has_pools = stores.iter().any(|s| !s.pool.is_default());
     let has_serials = stores
         .iter()
         .flat_map(|s| &s.report)
@@ -301,6 +312,7 @@ async fn ls(context: &Context) -> Result<(), Failure> {
             s.slices.to_string(),
             path(s),
         ];
+        cells.extend(has_pools.then(|| s.pool.to_string()));
         if has_serials {
             cells.push(serial(s));
         }
@@ -323,6 +335,7 @@ async fn ls(context: &Context) -> Result<(), Failure> {
         "SLICES",
         "DEVICE",
     ];
+    columns.extend(has_pools.then_some("POOL"));
     columns.extend(has_serials.then_some("SERIAL"));
     columns.extend(has_notes.then_some("NOTE"));
     print_list(
@@ -342,10 +355,13 @@ fn serial(s: &StoreView) -> String {
     or_dash(s.report.as_ref().map_or("", |r| &r.serial))
 }
 
-async fn rm(context: &Context, names: &[String]) -> Result<(), Failure> {
+async fn rm(context: &Context, names: &[String], if_exists: IfExists) -> Result<(), Failure> {
+    let mut deletions = Deletions::new(context, "store", if_exists);
     let mut steps = Vec::new();
     for name in names {
-        let s = context.store(name).await?;
+        let Some(s) = deletions.found(name, context.store(name).await)? else {
+            continue;
+        };
         let serves = s
             .report
             .as_ref()
@@ -365,9 +381,9 @@ async fn rm(context: &Context, names: &[String]) -> Result<(), Failure> {
             )));
         }
         let sentence = format!("{} on {} was removed", s.id, s.server_name);
-        steps.push((Command::RemoveStore { store: s.id }, sentence));
+        steps.push((s.id.to_string(), (Command::RemoveStore { store: s.id }, sentence)));
     }
-    context.run_all(steps).await
+    deletions.run_all(steps).await
 }
 
 async fn show(context: &Context, names: &[String]) -> Result<(), Failure> {
@@ -389,6 +405,7 @@ fn detail(s: &StoreView) -> Detail {
         ("store", s.id.to_string()),
         ("uuid", s.uuid.to_string()),
         ("server", s.server_name.clone()),
+        ("pool", s.pool.to_string()),
         ("address", or_dash(&address)),
         ("device", path(s)),
         ("serial", serial(s)),
@@ -522,19 +539,48 @@ pub(crate) async fn prepare(
         options.cluster = context.client.cluster().await?.uuid;
     }
     let info = Store::prepare(path, &options).map_err(|e| refusal(&e))?;
+    print_prepared(context, path, &info, true);
+    Ok(())
+}
+
+/// Accepts an existing store for `--if-not-exists`, unless it contradicts the options. It may have grown.
+async fn keep_prepared(context: &Context, path: &Path, options: &PrepareOptions, info: &StoreInfo) -> Result<(), Failure> {
+    let cluster = match options.cluster.is_nil() {
+        true => context.client.cluster().await?.uuid,
+        false => options.cluster,
+    };
+    let difference = if info.cluster != cluster {
+        format!("belongs to cluster {}, not {cluster}", info.cluster)
+    } else if options.size_bytes.is_some_and(|bytes| bytes > info.device_bytes_now) {
+        format!("has only {}", size(info.device_bytes_now))
+    } else if info.checksums && !options.checksums {
+        "has checksums".to_owned()
+    } else {
+        print_prepared(context, path, info, false);
+        return Ok(());
+    };
+    Err(Failure::Unsafe(format!(
+        "{} is already a store, but it {difference}; choose another device, or erase this one with --wipe",
+        path.display()
+    )))
+}
+
+fn print_prepared(context: &Context, path: &Path, info: &StoreInfo, changed: bool) {
+    let mut json = info_json(path, info);
+    json["changed"] = changed.into();
     match context.format {
         Format::Table => print_line(&format!(
-            "{}: store {} of cluster {}, {} for data{}",
+            "{}: {}store {} of cluster {}, {} for data{}",
             path.display(),
+            if changed { "" } else { "existing " },
             info.store,
             info.cluster,
             size(info.capacity_bytes),
             if info.checksums { "" } else { ", no checksums" }
         )),
-        Format::Json => document("PreparedStore", info_json(path, &info)),
+        Format::Json => document("PreparedStore", json),
         Format::Name => print_line(&info.store.to_string()),
     }
-    Ok(())
 }
 
 /// Converts an error of `Store::prepare` or `Store::inspect`. A device that is in use or holds data is refused for

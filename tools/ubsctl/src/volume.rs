@@ -7,15 +7,19 @@ mod attach;
 mod create;
 mod delete;
 mod earlier_users;
+pub(crate) mod existing;
 mod export;
 mod flatten;
 mod guesses;
 mod import;
+mod io_limits;
 mod list;
+mod pool;
 mod reservation;
 mod set;
 mod show;
 mod timeout;
+pub(crate) mod top;
 
 pub(crate) use control_health::text::seconds;
 pub(crate) use create::{Options, print_plan, until_ready};
@@ -29,7 +33,7 @@ use crate::failure::Failure;
 use crate::lookup::not_deleted;
 use crate::output::{Format, document, eprint_line, print_success, size, whole_blocks};
 use crate::space;
-use arguments::{parse_label, parse_sector_size};
+use arguments::{parse_label, parse_sector_size, parse_stride};
 use clap::Subcommand;
 use control_api::VolumeView;
 use control_health::explain::blocked_growth;
@@ -46,6 +50,7 @@ pub(crate) enum Verb {
         after_help = "Examples:\n  ubsctl volume create data --size 100GiB --wait\n  \
         ubsctl volume create data --size 100GiB --dry-run   # where it would go\n  \
         ubsctl volume create data --size 1TiB --replicas 1 --s3-replica site\n  \
+        ubsctl volume create logs --size 1TiB --pool hdd\n  \
         ubsctl volume create plain --size 10GiB --replicas 1 --stride 1 --open-access"
     )]
     Create(create::Create),
@@ -194,14 +199,17 @@ pub(crate) enum Verb {
         #[arg(long)]
         wait: bool,
     },
-    /// Change a volume's number of replicas, its S3 replica, its failure domain, its reservation or the number of stores
-    /// that it is spread over, while it is in use. The sector size can be changed while the volume is detached.
+    /// Change a volume's number of replicas, its S3 replica, its failure domain, its pool, its IO limits, its
+    /// reservation or the number of stores that it is spread over, while it is in use. The sector size can be changed
+    /// while the volume is detached.
     #[command(after_help = "Examples:\n  \
         ubsctl volume set data --replicas 3 --dry-run   # what would be copied where\n  \
         ubsctl volume set data --replicas 3 --wait\n  \
         ubsctl volume set data --replicas 1 --s3-replica site\n  \
         ubsctl volume set data --replicas 2 --no-s3-replica\n  \
         ubsctl volume set data --domain rack\n  \
+        ubsctl volume set data --pool hdd --wait\n  \
+        ubsctl volume set data --iops-max 5000 --bytes-per-s-max 200MiB\n  \
         ubsctl volume set data --sector-size 512 --yes\n\
         No replica is removed before the new ones are in sync. A new `volume set` replaces one that \
         is in progress.")]

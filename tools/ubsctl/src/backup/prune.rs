@@ -5,10 +5,11 @@ use super::terminal::Terminal;
 use crate::complete;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::output::{Format, document, eprint_line, print_line, size};
+use crate::idempotent::IfExists;
+use crate::output::{Format, document, eprint_line, print_line, print_success, size};
 use crate::schedule::options::{Keep, local_zone, parse_zone};
 use backup::jobs::find::BackupName;
-use backup::jobs::{self, BackupTime, Cluster as _, DeletedBackups, Process, Repository};
+use backup::jobs::{self, BackupTime, Cluster as _, DeletedBackups, JobError, Process, Repository};
 use backup::schedule::core::Policy;
 use backup::schedule::{find_zone, kept_backups};
 use control_api::wall_clock::unix_ms;
@@ -23,6 +24,7 @@ pub(super) async fn delete(
     names: &[BackupName],
     unpin: bool,
     yes: bool,
+    if_exists: IfExists,
 ) -> Result<(), Failure> {
     if let Some(name) = names.iter().find(|name| name.id.is_none()) {
         return Err(Failure::usage(format!(
@@ -48,11 +50,24 @@ pub(super) async fn delete(
     });
     let process = Process(Terminal::default());
     for name in names {
-        let deleted =
-            jobs::delete(repository, cluster.as_ref().ok(), &process, name, unpin).await?;
-        print(&deleted, globals.format());
+        match jobs::delete(repository, cluster.as_ref().ok(), &process, name, unpin).await {
+            Err(JobError::NotFound(reason)) if if_exists.is_set && proves_absence(&reason) => {
+                print_success(globals.format(), &format!("there is no backup {name} to delete"));
+                if globals.format() == Format::Json {
+                    print_document(&[], 0, 0);
+                }
+            }
+            deleted => print(&deleted?, globals.format()),
+        }
     }
     Ok(())
+}
+
+/// Returns false if a backup that was not found may exist nevertheless, because the key cannot decrypt the name of its
+/// volume, or because another volume has that name now.
+fn proves_absence(reason: &str) -> bool {
+    reason.starts_with("there is no backup ")
+        || reason.contains("has no backup of a volume ") && !reason.contains("key_file, ")
 }
 
 #[derive(clap::Args)]
@@ -152,10 +167,13 @@ fn print(deleted: &DeletedBackups, format: Format) {
             print_line(&format!("no backup of {} deleted; {freed}", deleted.volume));
         }
         Format::Table => print_line(&format!("{} deleted; {freed}", names.join(", "))),
-        Format::Json => document(
-            "BackupDeletion",
-            json!({ "deleted": names, "freedBytes": bytes, "freedObjects": objects }),
-        ),
+        Format::Json => print_document(&names, bytes, objects),
         Format::Name => names.iter().for_each(|name| print_line(name)),
     }
+}
+
+fn print_document(names: &[String], bytes: u64, objects: u64) {
+    let changed = !names.is_empty();
+    let body = json!({ "deleted": names, "freedBytes": bytes, "freedObjects": objects, "changed": changed });
+    document("BackupDeletion", body);
 }

@@ -8,14 +8,15 @@ use crate::failure::Failure;
 use crate::output::{eprint_line, print_detail, size, whole_blocks};
 use crate::progress::progress;
 use crate::unreadable;
-use crate::volume::{Options, print_plan, until_ready};
+use crate::volume::{Options, existing, print_plan, until_ready};
 use backup::format::{BackupAddress, BackupReader, BackupRecord};
 use backup::jobs::find::{BackupName, full_name};
 use backup::jobs::{Repository, RetryingS3, VolumeInfo, find};
 use backup::restore;
 use backup::restore::{Mode, Plan, VolumeWriter};
-use control_api::Filter;
-use control_state::check_name;
+use control_api::{Filter, VolumeView};
+use control_health::assessment::{Health, assess};
+use control_state::{Phase, check_name};
 use input::size::parse;
 use serde_json::json;
 use transfer::staging::{Purpose, Staging};
@@ -32,7 +33,10 @@ use transfer::staging::{Purpose, Staging};
          one store [default: as in the backup]"
     )),
     mut_arg("layout", |arg| arg.help("Distribute the shards over the stores in this pattern [default: as in the backup]")),
-    mut_arg("stride", |arg| arg.help("Spread the volume over this many stores [default: as in the backup, if the cluster is large enough]")),
+    mut_arg("stride", |arg| arg.help("Spread the volume over this many stores; `max` chooses the widest valid stride, up to 12 [default: as in the backup, if the cluster is large enough]")),
+    mut_arg("pool", |arg| arg.help("Place the volume on the stores of this pool [default: as in the backup]")),
+    mut_arg("iops_max", |arg| arg.help("Limit the volume to this many operations per second; 0 means no limit [default: as in the backup]")),
+    mut_arg("bytes_per_s_max", |arg| arg.help("Limit the volume to this many bytes per second; 0 means no limit [default: as in the backup]")),
     mut_arg("domain", |arg| arg.help(
         "Place replicas in different failure domains of this kind: store, server, or the key of a server label [default: as in the backup]"
     )),
@@ -61,6 +65,10 @@ pub(crate) struct Restore {
     /// Check that the volume fits and show where it would be placed, without restoring it.
     #[arg(long)]
     dry_run: bool,
+    /// Restore nothing if a volume with the name exists and agrees with the given options. Its data is not compared
+    /// with the backup.
+    #[arg(long)]
+    if_not_exists: bool,
     #[command(flatten)]
     pub(super) bucket: BucketArg,
 }
@@ -71,6 +79,11 @@ pub(super) async fn run(
     args: &Restore,
 ) -> Result<(), Failure> {
     let views = context.client.volumes(Filter::default()).await?.list;
+    let live = |name: &str| views.iter().find(|v| v.name == name && !v.is_deleted());
+    // After a restore under the original name, that name no longer selects the backup.
+    if args.if_not_exists && let Some(volume) = live(args.to.as_ref().unwrap_or(&args.point.volume)) {
+        return accept_existing(context, volume, args).await;
+    }
     let volumes = views.iter().map(VolumeInfo::try_from);
     let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
     let (volume, stored) = find::backup(repository, &args.point, &volumes).await?;
@@ -82,10 +95,8 @@ pub(super) async fn run(
     let from = full_name(&point, job.number);
     let name = args.to.clone().unwrap_or(point.volume.name);
     check_name("volume", &name).map_err(|reason| Failure::usage(reason.to_string()))?;
-    if views.iter().any(|v| v.name == name && !v.is_deleted()) {
-        return Err(Failure::error(format!(
-            "volume {name} already exists; choose another name with --to, or delete that volume first"
-        )));
+    if let Some(volume) = live(&name) {
+        return accept_existing(context, volume, args).await;
     }
     let mode = match args.instant {
         true => Mode::Instant,
@@ -109,23 +120,32 @@ pub(super) async fn run(
             Mode::Full => full(context, &staging, &reader, &plan, &from).await?,
             Mode::Instant => {
                 let bucket = repository.name.clone();
-                instant(
-                    context,
-                    &plan,
-                    &BackupAddress {
-                        bucket,
-                        prefix: place,
-                        job,
-                    },
-                    &from,
-                )
-                .await?;
+                let address = BackupAddress { bucket, prefix: place, job };
+                instant(context, &plan, &address, &from).await?;
             }
         }
         print_omissions(&name, &repository.name, reader.record());
         unreadable::check(&point.unreadable, &format!("volume {name}"))
     };
     with_backup_hold(repository, (place, job), "backup restore", work).await
+}
+
+/// Fails unless `--if-not-exists` was given, and the volume agrees with the options.
+async fn accept_existing(context: &Context, volume: &VolumeView, args: &Restore) -> Result<(), Failure> {
+    let name = &volume.name;
+    if !args.if_not_exists {
+        return Err(Failure::error(format!(
+            "volume {name} already exists; choose another name with --to, or delete that volume first"
+        )));
+    }
+    let given = args.options.overrides(args.size.map(whole_blocks));
+    let is_usable = volume.phase == Phase::Ready && assess(volume).is_some_and(|found| found.health() != Health::Unavailable);
+    existing::check(volume, &given, args.instant && is_usable)?;
+    let changed = existing::complete_labels(context, volume, &given, args.dry_run).await?;
+    let pairs = [("volume", name.clone()), ("data", "none: the volume already exists".into())];
+    let json = json!({ "name": name, "id": volume.id.to_string(), "changed": changed });
+    print_detail(context.format, "BackupRestore", name, &pairs, json);
+    Ok(())
 }
 
 /// Names the protection of the original volume that the new one lacks.
@@ -177,6 +197,7 @@ async fn full(
         "name": volume.name,
         "id": volume.id.to_string(),
         "backup": from,
+        "changed": true,
         "dataBytes": data_bytes,
         "unreadable": unreadable::to_json(&reader.record().unreadable),
     });
@@ -200,7 +221,7 @@ async fn instant(
         ("replicas", protection(plan)),
         ("progress", "see `ubsctl resilver ls --watch`".into()),
     ];
-    let json = json!({ "name": name, "id": id.to_string(), "backup": from, "instant": true });
+    let json = json!({ "name": name, "id": id.to_string(), "backup": from, "instant": true, "changed": true });
     print_detail(context.format, "BackupRestore", name, &pairs, json);
     Ok(())
 }

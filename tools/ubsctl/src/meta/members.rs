@@ -2,7 +2,8 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Row, or_dash, print_list, print_success};
+use crate::idempotent::{Deletions, IfExists};
+use crate::output::{Format, Row, document, or_dash, print_list, print_success};
 use clap::Args;
 use control_api::MemberView;
 use control_state::Command;
@@ -26,6 +27,9 @@ pub(crate) struct Add {
     /// Wait until the member has caught up and can vote.
     #[arg(long)]
     wait: bool,
+    /// Do nothing if the member exists at this address, and fail if it has another address.
+    #[arg(long)]
+    if_not_exists: bool,
 }
 
 /// The arguments of `meta rm`.
@@ -37,6 +41,8 @@ pub(crate) struct Rm {
     /// Wait until the members have been removed.
     #[arg(long)]
     wait: bool,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 /// The arguments of `meta transfer`.
@@ -80,32 +86,57 @@ fn row(m: &MemberView) -> Row {
 }
 
 pub(crate) async fn add(context: &Context, args: &Add) -> Result<(), Failure> {
-    let Add { id, address, wait } = args;
-    let address = address.to_string();
-    context.client.set_member(*id, address.clone()).await?;
-    if !wait {
-        let message = format!(
+    let (id, address) = (args.id, args.address.to_string());
+    let mut existing = None;
+    if args.if_not_exists {
+        existing = context.client.members().await?.into_iter().find(|m| m.id == id);
+    }
+    if let Some(other) = existing.as_ref().filter(|m| m.address != address) {
+        return Err(Failure::error(format!(
+            "member {id} already exists at {}, not at {address}; to move it, omit --if-not-exists",
+            other.address
+        )));
+    }
+    // For an existing member, this only cancels a pending removal.
+    context.client.set_member(id, address.clone()).await?;
+    let message = if args.wait {
+        wait_for_members(context, |members| has_joined(members, id, &address)).await?;
+        format!("member {id} has joined")
+    } else if existing.is_some() {
+        format!("member {id} already exists")
+    } else {
+        format!(
             "member {id} joins as soon as metad runs at {address} with an empty data directory; `ubsctl meta \
              members` shows the progress"
-        );
-        print_success(context.format, &message);
-        return Ok(());
+        )
+    };
+    print_success(context.format, &message);
+    if args.if_not_exists && context.format == Format::Json {
+        document("MetadMember", json!({ "id": id, "address": address, "changed": existing.is_none() }));
     }
-    wait_for_members(context, |members| has_joined(members, *id, &address)).await?;
-    print_success(context.format, &format!("member {id} has joined"));
     Ok(())
 }
 
 pub(crate) async fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
-    let ids: BTreeSet<u64> = args.ids.iter().copied().collect();
+    let mut deletions = Deletions::new(context, "member", args.if_exists);
+    let mut ids: BTreeSet<u64> = args.ids.iter().copied().collect();
+    if args.if_exists.is_set {
+        let members = context.client.members().await?;
+        for id in args.ids.iter().filter(|id| members.iter().all(|m| m.id != **id)) {
+            ids.remove(id);
+            deletions.skip(&id.to_string());
+        }
+    }
     let remove = |id: &u64| Command::SetMember {
         member: *id,
         address: String::new(),
         last_incarnation: 0,
     };
-    context.check_all(ids.iter().map(remove).collect()).await?;
+    deletions.check(context.check_all(ids.iter().map(remove).collect()).await)?;
     for id in &ids {
-        context.client.set_member(*id, String::new()).await?;
+        if !deletions.run(&id.to_string(), remove(id)).await? {
+            continue;
+        }
         if args.wait {
             wait_for_members(context, |members| has_left(members, *id)).await?;
         }
@@ -119,6 +150,7 @@ pub(crate) async fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
         );
         print_success(context.format, &message);
     }
+    deletions.print();
     Ok(())
 }
 

@@ -22,7 +22,7 @@ const DAY_NAMES: [&str; 7] = [
     "sunday",
 ];
 
-#[derive(clap::Args, Default, PartialEq)]
+#[derive(Clone, clap::Args, Default, PartialEq)]
 pub(crate) struct Settings {
     /// Apply the schedule to this volume, given by name or UUID.
     #[arg(long, add = complete::volumes(), conflicts_with_all = ["selector", "all_volumes"])]
@@ -50,7 +50,7 @@ pub(crate) struct Settings {
     keep: Keep,
 }
 
-#[derive(clap::Args, Default, PartialEq)]
+#[derive(Clone, clap::Args, Default, PartialEq)]
 #[expect(
     clippy::struct_field_names,
     reason = "the fields are named after the options"

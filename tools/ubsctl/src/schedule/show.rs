@@ -84,7 +84,8 @@ pub(super) async fn list(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) async fn show(context: &Context, name: &str) -> Result<(), Failure> {
+/// Prints a schedule. `changed` is the result of `create --if-not-exists`.
+pub(super) async fn show(context: &Context, name: &str, changed: Option<bool>) -> Result<(), Failure> {
     let listing = Listing::read(context).await?;
     let schedule = listing
         .schedules
@@ -96,7 +97,11 @@ pub(super) async fn show(context: &Context, name: &str) -> Result<(), Failure> {
     let entry = listing.entry(schedule, &activity);
     let mut pairs = entry.pairs();
     pairs.insert(5, ("time zone", schedule.time_zone.clone()));
-    print_detail(context.format, "Schedule", name, &pairs, entry.to_json());
+    let mut json = entry.to_json();
+    if let Some(changed) = changed {
+        json["changed"] = changed.into();
+    }
+    print_detail(context.format, "Schedule", name, &pairs, json);
     if context.format != Format::Table {
         return Ok(());
     }

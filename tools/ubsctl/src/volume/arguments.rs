@@ -1,11 +1,21 @@
 //! Parsers for arguments that several `volume` commands share.
 
+use control_state::limits::STRIDE_WIDEST;
 use shardmap::device::SectorSize;
 
 /// Parses the value of `--sector-size`.
 pub(super) fn parse_sector_size(text: &str) -> Result<SectorSize, String> {
     let size = text.parse().ok().and_then(SectorSize::from_bytes);
     size.ok_or_else(|| format!("{text:?} is not a supported sector size; use 512 or 4096"))
+}
+
+/// Parses the value of `--stride`: a number of stores, or `max`.
+pub(super) fn parse_stride(text: &str) -> Result<u16, String> {
+    match text.parse::<u16>() {
+        Ok(stride @ 1..STRIDE_WIDEST) => Ok(stride),
+        _ if text == "max" => Ok(STRIDE_WIDEST),
+        _ => Err(format!("{text:?} is not a valid stride; use a number of stores, such as 6, or `max`")),
+    }
 }
 
 /// Parses a label such as `app=web`.

@@ -1,9 +1,11 @@
 //! `ubsctl volume create`: creates a volume, or shows its placement with `--dry-run`.
 
-use super::{or_still_running, reservation};
+use super::{existing, io_limits, or_still_running, reservation};
+use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::lookup::{deleted_meanwhile, named};
+use crate::idempotent::create_or_find;
+use crate::lookup::deleted_meanwhile;
 use crate::output::{Format, document, print_line, size, table, whole_blocks};
 use crate::s3_replica;
 use backup::restore::Overrides;
@@ -12,9 +14,10 @@ use clap::builder::NonEmptyStringValueParser;
 use control_api::client::MetadError;
 use control_api::{PlanView, VolumeView};
 use control_state::{
-    Command, Domain, NewVolume, Phase, Refusal, RefusalCode, Reservation, VolumeChange,
+    Command, Domain, NewVolume, Phase, Pool, Refusal, Reservation, VolumeChange,
     check_labels_of,
 };
+use documents::volume::slow_replicas;
 use input::size::parse;
 use serde_json::{Value, json};
 use shardmap::device::SectorSize;
@@ -38,9 +41,9 @@ pub(crate) struct Create {
     /// backups in the bucket of /etc/ublkstor/buckets/BUCKET.toml.
     #[arg(long, value_name = "BUCKET", value_parser = NonEmptyStringValueParser::new())]
     pub(super) s3_replica: Option<String>,
-    /// Choose what happens to a replica that is much slower than the others.
-    #[arg(long, value_name = "ACTION", value_enum, default_value_t = SlowReplicas::Remove)]
-    slow_replicas: SlowReplicas,
+    /// Choose what happens to a replica that is much slower than the others [default: remove]
+    #[arg(long, value_name = "ACTION", value_enum)]
+    slow_replicas: Option<SlowReplicas>,
     /// Reserve this much space for each replica, snapshots included, so that no other volume can take it. `full`
     /// reserves the size of the volume, also after it has grown.
     #[arg(long, value_name = "SIZE", value_parser = reservation::parse)]
@@ -52,7 +55,7 @@ pub(crate) struct Create {
     /// Expose the volume directly to standard NVMe/TCP hosts, without clientd. Needs --replicas 1 --stride 1.
     #[arg(long)]
     pub(super) open_access: bool,
-    /// Do nothing, instead of failing, if a volume with this name and size already exists.
+    /// Succeed if a volume with this name exists and agrees with the given options. Labels that it lacks are added.
     #[arg(long)]
     pub(super) if_not_exists: bool,
     /// Show where the volume would be placed, without creating it.
@@ -80,10 +83,24 @@ pub(crate) struct Options {
     /// Distribute the shards over the stores in this pattern [default: ring]
     #[arg(long, value_name = "PATTERN", value_enum)]
     layout: Option<LayoutArg>,
-    /// Spread the volume over this many stores. More stores give it the speed and capacity of more disks [default: up
-    /// to twice the number of replicas]
-    #[arg(long, value_name = "N")]
+    /// Spread the volume over this many stores. More stores give it the speed and capacity of more disks. `max` chooses
+    /// the widest valid stride in the pool, up to 12, which suits a template for clones [default: up to twice the
+    /// number of replicas]
+    #[arg(long, value_name = "N", value_parser = super::parse_stride)]
     stride: Option<u16>,
+    /// Place the volume on the stores of this pool [default: default]
+    #[arg(long, add = complete::pools())]
+    pool: Option<Pool>,
+    /// Place the only full replica on the server with this name. Needs --replicas 1. A drain or a rebalance may move
+    /// it later.
+    #[arg(long, add = complete::servers(), value_parser = NonEmptyStringValueParser::new())]
+    server: Option<String>,
+    /// Limit the volume to this many operations per second, at least 100 [default: no limit]
+    #[arg(long, value_name = "N", value_parser = io_limits::parse_iops)]
+    iops_max: Option<u64>,
+    /// Limit the volume to this many bytes per second, at least 8MiB [default: no limit]
+    #[arg(long, value_name = "SIZE", value_parser = io_limits::parse_bandwidth)]
+    bytes_per_s_max: Option<u64>,
     /// Place replicas in different failure domains of this kind: store, server, or the key of a server label such as
     /// rack [default: server]
     #[arg(long, value_name = "KIND")]
@@ -109,6 +126,10 @@ impl Options {
                 LayoutArg::Block => Layout::Block,
             }),
             stride: self.stride,
+            pool: self.pool.clone(),
+            server: self.server.clone().unwrap_or_default(),
+            iops_max: self.iops_max,
+            bytes_per_s_max: self.bytes_per_s_max,
             domain: self.domain.as_deref().map(domain),
             sector_size: self.sector_size,
             labels: self.labels.clone(),
@@ -141,6 +162,28 @@ impl Create {
         checked.map_err(|refusal| Failure::usage(refusal.to_string()))
     }
 
+    /// Accepts an existing volume for `--if-not-exists`, unless it contradicts the options. Returns whether it lacked
+    /// labels.
+    pub(super) async fn accept(&self, context: &Context, v: &VolumeView, size_bytes: u64) -> Result<bool, Failure> {
+        let given = self.options.overrides(Some(size_bytes));
+        existing::check(v, &given, false)?;
+        let action = self.slow_replicas.and_then(|action| action.to_possible_value());
+        existing::compare(v, "slow-replicas", slow_replicas(v), action.as_ref().map(|a| a.get_name()))?;
+        if self.open_access && !v.open_access {
+            return Err(Failure::error(format!(
+                "volume {} already exists without --open-access; choose another name",
+                v.name
+            )));
+        }
+        if let Some(bucket) = &self.s3_replica {
+            check_has_s3_replica(v, bucket)?;
+        }
+        if let Some(requested) = self.reserve {
+            reservation::check_has(v, requested)?;
+        }
+        existing::complete_labels(context, v, &given, self.dry_run).await
+    }
+
     pub(super) fn volume(&self, id: VolumeId, size_bytes: u64) -> NewVolume {
         let given = self.options.overrides(None);
         let default = NewVolume::new(id, self.name.clone(), size_bytes);
@@ -149,11 +192,15 @@ impl Create {
             shard_bytes: given.shard_bytes.unwrap_or(default.shard_bytes),
             layout: given.layout.unwrap_or(default.layout),
             stride: given.stride,
+            pool: given.pool.unwrap_or_default(),
+            server: given.server,
+            iops_max: given.iops_max.unwrap_or(0),
+            bytes_per_s_max: given.bytes_per_s_max.unwrap_or(0),
             min_in_sync: given.min_in_sync.unwrap_or(default.min_in_sync),
             domain: given.domain.unwrap_or_else(|| default.domain.clone()),
             open_access: self.open_access,
             allow_degraded: self.allow_degraded,
-            keep_slow_replicas: self.slow_replicas == SlowReplicas::Keep,
+            keep_slow_replicas: self.slow_replicas == Some(SlowReplicas::Keep),
             reservation: self.reserve.unwrap_or_default(),
             s3_replica: self.s3_replica.clone().unwrap_or_default(),
             sector_size: given.sector_size.unwrap_or_default(),
@@ -180,7 +227,13 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
     if create.s3_replica.is_some() {
         s3_replica::check_counts(name, new.replicas, new.min_in_sync)?;
     }
+    let find = async || context.live_volume(name).await;
     if create.dry_run {
+        if create.if_not_exists && let Some(volume) = find().await? {
+            let changed = create.accept(context, &volume, new.size_bytes).await?;
+            report(context, name, volume.id, "already exists", changed);
+            return Ok(());
+        }
         context
             .client
             .check_level(&Command::CreateVolume(new.clone()))
@@ -195,22 +248,16 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
             return Err(MetadError::Refused(Refusal::needs_level(Level(12), level)).into());
         }
     }
-    let size_bytes = new.size_bytes;
-    let existing = match context.client.create_volume(new).await {
-        Err(e) if create.if_not_exists && e.refusal() == Some(RefusalCode::NameTaken) => {
-            Some(check_existing(context, name, size_bytes, create.options.sector_size).await?)
-        }
-        made => made.map(|_| None)?,
+    let send = async || context.client.create_volume(new.clone()).await.map(drop);
+    let (id, what, changed) = match create_or_find(create.if_not_exists, send, find).await? {
+        Some(volume) => match create.accept(context, &volume, new.size_bytes).await? {
+            true => (volume.id, "already exists, and its missing labels were added", true),
+            false => (volume.id, "already exists", false),
+        },
+        None => (new_id, "created", true),
     };
-    let id = existing.unwrap_or(new_id);
-    if let Some(bucket) = create.s3_replica.as_ref().filter(|_| existing.is_some()) {
-        check_has_s3_replica(&context.volume(&id.to_string()).await?, bucket)?;
-    }
-    if let Some(requested) = create.reserve.filter(|_| existing.is_some()) {
-        reservation::check_has(&context.volume(&id.to_string()).await?, requested)?;
-    }
-    if !create.options.labels.is_empty() && existing.is_none() {
-        let labels = VolumeChange::Label(create.options.labels.into_iter().collect());
+    if !create.options.labels.is_empty() && id == new_id {
+        let labels = VolumeChange::Label(create.options.labels.iter().cloned().collect());
         context.client.change_volume(id, labels).await?;
     }
     if create.wait {
@@ -222,46 +269,16 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
             s3_replica::wait(context, id, name, bucket).await?;
         }
     }
-    let what = if existing.is_some() {
-        "already exists"
-    } else {
-        "created"
-    };
-    match context.format {
-        Format::Table => print_line(&format!("volume {name} {what} ({id})")),
-        Format::Json => document("Volume", json!({ "name": name, "id": id.to_string() })),
-        Format::Name => print_line(name),
-    }
+    report(context, name, id, what, changed);
     Ok(())
 }
 
-/// Returns the ID of the existing volume with this name. Fails unless it has the requested size and sector size.
-pub(super) async fn check_existing(
-    context: &Context,
-    name: &str,
-    size_bytes: u64,
-    sector_size: Option<SectorSize>,
-) -> Result<VolumeId, Failure> {
-    let existing = context.client.volumes(named(name)).await?.list;
-    let existing = existing.into_iter().find(|v| v.name == name);
-    let existing = existing.ok_or_else(|| Failure::not_found("volume", name))?;
-    let has_bytes = existing.map.size_bytes();
-    if has_bytes != size_bytes {
-        return Err(Failure::error(format!(
-            "volume {name} already exists with a size of {}, not {}; choose another name, or see `ubsctl \
-             volume grow`",
-            size(has_bytes),
-            size(size_bytes)
-        )));
+fn report(context: &Context, name: &str, id: VolumeId, what: &str, changed: bool) {
+    match context.format {
+        Format::Table => print_line(&format!("volume {name} {what} ({id})")),
+        Format::Json => document("Volume", json!({ "name": name, "id": id.to_string(), "changed": changed })),
+        Format::Name => print_line(name),
     }
-    if let Some(wanted) = sector_size.filter(|wanted| *wanted != existing.sector_size) {
-        return Err(Failure::error(format!(
-            "volume {name} already exists with {}-byte sectors, not {wanted}; choose another name, or see \
-             `ubsctl volume set --sector-size`",
-            existing.sector_size
-        )));
-    }
-    Ok(existing.id)
 }
 
 /// Fails if an existing volume lacks the S3 replica that `--if-not-exists` asks for.
@@ -309,6 +326,7 @@ pub(crate) fn print_plan(context: &Context, name: &str, plan: &PlanView) {
             .collect();
         let body = json!({
             "name": name,
+            "changed": true,
             "reusedSet": plan.reused_set,
             "stride": plan.shape.stride,
             "replicas": plan.shape.replicas,

@@ -5,11 +5,12 @@ use super::or_still_running;
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::idempotent::{Deletions, IfExists};
 use crate::lookup::named;
 use crate::output::{eprint_line, print_success, size, time};
 use control_api::VolumeView;
 use control_health::text::seconds;
-use control_state::{Command, VolumeChange};
+use control_state::{Command, Phase, VolumeChange};
 use jiff::{Span, SpanRelativeTo};
 use shardmap::units::VolumeId;
 use std::cmp::Reverse;
@@ -42,6 +43,8 @@ pub(crate) struct Delete {
     /// Wait until every server has deleted the data. Has no effect on volumes that go to the trash.
     #[arg(long)]
     wait: bool,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 /// Parses a duration such as `7d`, `12h` or `1w 2d` into seconds. A day has 24 hours.
@@ -54,10 +57,17 @@ pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
 }
 
 pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure> {
-    let volumes = context.volumes(&args.volumes).await?;
-    args.volumes
-        .iter()
-        .try_for_each(|wanted| refuse_uuid_prefix(wanted, &volumes))?;
+    let mut deletions = Deletions::new(context, "volume", args.if_exists);
+    let (mut volumes, mut awaited) = (Vec::new(), Vec::new());
+    for volume in find_all(context, args, &mut deletions).await? {
+        if args.if_exists.is_set && is_already_deleted(args, &volume) {
+            deletions.skip(&volume.name);
+            let is_awaited = args.wait && volume.phase == Phase::Deleting;
+            awaited.extend(is_awaited.then_some((volume.id, volume.name)));
+        } else {
+            volumes.push(volume);
+        }
+    }
     confirm(&volumes, args.yes)?;
     let volumes = dependents_first(volumes);
     let keep_s = match args.keep_for {
@@ -70,11 +80,10 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
     let commands = plans.iter().filter_map(|(command, _)| command.clone());
     if args.keep_snapshots {
         // Even one volume needs several commands, because its scheduled snapshots change their owner first.
-        context.dry_run(commands.collect()).await?;
+        deletions.check(context.dry_run(commands.collect()).await)?;
     } else {
-        context.check_all(commands.collect()).await?;
+        deletions.check(context.check_all(commands.collect()).await)?;
     }
-    let mut awaited = Vec::new();
     for (volume, (command, sentence)) in volumes.iter().zip(plans) {
         let is_awaited = args.wait && matches!(command, Some(Command::DeleteVolume { .. }));
         let is_skipped = args.now && command.is_none();
@@ -82,10 +91,12 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
             if args.keep_snapshots {
                 crate::snapshot::owner::keep_scheduled(context, volume.id).await?;
             }
-            context.client.run::<()>(command).await?;
+            if !deletions.run(&volume.name, command).await? {
+                continue;
+            }
         }
         if is_awaited {
-            awaited.push((volume.id, &volume.name));
+            awaited.push((volume.id, volume.name.clone()));
         } else if is_skipped {
             eprint_line(&format!("ubsctl: no space was freed: {sentence}"));
         } else {
@@ -104,7 +115,29 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
             &format!("volume {name} was permanently deleted"),
         );
     }
+    deletions.print();
     Ok(())
+}
+
+/// Looks up the named volumes, and removes duplicates.
+async fn find_all(context: &Context, args: &Delete, deletions: &mut Deletions<'_>) -> Result<Vec<VolumeView>, Failure> {
+    let (mut names, mut volumes) = (Vec::new(), Vec::<VolumeView>::new());
+    for wanted in &args.volumes {
+        if let Some(volume) = deletions.found(wanted, context.volume(wanted).await)? {
+            names.push(wanted);
+            if volumes.iter().all(|other| other.id != volume.id) {
+                volumes.push(volume);
+            }
+        }
+    }
+    names.into_iter().try_for_each(|wanted| refuse_uuid_prefix(wanted, &volumes))?;
+    Ok(volumes)
+}
+
+/// Returns whether an earlier command has deleted the volume, and these arguments ask for no more than that.
+fn is_already_deleted(args: &Delete, volume: &VolumeView) -> bool {
+    let asks_for_more = args.now || volume.retired && args.with_snapshots;
+    volume.phase == Phase::Deleting || volume.is_restorable() && !asks_for_more
 }
 
 /// Returns the command that deletes a volume, if one is needed, and the sentence to print afterwards.
@@ -180,7 +213,7 @@ fn refuse_uuid_prefix(wanted: &str, volumes: &[VolumeView]) -> Result<(), Failur
 
 /// Refuses a deletion without `--yes`, and states what would be lost.
 fn confirm(volumes: &[VolumeView], yes: bool) -> Result<(), Failure> {
-    if yes {
+    if yes || volumes.is_empty() {
         return Ok(());
     }
     let names: Vec<&str> = volumes.iter().map(|v| v.name.as_str()).collect();

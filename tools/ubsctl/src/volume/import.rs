@@ -50,12 +50,10 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
     let mut create = import.create;
     create.size = volume_bytes(create.size.max(image.length()));
     let name = create.name.clone();
-    if find_live(context.cluster(), &name).await?.is_some() {
-        if create.if_not_exists {
-            let id =
-                create::check_existing(context, &name, create.size, create.options.sector_size)
-                    .await?;
-            return report(context, id, None).await;
+    if let Some(volume) = find_live(context.cluster(), &name).await? {
+        if create.if_not_exists && volume.name == name {
+            let changed = create.accept(context, &volume, create.size).await?;
+            return report(context, volume.id, None, changed).await;
         }
         return Err(Failure::Unsafe(format!(
             "volume {name} already exists; choose another name, or delete that volume first"
@@ -79,7 +77,7 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
     let new = create.volume(id, create.size);
     let labels = create.options.labels.into_iter().collect();
     let copied = image.import(context.cluster(), &new, labels).await?;
-    report(context, id, Some(copied)).await
+    report(context, id, Some(copied), true).await
 }
 
 /// Checks everything that can be checked without the cluster.
@@ -121,7 +119,7 @@ fn volume_bytes(wanted: u64) -> u64 {
 }
 
 /// Prints the result. `copied` is `None` if `--if-not-exists` found the volume.
-async fn report(context: &Context, id: VolumeId, copied: Option<Copied>) -> Result<(), Failure> {
+async fn report(context: &Context, id: VolumeId, copied: Option<Copied>, changed: bool) -> Result<(), Failure> {
     let volume = context.volume(&id.to_string()).await?;
     let name = &volume.name;
     let data = copied.as_ref().map_or_else(
@@ -137,6 +135,7 @@ async fn report(context: &Context, id: VolumeId, copied: Option<Copied>) -> Resu
     let json = json!({
         "name": name,
         "id": id.to_string(),
+        "changed": changed,
         "imported": copied.is_some(),
         "sizeBytes": volume.map.size_bytes(),
         "sectorSize": volume.sector_size.bytes(),

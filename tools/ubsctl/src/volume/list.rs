@@ -12,15 +12,16 @@ use clap::ValueEnum;
 use clap::builder::PossibleValuesParser;
 use control_api::VolumeView;
 use control_health::assessment::{Health, assess};
+use control_state::Pool;
 use documents::volume;
 use shardmap::units::VolumeId;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use wildmatch::WildMatch;
 
-/// The arguments of `volume ls`.
+/// The filters that `volume ls` and `top` share.
 #[derive(clap::Args)]
-pub(crate) struct Args {
+pub(super) struct Selection {
     /// List only these volumes, given as names, UUIDs or patterns such as 'db-*'.
     #[arg(value_name = "VOLUME", add = complete::volumes())]
     volumes: Vec<String>,
@@ -38,6 +39,16 @@ pub(crate) struct Args {
     /// List only volumes with this label, such as app=web. May be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<(String, String)>,
+    /// List only the volumes of this pool.
+    #[arg(long, add = complete::pools())]
+    pool: Option<Pool>,
+}
+
+/// The arguments of `volume ls`.
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    selection: Selection,
     /// List the deleted volumes that can still be restored, instead of the current ones.
     #[arg(long)]
     deleted: bool,
@@ -76,8 +87,8 @@ fn host(v: &VolumeView) -> &str {
     }
 }
 
-impl Args {
-    fn wants(&self, v: &VolumeView) -> bool {
+impl Selection {
+    pub(super) fn wants(&self, v: &VolumeView) -> bool {
         let id = v.id.to_string();
         let is_named = |name: &String| {
             let name = name.trim();
@@ -85,7 +96,7 @@ impl Args {
         };
         let state = volume::state(v);
         let has = |(key, value): &(String, String)| v.labels.get(key) == Some(value);
-        v.is_restorable() == self.deleted
+        self.pool.as_ref().is_none_or(|pool| *pool == v.pool)
             && (self.volumes.is_empty() || self.volumes.iter().any(is_named))
             && (self.state.is_empty()
                 || state.split(',').any(|s| self.state.iter().any(|w| w == s)))
@@ -97,7 +108,7 @@ impl Args {
 
 pub(super) async fn run(context: &Context, args: &Args) -> Result<(), Failure> {
     let mut volumes = context.client.volumes(named("")).await?.list;
-    volumes.retain(|v| args.wants(v));
+    volumes.retain(|v| v.is_restorable() == args.deleted && args.selection.wants(v));
     let (mut used, mut complete) = (None, Ok(()));
     if args.used || args.sort == Key::Used {
         let (bytes, end) = space::used(context, &volumes).await?;
@@ -127,6 +138,7 @@ fn sort(volumes: &mut [VolumeView], by: Key, used: Option<&BTreeMap<VolumeId, u6
 }
 
 fn print(context: &Context, volumes: &[VolumeView], used: Option<&BTreeMap<VolumeId, u64>>) {
+    let has_pools = volumes.iter().any(|v| !v.pool.is_default());
     let row = |v: &VolumeView| {
         let mut json = to_json(v);
         let mut cells = vec![v.name.clone(), size(v.map.size_bytes())];
@@ -141,24 +153,21 @@ fn print(context: &Context, volumes: &[VolumeView], used: Option<&BTreeMap<Volum
         cells.push(or_dash(host(v)));
         let device = v.report.as_ref().map_or("", |r| &r.device);
         cells.push(or_dash(device));
+        cells.extend(has_pools.then(|| v.pool.to_string()));
         Row {
             name: v.name.clone(),
             cells,
             json,
         }
     };
-    let columns: &'static [&'static str] = match used {
-        None => &[
-            "NAME", "SIZE", "STATE", "HEALTH", "REPLICAS", "HOST", "DEVICE",
-        ],
-        Some(_) => &[
-            "NAME", "SIZE", "USED", "STATE", "HEALTH", "REPLICAS", "HOST", "DEVICE",
-        ],
-    };
+    let mut columns = vec!["NAME", "SIZE"];
+    columns.extend(used.map(|_| "USED"));
+    columns.extend(["STATE", "HEALTH", "REPLICAS", "HOST", "DEVICE"]);
+    columns.extend(has_pools.then_some("POOL"));
     print_list(
         context.format,
         "VolumeList",
-        columns,
+        &columns,
         volumes.iter().map(row),
     );
 }

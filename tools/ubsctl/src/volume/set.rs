@@ -1,8 +1,9 @@
 //! `ubsctl volume set`: changes a volume's number of replicas, S3 replica, failure domain, stride (the number of stores
-//! that it is spread over), minimum of in-sync replicas, sector size, reservation or treatment of slow replicas.
+//! that it is spread over), minimum of in-sync replicas, sector size, reservation, pool, IO limits or treatment of slow
+//! replicas.
 
 use super::create::{SlowReplicas, domain};
-use super::reservation;
+use super::{io_limits, pool, reservation};
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -12,7 +13,8 @@ use crate::output::{count_of, print_success};
 use crate::s3_replica;
 use clap::builder::NonEmptyStringValueParser;
 use control_api::{MoveView, VolumeView};
-use control_state::{Command, Replication, Reservation, VolumeChange};
+use control_state::limits::STRIDE_WIDEST;
+use control_state::{Command, Pool, Replication, Reservation, VolumeChange};
 use shardmap::device::SectorSize;
 
 /// The arguments of `volume set`.
@@ -48,8 +50,8 @@ struct Changes {
     #[arg(long, value_name = "KIND")]
     domain: Option<String>,
     /// Spread the volume over this many stores. The number must be a multiple of the stride that the volume was created
-    /// with.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    /// with. `max` chooses the widest valid stride in the pool, up to 12.
+    #[arg(long, value_name = "N", value_parser = super::parse_stride)]
     stride: Option<u16>,
     /// Pause IO to any part of the volume that has fewer than this many in-sync replicas.
     #[arg(long, value_name = "N")]
@@ -71,7 +73,22 @@ struct Changes {
         conflicts_with_all = ["replicas", "s3_replica", "no_s3_replica", "domain", "stride", "min_in_sync", "dry_run",
             "partly", "sector_size", "slow_replicas"])]
     reserve: Option<Reservation>,
+    /// Move the volume and its clones to the stores of this pool.
+    #[arg(long, add = complete::pools(), conflicts_with_all = OTHER_CHANGES)]
+    pool: Option<Pool>,
+    /// Limit the volume to this many operations per second, at least 100. 0 removes the limit.
+    #[arg(long, value_name = "N", value_parser = io_limits::parse_iops,
+        conflicts_with_all = OTHER_CHANGES, conflicts_with_all = ["pool", "dry_run", "partly"])]
+    iops_max: Option<u64>,
+    /// Limit the volume to this many bytes per second, at least 8MiB. 0 removes the limit.
+    #[arg(long, value_name = "SIZE", value_parser = io_limits::parse_bandwidth,
+        conflicts_with_all = OTHER_CHANGES, conflicts_with_all = ["pool", "dry_run", "partly"])]
+    bytes_per_s_max: Option<u64>,
 }
+
+/// The options that cannot be combined with a change of the pool or of the IO limits.
+const OTHER_CHANGES: [&str; 9] =
+    ["replicas", "s3_replica", "no_s3_replica", "domain", "stride", "min_in_sync", "sector_size", "slow_replicas", "reserve"];
 
 impl Set {
     pub(super) fn new_s3_bucket(&self) -> Option<&str> {
@@ -89,6 +106,12 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     }
     if let Some(requested) = set.what.reserve {
         return reservation::set(context, &volume, requested, set.how.wait).await;
+    }
+    if let Some(requested) = &set.what.pool {
+        return pool::set(context, &volume, requested, &set.how).await;
+    }
+    if set.what.iops_max.or(set.what.bytes_per_s_max).is_some() {
+        return io_limits::set(context, &volume, set.what.iops_max, set.what.bytes_per_s_max).await;
     }
     set_replicas(context, volume, set).await
 }
@@ -156,7 +179,9 @@ async fn set_replicas(context: &Context, volume: VolumeView, set: &Set) -> Resul
 fn settings(volume: &VolumeView, what: &Changes) -> String {
     let copies = what.copies(volume);
     let mut settings = count_of(copies.replicas.into(), "replica");
-    if copies.stride > 0 {
+    if copies.stride == STRIDE_WIDEST {
+        settings += ", with the widest stride";
+    } else if copies.stride > 0 {
         settings += &format!(", each on {} stores", copies.stride);
     }
     match what.s3_bucket() {
@@ -187,7 +212,7 @@ async fn apply(
     commands: Vec<Command>,
     higher_min: Option<u8>,
 ) -> Result<(), Failure> {
-    let (how, copies) = (&set.how, &set.what.copies(volume));
+    let (how, mut copies) = (&set.how, set.what.copies(volume));
     let command = |change| Command::ChangeVolume {
         volume: volume.id,
         change,
@@ -201,13 +226,16 @@ async fn apply(
         context.client.run::<()>(command).await?;
     }
     if how.wait {
+        if copies.stride == STRIDE_WIDEST {
+            copies.stride = context.volume(&volume.id.to_string()).await?.map.stride();
+        }
         // A new S3 replica is in sync before a full replica leaves, and an old one leaves after the others are in sync.
         if let Some(bucket) = &set.what.s3_replica {
             s3_replica::wait(context, volume.id, &volume.name, bucket).await?;
         }
         let is_complete = async |is_idle| {
             let now = context.volume_by_id(volume.id).await?;
-            check_not_superseded(not_deleted(now.as_ref(), &volume.name)?, copies)?;
+            check_not_superseded(not_deleted(now.as_ref(), &volume.name)?, &copies)?;
             Ok(is_idle)
         };
         let is_ours = |m: &MoveView| m.volume == volume.id;

@@ -86,6 +86,8 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("id", v.id.to_string()),
         ("size", size_of(v)),
         ("reservation", super::reservation::describe(v)),
+        ("pool", super::pool::describe(v)),
+        ("IO limits", super::io_limits::describe(v)),
         ("sector size", v.sector_size.to_string()),
         ("state", state(v)),
         ("health", health(v).into()),

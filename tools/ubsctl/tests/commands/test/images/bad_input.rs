@@ -132,6 +132,7 @@ fn existing_volumes_are_never_replaced() {
     );
     let kept = cluster.json("volume import importing-v --from in.raw --if-not-exists");
     assert_eq!(kept["imported"], false);
+    assert_eq!(kept["changed"], false);
     cluster.fails(
         "volume import importing-v --from in.raw --if-not-exists --sector-size 512",
         1,

@@ -16,6 +16,7 @@ type State = (VolumeHealth, &'static str);
 
 fn report(volume: VolumeId, (health, text): State) -> Vec<VolumeReport> {
     vec![VolumeReport {
+        rates: None,
         volume,
         health,
         device: text.into(),

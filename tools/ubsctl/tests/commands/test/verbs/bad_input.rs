@@ -63,7 +63,7 @@ const NAMES: [Case<'_>; 21] = [
     ("volume create v --size 1G", 1, "a volume v already", "another name"),
     ("volume attach v --on missing", 5, "no host missing", "ubsctl host ls"),
     ("volume attach x --on h1", 5, "no volume x", "ubsctl volume ls"),
-    ("volume set v --stride 0", 2, "'0'", "1.."),
+    ("volume set v --stride 0", 2, "'0'", "a number of stores"),
     ("server show s9", 5, "no server s9", "ubsctl server ls"),
     ("store show store-9", 5, "no store store-9", "ubsctl store ls"),
     ("--metad here volume ls", 2, "\"here\"", "host:port"),

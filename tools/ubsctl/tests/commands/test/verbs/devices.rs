@@ -5,11 +5,15 @@ use super::lab::Lab;
 use serde_json::Value;
 use shardmap::level::Level;
 
-fn ok(lab: &Lab, line: &str) -> String {
+pub(super) fn ok(lab: &Lab, line: &str) -> String {
     lab.ok(&line.split(' ').collect::<Vec<_>>())
 }
 
-fn refused(lab: &Lab, line: &str, code: i32, text: &str) {
+pub(super) fn json(lab: &Lab, line: &str) -> Value {
+    lab.json(&line.split(' ').collect::<Vec<_>>())
+}
+
+pub(super) fn refused(lab: &Lab, line: &str, code: i32, text: &str) {
     let (found, reason) = lab.fails(&line.split(' ').collect::<Vec<_>>());
     assert!(
         found == code && reason.contains(text),
@@ -17,7 +21,7 @@ fn refused(lab: &Lab, line: &str, code: i32, text: &str) {
     );
 }
 
-fn shown(lab: &Lab, volume: &str, key: &str) -> Value {
+pub(super) fn shown(lab: &Lab, volume: &str, key: &str) -> Value {
     lab.json(&["volume", "show", volume])[key].clone()
 }
 

@@ -1,7 +1,7 @@
 //! The test cluster: a single-member metad in this process, with mock storageds and a mock clientd.
 
 use control_api::client::{ClientConfig, IsrResponse, MetadClient, ReportHandle};
-use control_api::{Reporter, ResilverOutcome, ResilverReport, VolumeHealth, VolumeReport};
+use control_api::{Reporter, ResilverOutcome, ResilverReport, VolumeHealth, VolumeRates, VolumeReport};
 use control_node::NodeConfig;
 use control_state::Rollback;
 use shardmap::device::Via;
@@ -202,7 +202,7 @@ const fn half_done(volume: VolumeId, store: ReplicaId) -> ResilverReport {
     }
 }
 
-/// Returns the report of a host that has ublk and an NBD socket, but no TCP listener.
+/// Returns the report of a host that has ublk and an NBD socket, but no TCP listener. Only the volume `busy` has IO.
 fn served(volume: VolumeId, name: &str, via: Via) -> VolumeReport {
     let (health, device, note) = match via {
         Via::Auto | Via::Ublk => (VolumeHealth::Online, "/dev/ublkb0".into(), ""),
@@ -222,6 +222,11 @@ fn served(volume: VolumeId, name: &str, via: Via) -> VolumeReport {
         device,
         note: note.into(),
         full_stores: [].into(),
+        rates: (name == "busy").then(|| VolumeRates {
+            read_iops: 1200,
+            read_latency_us: 250,
+            ..VolumeRates::default()
+        }),
     }
 }
 

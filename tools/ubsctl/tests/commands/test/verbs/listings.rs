@@ -121,6 +121,7 @@ fn a_duplicate_of_a_store_on_another_server_is_reported() {
     lab.run(async |client| {
         let cluster = client.cluster().await.unwrap().uuid;
         let copy = NewStore {
+            pool: Default::default(),
             cluster,
             server: ServerId(2),
             uuid: Uuid::from_u128(103),

@@ -1,0 +1,153 @@
+//! Implements `--if-not-exists` and `--if-exists`, with which a script can repeat a creation or a deletion.
+
+use crate::batch::Step;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::output::{Format, document, print_success};
+use control_api::client::MetadError;
+use control_state::{Command, RefusalCode};
+use serde_json::json;
+use std::collections::BTreeSet;
+
+/// How often a creation is repeated while other commands create and delete objects with the same name.
+const RETRIES_MAX: u32 = 3;
+
+/// Creates an object and returns `None`. With `if_not_exists`, returns the existing object instead, also if another
+/// command has just created it. The caller must compare that object with its options.
+pub(crate) async fn create_or_find<T>(
+    if_not_exists: bool,
+    create: impl AsyncFn() -> Result<(), MetadError>,
+    find: impl AsyncFn() -> Result<Option<T>, Failure>,
+) -> Result<Option<T>, Failure> {
+    let mut retries = 0;
+    loop {
+        if if_not_exists && let Some(existing) = find().await? {
+            return Ok(Some(existing));
+        }
+        let Err(error) = create().await else {
+            return Ok(None);
+        };
+        let has_lost_race = if_not_exists && error.refusal() == Some(RefusalCode::NameTaken);
+        if !has_lost_race || retries == RETRIES_MAX {
+            return Err(error.into());
+        }
+        retries += 1;
+    }
+}
+
+/// The option `--if-exists`.
+#[derive(Clone, Copy, clap::Args)]
+pub(crate) struct IfExists {
+    /// Skip a name that does not exist, instead of failing. With -o json, the key `changed` says whether anything was
+    /// deleted.
+    #[arg(long = "if-exists", id = "if_exists")]
+    pub(crate) is_set: bool,
+}
+
+/// Records which objects a command has deleted, and which did not exist.
+pub(crate) struct Deletions<'a> {
+    context: &'a Context,
+    kind: &'static str,
+    if_exists: bool,
+    deleted: BTreeSet<String>,
+    absent: BTreeSet<String>,
+}
+
+impl<'a> Deletions<'a> {
+    pub(crate) const fn new(context: &'a Context, kind: &'static str, if_exists: IfExists) -> Self {
+        Self {
+            context,
+            kind,
+            if_exists: if_exists.is_set,
+            deleted: BTreeSet::new(),
+            absent: BTreeSet::new(),
+        }
+    }
+
+    /// Passes on the result of a request about an object. Returns `None` if `--if-exists` excuses its absence.
+    pub(crate) fn found<T>(&mut self, name: &str, result: Result<T, Failure>) -> Result<Option<T>, Failure> {
+        match result {
+            Err(Failure::NotFound(_)) if self.if_exists => {
+                self.skip(name);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+
+    pub(crate) fn skip(&mut self, name: &str) {
+        self.absent.insert(name.to_owned());
+    }
+
+    /// Passes on the result of a dry run. Another command may have deleted an object since it was looked up.
+    pub(crate) fn check(&self, dry_run: Result<(), MetadError>) -> Result<(), MetadError> {
+        match dry_run {
+            Err(e) if self.if_exists && e.refusal() == Some(RefusalCode::NotFound) => Ok(()),
+            checked => checked,
+        }
+    }
+
+    /// Sends the command that deletes an object. Returns false if the object was skipped.
+    pub(crate) async fn run(&mut self, name: &str, command: Command) -> Result<bool, Failure> {
+        let result = self.context.client.run::<()>(command).await;
+        let is_deleted = self.found(name, result.map_err(Failure::from))?.is_some();
+        self.deleted.extend(is_deleted.then(|| name.to_owned()));
+        Ok(is_deleted)
+    }
+
+    /// Checks the steps of all named objects, runs them, and prints the result. A step that is repeated runs once.
+    pub(crate) async fn run_all(mut self, steps: Vec<(String, Step)>) -> Result<(), Failure> {
+        let steps = crate::batch::distinct(steps);
+        let commands = steps.iter().map(|(_, (command, _))| command.clone());
+        self.check(self.context.check_all(commands.collect()).await)?;
+        for (name, (command, sentence)) in steps {
+            if self.run(&name, command).await? {
+                print_success(self.context.format, &sentence);
+            }
+        }
+        self.print();
+        Ok(())
+    }
+
+    /// Prints the result. Without `--if-exists`, scripts expect no output.
+    pub(crate) fn print(&self) {
+        let format = self.context.format;
+        for name in &self.absent {
+            print_success(format, &format!("there is no {} {name} to delete", self.kind));
+        }
+        if self.if_exists && format == Format::Json {
+            let changed = !self.deleted.is_empty();
+            document("Deletion", json!({ "changed": changed, "deleted": self.deleted, "absent": self.absent }));
+        }
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use control_state::Refusal;
+    use futures::FutureExt as _;
+    use std::cell::Cell;
+
+    /// Returns the result and the number of attempts, if the object is visible after this many refusals.
+    fn race(if_not_exists: bool, code: RefusalCode, visible_after: u32) -> (Option<Option<()>>, u32) {
+        let attempts = Cell::new(0);
+        let create = async || {
+            attempts.set(attempts.get() + 1);
+            Err(MetadError::Refused(Refusal::new(code, "refused", "")))
+        };
+        let find = async || Ok((attempts.get() >= visible_after).then_some(()));
+        let result = create_or_find(if_not_exists, create, find).now_or_never().unwrap();
+        (result.ok(), attempts.get())
+    }
+
+    #[test]
+    fn the_loser_of_a_race_finds_the_object_of_the_winner() {
+        for refusals in 0..=RETRIES_MAX {
+            assert_eq!(race(true, RefusalCode::NameTaken, refusals), (Some(Some(())), refusals));
+        }
+        assert_eq!(race(true, RefusalCode::NameTaken, 99), (None, RETRIES_MAX + 1));
+        assert_eq!(race(true, RefusalCode::Forbidden, 1), (None, 1));
+        assert_eq!(race(false, RefusalCode::NameTaken, 0), (None, 1));
+    }
+}

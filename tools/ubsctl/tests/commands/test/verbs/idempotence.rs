@@ -1,0 +1,145 @@
+//! Tests `--if-not-exists` and `--if-exists`.
+
+use super::devices::{json, ok, refused, shown};
+use super::lab::Lab;
+use serde_json::Value;
+use std::process::Stdio;
+use testcluster::free_address;
+
+#[track_caller]
+fn changes_once(lab: &Lab, line: &str) {
+    for changed in [true, false] {
+        assert_eq!(json(lab, line)["changed"], changed, "{line}");
+    }
+}
+
+#[test]
+fn a_repeated_creation_or_deletion_changes_nothing() {
+    let lab = Lab::start();
+    for line in [
+        "volume create v --size 1GiB --label a=b --domain server --layout ring --shard 64MiB --wait",
+        "snapshot create v@s",
+        "snapshot clone v@s clone --wait",
+        "snapshot view v@s view",
+        "schedule create hourly --volume v --snapshots --every 1h --keep 2",
+        "host add web --nqn nqn.2026-01.org.example:web",
+        &format!("meta add 2 {}", free_address()),
+    ] {
+        changes_once(&lab, &format!("{line} --if-not-exists"));
+    }
+    refused(&lab, "volume delete v --if-exists", 3, "--yes");
+    refused(&lab, "server rm s1 --if-exists", 3, "storaged runs");
+    for line in [
+        "meta rm 2 --wait",
+        "host rm web web missing",
+        "schedule delete hourly",
+        "volume delete view missing clone --yes --wait",
+        "snapshot rm v@s missing@s",
+        "volume delete v --yes --keep-for 1d",
+    ] {
+        changes_once(&lab, &format!("{line} --if-exists"));
+    }
+    assert_eq!(json(&lab, "volume delete v --yes --if-exists")["absent"][0], "v");
+    assert_eq!(ok(&lab, "volume ls --deleted -o name"), "v\n");
+    changes_once(&lab, "volume create v --size 2GiB --if-not-exists");
+    for line in ["server rm s9", "store rm store-9", "volume delete w --yes --keep-snapshots"] {
+        refused(&lab, line, 5, "there is no");
+        assert_eq!(json(&lab, &format!("{line} --if-exists"))["changed"], false);
+    }
+}
+
+#[test]
+fn an_existing_object_must_agree_with_the_given_options() {
+    let lab = Lab::start();
+    ok(&lab, "volume create v --size 1GiB --replicas 2 --label a=b --wait");
+    ok(&lab, "volume create w --size 1GiB --wait");
+    for snapshot in ["v@s", "w@s", "v@t"] {
+        ok(&lab, &format!("snapshot create {snapshot}"));
+    }
+    ok(&lab, "snapshot view v@s view");
+    ok(&lab, "snapshot clone v@s clone --wait");
+    ok(&lab, "schedule create hourly --volume v --snapshots --every 1h --keep 2");
+    for (line, text) in [
+        ("volume create v --size 1GiB --replicas 3", "--replicas 2, not 3"),
+        ("volume create v --size 1GiB --pool hdd", "--pool default, not hdd"),
+        ("volume create v --size 1GiB --iops-max 500 --dry-run", "--iops-max 0, not 500"),
+        ("volume create v --size 1GiB --slow-replicas keep", "remove, not keep"),
+        ("volume create v --size 1GiB --label a=c", "a=b, not a=c"),
+        ("volume create view --size 1GiB", "read-only view"),
+        ("snapshot create v,w s", "same moment"),
+        ("snapshot create v,w t", "v@t"),
+        ("snapshot clone v@t clone", "not a clone of v@t"),
+        ("snapshot clone v@s view", "not a clone of v@s"),
+        ("snapshot view v@s clone", "not a view of v@s"),
+        ("schedule create hourly --volume v --snapshots --every 2h", "other settings"),
+        (&format!("meta add 1 {}", free_address()), "already exists at"),
+    ] {
+        refused(&lab, &format!("{line} --if-not-exists"), 1, text);
+    }
+    changes_once(&lab, "snapshot create v,w group --if-not-exists");
+    let label = "volume create v --size 1GiB --label c=d --if-not-exists";
+    assert_eq!(json(&lab, &format!("{label} --dry-run"))["changed"], true);
+    changes_once(&lab, label);
+    assert_eq!(shown(&lab, "v", "labels")["c"], "d");
+}
+
+#[test]
+fn only_one_of_several_concurrent_commands_creates_the_object() {
+    let lab = Lab::start();
+    let key = format!("backup new-key {}", lab.dir.path().join("key").display());
+    for line in ["volume create v --size 1GiB --wait", "snapshot create v@s", &key] {
+        let mut command = lab.command(&Vec::from_iter(line.split(' ')));
+        command.args(["--if-not-exists", "-o", "json"]).stdout(Stdio::piped());
+        let children = [(); 4].map(|()| command.spawn().unwrap());
+        let outputs = children.map(|child| child.wait_with_output().unwrap());
+        assert!(outputs.iter().all(|output| output.status.success()), "{line}");
+        let results = outputs.map(|output| serde_json::from_slice::<Value>(&output.stdout).unwrap());
+        assert_eq!(results.iter().filter(|result| result["changed"] == true).count(), 1, "{line}");
+    }
+}
+
+#[test]
+fn an_existing_file_is_kept_only_if_it_is_the_requested_store_or_key() {
+    let lab = Lab::start();
+    let path = |name: &str| lab.dir.path().join(name).display().to_string();
+    let prepare = format!("store prepare {} --size 64MiB --if-not-exists", path("store"));
+    changes_once(&lab, &prepare);
+    let other = uuid::Uuid::from_u128(1);
+    refused(&lab, &format!("{prepare} --cluster {other}"), 3, "belongs to cluster");
+    refused(&lab, &format!("{prepare} --wipe"), 2, "--wipe");
+    std::fs::write(path("key"), "").unwrap();
+    refused(&lab, &format!("backup new-key {} --if-not-exists", path("key")), 1, "cannot use");
+}
+
+#[cfg(feature = "s3")]
+#[test]
+fn a_backup_is_restored_once_and_deleted_once() {
+    testcluster::run_in_dir(async |dir| {
+        let mut it = testcluster::programs::Programs::new(dir);
+        let (server, keys) = (it.start_s3_server(), ["right", "wrong"].map(|key| dir.join(key)));
+        it.start().await;
+        for key in &keys {
+            it.ctl(&format!("backup new-key {}", key.display())).await;
+        }
+        it.write_bucket_file("site", server, Some(&keys[0]));
+        it.ctl("volume create data --size 4MiB --shard 4MiB --wait").await;
+        it.ctl("backup create data --bucket site").await;
+        it.ctl("volume delete data --with-snapshots --yes --wait").await;
+
+        let delete = "backup delete data@1 --bucket site --yes --if-exists";
+        it.write_bucket_file("site", server, Some(&keys[1]));
+        assert!(!it.try_ctl(delete).await.status.success(), "the key hides the backup");
+        it.write_bucket_file("site", server, Some(&keys[0]));
+
+        let restore = "backup restore data --bucket site --if-not-exists";
+        for changed in [true, false] {
+            assert_eq!(it.json(restore).await["changed"], changed);
+        }
+        assert_eq!(it.try_ctl(&format!("{restore} --replicas 1")).await.status.code(), Some(1));
+        it.ctl("volume rename data restored").await;
+        assert_eq!(it.json(&delete.replace("@1", "@9")).await["changed"], false);
+        for changed in [true, false] {
+            assert_eq!(it.json(delete).await["changed"], changed);
+        }
+    });
+}
