@@ -264,6 +264,7 @@ struct VolumeChange {
     limits :group {                    # level 14; 0 removes a limit
       setsIops @85 :Bool; iopsMax @86 :UInt64; setsBytes @87 :Bool; bytesPerSMax @88 :UInt64;
     }
+    sliceReverted @89 :UInt32;         # level 14; an NSID
   }
 }
 

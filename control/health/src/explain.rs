@@ -616,7 +616,7 @@ pub fn out_of_sync(v: &VolumeView, s: &SliceView, cluster: ClusterContext<'_>) -
     let who = format!("{} on {} is out of sync", s.store.real_id(), s.server_name);
     if let Some((obstacle, remedy)) = s.recreation_obstacle.split_once("; ") {
         let what =
-            format!("{who} and must be recreated after the restore of metad, but {obstacle}");
+            format!("{who} and must be recreated, but {obstacle}");
         return Problem::new(what, remedy);
     }
     let mut running = cluster.resilvers.running.iter();

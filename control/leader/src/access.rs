@@ -333,6 +333,7 @@ impl<'a> Rules<'a> {
             }
             VolumeChange::SliceFlattened(nsid)
             | VolumeChange::SliceFlattenedWithLoss { nsid, .. }
+            | VolumeChange::SliceReverted(nsid)
             | VolumeChange::SliceStamped { nsid, .. }
             | VolumeChange::ReportGuesses { nsid, .. } => self.serves_slice(*nsid),
             VolumeChange::Label(_)

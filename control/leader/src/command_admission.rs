@@ -107,6 +107,9 @@ impl LeaderView<'_> {
         if let Command::BeginOfflineResilver { volume, .. } = command {
             self.check_offline_resilver(*volume)?;
         }
+        if let Command::ChangeVolume { change: VolumeChange::SliceReverted(nsid), .. } = command {
+            self.check_slice_reverted(*nsid)?;
+        }
         if let Command::ChangeVolume {
             volume,
             change: VolumeChange::Release { host, force: true },

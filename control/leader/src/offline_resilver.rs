@@ -100,6 +100,7 @@ impl LeaderView<'_> {
     /// awaited either, because every attempt might coincide with such a moment. It stays in sync if it answers.
     /// The same applies to offline stores that keep the volume from growing. A store is always awaited if some of its
     /// data could not be rebuilt without it.
+    /// A divergent member has no address, so it would never answer (rule B8).
     pub(crate) fn stores_not_awaited(&self, id: VolumeId) -> BTreeSet<StoreId> {
         let volume = self.state.volumes.get(&id);
         let leaving = volume.iter().flat_map(|v| &v.leaving);
@@ -107,6 +108,7 @@ impl LeaderView<'_> {
         let mut stores: BTreeSet<StoreId> = unreachable
             .map(|store| store.real_id())
             .chain(volume.iter().flat_map(|v| self.stores_to_grow_without(v)))
+            .chain(volume.iter().flat_map(|v| &v.divergent & &v.isr).map(ReplicaId::real_id))
             .chain(self.stores_to_replace())
             .chain(self.health.outages.unstable())
             .collect();

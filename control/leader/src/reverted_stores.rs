@@ -5,7 +5,7 @@ use crate::LeaderView;
 use control_api::{Liveness, StoreHealth};
 use control_health::copies::is_repair_source;
 use control_state::{Command, Phase, Refusal, RefusalCode, SliceKey, Volume};
-use shardmap::units::{ReplicaId, StoreId, VolumeId};
+use shardmap::units::{Nsid, ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 impl LeaderView<'_> {
@@ -13,7 +13,23 @@ impl LeaderView<'_> {
     /// good, and then this store has the only copy. If all replicas were reverted, the report is accepted once each of
     /// them has sent one.
     pub(crate) fn check_report_reverted(&self, id: StoreId) -> Result<(), Refusal> {
-        let volumes = self.state.volumes.iter();
+        self.check_newer_data_is_served(id, self.state.volumes.iter())
+    }
+
+    /// Makes the same check for the volume of one slice (rule B8).
+    pub(crate) fn check_slice_reverted(&self, nsid: Nsid) -> Result<(), Refusal> {
+        let Some(slice) = self.state.slices.get(&nsid).filter(|slice| !slice.dropped) else {
+            return Ok(());
+        };
+        let volume = self.state.volumes.get(&slice.volume).map(|volume| (&slice.volume, volume));
+        self.check_newer_data_is_served(slice.store.real_id(), volume.into_iter())
+    }
+
+    fn check_newer_data_is_served<'v>(
+        &self,
+        id: StoreId,
+        volumes: impl Iterator<Item = (&'v VolumeId, &'v Volume)>,
+    ) -> Result<(), Refusal> {
         let volumes = volumes.filter(|(_, volume)| volume.phase != Phase::Deleting);
         let mut missed = volumes.filter_map(|(volume_id, volume)| {
             Some((
@@ -122,7 +138,7 @@ mod test {
     use crate::fixtures::{server_report, view};
     use crate::health_reports::HealthReports;
     use control_api::StoreReport;
-    use control_state::fixtures::TestCluster;
+    use control_state::fixtures::{TestCluster, VOL};
     use shardmap::units::Moment;
 
     fn report_store(health: &mut HealthReports, server: u32, state: StoreHealth) {
@@ -150,6 +166,23 @@ mod test {
         report_store(&mut health, 3, StoreHealth::Online);
         assert!(may(&health, 1));
         assert!(!may(&health, 3), "one is dead, the other silent");
+    }
+
+    #[test]
+    fn a_reverted_slice_waits_for_newer_data_and_is_then_not_awaited() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        let nsid = it.state.volumes[&VOL].slices[0];
+        let store = it.state.slices[&nsid].store.real_id();
+        let mut health = HealthReports::new(10, 30);
+        view(&it.state, &health, 0).check_slice_reverted(nsid).unwrap_err();
+        for server in 1..=3 {
+            report_store(&mut health, server, StoreHealth::Online);
+        }
+        view(&it.state, &health, 0).check_slice_reverted(nsid).unwrap();
+        let change = control_state::VolumeChange::SliceReverted(nsid);
+        it.run(Command::ChangeVolume { volume: VOL, change });
+        assert_eq!(view(&it.state, &health, 0).stores_not_awaited(VOL), [store].into());
     }
 
     #[test]

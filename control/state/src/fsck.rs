@@ -149,7 +149,9 @@ fn check_slots(state: &State, volume: &Volume, found: &mut Findings) {
     found.unless(volume.joining.is_disjoint(&volume.isr), || {
         format!("volume {name}: an in-sync store is still marked as joining")
     });
-    let is_stale = |s: &ReplicaId| map.slot_of(*s).is_some() && !volume.isr.contains(s);
+    let is_stale = |s: &ReplicaId| {
+        map.slot_of(*s).is_some() && (!volume.isr.contains(s) || volume.reverted_stores.contains(s))
+    };
     found.unless(volume.divergent.iter().all(is_stale), || {
         format!("volume {name}: a divergent replica is in sync or has no replica slot")
     });

@@ -8,7 +8,7 @@ use control_state::inventory::InventoryPage;
 use control_state::{Command, DataPathPolicy, DesiredSlice, NewServer, Reply};
 use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;
-use shardmap::units::{Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId};
+use shardmap::units::{Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -100,6 +100,8 @@ pub enum SliceUpdate {
     Flattened(Result<FlattenProgress, String>),
     /// The slice was unchecked when its store opened, and no longer is.
     Checked { store_index: usize },
+    /// The holder has claimed a revert without a proof. The slice is not served until [`Request::ServeReverted`].
+    RevertClaimed { store_index: usize, volume: VolumeId },
     /// The slice has durably recorded the stamp of this membership.
     Stamped {
         store_index: usize,
@@ -286,6 +288,8 @@ pub enum Request {
         nsid: Nsid,
         runs: Vec<GuessedRun>,
     },
+    /// Set whether a slice is served after [`SliceUpdate::RevertClaimed`].
+    ServeReverted { store_index: usize, nsid: Nsid, serves: bool },
     /// Give the checksum journal to all stores, including those that open later.
     ///
     /// This also tells the reactor that every host returns the proofs of open IDs.
@@ -309,6 +313,7 @@ impl Request {
             | Self::Offload { store_index, .. }
             | Self::Flatten { store_index, .. }
             | Self::ReadGuesses { store_index, .. }
+            | Self::ServeReverted { store_index, .. }
             | Self::ForgetGuesses { store_index, .. }
             | Self::KeepGenerations { store_index, .. } => Some(*store_index),
             Self::Listen | Self::EnableChecksumJournal | Self::Hosts(_) | Self::Access(_) => None,

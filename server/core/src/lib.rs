@@ -42,6 +42,7 @@ mod reactors;
 pub mod readiness;
 mod recent_counters;
 mod reopen;
+mod revert_reports;
 pub mod rollback;
 mod server;
 pub mod snapshot_gc;

@@ -70,6 +70,12 @@ impl MetadQueue {
         }
     }
 
+    pub(crate) fn push_commands(&mut self, commands: impl IntoIterator<Item = Command>) {
+        for command in commands {
+            self.push_back(MetadRequest::Command(command));
+        }
+    }
+
     /// Puts a request at the front, because it follows up on an answer.
     pub(crate) fn push_front(&mut self, request: MetadRequest) {
         self.waiting.push_front(request);

@@ -2,9 +2,10 @@
 //!
 //! storaged reports each open ID with a proof, which is an HMAC under a secret from its data directory. An image of the
 //! server contains the secret, so a reverted server can verify the IDs of the history that it has lost.
+//! An ID without a proof affects only the host's own slice (rule B8).
 
 use ring::hmac;
-use shardmap::units::{Moment, OpenId};
+use shardmap::units::{Moment, Nsid, OpenId};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
@@ -17,10 +18,23 @@ const GRACE_MS: u64 = 600_000;
 /// An open ID that a host has presented, and that is not in the store's history.
 #[derive(Clone, Copy, Debug)]
 pub struct RevertClaim {
+    pub nsid: Nsid,
     pub unknown: OpenId,
     pub proof: u64,
     /// The store's own open ID.
     pub current: OpenId,
+}
+
+/// The consequence of a [`RevertClaim`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClaimOutcome {
+    /// The store cannot have had the ID. Only the host is refused.
+    Impossible,
+    CloseStore,
+    /// The slice is no longer served, and must be reported to metad.
+    CloseSlice,
+    /// metad already knows of the revert, and lets the slice serve.
+    SliceKept,
 }
 
 /// Issues and verifies the proofs for the stores of one reactor. The default value has no secret, and requires none.
@@ -32,6 +46,8 @@ pub struct OpenIdProofs {
     stores: BTreeMap<usize, Uuid>,
     /// From when each store requires proofs. A store without an entry waits for the check of metad's record.
     required_from: BTreeMap<Uuid, Moment>,
+    /// The slices with an unproved claim, by the index of their store, and whether each is served.
+    claimed: BTreeMap<(usize, Nsid), bool>,
 }
 
 impl OpenIdProofs {
@@ -52,6 +68,8 @@ impl OpenIdProofs {
     /// A store without slices has no stale data to serve, so it needs no grace period.
     pub fn on_opened(&mut self, index: usize, store: Uuid, has_slices: bool) {
         self.stores.insert(index, store);
+        // The disk may have been reverted again.
+        self.claimed.retain(|(at, _), serves| *at != index || !*serves);
         if !has_slices {
             self.required_from.entry(store).or_insert(Moment(0));
         }
@@ -74,18 +92,41 @@ impl OpenIdProofs {
         tag.as_ref().first_chunk().copied().map(u64::from_le_bytes)
     }
 
-    /// Returns whether the claim closes the store. The host is refused in either case.
-    pub fn accepts(
+    pub fn serves(&self, index: usize, nsid: Nsid) -> bool {
+        self.claimed.get(&(index, nsid)) != Some(&false)
+    }
+
+    /// Applies metad's answer about a slice with an unproved claim.
+    pub fn set_served(&mut self, index: usize, nsid: Nsid, serves: bool) {
+        self.claimed.insert((index, nsid), serves);
+    }
+
+    pub fn on_removed(&mut self, index: usize, nsid: Nsid) {
+        self.claimed.remove(&(index, nsid));
+    }
+
+    /// Handles a claim about a slice that is served.
+    pub fn on_claim(&mut self, now: Moment, index: usize, claim: RevertClaim, requires_security: bool) -> ClaimOutcome {
+        let lost = claim.unknown.0.saturating_sub(claim.current.0) >> 32;
+        if !claim.unknown.is_plausible() || lost > LOST_OPEN_IDS_MAX {
+            ClaimOutcome::Impossible
+        } else if self.accepts(now, index, claim, requires_security) {
+            ClaimOutcome::CloseStore
+        } else if *self.claimed.entry((index, claim.nsid)).or_insert(false) {
+            ClaimOutcome::SliceKept
+        } else {
+            ClaimOutcome::CloseSlice
+        }
+    }
+
+    /// Returns whether the claim has a valid proof or needs none.
+    fn accepts(
         &self,
         now: Moment,
         index: usize,
         claim: RevertClaim,
         requires_security: bool,
     ) -> bool {
-        let lost = claim.unknown.0.saturating_sub(claim.current.0) >> 32;
-        if !claim.unknown.is_plausible() || lost > LOST_OPEN_IDS_MAX {
-            return false;
-        }
         let store = self.stores.get(&index);
         let from = store.and_then(|store| self.required_from.get(store));
         let needs_proof =
@@ -104,6 +145,7 @@ mod test {
     const STORES: [Uuid; 2] = [Uuid::from_u128(1), Uuid::from_u128(2)];
     const START: Moment = Moment(0);
     const UNPROVED: RevertClaim = RevertClaim {
+        nsid: Nsid(7),
         unknown: OpenId(5 << 32),
         proof: 0,
         current: OpenId(3 << 32),
@@ -129,6 +171,19 @@ mod test {
         assert!(!accepts(lost.proof(0, UNPROVED.current)));
         assert!(!accepts(lost.proof(1, UNPROVED.unknown)));
         assert!(!accepts(server(b"b", &STORES).proof(0, UNPROVED.unknown)));
+    }
+
+    #[test]
+    fn an_unproved_claim_closes_only_its_slice_until_metad_keeps_it() {
+        let mut proofs = server(b"a", &STORES);
+        assert_eq!(proofs.on_claim(START, 0, UNPROVED, true), ClaimOutcome::CloseSlice);
+        proofs.on_opened(0, STORES[0], true);
+        assert!(!proofs.serves(0, UNPROVED.nsid) && proofs.serves(0, Nsid(8)));
+        proofs.set_served(0, UNPROVED.nsid, true);
+        assert_eq!(proofs.on_claim(START, 0, UNPROVED, true), ClaimOutcome::SliceKept);
+        assert!(proofs.serves(0, UNPROVED.nsid));
+        proofs.on_opened(0, STORES[0], true);
+        assert_eq!(proofs.on_claim(START, 0, UNPROVED, true), ClaimOutcome::CloseSlice);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use crate::metad_queue::{MetadQueue, MetadRequest};
 use crate::offload::{Offloads, S3SliceStatus, SavedS3Slice};
 use crate::reactors::Reactors;
 use crate::reopen::ReopenSchedule;
+use crate::revert_reports::RevertReports;
 use control_state::desired_state::{lineage_of, was_restored_between};
 use control_state::inventory::InventoryPage;
 use control_state::{Command, DataPathPolicy, DesiredSlice, NewServer, Pool, Reply, VolumeChange};
@@ -85,6 +86,7 @@ pub struct Server {
     pub(crate) open_ids: BTreeMap<Uuid, OpenId>,
     /// Open IDs that metad or clients know and that a reverted store did not recognise. They are kept until it reopens.
     pub(crate) unknown_open_ids: BTreeSet<(Uuid, OpenId)>,
+    reverts: RevertReports,
     /// When to accept connections even if some stores are not open yet. `None` once listening has been requested.
     listen_at: Option<Moment>,
     /// When to retry the slices and stores that were refused, if there are any.
@@ -134,6 +136,7 @@ impl Server {
             stores: saved_state.stores,
             open_ids: saved_state.open_ids,
             unknown_open_ids: BTreeSet::new(),
+            reverts: RevertReports::default(),
             listen_at: Some(now.plus_ms(wait_ms)),
             retry_at: None,
             registration: None,
@@ -270,6 +273,7 @@ impl Server {
         }
         if self.retry_at.take_if(|at| *at <= now).is_some() {
             self.slices.retry();
+            self.metad_queue.push_commands(self.reverts.retry());
             self.register_refused_stores();
         }
         let requests = std::iter::from_fn(|| self.slices.next_request());
@@ -279,9 +283,7 @@ impl Server {
         let reads = std::iter::from_fn(|| self.slices.guesses.next_request(now));
         out.extend(reads.map(Effect::Request));
         self.inventory_reports.advance(now, &self.slices, out);
-        for command in self.slices.take_commands() {
-            self.metad_queue.push_back(MetadRequest::Command(command));
-        }
+        self.metad_queue.push_commands(self.slices.take_commands());
         // A removal is saved before metad learns of it, so that a restart does not forget the slice's pins.
         self.offloads.advance(now, out);
         self.metad_queue.send_next(out);
@@ -317,9 +319,10 @@ impl Server {
                 {
                     self.inventory_reports.refresh_later(now);
                 }
-                for command in self.slices.done(nsid, &outcome) {
-                    self.metad_queue.push_back(MetadRequest::Command(command));
+                if outcome == SliceOutcome::Removed {
+                    self.reverts.on_removed(nsid);
                 }
+                self.metad_queue.push_commands(self.slices.done(nsid, &outcome));
                 let restoring = self.slices.take_restores().into_iter();
                 out.extend(restoring.map(|restore| Effect::StartRestore(Box::new(restore))));
                 if self.slices.has_refusals() {
@@ -348,15 +351,17 @@ impl Server {
             SliceUpdate::Stamped { store_index, seq } => {
                 self.slices.on_stamped(store_index, nsid, seq)
             }
+            SliceUpdate::RevertClaimed { store_index, volume } => {
+                let report = self.reverts.on_claim(store_index, nsid, volume);
+                self.metad_queue.push_commands([report]);
+            }
             SliceUpdate::CloneWaits => self.slices.wait_for_parent(nsid),
             SliceUpdate::Changed => self.slices.parent_changed(nsid),
             SliceUpdate::Restored => {
                 // Clones of the slice may have been waiting for it.
                 self.slices.parent_changed(nsid);
                 let command = self.slices.restored_command(nsid);
-                command
-                    .into_iter()
-                    .for_each(|command| self.metad_queue.push_back(MetadRequest::Command(command)));
+                self.metad_queue.push_commands(command);
             }
         }
     }
@@ -418,6 +423,7 @@ impl Server {
                 .push_back(MetadRequest::RegisterServer(registration.clone()));
         }
         (0..self.disks.len()).for_each(|index| self.register_store(index));
+        self.metad_queue.push_commands(self.reverts.repeat_all());
     }
 
     fn on_answer(&mut self, now: Moment, answer: Answer, out: &mut Vec<Effect>) {
@@ -460,7 +466,7 @@ impl Server {
                 out.extend(forget.map(Effect::Request));
             }
             (MetadRequest::Command(command), answer) => {
-                self.on_command_answer(now, command, answer)
+                self.on_command_answer(now, command, answer, out)
             }
             // The store stays unused for now. Its previous server may not have noticed yet that it is gone.
             (MetadRequest::RegisterStore(index, new), _) => {
@@ -472,8 +478,12 @@ impl Server {
         }
     }
 
-    fn on_command_answer(&mut self, now: Moment, command: Command, answer: Answer) {
+    fn on_command_answer(&mut self, now: Moment, command: Command, answer: Answer, out: &mut Vec<Effect>) {
         match (command, answer) {
+            (Command::ChangeVolume { change: VolumeChange::SliceReverted(nsid), .. }, answer) => {
+                out.extend(self.reverts.on_answer(nsid, &answer).map(Effect::Request));
+                self.retry_by(now.plus_ms(STORE_RETRY_MS));
+            }
             (
                 Command::ConfirmSlice {
                     nsid, size_blocks, ..

@@ -5,6 +5,7 @@ pub(crate) mod deletion;
 mod guesses;
 mod pools;
 mod restored_metad;
+mod reverted_slices;
 
 use crate::reopen::Fault;
 use crate::{

@@ -275,13 +275,20 @@ impl Storaged {
                 nsid,
                 runs,
             } => self.slices.forget_guesses(io, store_index, nsid, runs),
-            Request::Hosts(nqns) => {
-                if self.slices.admit_hosts(nqns) {
-                    // The hosts' kernels rescan the namespaces and remove their devices.
-                    self.target.namespaces_changed(io);
-                }
-            }
+            Request::ServeReverted {
+                store_index,
+                nsid,
+                serves,
+            } => self.slices.serve_reverted(store_index, nsid, serves),
+            Request::Hosts(nqns) => self.admit_hosts(io, nqns),
             Request::Access(update) => self.update_access(io, update),
+        }
+    }
+
+    fn admit_hosts(&mut self, io: &mut dyn Driver, nqns: Vec<String>) {
+        if self.slices.admit_hosts(nqns) {
+            // The hosts' kernels rescan the namespaces and remove their devices.
+            self.target.namespaces_changed(io);
         }
     }
 

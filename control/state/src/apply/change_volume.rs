@@ -130,6 +130,7 @@ impl Step<'_> {
             V::AcceptUnfinished => self.accept_unfinished(id),
             V::ReportGuesses { nsid, ranges } => self.record_guesses(id, nsid, ranges),
             V::ClearGuesses(revision) => self.clear_guesses(id, revision),
+            V::SliceReverted(nsid) => self.slice_reverted(id, nsid),
             V::SliceStamped { nsid, seq } => self.slice_stamped(id, nsid, seq),
             V::CheckAfterCrash => self.check_after_crash(id),
             V::RolledBackWithLoss {

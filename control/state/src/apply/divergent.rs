@@ -2,6 +2,7 @@
 //! as soon as that is allowed (rule T17 in `docs/internals/replication-moves.md`).
 //!
 //! Such a replica is *divergent*. Until it is recreated, no client gets its address, and it cannot join the in-sync set.
+//! A replica that its holder has found reverted is divergent too (rule B8).
 
 use super::Step;
 use super::recreate::plan_recreation;
@@ -12,7 +13,7 @@ use crate::refusal::RefusalCode;
 use shardmap::level::Level;
 use shardmap::units::{ReplicaId, VolumeId};
 
-const REASON: &str = "it may have snapshots that the restored metadata does not know";
+const REASON: &str = "its data may differ after a restore of metad or the revert of a disk";
 
 impl Step<'_> {
     /// Handles the verification of a volume. If it has ignored a lost store, all out-of-sync replicas are divergent.
@@ -41,7 +42,7 @@ impl Step<'_> {
         self.mark_divergent(id, stores.collect());
     }
 
-    fn mark_divergent(&mut self, id: VolumeId, mut stores: Vec<ReplicaId>) {
+    pub(super) fn mark_divergent(&mut self, id: VolumeId, mut stores: Vec<ReplicaId>) {
         stores.retain(|store| !self.state.volumes[&id].divergent.contains(store));
         if stores.is_empty() {
             return;
@@ -99,6 +100,9 @@ pub fn recreation_obstacle(state: &State, id: VolumeId, store: ReplicaId) -> Opt
     let volume = state.volumes.get(&id)?;
     if volume.phase == Phase::Deleting {
         return Some("the volume is being deleted; no action is needed".into());
+    }
+    if volume.isr.contains(&store) {
+        return Some("it has not left the in-sync set yet; keep the volume's other stores online".into());
     }
     // A parent's replica cannot be recreated once that of a clone is in sync again, so the parent goes first.
     let parent = parent_of(state, volume);

@@ -236,6 +236,52 @@ mod test {
         }
     }
 
+    fn report_revert(it: &mut TestCluster, nsid: Nsid) -> Reply {
+        let (volume, change) = (VOL, VolumeChange::SliceReverted(nsid));
+        it.run(Command::ChangeVolume { volume, change })
+    }
+
+    #[test]
+    fn a_reverted_slice_has_no_address_and_is_recreated_once_it_is_out_of_sync() {
+        let (mut it, epoch) = with_snapshot();
+        let old = slice_on_store_3(&it, VOL);
+        assert_eq!(report_revert(&mut it, old), Reply::Kept([].into()));
+        for slice in slice_addresses(&it.state, &it.state.volumes[&VOL]) {
+            assert_eq!(slice.address == UNREACHABLE_ADDRESS, slice.nsid == old);
+        }
+        assert!(!it.state.slices[&old].dropped);
+        remove_store_3(&mut it, epoch);
+        let new = slice_on_store_3(&it, VOL);
+        assert_ne!(new, old);
+        assert_eq!(report_revert(&mut it, old), Reply::Kept([].into()));
+        assert_eq!(slice_on_store_3(&it, VOL), new);
+    }
+
+    #[test]
+    fn the_last_reverted_slice_is_kept_and_out_of_sync_replicas_are_recreated() {
+        let (mut it, epoch) = with_snapshot();
+        remove_store_3(&mut it, epoch);
+        let stale = slice_on_store_3(&it, VOL);
+        let mut members = it.state.volumes[&VOL].slices.clone();
+        members.retain(|nsid| *nsid != stale);
+        assert_eq!(report_revert(&mut it, members[0]), Reply::Kept([].into()));
+        assert!(!it.state.volumes[&VOL].reverted && !it.state.slices[&stale].dropped);
+        assert_eq!(report_revert(&mut it, members[1]), Reply::Kept([members[1]].into()));
+        let volume = &it.state.volumes[&VOL];
+        assert!(volume.reverted);
+        assert!(it.state.slices[&stale].dropped || volume.divergent.contains(&ReplicaId(3)));
+    }
+
+    #[test]
+    fn a_reverted_slice_is_discarded_only_after_the_verification() {
+        let (mut it, _) = with_snapshot();
+        let nsid = slice_on_store_3(&it, VOL);
+        it.run(Command::BeginLineage { lineage: 2 });
+        assert_eq!(report_revert(&mut it, nsid), Reply::Done);
+        it.verify(VOL, &[1, 2, 3]);
+        assert_eq!(report_revert(&mut it, nsid), Reply::Kept([].into()));
+    }
+
     /// Restores metad, and declares store 3 lost.
     fn restore_without_store_3(it: &mut TestCluster) {
         it.run(Command::BeginLineage { lineage: 2 });

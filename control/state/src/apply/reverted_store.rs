@@ -13,7 +13,7 @@ use super::view::check_no_views;
 use crate::wording::text;
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::level::Level;
-use shardmap::units::{Generation, OpenId, ReplicaId, StoreId, VolumeId};
+use shardmap::units::{Generation, Nsid, OpenId, ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
@@ -77,6 +77,32 @@ impl Step<'_> {
         let here = self.state.slices.by_key(SliceKey::Store(id));
         let stay = here.filter(|(_, s)| kept.contains(&s.volume));
         Ok(Reply::Kept(stay.map(|(nsid, _)| *nsid).collect()))
+    }
+
+    /// Treats the store of a slice as reverted, but only for the slice's volume (rule B8).
+    pub(super) fn slice_reverted(&mut self, id: VolumeId, nsid: Nsid) -> Result<Reply, Refusal> {
+        let slice = self.state.slices.get(&nsid).filter(|slice| slice.volume == id);
+        let volume = self.state.volumes.get(&id).filter(|volume| volume.verified);
+        let (Some(slice), Some(volume)) = (slice, volume) else {
+            return Ok(Reply::Done); // a restored metad has yet to adopt or verify it
+        };
+        if slice.dropped || volume.phase == Phase::Deleting {
+            return Ok(Reply::Kept(BTreeSet::new()));
+        }
+        let (replica, store) = (slice.store, slice.store.real_id());
+        let is_last = self.is_last_copy(store, id, &BTreeSet::new())?;
+        let discarded: BTreeSet<ReplicaId> = match is_last {
+            true => volume.out_of_sync().collect(), // no write-intent bits cover the lost writes
+            false => volume.aliases_on(store).collect(),
+        };
+        if is_last {
+            self.note_reverted(id);
+        }
+        let volume = self.state.volumes.get_mut(&id).expect("just read");
+        volume.reverted_stores.extend(&volume.isr & &discarded);
+        self.mark_divergent(id, discarded.into_iter().collect());
+        let is_kept = !self.state.volumes[&id].divergent.contains(&replica);
+        Ok(Reply::Kept(is_kept.then_some(nsid).into_iter().collect()))
     }
 
     /// Flags a volume whose last replica was reverted. A volume that has never had a snapshot needs no flag, and can be

@@ -222,6 +222,9 @@ pub enum VolumeChange {
         #[wire(flag = sets_bytes)]
         bytes_per_s_max: Option<u64>,
     },
+    /// A storaged reports that the holder of this slice knows an open ID that the store lacks, but has no proof (rule
+    /// B8). The reply `Kept` lists the slice if it is the last copy. `Done` means that metad cannot decide yet.
+    SliceReverted(Nsid),
 }
 
 /// The requested replication of a volume: the number of replicas, their failure domain and the stride.

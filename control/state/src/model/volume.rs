@@ -263,6 +263,7 @@ pub struct Volume {
     pub flatten_losses: BTreeMap<Nsid, u64>,
     /// Out-of-sync replicas that may have snapshots from before a restore of metad, and wait to be recreated. They are
     /// not read and never join the in-sync set (rule T17).
+    /// Rule B8 adds reverted replicas, which are also in [`Self::reverted_stores`] until they leave that set.
     #[serde(with = "Since::<14>")]
     pub divergent: BTreeSet<ReplicaId>,
     /// The space that its stores keep for it. It ends when the volume is deleted, even if that can be undone.

@@ -310,6 +310,7 @@ fn any_crash_recovery() -> impl Strategy<Value = VolumeChange> {
         report.prop_map(|(nsid, ranges)| VolumeChange::ReportGuesses { nsid, ranges }),
         (0u64..3).prop_map(VolumeChange::ClearGuesses),
         Just(VolumeChange::CheckAfterCrash),
+        (1u32..30).prop_map(|nsid| VolumeChange::SliceReverted(Nsid(nsid))),
         (1u32..30, 0u64..6).prop_map(|(nsid, seq)| VolumeChange::SliceStamped {
             nsid: Nsid(nsid),
             seq: MembershipSeq(seq)

@@ -110,7 +110,7 @@ impl Refusal {
             }
             Self::FalseOpenId => {
                 "refused a host that presents an impossible or unproved open ID; if the disk was reverted to an old \
-                 image, replace the store; otherwise detach and attach the \
+                 image, replace the store, because its other volumes may be stale; otherwise detach and attach the \
                  volume, or run `ubsctl security revoke` if the host is compromised"
             }
         }

@@ -81,6 +81,7 @@ impl Slices {
             SliceOutcome::Refused(reason)
         } else if removal {
             self.gc.forget(Nsid(nsid));
+            self.open_id_proofs.on_removed(index, Nsid(nsid));
             // If this store has missed a flatten, it may have refused to drop the parent's snapshot.
             if let Some(parent) = parent {
                 self.gc.completed(parent);

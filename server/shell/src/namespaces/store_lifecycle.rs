@@ -98,6 +98,12 @@ impl Slices {
         Some(store.open_id())
     }
 
+    pub(crate) fn serve_reverted(&mut self, index: usize, nsid: Nsid, serves: bool) {
+        if self.store_of_slice.contains_key(&nsid.0) {
+            self.open_id_proofs.set_served(index, nsid, serves);
+        }
+    }
+
     /// Describes those of these slices that a store has, unless it is out of service.
     pub(crate) fn describe(&self, index: usize, nsids: &[Nsid]) -> Option<Vec<inventory::Slice>> {
         let store = self.stores[index].as_ref().filter(|s| s.is_serving())?;

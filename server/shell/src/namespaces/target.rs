@@ -14,9 +14,9 @@ use shardmap::units::{
 };
 use slice::wire::opcode::{GROW_STORE, INSPECT_REPLICA, OPEN_SLICE, SHOW_TICKET};
 use slice::wire::{KnownOpenIds, Opener};
-use storaged_core::StoreUpdate;
 use storaged_core::access::{Operation, Refusal};
-use storaged_core::open_id_proofs::RevertClaim;
+use storaged_core::open_id_proofs::{ClaimOutcome, RevertClaim};
+use storaged_core::{SliceUpdate, StoreUpdate};
 use store::{LocalOp, OpenIdMatch, SliceState, Store, StoreOp, StoreRequest};
 
 impl Slices {
@@ -55,7 +55,7 @@ impl Slices {
         let store_index = store_index.filter(|_| !self.is_closed_to(association, nsid));
         let store_index = store_index.ok_or(Status::INVALID_NAMESPACE)?;
         // A host treats this as a path that is down: it holds its writes or uses another replica.
-        if !self.serves(store_index, io.now_ns()) {
+        if !self.serves(store_index, io.now_ns()) || !self.open_id_proofs.serves(store_index, Nsid(nsid)) {
             return Err(Status::PATH_INACCESSIBLE);
         }
         let header = CommandHeader {
@@ -193,40 +193,51 @@ impl Slices {
         let client = (header.association, header.nsid);
         self.ahead_of_store.remove(&client);
         let store = self.stores[header.store_index].as_ref().expect("it serves");
-        let unknown = |open_id: &OpenId| store.match_open_id(*open_id) == OpenIdMatch::Unknown;
-        if let Some(open_id) = [known.from_store, known.from_metad]
-            .into_iter()
-            .find(unknown)
-        {
-            let claim = RevertClaim {
-                unknown: open_id,
-                proof: known.proof,
-                current: store.open_id(),
-            };
-            let (index, secure) = (header.store_index, self.access.requires_security());
-            if !self.open_id_proofs.accepts(now, index, claim, secure) {
-                self.refuse(Refusal::FalseOpenId, header.association, header.nsid);
+        let nsid = Nsid(header.nsid);
+        let Some(slice) = store.slice(nsid) else {
+            return true; // the store refuses to open it
+        };
+        let is_ahead = store.match_open_id(known.from_store) != OpenIdMatch::InHistory;
+        let is_unknown = |open_id: &OpenId| store.match_open_id(*open_id) == OpenIdMatch::Unknown;
+        let unknown = [known.from_store, known.from_metad].into_iter().find(is_unknown);
+        if let Some(unknown) = unknown {
+            let claim = RevertClaim { nsid, unknown, proof: known.proof, current: store.open_id() };
+            if !self.on_revert_claim(now, header, claim, &slice) {
                 return false;
             }
-            let host = self.access.host(header.association.0).map(|(nqn, _)| nqn);
-            tracing::warn!(
-                host,
-                nsid = header.nsid,
-                open_id = open_id.0,
-                "a host presented an open ID that this store never had; the store is treated as reverted"
-            );
-            let app_event =
-                AppEvent::Store(header.store_index, StoreUpdate::UnknownOpenId(open_id));
-            self.app_events.push_back(app_event);
-            return false;
         }
-        let stays = |slice: SliceState| !slice.incomplete;
-        if store.match_open_id(known.from_store) == OpenIdMatch::RevertHandled
-            && store.slice(Nsid(header.nsid)).is_some_and(stays)
-        {
+        if is_ahead && !slice.incomplete {
             self.ahead_of_store.insert(client);
         }
         true
+    }
+
+    /// Handles an unknown open ID, and returns whether the host may open the slice nevertheless.
+    fn on_revert_claim(&mut self, now: Moment, header: &CommandHeader, claim: RevertClaim, slice: &SliceState) -> bool {
+        let (store_index, secure) = (header.store_index, self.access.requires_security());
+        match self.open_id_proofs.on_claim(now, store_index, claim, secure) {
+            ClaimOutcome::SliceKept => return true,
+            ClaimOutcome::Impossible => {
+                self.refuse(Refusal::FalseOpenId, header.association, header.nsid);
+            }
+            ClaimOutcome::CloseSlice => {
+                self.refuse(Refusal::FalseOpenId, header.association, header.nsid);
+                let update = SliceUpdate::RevertClaimed { store_index, volume: slice.spec.volume };
+                self.app_events.push_back(AppEvent::Slice(claim.nsid, update));
+            }
+            ClaimOutcome::CloseStore => {
+                let host = self.access.host(header.association.0).map(|(nqn, _)| nqn);
+                tracing::warn!(
+                    host,
+                    nsid = header.nsid,
+                    open_id = claim.unknown.0,
+                    "a host presented an open ID that this store never had; the store is treated as reverted"
+                );
+                let update = StoreUpdate::UnknownOpenId(claim.unknown);
+                self.app_events.push_back(AppEvent::Store(store_index, update));
+            }
+        }
+        false
     }
 
     /// Checks a request to open a slice: the store must recognise the client's open IDs, and the slice must belong to

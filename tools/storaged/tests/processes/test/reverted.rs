@@ -205,11 +205,8 @@ fn with_security_only_a_proved_open_id_closes_a_store() {
 
         let (lost, false_id) = (OpenId(100 << 32), OpenId(1000 << 32));
         let proof = twin.proof(0, lost).unwrap();
-        for ids in [
-            [false_id, OpenId(0)],
-            [OpenId(0), false_id],
-            [lost, OpenId(0)],
-        ] {
+        for ids in [[false_id, OpenId(0)], [lost, OpenId(0)]] {
+            until_async("the last copy is served", async || status().await.is_some()).await;
             assert_eq!(status().await.unwrap().open_id, before.open_id);
             let refused = Err(OneShotError::Refused(Status::PATH_INACCESSIBLE));
             assert_eq!(ask(open_frame(ids, proof)).await.map(drop), refused);
@@ -220,6 +217,31 @@ fn with_security_only_a_proved_open_id_closes_a_store() {
                 .is_some_and(|s| (lost.0..false_id.0).contains(&s.open_id.0))
         })
         .await;
+    });
+}
+
+#[test]
+fn an_unproved_open_id_gets_its_replica_recreated() {
+    run_in_dir(async |dir| {
+        let cluster = SecureCluster::create(dir).await;
+        let metad = &cluster.programs.metad;
+        let new = NewVolume {
+            replicas: 2,
+            shard_bytes: 4 << 20,
+            ..NewVolume::new(SINGLE, "pair", 4 << 20)
+        };
+        metad.client.create_volume(new).await.unwrap();
+        let ready = |v: &VolumeView| v.phase == Phase::Ready && v.slices.iter().all(|s| s.in_sync);
+        let old = &metad.one_until("pair", "ready", ready).await.slices[0];
+        let servers = metad.client.servers(Filter::default()).await.unwrap().list;
+        let server = servers.into_iter().find(|s| s.id == old.server).unwrap();
+        let connector = Connector::for_reader(&metad.client).await.unwrap();
+        let frame = open_frame([OpenId(0), OpenId(1000 << 32)], 0);
+        let answer = ask_server(server, connector, (old.nsid.0, frame)).await;
+        assert_eq!(answer.map(drop), Err(OneShotError::Refused(Status::PATH_INACCESSIBLE)));
+        let is_recreated = |v: &VolumeView| ready(v) && v.slices.iter().all(|s| s.nsid != old.nsid);
+        let slices = metad.one_until("pair", "recreated", is_recreated).await.slices;
+        assert_eq!(slices.len(), 2);
     });
 }
 
