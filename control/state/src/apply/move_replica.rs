@@ -349,7 +349,7 @@ impl Step<'_> {
 
     /// Keeps the slice of a departing store until a member is stamped without it. A restored metad would otherwise
     /// wait forever for the deleted slice (rule V23).
-    fn keep_until_stamped(&mut self, id: VolumeId, store: ReplicaId) {
+    pub(super) fn keep_until_stamped(&mut self, id: VolumeId, store: ReplicaId) {
         let volume = &self.state.volumes[&id];
         if self.state.level() < Level(14) || volume.joining.contains(&store) {
             return;

@@ -63,6 +63,7 @@ impl Step<'_> {
             if volume.joining.contains(&old) {
                 volume.joining.insert(new);
             }
+            self.keep_until_stamped(member, old);
             self.free_slot_of(member, old);
             self.wake_holders(member);
             self.retry_offline_resilver(member);
@@ -328,6 +329,8 @@ mod test {
         check_waits(&mut it, VOL, "volume c on");
         set_isr(&mut it, CLONE, &[1, 2]);
         assert!(old.iter().all(|nsid| it.state.slices[nsid].dropped));
+        // The clone's newest stamp still lists the old slice (rule V23).
+        assert_eq!(it.state.slices[&old[1]].awaited_stamp, it.state.volumes[&CLONE].seq);
         assert!(it.state.volumes.values().all(|v| v.divergent.is_empty()));
     }
 
