@@ -20,6 +20,9 @@ pub enum JobError {
     Unsafe(String),
     #[error("{0}")]
     NotFound(String),
+    /// The bucket certainly lacks the backup. One that a wrong key or a reused name may hide is `NotFound`.
+    #[error("{0}")]
+    NoSuchBackup(String),
 }
 
 impl ReadError for JobError {

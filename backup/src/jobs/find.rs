@@ -120,7 +120,7 @@ impl BackupName {
     }
 
     fn not_found(&self, bucket: &str) -> JobError {
-        JobError::NotFound(format!(
+        JobError::NoSuchBackup(format!(
             "there is no backup {self} in bucket {bucket}; see `ubsctl backup ls {} --bucket {bucket}`",
             self.volume
         ))
@@ -398,11 +398,12 @@ fn named(
     let uuid = Uuid::try_parse(wanted).ok();
     all.retain(|volume| volume.name == wanted || Some(volume.prefix.volume) == uuid);
     if all.is_empty() {
+        let error = if unreadable.is_some() { JobError::NotFound } else { JobError::NoSuchBackup };
         let hint = unreadable.map_or(String::new(), |reason| {
             format!(" under that name, but the names of some volumes cannot be read ({reason}); check key_file, or \
              use the UUID")
         });
-        return Err(JobError::NotFound(format!(
+        return Err(error(format!(
             "bucket {bucket} has no backup of a volume {wanted}{hint}; see `ubsctl backup ls --bucket {bucket}`"
         )));
     }
@@ -492,7 +493,9 @@ mod test {
         let several = find(vec![stored(0, 1, "data"), stored(0, 2, "data")]);
         assert!(matches!(several, Err(JobError::Usage(_))));
         let none = find(vec![stored(0, 2, "w")]);
-        assert!(matches!(none, Err(JobError::NotFound(_))));
+        assert!(matches!(none, Err(JobError::NoSuchBackup(_))));
+        let hidden = StoredVolume { unreadable: Some("wrong key".into()), ..stored(0, 2, "") };
+        assert!(matches!(find(vec![hidden]), Err(JobError::NotFound(_))));
     }
 
     #[test]
@@ -531,7 +534,7 @@ mod test {
         let find = |text: &str| text.parse::<BackupName>().unwrap().select(&all, "site");
         assert_eq!(find("w").unwrap(), all[2]);
         assert_eq!(find("w@13").unwrap(), all[0]);
-        assert!(matches!(find("w@15"), Err(JobError::NotFound(_))));
+        assert!(matches!(find("w@15"), Err(JobError::NoSuchBackup(_))));
         let refused = find("w@14").unwrap_err();
         assert!(matches!(refused, JobError::Usage(_)));
         for job in &all[1..] {

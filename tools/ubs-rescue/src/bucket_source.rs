@@ -58,7 +58,7 @@ impl From<JobError> for Failure {
             JobError::Backup(_) | JobError::Metad(_) | JobError::Failed(_) => Self::Error(text),
             JobError::Usage(_) => Self::Usage(text),
             JobError::Unsafe(_) => Self::Unsafe(text),
-            JobError::NotFound(_) => Self::NotFound(text),
+            JobError::NotFound(_) | JobError::NoSuchBackup(_) => Self::NotFound(text),
         }
     }
 }

@@ -176,7 +176,7 @@ impl From<JobError> for Failure {
             JobError::Failed(text) => Self::Error(text),
             JobError::Usage(text) => Self::Usage(text),
             JobError::Unsafe(text) => Self::Unsafe(text),
-            JobError::NotFound(text) => Self::NotFound(text),
+            JobError::NotFound(text) | JobError::NoSuchBackup(text) => Self::NotFound(text),
         }
     }
 }

@@ -51,7 +51,7 @@ pub(super) async fn delete(
     let process = Process(Terminal::default());
     for name in names {
         match jobs::delete(repository, cluster.as_ref().ok(), &process, name, unpin).await {
-            Err(JobError::NotFound(reason)) if if_exists.is_set && proves_absence(&reason) => {
+            Err(JobError::NoSuchBackup(_)) if if_exists.is_set => {
                 print_success(globals.format(), &format!("there is no backup {name} to delete"));
                 if globals.format() == Format::Json {
                     print_document(&[], 0, 0);
@@ -61,13 +61,6 @@ pub(super) async fn delete(
         }
     }
     Ok(())
-}
-
-/// Returns false if a backup that was not found may exist nevertheless, because the key cannot decrypt the name of its
-/// volume, or because another volume has that name now.
-fn proves_absence(reason: &str) -> bool {
-    reason.starts_with("there is no backup ")
-        || reason.contains("has no backup of a volume ") && !reason.contains("key_file, ")
 }
 
 #[derive(clap::Args)]
