@@ -82,7 +82,7 @@ pub(super) async fn run(
     let live = |name: &str| views.iter().find(|v| v.name == name && !v.is_deleted());
     // After a restore under the original name, that name no longer selects the backup.
     if args.if_not_exists && let Some(volume) = live(args.to.as_ref().unwrap_or(&args.point.volume)) {
-        return accept_existing(context, volume, args).await;
+        return accept_existing(context, volume, args);
     }
     let volumes = views.iter().map(VolumeInfo::try_from);
     let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
@@ -96,7 +96,7 @@ pub(super) async fn run(
     let name = args.to.clone().unwrap_or(point.volume.name);
     check_name("volume", &name).map_err(|reason| Failure::usage(reason.to_string()))?;
     if let Some(volume) = live(&name) {
-        return accept_existing(context, volume, args).await;
+        return accept_existing(context, volume, args);
     }
     let mode = match args.instant {
         true => Mode::Instant,
@@ -113,7 +113,7 @@ pub(super) async fn run(
         let plan =
             restore::plan(&context.client, &reader, &name, &overrides, mode, &terminal).await?;
         if args.dry_run {
-            print_plan(context, &name, &plan.placement);
+            print_plan(context, &name, &plan.placement, true);
             return Ok(());
         }
         match mode {
@@ -131,7 +131,7 @@ pub(super) async fn run(
 }
 
 /// Fails unless `--if-not-exists` was given, and the volume agrees with the options.
-async fn accept_existing(context: &Context, volume: &VolumeView, args: &Restore) -> Result<(), Failure> {
+fn accept_existing(context: &Context, volume: &VolumeView, args: &Restore) -> Result<(), Failure> {
     let name = &volume.name;
     if !args.if_not_exists {
         return Err(Failure::error(format!(
@@ -140,10 +140,14 @@ async fn accept_existing(context: &Context, volume: &VolumeView, args: &Restore)
     }
     let given = args.options.overrides(args.size.map(whole_blocks));
     let is_usable = volume.phase == Phase::Ready && assess(volume).is_some_and(|found| found.health() != Health::Unavailable);
-    existing::check(volume, &given, args.instant && is_usable)?;
-    let changed = existing::complete_labels(context, volume, &given, args.dry_run).await?;
+    existing::check_complete(volume, args.instant && is_usable)?;
+    existing::check_sizes(volume, &given)?;
+    existing::check_pool_and_limits(volume, &given)?;
+    if let Some(difference) = existing::differences(volume, &given).into_iter().next() {
+        return Err(difference);
+    }
     let pairs = [("volume", name.clone()), ("data", "none: the volume already exists".into())];
-    let json = json!({ "name": name, "id": volume.id.to_string(), "changed": changed });
+    let json = json!({ "name": name, "id": volume.id.to_string(), "changed": false });
     print_detail(context.format, "BackupRestore", name, &pairs, json);
     Ok(())
 }

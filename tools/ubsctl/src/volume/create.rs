@@ -6,11 +6,11 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::idempotent::create_or_find;
 use crate::lookup::deleted_meanwhile;
-use crate::output::{Format, document, print_line, size, table, whole_blocks};
+use crate::output::{Format, document, eprint_line, print_line, size, table, whole_blocks};
 use crate::s3_replica;
 use backup::restore::Overrides;
 use clap::ValueEnum;
-use clap::builder::NonEmptyStringValueParser;
+use clap::builder::{NonEmptyStringValueParser, PossibleValue};
 use control_api::client::MetadError;
 use control_api::{PlanView, VolumeView};
 use control_state::{
@@ -55,7 +55,8 @@ pub(crate) struct Create {
     /// Expose the volume directly to standard NVMe/TCP hosts, without clientd. Needs --replicas 1 --stride 1.
     #[arg(long)]
     pub(super) open_access: bool,
-    /// Succeed if a volume with this name exists and agrees with the given options. Labels that it lacks are added.
+    /// Do nothing, instead of failing, if a volume with this name and size already exists. Another pool or limit is an
+    /// error; other replicas or labels cause a warning.
     #[arg(long)]
     pub(super) if_not_exists: bool,
     /// Show where the volume would be placed, without creating it.
@@ -86,7 +87,7 @@ pub(crate) struct Options {
     /// Spread the volume over this many stores. More stores give it the speed and capacity of more disks. `max` chooses
     /// the widest valid stride in the pool, up to 12, which suits a template for clones [default: up to twice the
     /// number of replicas]
-    #[arg(long, value_name = "N", value_parser = super::parse_stride)]
+    #[arg(long, value_name = "N", value_parser = parse_initial_stride)]
     stride: Option<u16>,
     /// Place the volume on the stores of this pool [default: default]
     #[arg(long, add = complete::pools())]
@@ -162,26 +163,38 @@ impl Create {
         checked.map_err(|refusal| Failure::usage(refusal.to_string()))
     }
 
-    /// Accepts an existing volume for `--if-not-exists`, unless it contradicts the options. Returns whether it lacked
-    /// labels.
-    pub(super) async fn accept(&self, context: &Context, v: &VolumeView, size_bytes: u64) -> Result<bool, Failure> {
-        let given = self.options.overrides(Some(size_bytes));
-        existing::check(v, &given, false)?;
+    /// Accepts an existing volume for `--if-not-exists`, and leaves it unchanged.
+    pub(super) fn accept(&self, v: &VolumeView, size_bytes: u64) -> Result<(), Failure> {
+        self.check_sizes_and_bucket(v, size_bytes)?;
+        self.compare_settings(v)
+    }
+
+    fn check_sizes_and_bucket(&self, v: &VolumeView, size_bytes: u64) -> Result<(), Failure> {
+        existing::check_sizes(v, &self.options.overrides(Some(size_bytes)))?;
+        self.s3_replica.as_ref().map_or(Ok(()), |bucket| check_has_s3_replica(v, bucket))
+    }
+
+    /// A difference that release 0.3 accepted causes only a warning, because scripts rely on the exit code.
+    fn compare_settings(&self, v: &VolumeView) -> Result<(), Failure> {
+        let given = self.options.overrides(None);
+        existing::check_pool_and_limits(v, &given)?;
         let action = self.slow_replicas.and_then(|action| action.to_possible_value());
-        existing::compare(v, "slow-replicas", slow_replicas(v), action.as_ref().map(|a| a.get_name()))?;
+        existing::compare(v, "slow-replicas", slow_replicas(v), action.as_ref().map(PossibleValue::get_name))?;
+        if let Some(requested) = self.reserve {
+            reservation::check_has(v, requested)?;
+        }
+        let mut differences = existing::differences(v, &given);
+        differences.extend(existing::check_complete(v, false).err());
         if self.open_access && !v.open_access {
-            return Err(Failure::error(format!(
+            differences.push(Failure::error(format!(
                 "volume {} already exists without --open-access; choose another name",
                 v.name
             )));
         }
-        if let Some(bucket) = &self.s3_replica {
-            check_has_s3_replica(v, bucket)?;
+        for difference in differences {
+            eprint_line(&format!("ubsctl: warning: {difference}"));
         }
-        if let Some(requested) = self.reserve {
-            reservation::check_has(v, requested)?;
-        }
-        existing::complete_labels(context, v, &given, self.dry_run).await
+        Ok(())
     }
 
     pub(super) fn volume(&self, id: VolumeId, size_bytes: u64) -> NewVolume {
@@ -209,6 +222,14 @@ impl Create {
     }
 }
 
+/// Parses the stride of a new volume. With 0, metad chooses it.
+fn parse_initial_stride(text: &str) -> Result<u16, String> {
+    match text.parse::<u16>() {
+        Ok(0) => Ok(0),
+        _ => super::parse_stride(text),
+    }
+}
+
 /// Parses a failure domain: `store`, `server`, or the key of a label, written as `rack` or as `label:rack`, the form
 /// that `volume show` prints.
 pub(super) fn domain(text: &str) -> Domain {
@@ -227,20 +248,8 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
     if create.s3_replica.is_some() {
         s3_replica::check_counts(name, new.replicas, new.min_in_sync)?;
     }
-    let find = async || context.live_volume(name).await;
     if create.dry_run {
-        if create.if_not_exists && let Some(volume) = find().await? {
-            let changed = create.accept(context, &volume, new.size_bytes).await?;
-            report(context, name, volume.id, "already exists", changed);
-            return Ok(());
-        }
-        context
-            .client
-            .check_level(&Command::CreateVolume(new.clone()))
-            .await?;
-        let plan = context.client.plan_volume(new).await?;
-        print_plan(context, name, &plan);
-        return Ok(());
+        return dry_run(context, &create, new).await;
     }
     if !create.options.labels.is_empty() {
         let level = context.client.cluster().await?.level;
@@ -249,14 +258,12 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
         }
     }
     let send = async || context.client.create_volume(new.clone()).await.map(drop);
-    let (id, what, changed) = match create_or_find(create.if_not_exists, send, find).await? {
-        Some(volume) => match create.accept(context, &volume, new.size_bytes).await? {
-            true => (volume.id, "already exists, and its missing labels were added", true),
-            false => (volume.id, "already exists", false),
-        },
-        None => (new_id, "created", true),
-    };
-    if !create.options.labels.is_empty() && id == new_id {
+    let find = async || context.live_volume(name).await;
+    let found = create_or_find(create.if_not_exists, send, find).await?;
+    let id = found.as_ref().map_or(new_id, |volume| volume.id);
+    if let Some(volume) = &found {
+        create.accept(volume, new.size_bytes)?;
+    } else if !create.options.labels.is_empty() {
         let labels = VolumeChange::Label(create.options.labels.iter().cloned().collect());
         context.client.change_volume(id, labels).await?;
     }
@@ -269,11 +276,39 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
             s3_replica::wait(context, id, name, bucket).await?;
         }
     }
-    report(context, name, id, what, changed);
+    report(context, name, id, found.is_none());
     Ok(())
 }
 
-fn report(context: &Context, name: &str, id: VolumeId, what: &str, changed: bool) {
+/// Prints the placement whenever metad finds one, even for an existing volume, as release 0.3 did.
+async fn dry_run(context: &Context, create: &Create, new: NewVolume) -> Result<(), Failure> {
+    let (name, size_bytes) = (&create.name, new.size_bytes);
+    context.client.check_level(&Command::CreateVolume(new.clone())).await?;
+    let found = match create.if_not_exists {
+        true => context.live_volume(name).await?,
+        false => None,
+    };
+    match (found, context.client.plan_volume(new).await) {
+        (Some(volume), Ok(plan)) => {
+            create.compare_settings(&volume)?;
+            eprint_line(&match create.check_sizes_and_bucket(&volume, size_bytes) {
+                Ok(()) => format!("ubsctl: volume {name} already exists, and would stay unchanged"),
+                Err(reason) => format!("ubsctl: warning: the command would fail: {reason}"),
+            });
+            print_plan(context, name, &plan, false);
+        }
+        // An existing volume needs no placement.
+        (Some(volume), Err(MetadError::Refused(_))) => {
+            create.accept(&volume, size_bytes)?;
+            report(context, name, volume.id, false);
+        }
+        (_, planned) => print_plan(context, name, &planned?, true),
+    }
+    Ok(())
+}
+
+fn report(context: &Context, name: &str, id: VolumeId, changed: bool) {
+    let what = if changed { "created" } else { "already exists" };
     match context.format {
         Format::Table => print_line(&format!("volume {name} {what} ({id})")),
         Format::Json => document("Volume", json!({ "name": name, "id": id.to_string(), "changed": changed })),
@@ -311,7 +346,7 @@ pub(crate) async fn until_ready(
     })
 }
 
-pub(crate) fn print_plan(context: &Context, name: &str, plan: &PlanView) {
+pub(crate) fn print_plan(context: &Context, name: &str, plan: &PlanView, changed: bool) {
     let places = || {
         plan.stores
             .iter()
@@ -326,7 +361,7 @@ pub(crate) fn print_plan(context: &Context, name: &str, plan: &PlanView) {
             .collect();
         let body = json!({
             "name": name,
-            "changed": true,
+            "changed": changed,
             "reusedSet": plan.reused_set,
             "stride": plan.shape.stride,
             "replicas": plan.shape.replicas,

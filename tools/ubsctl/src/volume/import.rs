@@ -52,8 +52,8 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
     let name = create.name.clone();
     if let Some(volume) = find_live(context.cluster(), &name).await? {
         if create.if_not_exists && volume.name == name {
-            let changed = create.accept(context, &volume, create.size).await?;
-            return report(context, volume.id, None, changed).await;
+            create.accept(&volume, create.size)?;
+            return report(context, volume.id, None).await;
         }
         return Err(Failure::Unsafe(format!(
             "volume {name} already exists; choose another name, or delete that volume first"
@@ -77,7 +77,7 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
     let new = create.volume(id, create.size);
     let labels = create.options.labels.into_iter().collect();
     let copied = image.import(context.cluster(), &new, labels).await?;
-    report(context, id, Some(copied), true).await
+    report(context, id, Some(copied)).await
 }
 
 /// Checks everything that can be checked without the cluster.
@@ -119,7 +119,7 @@ fn volume_bytes(wanted: u64) -> u64 {
 }
 
 /// Prints the result. `copied` is `None` if `--if-not-exists` found the volume.
-async fn report(context: &Context, id: VolumeId, copied: Option<Copied>, changed: bool) -> Result<(), Failure> {
+async fn report(context: &Context, id: VolumeId, copied: Option<Copied>) -> Result<(), Failure> {
     let volume = context.volume(&id.to_string()).await?;
     let name = &volume.name;
     let data = copied.as_ref().map_or_else(
@@ -135,7 +135,7 @@ async fn report(context: &Context, id: VolumeId, copied: Option<Copied>, changed
     let json = json!({
         "name": name,
         "id": id.to_string(),
-        "changed": changed,
+        "changed": copied.is_some(),
         "imported": copied.is_some(),
         "sizeBytes": volume.map.size_bytes(),
         "sectorSize": volume.sector_size.bytes(),

@@ -60,12 +60,9 @@ fn an_existing_object_must_agree_with_the_given_options() {
     ok(&lab, "snapshot clone v@s clone --wait");
     ok(&lab, "schedule create hourly --volume v --snapshots --every 1h --keep 2");
     for (line, text) in [
-        ("volume create v --size 1GiB --replicas 3", "--replicas 2, not 3"),
         ("volume create v --size 1GiB --pool hdd", "--pool default, not hdd"),
         ("volume create v --size 1GiB --iops-max 500 --dry-run", "--iops-max 0, not 500"),
         ("volume create v --size 1GiB --slow-replicas keep", "remove, not keep"),
-        ("volume create v --size 1GiB --label a=c", "a=b, not a=c"),
-        ("volume create view --size 1GiB", "read-only view"),
         ("snapshot create v,w s", "same moment"),
         ("snapshot create v,w t", "v@t"),
         ("snapshot clone v@t clone", "not a clone of v@t"),
@@ -77,10 +74,30 @@ fn an_existing_object_must_agree_with_the_given_options() {
         refused(&lab, &format!("{line} --if-not-exists"), 1, text);
     }
     changes_once(&lab, "snapshot create v,w group --if-not-exists");
-    let label = "volume create v --size 1GiB --label c=d --if-not-exists";
-    assert_eq!(json(&lab, &format!("{label} --dry-run"))["changed"], true);
-    changes_once(&lab, label);
-    assert_eq!(shown(&lab, "v", "labels")["c"], "d");
+}
+
+#[test]
+fn differences_that_release_0_3_accepted_cause_a_warning_and_no_change() {
+    let lab = Lab::start();
+    ok(&lab, "volume create v --size 1GiB --replicas 2 --stride 0 --label a=b --wait");
+    ok(&lab, "snapshot create v@s");
+    ok(&lab, "snapshot view v@s view");
+    for (arguments, warning) in [
+        ("v --replicas 3", "--replicas 2, not 3"),
+        ("v --replicas 3 --dry-run", "--replicas 2, not 3"),
+        ("v --min-in-sync 2", "--min-in-sync 1, not 2"),
+        ("v --label a=c", "a=b, not a=c"),
+        ("v --label c=d", "no label c"),
+        ("v --replicas 1 --stride 1 --open-access", "without --open-access"),
+        ("view", "read-only view"),
+    ] {
+        let line = format!("volume create {arguments} --size 1GiB --if-not-exists -o json");
+        let output = lab.ctl(&Vec::from_iter(line.split(' ')));
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && message.contains(warning), "{line}: {message}");
+        assert_eq!(serde_json::from_slice::<Value>(&output.stdout).unwrap()["changed"], false, "{line}");
+    }
+    assert_eq!(shown(&lab, "v", "labels"), serde_json::json!({ "a": "b" }));
 }
 
 #[test]

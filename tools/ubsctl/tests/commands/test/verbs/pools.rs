@@ -46,8 +46,12 @@ fn a_volume_is_placed_in_its_pool_and_listed_with_it() {
     ok(&lab, "volume set db --pool default --wait");
     ok(&lab, "volume set db --pool hdd --dry-run");
     assert_eq!(shown(&lab, "db", "pool"), "default");
-    // The mock daemons copy nothing, so the move never completes.
-    refused(&lab, "volume set db --pool hdd --wait --timeout 2", 4, "in the background");
+    ok(&lab, "volume set db --pool hdd");
+    // The mock daemons copy nothing, so the move never completes. The timeout can also end a slow request.
+    lab.until(|| {
+        let (code, message) = lab.fails(&["volume", "set", "db", "--pool", "hdd", "--wait", "--timeout", "2"]);
+        code == 4 && message.contains("in the background")
+    });
     assert_eq!(shown(&lab, "db", "changingPool"), true);
 }
 
