@@ -184,7 +184,7 @@ impl InFlight {
                 .entries
                 .first_key_value()
                 .filter(|_| self.entries.len() == 1);
-            match only.filter(|(_, e)| e.request.command == Command::Read && !e.is_sealed) {
+            match only.filter(|(_, entry)| entry.is_partly_submitted_read()) {
                 Some((key, _)) => self.streaming = Some(*key),
                 None => return Ok(()),
             }
@@ -203,6 +203,11 @@ impl InFlight {
 }
 
 impl Entry {
+    /// A read that still waits for its first piece does not count, because it may yet get all its buffers at once.
+    fn is_partly_submitted_read(&self) -> bool {
+        self.request.command == Command::Read && !self.is_sealed && !self.pieces.is_empty()
+    }
+
     fn drop_data(&mut self, freed: &mut BufferCounts) {
         for (buffer_bytes, state) in &mut self.pieces {
             if matches!(state, State::Read(_)) {

@@ -2,7 +2,7 @@
 
 use super::client::*;
 use super::rig::{Rig, SECOND_NS};
-use crate::Demand;
+use crate::{Demand, Fault};
 
 #[test]
 fn a_request_that_waits_for_admission_holds_no_buffer_and_has_no_timeout() {
@@ -83,5 +83,24 @@ fn a_write_that_waits_for_admission_is_dropped_when_its_client_reconnects() {
     rig.serve();
     assert_eq!(rig.memory.admitted, [Demand::Transfer(1024)]);
     assert_eq!(rig.memory.sectors[&0], [2; 512]);
+    rig.finish();
+}
+
+#[test]
+fn a_read_that_has_waited_for_admission_can_fail_in_a_simple_reply() {
+    let mut rig = Rig::new();
+    let socket = rig.open("disk", false);
+    rig.memory.admitted_max = Some(0);
+    rig.send(socket, &request(READ, 0, 1, 0, 256 << 10));
+    rig.run();
+    rig.memory.admitted_max = None;
+    rig.sleep(1);
+    for result in [Ok(()), Err(Fault::Io)] {
+        rig.run();
+        rig.complete(0, result);
+    }
+    rig.serve();
+    assert!(!rig.is_closed(socket));
+    assert_eq!(rig.replies(socket, |_| Some((0, 256 << 10)))[0].error, 5);
     rig.finish();
 }
