@@ -234,9 +234,8 @@ impl Device {
         Ok(())
     }
 
-    /// Returns the request that a completion delivers, if it delivers a valid one. The owner can make the request wait
-    /// without a buffer by passing the completion to [`Self::on_completion`] later. A stop waits for that.
-    pub fn peek_request(&self, completion: &Completion) -> Option<request_path::Request> {
+    /// Returns the request that a completion delivers, if it delivers a valid one.
+    pub(crate) fn peek_request(&self, completion: &Completion) -> Option<request_path::Request> {
         if let (Purpose::Command, tag) = Purpose::split(completion.token.value)
             && let Event::Op { result, .. } = completion.event
             && let TagEvent::Offered { desc, .. } = self.command_ended(tag, result)

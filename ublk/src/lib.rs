@@ -7,6 +7,7 @@
 //!
 //! libublk is not used at run time (see ADR 0003). A test checks [`uapi`] against its bindings.
 
+mod admission;
 pub mod control;
 mod control_job;
 pub mod deadlock_protection;
@@ -20,6 +21,7 @@ pub mod status;
 mod sys;
 pub mod uapi;
 
+pub use admission::AdmissionQueue;
 pub use control::{Control, DeviceInfo, DeviceSpec, DeviceState, char_path, queues_max};
 pub use deadlock_protection::protect_process;
 pub use device::{Device, DeviceConfig, RequestOp, UblkEvent};

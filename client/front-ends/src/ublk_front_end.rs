@@ -11,11 +11,11 @@ use reactor::{Completion, Driver};
 use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
 use shardmap::units::{BLOCK_BYTES, Incarnation, ReplicaId, VolumeId};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use ublk::request_path::Request;
 use ublk::{
-    ControlError, Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, RequestOp, TagIndex,
+    AdmissionQueue, ControlError, Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, RequestOp, TagIndex,
     UblkEvent,
 };
 use uuid::Uuid;
@@ -52,51 +52,19 @@ struct UblkDevice {
     /// The N of `/dev/ublkbN`.
     number: u32,
     device: Device,
-    /// The completions whose requests the gate has not admitted yet, oldest first. There is at most one for each tag.
-    waiting: VecDeque<(Cost, Completion)>,
+    waiting: AdmissionQueue,
 }
 
-impl UblkDevice {
-    /// A device is the only queue of its volume at the gate.
-    const QUEUE: u64 = 0;
-
-    /// Returns the completion, unless it delivers a request that must wait.
-    fn admit(
-        &mut self,
-        io: &mut dyn Driver,
-        gate: &mut Gate,
-        completion: Completion,
-    ) -> Option<Completion> {
-        let Some(cost) = self.device.peek_request(&completion).map(cost_of) else {
-            return Some(completion);
-        };
-        let may_ask = self.waiting.is_empty() || cost == Cost::Free;
-        if may_ask && gate.admit(io, self.volume, Self::QUEUE, cost) {
-            return Some(completion);
-        }
-        self.waiting.push_back((cost, completion));
-        None
-    }
-
-    /// Starts the waiting requests that the gate now admits.
-    fn start_admitted(&mut self, io: &mut dyn Driver, gate: &mut Gate, out: &mut Vec<UblkEvent>) {
-        while let Some(&(cost, _)) = self.waiting.front()
-            && gate.admit(io, self.volume, Self::QUEUE, cost)
-        {
-            let (_, completion) = self.waiting.pop_front().expect("just seen");
-            self.device.on_completion(io, completion, out);
-        }
-    }
-}
-
-const fn cost_of(request: Request) -> Cost {
-    match request {
+/// Asks the gate whether a request may take its buffer.
+fn admit(io: &mut dyn Driver, gate: &mut Gate, volume: VolumeId, request: Request) -> bool {
+    let cost = match request {
         Request::Read { len_bytes, .. } | Request::Write { len_bytes, .. } => {
             Cost::Transfer(len_bytes)
         }
         Request::Discard { .. } | Request::WriteZeroes { .. } => Cost::Discard,
         Request::Flush => Cost::Free,
-    }
+    };
+    gate.admit(io, volume, 0, cost) // the device is the only queue of its volume
 }
 
 /// The properties of a volume's device, reserved before it is created.
@@ -224,7 +192,7 @@ impl UblkFrontEnd {
             volume,
             number,
             device,
-            waiting: VecDeque::new(),
+            waiting: AdmissionQueue::default(),
         };
         self.disks.insert(index, disk);
         Ok(())
@@ -441,8 +409,10 @@ impl FrontEnd for UblkFrontEnd {
         self.with_device(io, gate, index, |disk, io, gate, events| {
             if gate.admits_all() {
                 disk.device.on_completion(io, completion, events);
-            } else if let Some(completion) = disk.admit(io, gate, completion) {
-                disk.device.on_completion(io, completion, events);
+            } else {
+                let ask = |io: &mut dyn Driver, request| admit(io, gate, disk.volume, request);
+                disk.waiting
+                    .on_completion(io, &mut disk.device, completion, events, ask);
             }
         });
     }
@@ -452,7 +422,9 @@ impl FrontEnd for UblkFrontEnd {
         let indices: Vec<u32> = self.disks.keys().copied().collect();
         for index in indices {
             self.with_device(io, gate, index, |disk, io, gate, events| {
-                disk.start_admitted(io, gate, events);
+                let ask = |io: &mut dyn Driver, request| admit(io, gate, disk.volume, request);
+                disk.waiting
+                    .start_admitted(io, &mut disk.device, events, ask);
                 disk.device.on_iteration_end(io, events);
             });
         }

@@ -1,6 +1,7 @@
 //! Tests of `Device` with a mock IO driver: serving requests, and starting, resizing and stopping the device.
 
 use super::*;
+use crate::AdmissionQueue;
 use crate::control::DeviceState;
 use crate::uapi::{self, IoDesc};
 use reactor::Handle;
@@ -541,26 +542,49 @@ fn impossible_devices_are_refused_with_the_rule() {
     }
 }
 
-#[test]
-fn a_request_whose_completion_is_held_back_has_no_buffer_and_lets_a_flush_pass() {
-    let mut rig = Rig::live(1, &[desc(uapi::OP_READ, 2, 1), desc(uapi::OP_FLUSH, 0, 0)]);
-    let (token, op) = rig.io.asked.remove(0);
+/// Delivers the request of the next tag through the queue. `admits` is the owner's answer, if the queue asks.
+fn offer_through(rig: &mut Rig, queue: &mut AdmissionQueue, admits: bool) {
+    let Rig { io, device, out } = rig;
+    let (token, op) = io.asked.remove(0);
     let result = Ok(Done::Value(0));
     let event = Event::Op { op, result };
-    let held = Completion { token, event };
-    let read = request_path::Request::Read {
-        offset_bytes: 8192,
-        len_bytes: 4096,
-    };
-    assert_eq!(rig.device.peek_request(&held), Some(read));
-    rig.offer(1);
-    assert_eq!((rig.out.len(), rig.io.arena.in_use_bytes()), (1, 0));
-    rig.device.on_completion(&mut rig.io, held, &mut rig.out);
-    assert!(matches!(
-        rig.out[1],
-        UblkEvent::Request {
-            tag: TagIndex(0),
-            op: RequestOp::Read { .. }
-        }
-    ));
+    queue.on_completion(io, device, Completion { token, event }, out, |_, _| admits);
+}
+
+#[test]
+fn requests_wait_for_admission_in_order_and_without_a_buffer() {
+    let [read, write] = [uapi::OP_READ, uapi::OP_WRITE].map(|op| desc(op, 0, 32));
+    let mut rig = Rig::live(4, &[read, write, desc(uapi::OP_FLUSH, 0, 0)]);
+    let mut queue = AdmissionQueue::default();
+    for admits in [false, true, true] {
+        offer_through(&mut rig, &mut queue, admits);
+    }
+    let Rig { io, device, out } = &mut rig;
+    queue.start_admitted(io, device, out, |_, _| false);
+    device.on_iteration_end(io, out);
+    assert_eq!((out.len(), io.arena.in_use_bytes()), (1, 0), "the flush");
+
+    let mut is_first = true;
+    queue.start_admitted(io, device, out, |_, _| std::mem::take(&mut is_first));
+    assert_eq!((out.len(), io.arena.in_use_bytes()), (2, 128 << 10));
+    queue.start_admitted(io, device, out, |_, _| true);
+    assert_eq!(io.arena.in_use_bytes(), 256 << 10);
+}
+
+#[test]
+fn a_stop_waits_for_a_request_that_is_not_admitted_yet() {
+    let mut rig = Rig::live(1, &[desc(uapi::OP_DISCARD, 0, 1)]);
+    let mut queue = AdmissionQueue::default();
+    offer_through(&mut rig, &mut queue, false);
+    rig.device.stop(&mut rig.io, true, &mut rig.out);
+    for tag in 1..u32::from(DEPTH) {
+        rig.end(tag, |_| Err(Errno(libc::ENODEV)));
+    }
+    rig.answer(JobResult::Stopped(Ok(())));
+    assert!(rig.io.asked.is_empty() && rig.out.is_empty());
+
+    queue.start_admitted(&mut rig.io, &mut rig.device, &mut rig.out, |_, _| true);
+    rig.device.complete(&mut rig.io, TagIndex(0), Ok(()), None);
+    rig.end(0, |_| Err(Errno(libc::ENODEV)));
+    assert!(matches!(rig.io.asked[0].1, Op::Close { .. }));
 }
