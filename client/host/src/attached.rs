@@ -80,7 +80,8 @@ pub struct AttachedVolumes<F: FrontEnd> {
 
 impl<F: FrontEnd> AttachedVolumes<F> {
     pub fn new(config: VolumesConfig, options: VolumeOptions, front_end: F) -> Self {
-        let volumes = Volumes::new(config);
+        let mut volumes = Volumes::new(config);
+        volumes.prefer_local_stores();
         let admission_token = volumes.caller_token(ADMISSION_TIMER);
         Self {
             sampler: RateSampler::new(volumes.caller_token(RATES_TIMER)),

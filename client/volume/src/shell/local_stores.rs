@@ -13,6 +13,11 @@ fn is_same_machine(local: SocketAddr, peer: SocketAddr) -> bool {
 }
 
 impl Volumes {
+    /// Makes reads prefer the stores on this machine. Call it before the first attach.
+    pub const fn prefer_local_stores(&mut self) {
+        self.prefers_local_stores = true;
+    }
+
     /// Records whether the server to which the initiator has just connected a socket is on this machine.
     pub(super) fn note_connected(&mut self, io: &dyn Driver, socket: Handle, to: SocketAddr) {
         let local = io.local_addr(socket);

@@ -122,6 +122,7 @@ pub struct Volumes {
     /// The associations whose servers have announced a stop and wait for the acknowledgement.
     stopping: Vec<AssociationId>,
     record_commands: bool,
+    prefers_local_stores: bool,
     renewal: Renewal,
     renewal_timer: Option<TimerId>,
     replacement: Option<Replacement>,
@@ -159,6 +160,7 @@ impl Volumes {
             late_reads: BTreeSet::new(),
             stopping: Vec::new(),
             record_commands: false,
+            prefers_local_stores: false,
             renewal: Renewal::default(),
             renewal_timer: None,
             replacement: None,
@@ -535,6 +537,7 @@ impl Volumes {
                 op: Op::Connect { to },
                 result: Ok(Done::Socket { handle, .. }),
             } = &completion.event
+                && self.prefers_local_stores
             {
                 self.note_connected(io, *handle, *to);
             }
