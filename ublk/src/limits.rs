@@ -35,8 +35,10 @@ pub const QUEUE_DEPTH_MAX: u16 = 1024;
 /// oopsed in `ADD_DEV` never answers.
 pub const CONTROL_ANSWER_SECONDS: u64 = 30;
 
-/// How long recovery waits for the kernel to clean up after the previous daemon.
-pub const RECOVERY_WAIT_SECONDS: u64 = 30;
+/// How long recovery waits for the kernel to clean up after the previous daemon. If that daemon held every
+/// request of a queue, as is usual under a rate limit, drivers before Linux 6.15 may notice its exit only when a request
+/// times out. That takes 30 s and the slack of the block layer's timer.
+pub const RECOVERY_WAIT_SECONDS: u64 = 45;
 
 /// How long a stop waits for short-lived users, such as udev and blkid, to close the device.
 pub const STOP_WAIT_MS: u64 = 3_000;
