@@ -203,9 +203,24 @@ pub struct SliceRestore {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MetadCall {
     /// Executes a command.
-    Command(Command),
+    Command(Box<Command>),
     /// Looks up metad's record of a store.
     FindStore(Uuid),
+}
+
+impl MetadCall {
+    pub fn command(&self) -> Option<&Command> {
+        match self {
+            Self::Command(command) => Some(command),
+            Self::FindStore(_) => None,
+        }
+    }
+}
+
+impl From<Command> for MetadCall {
+    fn from(command: Command) -> Self {
+        Self::Command(Box::new(command))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

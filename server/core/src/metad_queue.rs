@@ -33,7 +33,7 @@ pub(crate) enum MetadRequest {
 
 impl MetadRequest {
     fn call(&self) -> MetadCall {
-        MetadCall::Command(match self {
+        MetadCall::from(match self {
             Self::FindOpenId(_, store, _)
             | Self::FindStoreId(_, store)
             | Self::FindReverted(_, store) => {

@@ -204,13 +204,13 @@ fn the_server_registers_before_its_stores_one_request_at_a_time() {
     fixture.probe(1, Some(B));
     assert!(!fixture.open(0, A, 5).iter().any(is_listen));
     assert!(fixture.open(1, B, 6).iter().any(is_listen));
-    let registration = MetadCall::Command(Command::RegisterServer(new_server()));
+    let registration = MetadCall::from(Command::RegisterServer(new_server()));
     assert_eq!(asked(&fixture.step(listening(0))), [&registration]);
     // Only one request to metad is in flight at a time.
     assert_eq!(fixture.store(1, StoreUpdate::Unresponsive(true)), []);
 
     let of = |uuid| {
-        MetadCall::Command(Command::RegisterStore(NewStore {
+        MetadCall::from(Command::RegisterStore(NewStore {
             cluster: CLUSTER,
             server: US,
             uuid,
@@ -244,7 +244,7 @@ fn the_server_registers_before_its_stores_one_request_at_a_time() {
         open_id: OpenId(6),
     };
     let next = fixture.reply(Reply::Done);
-    assert_eq!(asked(&next), [&MetadCall::Command(witness)]);
+    assert_eq!(asked(&next), [&MetadCall::from(witness)]);
 }
 
 #[test]
@@ -283,7 +283,7 @@ fn a_reverted_store_is_reopened_with_the_open_ids_that_others_know() {
 
     let failed = fixture.store(0, StoreUpdate::Failed(Fault::Reverted, "reverted".into()));
     assert_eq!(asked(&failed), [&MetadCall::FindStore(A)]);
-    let report = MetadCall::Command(Command::ReportReverted { store: StoreId(7) });
+    let report = MetadCall::from(Command::ReportReverted { store: StoreId(7) });
     assert_eq!(asked(&fixture.find(Some(OpenId(9)))), [&report]);
     let kept = BTreeSet::from([Nsid(4)]);
     assert_eq!(fixture.reply(Reply::Kept(kept.clone())), [Effect::Probe(0)]);
@@ -428,12 +428,12 @@ fn the_server_registers_again_with_a_restored_metad_and_must_get_the_same_id() {
     assert_eq!(fixture.step(desired(0)), kept);
     assert_eq!(fixture.server.desired_index(), 9);
     let again = fixture.step(desired(1));
-    let registration = MetadCall::Command(Command::RegisterServer(new_server()));
+    let registration = MetadCall::from(Command::RegisterServer(new_server()));
     assert_eq!(asked(&again), [&registration]);
     let store = fixture.reply(Reply::Server(US));
     assert!(matches!(
         asked(&store)[..],
-        [MetadCall::Command(Command::RegisterStore(_))]
+        [call] if matches!(call.command(), Some(Command::RegisterStore(_)))
     ));
     fixture.reply(Reply::Store(StoreId(7)));
     fixture.find(None);
@@ -453,10 +453,10 @@ fn stores_register_with_their_reactors_address_once_all_reactors_listen() {
         fixture.open(index, store, 5);
     }
     assert_eq!(asked(&fixture.step(listening(1))), [] as [&MetadCall; 0]);
-    let registration = MetadCall::Command(Command::RegisterServer(new_server()));
+    let registration = MetadCall::from(Command::RegisterServer(new_server()));
     assert_eq!(asked(&fixture.step(listening(0))), [&registration]);
-    let address_in = |effects: &[Effect]| match asked(effects)[..] {
-        [MetadCall::Command(Command::RegisterStore(new))] => new.address,
+    let address_in = |effects: &[Effect]| match Vec::from_iter(asked(effects).into_iter().map(MetadCall::command))[..] {
+        [Some(Command::RegisterStore(new))] => new.address,
         _ => panic!("{effects:?}"),
     };
     assert_eq!(
@@ -590,7 +590,7 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
         nsid: Nsid(4),
         size_blocks: 4096,
     };
-    assert_eq!(asked(&done), [&MetadCall::Command(confirm)]);
+    assert_eq!(asked(&done), [&MetadCall::from(confirm)]);
 }
 
 #[test]
@@ -606,6 +606,6 @@ fn a_refused_store_registration_is_retried() {
     let again = fixture.wait(30_000);
     assert!(matches!(
         asked(&again)[..],
-        [MetadCall::Command(Command::RegisterStore(_))]
+        [call] if matches!(call.command(), Some(Command::RegisterStore(_)))
     ));
 }

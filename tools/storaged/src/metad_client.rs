@@ -50,7 +50,7 @@ pub(crate) async fn send(client: &MetadClient, call: &MetadCall) -> Answer {
 
 async fn send_once(client: &MetadClient, call: &MetadCall) -> Result<Answer, MetadError> {
     let command = match call {
-        MetadCall::Command(command) => command,
+        MetadCall::Command(command) => &**command,
         MetadCall::FindStore(store) => {
             let filter = Filter {
                 name: store.to_string(),
@@ -95,24 +95,30 @@ fn refuse_reactors(new: &NewStore, level: Level) -> Answer {
 
 /// Logs the refusals that the server's state machine does not report itself.
 fn log_refusal(call: &MetadCall, error: &MetadError) {
-    match call {
-        MetadCall::FindStore(store) => {
-            tracing::warn!(%store, %error, "cannot look up the store in metad");
-        }
-        MetadCall::Command(Command::RegisterStore(new)) => {
+    if let MetadCall::FindStore(store) = call {
+        tracing::warn!(%store, %error, "cannot look up the store in metad");
+    }
+    match call.command() {
+        Some(Command::RegisterStore(new)) => {
             tracing::error!(store = %new.uuid, %error, "metad refused the store; it is not used");
         }
-        MetadCall::Command(Command::RecordOpenId { store, .. }) => {
+        Some(Command::RecordOpenId { store, .. }) => {
             tracing::info!(%store, %error, "metad did not record the store's open ID");
         }
-        MetadCall::Command(Command::ChangeVolume {
+        Some(Command::ChangeVolume {
             change: VolumeChange::ReportGuesses { nsid, .. },
             ..
         }) => {
             tracing::warn!(%nsid, %error, "metad did not record the guessed blocks; the store keeps their list");
         }
-        MetadCall::Command(Command::RegisterServer(_) | Command::ReportReverted { .. }) => {}
-        MetadCall::Command(command) => {
+        Some(Command::ChangeVolume {
+            change: VolumeChange::SliceReverted(nsid),
+            ..
+        }) => {
+            tracing::warn!(%nsid, %error, "metad cannot decide yet whether to keep a reverted slice; it is not served");
+        }
+        Some(Command::RegisterServer(_) | Command::ReportReverted { .. }) | None => {}
+        Some(command) => {
             tracing::warn!(?command, %error, "metad refused the confirmation");
         }
     }

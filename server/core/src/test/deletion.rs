@@ -88,7 +88,7 @@ impl Deletion {
                 )
             } else {
                 if let Effect::CallMetad(MetadCall::Command(command)) = effect {
-                    self.asked = Some(command);
+                    self.asked = Some(*command);
                 }
                 continue;
             };

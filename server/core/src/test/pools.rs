@@ -28,7 +28,7 @@ fn waiting_for_level() -> Fixture {
 /// Reports a level, and returns the pool that the store then registers, if it registers.
 fn registered_at(fixture: &mut Fixture, level: Level) -> Option<String> {
     let effects = fixture.step(Event::Level(level));
-    let MetadCall::Command(Command::RegisterStore(new)) = asked(&effects).pop()? else {
+    let Some(Command::RegisterStore(new)) = asked(&effects).pop().map(MetadCall::command)? else {
         panic!("{effects:?}")
     };
     fixture.reply(Reply::Store(StoreId(7)));

@@ -71,7 +71,7 @@ fn a_slice_survives_when_metad_gives_its_id_to_another_volume_and_deletes_that()
     let effects = list(&mut fixture, 1, vec![other(true)]);
     assert!(!effects.iter().any(touches_a_store), "{effects:?}");
     let (store, nsid) = (StoreId(7), Nsid(5));
-    let gone = MetadCall::Command(Command::ConfirmSliceGone { store, nsid });
+    let gone = MetadCall::from(Command::ConfirmSliceGone { store, nsid });
     assert_eq!(asked(&effects), [&gone]);
     assert_eq!(fixture.server.unknown_slices(0), [slice(5, false).volume]);
 }
@@ -84,7 +84,7 @@ fn a_refused_growth_is_requested_again_until_the_volume_has_grown() {
         has_blocks: 4096,
         ..slice(5, false)
     };
-    let grow = MetadCall::Command(Command::GrowVolume {
+    let grow = MetadCall::from(Command::GrowVolume {
         volume: known.volume,
         size_bytes: 8192 * 4096,
     });
@@ -127,7 +127,7 @@ fn a_store_that_the_restored_metad_refuses_is_registered_again() {
     let again = fixture.wait(30_000);
     assert!(matches!(
         asked(&again)[..],
-        [MetadCall::Command(Command::RegisterStore(_))]
+        [call] if matches!(call.command(), Some(Command::RegisterStore(_)))
     ));
     assert_eq!(fixture.server.local_status().stores_in_service, 0);
     fixture.reply(Reply::Store(StoreId(7)));

@@ -7,7 +7,7 @@ use control_state::VolumeChange;
 fn an_unproved_revert_is_reported_until_metad_decides() {
     let (store_index, nsid, volume) = (0, Nsid(5), VolumeId([1; 16]));
     let change = VolumeChange::SliceReverted(nsid);
-    let report = [Effect::CallMetad(MetadCall::Command(Command::ChangeVolume { volume, change }))];
+    let report = [Effect::CallMetad(MetadCall::from(Command::ChangeVolume { volume, change }))];
     let serve = |serves| [Effect::Request(Request::ServeReverted { store_index, nsid, serves })];
     for is_kept in [false, true] {
         let mut fixture = Fixture::serving(5);

@@ -107,7 +107,7 @@ impl Sim {
                 self.send_to_reactors(index, ReactorRequest::Server(request));
             }
             Effect::CallMetad(MetadCall::Command(command)) => {
-                self.send_to_metad(party, Purpose::ServerRequest, command)
+                self.send_to_metad(party, Purpose::ServerRequest, *command)
             }
             Effect::CallMetad(MetadCall::FindStore(store)) => {
                 let boot_id = server.boot_id;
