@@ -185,7 +185,8 @@ impl Step<'_> {
     /// refused request forever. The unchanged set gets a new version instead, which proves to the holder that no copy
     /// of its request can still be granted.
     ///
-    /// A divergent replica is rejected in the same way (rule T17).
+    /// A divergent replica is rejected in the same way (rule T17). So is a set that leaves a shard with only divergent
+    /// members, which have no address (rule B8).
     pub(super) fn reject_unfit_slices(
         &mut self,
         id: VolumeId,
@@ -193,10 +194,15 @@ impl Step<'_> {
     ) -> Option<Reply> {
         let volume = &self.state.volumes[&id];
         let joining = new_isr - &volume.isr;
-        volume.slices_by_slot().find(|(_, store, nsid)| {
-            joining.contains(store)
-                && (self.has_missed_growth(*nsid) || volume.divergent.contains(store))
-        })?;
+        let adds_unfit = volume.slices_by_slot().any(|(_, store, nsid)| {
+            joining.contains(&store)
+                && (self.has_missed_growth(nsid) || volume.divergent.contains(&store))
+        });
+        let relies_on_divergent = !new_isr.is_disjoint(&volume.divergent)
+            && shard_without(&volume.map, &(new_isr - &volume.divergent)).is_some();
+        if !adds_unfit && !relies_on_divergent {
+            return None;
+        }
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         volume.seq.0 += 1;
         Some(Reply::Stale {

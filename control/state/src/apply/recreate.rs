@@ -258,6 +258,29 @@ mod test {
         assert_eq!(slice_on_store_3(&it, VOL), new);
     }
 
+    /// The holder may have sent its request before the revert.
+    #[test]
+    fn a_reverted_slice_never_becomes_the_only_member() {
+        let (mut it, epoch) = with_snapshot();
+        let nsid = slice_on_store_3(&it, VOL);
+        report_revert(&mut it, nsid);
+        let reply = it.run(requests::set_isr(VOL, epoch, 1, replicas(&[3])));
+        assert!(matches!(reply, Reply::Stale { .. }), "{reply:?}");
+        it.run(requests::set_isr(VOL, epoch, 2, replicas(&[2, 3])));
+        assert_eq!(it.state.volumes[&VOL].isr, replicas(&[2, 3]));
+    }
+
+    #[test]
+    fn a_new_clone_is_not_in_sync_on_a_reverted_slice() {
+        let (mut it, epoch) = with_snapshot();
+        let old = slice_on_store_3(&it, VOL);
+        report_revert(&mut it, old);
+        add_clone(&mut it);
+        assert_eq!(it.state.volumes[&CLONE].isr, replicas(&[1, 2]));
+        remove_store_3(&mut it, epoch);
+        assert_ne!(slice_on_store_3(&it, VOL), old);
+    }
+
     #[test]
     fn the_last_reverted_slice_is_kept_and_out_of_sync_replicas_are_recreated() {
         let (mut it, epoch) = with_snapshot();
