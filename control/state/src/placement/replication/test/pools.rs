@@ -202,6 +202,42 @@ fn the_widest_stride_depends_on_the_pool() {
     }
 }
 
+/// Clones `VOL` until the stores are full, and returns the clones' share of what the cluster can provision.
+fn percent_filled_by_clones(mut it: TestCluster) -> u64 {
+    cloned(&mut it);
+    let clone = |n: u8| Command::CreateClone {
+        id: VolumeId([n; 16]),
+        name: format!("c{n}"),
+        origin: Origin { volume: VOL, generation: Generation(1) },
+        avoid: stores(&[]),
+    };
+    let refused = (100..200).find(|n| matches!(it.run(clone(*n)), Reply::Refused(_)));
+    assert_eq!(it.refused(clone(refused.unwrap())), RefusalCode::NoRoom);
+    let state = &it.state;
+    let of_clones = state.slices.values().filter(|slice| slice.volume != VOL);
+    let provisioned: u64 = of_clones.map(|slice| slice.provisioned_bytes).sum();
+    let limits = state.stores.values().map(|store| state.provisionable_bytes(store.size_bytes));
+    provisioned * 100 / limits.sum::<u64>()
+}
+
+#[test]
+fn the_clones_of_a_template_with_the_widest_stride_fill_three_servers_with_four_stores_each() {
+    let template = |stride| {
+        let mut it = TestCluster::with_servers(3);
+        for number in 4..=12 {
+            it.run(store(number, number % 3 + 1));
+        }
+        create(&mut it, NewVolume { size_bytes: 20 << 30, stride, ..volume("v") });
+        it
+    };
+    let mut widened = template(None);
+    let change = VolumeChange::Replication { replicas: 3, domain: Domain::Server, stride: STRIDE_WIDEST };
+    assert_eq!(widened.run(Command::ChangeVolume { volume: VOL, change }), Reply::Done);
+    settle(&mut widened);
+    let percent = [template(None), template(Some(STRIDE_WIDEST)), widened].map(percent_filled_by_clones);
+    assert!(percent[0] <= 25 && percent[1] >= 80 && percent[2] >= 80, "{percent:?}");
+}
+
 #[test]
 fn a_clone_that_does_not_fit_suggests_a_wider_stride() {
     let mut it = cluster(3, &[1, 2, 3, 1, 2, 3]);
