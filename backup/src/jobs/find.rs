@@ -398,7 +398,11 @@ fn named(
     let uuid = Uuid::try_parse(wanted).ok();
     all.retain(|volume| volume.name == wanted || Some(volume.prefix.volume) == uuid);
     if all.is_empty() {
-        let error = if unreadable.is_some() { JobError::NotFound } else { JobError::NoSuchBackup };
+        let error = if unreadable.is_some() {
+            JobError::NotFound
+        } else {
+            JobError::NoSuchBackup
+        };
         let hint = unreadable.map_or(String::new(), |reason| {
             format!(" under that name, but the names of some volumes cannot be read ({reason}); check key_file, or \
              use the UUID")
@@ -494,7 +498,10 @@ mod test {
         assert!(matches!(several, Err(JobError::Usage(_))));
         let none = find(vec![stored(0, 2, "w")]);
         assert!(matches!(none, Err(JobError::NoSuchBackup(_))));
-        let hidden = StoredVolume { unreadable: Some("wrong key".into()), ..stored(0, 2, "") };
+        let hidden = StoredVolume {
+            unreadable: Some("wrong key".into()),
+            ..stored(0, 2, "")
+        };
         assert!(matches!(find(vec![hidden]), Err(JobError::NotFound(_))));
     }
 

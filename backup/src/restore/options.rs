@@ -85,7 +85,10 @@ impl Overrides {
             pool: self.pool.as_ref().unwrap_or(&options.pool).clone(),
             server: self.server.clone(),
             iops_max: self.iops_max.or(options.iops_max).unwrap_or(0),
-            bytes_per_s_max: self.bytes_per_s_max.or(options.bytes_per_s_max).unwrap_or(0),
+            bytes_per_s_max: self
+                .bytes_per_s_max
+                .or(options.bytes_per_s_max)
+                .unwrap_or(0),
             ..default
         })
     }

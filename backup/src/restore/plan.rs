@@ -63,7 +63,13 @@ pub async fn plan(
     if overrides.pool.is_none() {
         check_recorded_pool(client, &volume.pool).await?;
     }
-    if level < Level(14) && stored.options.iops_max.or(stored.options.bytes_per_s_max).is_some() {
+    if level < Level(14)
+        && stored
+            .options
+            .iops_max
+            .or(stored.options.bytes_per_s_max)
+            .is_some()
+    {
         volume.iops_max = overrides.iops_max.unwrap_or(0);
         volume.bytes_per_s_max = overrides.bytes_per_s_max.unwrap_or(0);
         observer.warning(&format!(

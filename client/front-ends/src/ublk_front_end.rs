@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use ublk::request_path::Request;
 use ublk::{
-    AdmissionQueue, ControlError, Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, RequestOp, TagIndex,
-    UblkEvent,
+    AdmissionQueue, ControlError, Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, RequestOp,
+    TagIndex, UblkEvent,
 };
 use uuid::Uuid;
 use volume::{HostBuffer, HostFault, VolumeEvent};

@@ -12,7 +12,9 @@ use crate::core::rates::{Durations, Totals, Traffic};
 use emulator::Emulator;
 use reactor::{Buf, BufMut, Completion, Driver, TimerId, Token};
 use shardmap::device::SectorSize;
-use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba, Moment, RegionIndex, VolumeId};
+use shardmap::units::{
+    BLOCK_BYTES, BlockRange, Blocks, Generation, Lba, Moment, RegionIndex, VolumeId,
+};
 use std::collections::BTreeMap;
 use volume::latency::Histogram;
 use volume::{AttachGrant, HostFault, HostOp, HostRequest, VolumeEvent, Volumes};

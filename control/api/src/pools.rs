@@ -31,7 +31,9 @@ impl PoolView {
             sum.stores += 1;
             sum.servers += u32::from(servers.insert((&store.pool, store.server)));
             sum.size_bytes = sum.size_bytes.saturating_add(store.size_bytes);
-            sum.provisioned_bytes = sum.provisioned_bytes.saturating_add(store.provisioned_bytes);
+            sum.provisioned_bytes = sum
+                .provisioned_bytes
+                .saturating_add(store.provisioned_bytes);
             if let Some(report) = &store.report {
                 sum.used_bytes = sum.used_bytes.saturating_add(report.used_bytes);
                 sum.rotating_stores += u32::from(report.medium == Medium::Rotating);

@@ -615,8 +615,7 @@ pub fn resilver_waits_for(v: &VolumeView, stores: &[StoreView]) -> Option<String
 pub fn out_of_sync(v: &VolumeView, s: &SliceView, cluster: ClusterContext<'_>) -> Problem {
     let who = format!("{} on {} is out of sync", s.store.real_id(), s.server_name);
     if let Some((obstacle, remedy)) = s.recreation_obstacle.split_once("; ") {
-        let what =
-            format!("{who} and must be recreated, but {obstacle}");
+        let what = format!("{who} and must be recreated, but {obstacle}");
         return Problem::new(what, remedy);
     }
     let mut running = cluster.resilvers.running.iter();

@@ -13,12 +13,16 @@ pub struct OnlineSpace {
 
 impl OnlineSpace {
     pub fn of(pool: &Pool, stores: &[StoreView]) -> Self {
-        let ours = stores.iter().filter(|s| s.pool == *pool && s.liveness == Liveness::Online);
+        let ours = stores
+            .iter()
+            .filter(|s| s.pool == *pool && s.liveness == Liveness::Online);
         let reports = ours.filter_map(|s| s.report.as_ref());
         let online = reports.filter(|r| r.health == StoreHealth::Online);
         online.fold(Self::default(), |sum, r| Self {
             size_bytes: sum.size_bytes.saturating_add(r.size_bytes),
-            taken_bytes: sum.taken_bytes.saturating_add(r.taken_bytes().min(r.size_bytes)),
+            taken_bytes: sum
+                .taken_bytes
+                .saturating_add(r.taken_bytes().min(r.size_bytes)),
         })
     }
 
@@ -31,7 +35,9 @@ impl OnlineSpace {
 pub(crate) fn summary(v: &VolumeView) -> Option<String> {
     let pool = &v.pool;
     if v.changing_pool {
-        return Some(format!("it is moving to pool {pool}; `ubsctl moves` shows the progress"));
+        return Some(format!(
+            "it is moving to pool {pool}; `ubsctl moves` shows the progress"
+        ));
     }
     if v.outside_pool.is_empty() {
         return (!pool.is_default()).then(|| format!("it is in pool {pool}"));
@@ -45,7 +51,8 @@ pub(crate) fn summary(v: &VolumeView) -> Option<String> {
 }
 
 pub(crate) fn outside_pool_remedy(v: &VolumeView) -> String {
-    let correct = "if a store is in the wrong pool, correct `pool` in storaged.toml and restart storaged";
+    let correct =
+        "if a store is in the wrong pool, correct `pool` in storaged.toml and restart storaged";
     let origin = v.clone_of.split_once('@').or(v.shows.split_once('@'));
     match origin {
         Some((origin, _)) => format!("it follows its origin: see `ubsctl volume explain {origin}`"),

@@ -107,7 +107,11 @@ impl LeaderView<'_> {
         if let Command::BeginOfflineResilver { volume, .. } = command {
             self.check_offline_resilver(*volume)?;
         }
-        if let Command::ChangeVolume { change: VolumeChange::SliceReverted(nsid), .. } = command {
+        if let Command::ChangeVolume {
+            change: VolumeChange::SliceReverted(nsid),
+            ..
+        } = command
+        {
             self.check_slice_reverted(*nsid)?;
         }
         if let Command::ChangeVolume {

@@ -108,7 +108,12 @@ impl LeaderView<'_> {
         let mut stores: BTreeSet<StoreId> = unreachable
             .map(|store| store.real_id())
             .chain(volume.iter().flat_map(|v| self.stores_to_grow_without(v)))
-            .chain(volume.iter().flat_map(|v| &v.divergent & &v.isr).map(ReplicaId::real_id))
+            .chain(
+                volume
+                    .iter()
+                    .flat_map(|v| &v.divergent & &v.isr)
+                    .map(ReplicaId::real_id),
+            )
             .chain(self.stores_to_replace())
             .chain(self.health.outages.unstable())
             .collect();

@@ -21,7 +21,11 @@ impl LeaderView<'_> {
         let Some(slice) = self.state.slices.get(&nsid).filter(|slice| !slice.dropped) else {
             return Ok(());
         };
-        let volume = self.state.volumes.get(&slice.volume).map(|volume| (&slice.volume, volume));
+        let volume = self
+            .state
+            .volumes
+            .get(&slice.volume)
+            .map(|volume| (&slice.volume, volume));
         self.check_newer_data_is_served(slice.store.real_id(), volume.into_iter())
     }
 
@@ -175,14 +179,24 @@ mod test {
         let nsid = it.state.volumes[&VOL].slices[0];
         let store = it.state.slices[&nsid].store.real_id();
         let mut health = HealthReports::new(10, 30);
-        view(&it.state, &health, 0).check_slice_reverted(nsid).unwrap_err();
+        view(&it.state, &health, 0)
+            .check_slice_reverted(nsid)
+            .unwrap_err();
         for server in 1..=3 {
             report_store(&mut health, server, StoreHealth::Online);
         }
-        view(&it.state, &health, 0).check_slice_reverted(nsid).unwrap();
+        view(&it.state, &health, 0)
+            .check_slice_reverted(nsid)
+            .unwrap();
         let change = control_state::VolumeChange::SliceReverted(nsid);
-        it.run(Command::ChangeVolume { volume: VOL, change });
-        assert_eq!(view(&it.state, &health, 0).stores_not_awaited(VOL), [store].into());
+        it.run(Command::ChangeVolume {
+            volume: VOL,
+            change,
+        });
+        assert_eq!(
+            view(&it.state, &health, 0).stores_not_awaited(VOL),
+            [store].into()
+        );
     }
 
     #[test]

@@ -255,7 +255,8 @@ impl LeaderView<'_> {
         // A host compares the replicas of a volume with each other, and a healthy hard disk is slower than an SSD.
         let pool = &self.state.stores[&id].pool;
         let mut attached = self.volumes_on(id).filter(|v| v.attachment.is_some());
-        if let Some(volume) = attached.find(|v| !stores_of(v).all(|s| self.state.in_pool(s, pool))) {
+        if let Some(volume) = attached.find(|v| !stores_of(v).all(|s| self.state.in_pool(s, pool)))
+        {
             return Err(format!(
                 "volume {} also has replicas in another pool, whose disks may be faster",
                 volume.name

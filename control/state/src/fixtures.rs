@@ -170,7 +170,10 @@ impl TestCluster {
             address: known.address,
             pool: pool.parse().expect("a valid pool name"),
         };
-        assert_eq!(self.run(Command::RegisterStore(new)), Reply::Store(StoreId(store)));
+        assert_eq!(
+            self.run(Command::RegisterStore(new)),
+            Reply::Store(StoreId(store))
+        );
     }
 
     pub fn confirm_all(&mut self) {

@@ -13,13 +13,13 @@ pub use volume::{
     OfflineResilver, Origin, Phase, Snapshot, Trash, Volume,
 };
 
-use crate::pool::Pool;
 use super::indexes::{SliceKey, VolumeKey};
 use super::limits;
 use super::refusal::Refusal;
 use super::schedule::Schedule;
 use super::security::Security;
 use super::table::Table;
+use crate::pool::Pool;
 use serde::{Deserialize, Serialize};
 pub use shardmap::generations::Rollback;
 use shardmap::grant::AttachGrant;

@@ -1,9 +1,9 @@
 //! Builds the record of a new volume, so that the initial value of each field is defined once.
 
-use crate::pool::Pool;
 use crate::data_path::ReadNumbers;
 use crate::guesses::Guesses;
 use crate::model::{Content, InventoryCheck, Phase, SetId, Volume};
+use crate::pool::Pool;
 use crate::reservation::Reservation;
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::FIRST_GENERATION;

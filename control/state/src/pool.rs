@@ -19,7 +19,11 @@ impl Pool {
     }
 
     pub fn name(&self) -> &str {
-        if self.is_default() { DEFAULT_NAME } else { &self.0 }
+        if self.is_default() {
+            DEFAULT_NAME
+        } else {
+            &self.0
+        }
     }
 }
 
@@ -29,7 +33,9 @@ impl FromStr for Pool {
     fn from_str(name: &str) -> Result<Self, String> {
         let is_valid = name.len() <= NAME_BYTES_MAX
             && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-            && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+            && name
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
         match name {
             DEFAULT_NAME => Ok(Self::default()),
             _ if is_valid => Ok(Self(name.to_owned())),

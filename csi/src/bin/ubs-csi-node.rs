@@ -43,8 +43,15 @@ fn main() -> ExitCode {
     let trim_interval = Duration::from_secs(cli.trim_interval.into());
     // kubelet uses the socket, so its directory is on the host and outlives the pod.
     let trim_list = cli.service.endpoint.0.with_extension("trim");
-    cli.service
-        .run(|| node::services(cli.host, cli.topology_key, cli.node_name, trim_interval, trim_list))
+    cli.service.run(|| {
+        node::services(
+            cli.host,
+            cli.topology_key,
+            cli.node_name,
+            trim_interval,
+            trim_list,
+        )
+    })
 }
 
 #[cfg(test)]

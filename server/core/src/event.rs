@@ -101,7 +101,10 @@ pub enum SliceUpdate {
     /// The slice was unchecked when its store opened, and no longer is.
     Checked { store_index: usize },
     /// The holder has claimed a revert without a proof. The slice is not served until [`Request::ServeReverted`].
-    RevertClaimed { store_index: usize, volume: VolumeId },
+    RevertClaimed {
+        store_index: usize,
+        volume: VolumeId,
+    },
     /// The slice has durably recorded the stamp of this membership.
     Stamped {
         store_index: usize,
@@ -304,7 +307,11 @@ pub enum Request {
         runs: Vec<GuessedRun>,
     },
     /// Set whether a slice is served after [`SliceUpdate::RevertClaimed`].
-    ServeReverted { store_index: usize, nsid: Nsid, serves: bool },
+    ServeReverted {
+        store_index: usize,
+        nsid: Nsid,
+        serves: bool,
+    },
     /// Give the checksum journal to all stores, including those that open later.
     ///
     /// This also tells the reactor that every host returns the proofs of open IDs.

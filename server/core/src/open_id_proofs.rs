@@ -69,7 +69,8 @@ impl OpenIdProofs {
     pub fn on_opened(&mut self, index: usize, store: Uuid, has_slices: bool) {
         self.stores.insert(index, store);
         // The disk may have been reverted again.
-        self.claimed.retain(|(at, _), serves| *at != index || !*serves);
+        self.claimed
+            .retain(|(at, _), serves| *at != index || !*serves);
         if !has_slices {
             self.required_from.entry(store).or_insert(Moment(0));
         }
@@ -106,7 +107,13 @@ impl OpenIdProofs {
     }
 
     /// Handles a claim about a slice that is served.
-    pub fn on_claim(&mut self, now: Moment, index: usize, claim: RevertClaim, requires_security: bool) -> ClaimOutcome {
+    pub fn on_claim(
+        &mut self,
+        now: Moment,
+        index: usize,
+        claim: RevertClaim,
+        requires_security: bool,
+    ) -> ClaimOutcome {
         let lost = claim.unknown.0.saturating_sub(claim.current.0) >> 32;
         if !claim.unknown.is_plausible() || lost > LOST_OPEN_IDS_MAX {
             ClaimOutcome::Impossible
@@ -176,14 +183,23 @@ mod test {
     #[test]
     fn an_unproved_claim_closes_only_its_slice_until_metad_keeps_it() {
         let mut proofs = server(b"a", &STORES);
-        assert_eq!(proofs.on_claim(START, 0, UNPROVED, true), ClaimOutcome::CloseSlice);
+        assert_eq!(
+            proofs.on_claim(START, 0, UNPROVED, true),
+            ClaimOutcome::CloseSlice
+        );
         proofs.on_opened(0, STORES[0], true);
         assert!(!proofs.serves(0, UNPROVED.nsid) && proofs.serves(0, Nsid(8)));
         proofs.set_served(0, UNPROVED.nsid, true);
-        assert_eq!(proofs.on_claim(START, 0, UNPROVED, true), ClaimOutcome::SliceKept);
+        assert_eq!(
+            proofs.on_claim(START, 0, UNPROVED, true),
+            ClaimOutcome::SliceKept
+        );
         assert!(proofs.serves(0, UNPROVED.nsid));
         proofs.on_opened(0, STORES[0], true);
-        assert_eq!(proofs.on_claim(START, 0, UNPROVED, true), ClaimOutcome::CloseSlice);
+        assert_eq!(
+            proofs.on_claim(START, 0, UNPROVED, true),
+            ClaimOutcome::CloseSlice
+        );
     }
 
     #[test]

@@ -33,7 +33,11 @@ impl RevertReports {
             // A restored metad can decide only after a verification, which needs the slice's stamp.
             *answer == Answer::Reply(Reply::Done)
         };
-        Some(Request::ServeReverted { store_index, nsid, serves })
+        Some(Request::ServeReverted {
+            store_index,
+            nsid,
+            serves,
+        })
     }
 
     pub(crate) fn on_removed(&mut self, nsid: Nsid) {
@@ -43,7 +47,8 @@ impl RevertReports {
     /// Returns the reports that metad has not decided.
     pub(crate) fn retry(&mut self) -> Vec<Command> {
         let due = std::mem::take(&mut self.due).into_iter();
-        due.filter_map(|nsid| Some(report(self.claims.get(&nsid)?.1, nsid))).collect()
+        due.filter_map(|nsid| Some(report(self.claims.get(&nsid)?.1, nsid)))
+            .collect()
     }
 
     /// Returns all reports, for a restored metad that may have forgotten its decisions.
@@ -54,5 +59,8 @@ impl RevertReports {
 }
 
 const fn report(volume: VolumeId, nsid: Nsid) -> Command {
-    Command::ChangeVolume { volume, change: VolumeChange::SliceReverted(nsid) }
+    Command::ChangeVolume {
+        volume,
+        change: VolumeChange::SliceReverted(nsid),
+    }
 }

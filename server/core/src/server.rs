@@ -322,7 +322,8 @@ impl Server {
                 if outcome == SliceOutcome::Removed {
                     self.reverts.on_removed(nsid);
                 }
-                self.metad_queue.push_commands(self.slices.done(nsid, &outcome));
+                self.metad_queue
+                    .push_commands(self.slices.done(nsid, &outcome));
                 let restoring = self.slices.take_restores().into_iter();
                 out.extend(restoring.map(|restore| Effect::StartRestore(Box::new(restore))));
                 if self.slices.has_refusals() {
@@ -351,7 +352,10 @@ impl Server {
             SliceUpdate::Stamped { store_index, seq } => {
                 self.slices.on_stamped(store_index, nsid, seq)
             }
-            SliceUpdate::RevertClaimed { store_index, volume } => {
+            SliceUpdate::RevertClaimed {
+                store_index,
+                volume,
+            } => {
                 let report = self.reverts.on_claim(store_index, nsid, volume);
                 self.metad_queue.push_commands([report]);
             }
@@ -478,9 +482,21 @@ impl Server {
         }
     }
 
-    fn on_command_answer(&mut self, now: Moment, command: Command, answer: Answer, out: &mut Vec<Effect>) {
+    fn on_command_answer(
+        &mut self,
+        now: Moment,
+        command: Command,
+        answer: Answer,
+        out: &mut Vec<Effect>,
+    ) {
         match (command, answer) {
-            (Command::ChangeVolume { change: VolumeChange::SliceReverted(nsid), .. }, answer) => {
+            (
+                Command::ChangeVolume {
+                    change: VolumeChange::SliceReverted(nsid),
+                    ..
+                },
+                answer,
+            ) => {
                 out.extend(self.reverts.on_answer(nsid, &answer).map(Effect::Request));
                 self.retry_by(now.plus_ms(STORE_RETRY_MS));
             }

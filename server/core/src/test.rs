@@ -12,7 +12,9 @@ use crate::{
     Answer, Effect, Event, MetadCall, RegisteredStore, Request, SavedState, Server, ServerConfig,
     SliceOutcome, SliceUpdate, StoreUpdate,
 };
-use control_state::{Command, DesiredSlice, NewServer, NewStore, Pool, Refusal, RefusalCode, Reply};
+use control_state::{
+    Command, DesiredSlice, NewServer, NewStore, Pool, Refusal, RefusalCode, Reply,
+};
 use shardmap::map::Shape;
 use shardmap::units::{Incarnation, Moment, Nsid, OpenId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -455,7 +457,10 @@ fn stores_register_with_their_reactors_address_once_all_reactors_listen() {
     assert_eq!(asked(&fixture.step(listening(1))), [] as [&MetadCall; 0]);
     let registration = MetadCall::from(Command::RegisterServer(new_server()));
     assert_eq!(asked(&fixture.step(listening(0))), [&registration]);
-    let address_in = |effects: &[Effect]| match Vec::from_iter(asked(effects).into_iter().map(MetadCall::command))[..] {
+    let address_in = |effects: &[Effect]| match Vec::from_iter(
+        asked(effects).into_iter().map(MetadCall::command),
+    )[..]
+    {
         [Some(Command::RegisterStore(new))] => new.address,
         _ => panic!("{effects:?}"),
     };

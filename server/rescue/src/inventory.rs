@@ -116,7 +116,10 @@ pub fn take_inventory(settings: &ServerSettings) -> Result<Inventory, InventoryF
         list_index: list_index.and_then(|index| index.parse().ok()).unwrap_or(0),
         known_servers: servers.collect(),
         excluded_stores: excluded.map(|path| path.display().to_string()).collect(),
-        stores: disks.iter().map(|disk| describe_store(disk, settings)).collect(),
+        stores: disks
+            .iter()
+            .map(|disk| describe_store(disk, settings))
+            .collect(),
     })
 }
 

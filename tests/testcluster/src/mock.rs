@@ -4,7 +4,9 @@ use crate::loopback::{FIRST_MOCK_PORT, PROCESS_IP};
 use crate::until_async;
 use control_api::client::{MetadClient, MetadError, ReportHandle};
 use control_api::{Filter, Liveness, Reporter, StoreReport, VolumeHealth, VolumeReport};
-use control_state::{CLIENTD_NQN_PREFIX, DesiredAttachment, HostId, NewHost, NewServer, NewStore, Pool};
+use control_state::{
+    CLIENTD_NQN_PREFIX, DesiredAttachment, HostId, NewHost, NewServer, NewStore, Pool,
+};
 use futures::future::LocalBoxFuture;
 use shardmap::device::Via;
 use shardmap::generations::VolumeGenerations;

@@ -143,7 +143,10 @@ impl Programs {
 
     pub fn start_server(&mut self, number: u16) {
         let (name, metrics) = (format!("s{number}"), self.addresses.metrics(number));
-        let pool = self.pools.get(&number).map(|name| format!("pool = \"{name}\"\n"));
+        let pool = self
+            .pools
+            .get(&number)
+            .map(|name| format!("pool = \"{name}\"\n"));
         let pool = pool.unwrap_or_default();
         let setup = Setup {
             name: &name,

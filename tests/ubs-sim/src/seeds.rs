@@ -136,7 +136,11 @@ mod test {
         assert_eq!(seeds.remove(3), S3 + 1_000_000);
         assert_eq!(
             seeds,
-            [from_file, vec![1_000_000, POOLS + 1_000_001, SECURE + 1_000_002]].concat()
+            [
+                from_file,
+                vec![1_000_000, POOLS + 1_000_001, SECURE + 1_000_002]
+            ]
+            .concat()
         );
     }
 

@@ -5,7 +5,10 @@ use serde_json::{Value, json};
 
 /// Counts the volumes of the pool that are not deleted.
 pub fn volume_count(p: &PoolView, volumes: &[VolumeView]) -> usize {
-    volumes.iter().filter(|v| v.pool == p.pool && !v.is_deleted()).count()
+    volumes
+        .iter()
+        .filter(|v| v.pool == p.pool && !v.is_deleted())
+        .count()
 }
 
 /// Formats a pool as `ubsctl pool ls` prints it.

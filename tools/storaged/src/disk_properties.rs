@@ -20,8 +20,16 @@ impl DiskProperties {
             return Self::default();
         };
         let is_device = metadata.file_type().is_block_device();
-        let number = if is_device { metadata.rdev() } else { metadata.dev() };
-        let device = PathBuf::from(format!("/sys/dev/block/{}:{}", major(number), minor(number)));
+        let number = if is_device {
+            metadata.rdev()
+        } else {
+            metadata.dev()
+        };
+        let device = PathBuf::from(format!(
+            "/sys/dev/block/{}:{}",
+            major(number),
+            minor(number)
+        ));
         let serial = is_device.then(|| serial_of(&device)).flatten();
         Self {
             serial: serial.unwrap_or_default(),

@@ -101,7 +101,11 @@ fn settings(args: &Args) -> Result<ServerSettings, Failure> {
         labels: config.labels,
         data_dir: config.data_dir,
         stores,
-        pools: config.store.into_iter().map(|store| (store.path, store.pool)).collect(),
+        pools: config
+            .store
+            .into_iter()
+            .map(|store| (store.path, store.pool))
+            .collect(),
         excluded,
     })
 }

@@ -237,7 +237,10 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
             }
             schedule::run(&context, volume.zip(bucket), setting).await
         }
-        Verb::NewKey { file, if_not_exists } => new_key::run(&file, if_not_exists, format),
+        Verb::NewKey {
+            file,
+            if_not_exists,
+        } => new_key::run(&file, if_not_exists, format),
         Verb::Run { once } => scheduler::run(globals, once).await,
         Verb::Delete {
             points,

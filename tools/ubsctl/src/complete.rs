@@ -102,7 +102,12 @@ async fn list_names(context: &Context, kind: Kind) -> Result<Vec<String>, Failur
             let list = client.stores(all).await?.list.into_iter();
             list.map(|s| s.id.to_string()).collect()
         }
-        Kind::Pools => client.pools().await?.iter().map(|p| p.pool.to_string()).collect(),
+        Kind::Pools => client
+            .pools()
+            .await?
+            .iter()
+            .map(|p| p.pool.to_string())
+            .collect(),
         Kind::Hosts => {
             let list = client.hosts(all).await?.list.into_iter();
             list.map(|h| h.name).collect()

@@ -59,7 +59,11 @@ pub(crate) enum Verb {
 pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     match verb {
         Verb::Ls => ls(context).await,
-        Verb::Add { name, nqn, if_not_exists: _ } => add(context, name, nqn).await,
+        Verb::Add {
+            name,
+            nqn,
+            if_not_exists: _,
+        } => add(context, name, nqn).await,
         Verb::Secret { host } => secret(context, &host).await,
         Verb::Rm { hosts, if_exists } => rm(context, &hosts, if_exists).await,
     }

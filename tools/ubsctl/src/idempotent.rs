@@ -65,7 +65,11 @@ impl<'a> Deletions<'a> {
     }
 
     /// Passes on the result of a request about an object. Returns `None` if `--if-exists` excuses its absence.
-    pub(crate) fn found<T>(&mut self, name: &str, result: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    pub(crate) fn found<T>(
+        &mut self,
+        name: &str,
+        result: Result<T, Failure>,
+    ) -> Result<Option<T>, Failure> {
         match result {
             Err(Failure::NotFound(_)) if self.if_exists => {
                 self.skip(name);
@@ -113,11 +117,17 @@ impl<'a> Deletions<'a> {
     pub(crate) fn print(&self) {
         let format = self.context.format;
         for name in &self.absent {
-            print_success(format, &format!("there is no {} {name} to delete", self.kind));
+            print_success(
+                format,
+                &format!("there is no {} {name} to delete", self.kind),
+            );
         }
         if self.if_exists && format == Format::Json {
             let changed = !self.deleted.is_empty();
-            document("Deletion", json!({ "changed": changed, "deleted": self.deleted, "absent": self.absent }));
+            document(
+                "Deletion",
+                json!({ "changed": changed, "deleted": self.deleted, "absent": self.absent }),
+            );
         }
     }
 }
@@ -130,23 +140,35 @@ mod test {
     use std::cell::Cell;
 
     /// Returns the result and the number of attempts, if the object is visible after this many refusals.
-    fn race(if_not_exists: bool, code: RefusalCode, visible_after: u32) -> (Option<Option<()>>, u32) {
+    fn race(
+        if_not_exists: bool,
+        code: RefusalCode,
+        visible_after: u32,
+    ) -> (Option<Option<()>>, u32) {
         let attempts = Cell::new(0);
         let create = async || {
             attempts.set(attempts.get() + 1);
             Err(MetadError::Refused(Refusal::new(code, "refused", "")))
         };
         let find = async || Ok((attempts.get() >= visible_after).then_some(()));
-        let result = create_or_find(if_not_exists, create, find).now_or_never().unwrap();
+        let result = create_or_find(if_not_exists, create, find)
+            .now_or_never()
+            .unwrap();
         (result.ok(), attempts.get())
     }
 
     #[test]
     fn the_loser_of_a_race_finds_the_object_of_the_winner() {
         for refusals in 0..=RETRIES_MAX {
-            assert_eq!(race(true, RefusalCode::NameTaken, refusals), (Some(Some(())), refusals));
+            assert_eq!(
+                race(true, RefusalCode::NameTaken, refusals),
+                (Some(Some(())), refusals)
+            );
         }
-        assert_eq!(race(true, RefusalCode::NameTaken, 99), (None, RETRIES_MAX + 1));
+        assert_eq!(
+            race(true, RefusalCode::NameTaken, 99),
+            (None, RETRIES_MAX + 1)
+        );
         assert_eq!(race(true, RefusalCode::Forbidden, 1), (None, 1));
         assert_eq!(race(false, RefusalCode::NameTaken, 0), (None, 1));
     }

@@ -160,7 +160,8 @@ fn describe_balance(stores: &[StoreView]) -> String {
     let pools = BTreeSet::from_iter(stores.iter().map(|s| &s.pool));
     let uneven = pools.into_iter().find_map(|pool| {
         let stores = Vec::from_iter(stores.iter().filter(|s| s.pool == *pool).cloned());
-        extremes(&stores, "used", used).or_else(|| extremes(&stores, "provisioned", |s| Some(s.provisioned_bytes)))
+        extremes(&stores, "used", used)
+            .or_else(|| extremes(&stores, "provisioned", |s| Some(s.provisioned_bytes)))
     });
     match uneven {
         Some(extremes) => format!(

@@ -34,7 +34,15 @@ pub(crate) async fn ls(context: &Context) -> Result<(), Failure> {
         ],
         json: to_json(p, &volumes),
     });
-    let columns = &["NAME", "STORES", "SERVERS", "SIZE", "USED", "PROVISIONED", "VOLUMES"];
+    let columns = &[
+        "NAME",
+        "STORES",
+        "SERVERS",
+        "SIZE",
+        "USED",
+        "PROVISIONED",
+        "VOLUMES",
+    ];
     print_list(context.format, "PoolList", columns, rows);
     Ok(())
 }

@@ -124,7 +124,9 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
             let sentence =
                 format!("schedule {name} is deleted; its backups and snapshots are kept");
             let step = (Command::DeleteSchedule { name: name.clone() }, sentence);
-            Deletions::new(context, "schedule", if_exists).run_all(vec![(name, step)]).await
+            Deletions::new(context, "schedule", if_exists)
+                .run_all(vec![(name, step)])
+                .await
         }
     }
 }
@@ -156,11 +158,20 @@ async fn create(
     let name = &schedule.name;
     let create = async || {
         let (schedule, update) = (schedule.clone(), false);
-        context.client.run::<()>(Command::SetSchedule { schedule, update }).await
+        context
+            .client
+            .run::<()>(Command::SetSchedule { schedule, update })
+            .await
     };
-    let existing = create_or_find(if_not_exists, create, async || optional(find(context, name).await)).await?;
+    let existing = create_or_find(if_not_exists, create, async || {
+        optional(find(context, name).await)
+    })
+    .await?;
     if let Some(existing) = &existing {
-        let mut requested = Schedule { action: schedule.action.clone(), ..existing.clone() };
+        let mut requested = Schedule {
+            action: schedule.action.clone(),
+            ..existing.clone()
+        };
         settings.apply(context, &mut requested).await?;
         if requested != *existing {
             return Err(Failure::error(format!(

@@ -182,7 +182,10 @@ async fn rm(context: &Context, names: &[String], if_exists: IfExists) -> Result<
             )));
         }
         let sentence = format!("server {} was removed", server.name);
-        steps.push((server.name, (Command::RemoveServer { server: server.id }, sentence)));
+        steps.push((
+            server.name,
+            (Command::RemoveServer { server: server.id }, sentence),
+        ));
     }
     deletions.run_all(steps).await
 }

@@ -218,14 +218,22 @@ pub(crate) enum Verb {
 
 pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     match verb {
-        Verb::Create { snapshots, no_wait, if_not_exists } => {
+        Verb::Create {
+            snapshots,
+            no_wait,
+            if_not_exists,
+        } => {
             let (volumes, name) = volumes_and_name(&snapshots)?;
             create(context, &volumes, name, !no_wait, if_not_exists).await
         }
         Verb::Ls { volume } => ls(context, volume.as_deref()).await,
         Verb::Show { snapshots } => show(context, &snapshots).await,
         Verb::Keep { snapshot } => owner::keep(context, &snapshot).await,
-        Verb::View { snapshot, name, if_not_exists } => view(context, &snapshot, name, if_not_exists).await,
+        Verb::View {
+            snapshot,
+            name,
+            if_not_exists,
+        } => view(context, &snapshot, name, if_not_exists).await,
         Verb::Clone {
             snapshot,
             name,
@@ -254,7 +262,11 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             to,
             overwrite,
         } => import::run(context, &from, &to, overwrite).await,
-        Verb::Rm { snapshots, yes: _, if_exists } => rm(context, &snapshots, if_exists).await,
+        Verb::Rm {
+            snapshots,
+            yes: _,
+            if_exists,
+        } => rm(context, &snapshots, if_exists).await,
     }
 }
 
@@ -298,7 +310,12 @@ async fn create(
     if ids.len() < found.len() {
         return Err(Failure::usage("a volume is named twice; name it once"));
     }
-    let create = async || context.client.create_snapshot(ids.clone(), name.to_owned()).await;
+    let create = async || {
+        context
+            .client
+            .create_snapshot(ids.clone(), name.to_owned())
+            .await
+    };
     let find = async || Ok(group_exists(context, &found, name).await?.then_some(()));
     let changed = create_or_find(if_not_exists, create, find).await?.is_none();
     let is_single = found.len() == 1;
@@ -317,7 +334,10 @@ async fn create(
     }
     if context.format == Format::Json {
         let items: Vec<Value> = made.iter().map(to_json).collect();
-        document("SnapshotList", json!({ "items": items, "changed": changed }));
+        document(
+            "SnapshotList",
+            json!({ "items": items, "changed": changed }),
+        );
     } else {
         print(context, &made);
     }
@@ -325,10 +345,17 @@ async fn create(
 }
 
 /// Returns whether all of the volumes have a snapshot with this name. Fails if those were not taken together.
-async fn group_exists(context: &Context, volumes: &[VolumeView], name: &str) -> Result<bool, Failure> {
+async fn group_exists(
+    context: &Context,
+    volumes: &[VolumeView],
+    name: &str,
+) -> Result<bool, Failure> {
     let mut times = BTreeSet::new();
     for volume in volumes {
-        let wanted = SnapshotName { volume: volume.id.to_string(), name: name.to_owned() };
+        let wanted = SnapshotName {
+            volume: volume.id.to_string(),
+            name: name.to_owned(),
+        };
         let found = optional(snapshot(context, &wanted).await)?;
         let Some(found) = found.filter(|_| !volume.is_deleted()) else {
             return Ok(false);
@@ -436,7 +463,12 @@ fn not_derived(name: &str, kind: &str, of: &SnapshotView) -> Failure {
     ))
 }
 
-async fn view(context: &Context, wanted: &SnapshotName, name: String, if_not_exists: bool) -> Result<(), Failure> {
+async fn view(
+    context: &Context,
+    wanted: &SnapshotName,
+    name: String,
+    if_not_exists: bool,
+) -> Result<(), Failure> {
     let s = snapshot(context, wanted).await?;
     let id = VolumeId(*Uuid::new_v4().as_bytes());
     let origin = Origin {
@@ -451,7 +483,8 @@ async fn view(context: &Context, wanted: &SnapshotName, name: String, if_not_exi
         Some(_) => return Err(not_derived(&name, "view", &s)),
     };
     let pairs = [("view", name.clone()), ("shows", full_name(&s))];
-    let json = json!({ "name": name, "id": id.to_string(), "shows": full_name(&s), "changed": changed });
+    let json =
+        json!({ "name": name, "id": id.to_string(), "shows": full_name(&s), "changed": changed });
     print_detail(context.format, "View", &name, &pairs, json);
     Ok(())
 }
@@ -473,14 +506,17 @@ async fn clone(
     let find = async || context.live_volume(&name).await;
     let (id, changed) = match create_or_find(if_not_exists, create, find).await? {
         None => (id, true),
-        Some(existing) if existing.shows.is_empty() && existing.begins_with == Some(origin) => (existing.id, false),
+        Some(existing) if existing.shows.is_empty() && existing.begins_with == Some(origin) => {
+            (existing.id, false)
+        }
         Some(_) => return Err(not_derived(&name, "clone", &s)),
     };
     if wait {
         crate::volume::until_ready(context, id, &name).await?;
     }
     let pairs = [("clone", name.clone()), ("clone of", full_name(&s))];
-    let json = json!({ "name": name, "id": id.to_string(), "cloneOf": full_name(&s), "changed": changed });
+    let json =
+        json!({ "name": name, "id": id.to_string(), "cloneOf": full_name(&s), "changed": changed });
     print_detail(context.format, "Clone", &name, &pairs, json);
     Ok(())
 }

@@ -381,7 +381,10 @@ async fn rm(context: &Context, names: &[String], if_exists: IfExists) -> Result<
             )));
         }
         let sentence = format!("{} on {} was removed", s.id, s.server_name);
-        steps.push((s.id.to_string(), (Command::RemoveStore { store: s.id }, sentence)));
+        steps.push((
+            s.id.to_string(),
+            (Command::RemoveStore { store: s.id }, sentence),
+        ));
     }
     deletions.run_all(steps).await
 }
@@ -544,14 +547,22 @@ pub(crate) async fn prepare(
 }
 
 /// Accepts an existing store for `--if-not-exists`, unless it contradicts the options. It may have grown.
-async fn keep_prepared(context: &Context, path: &Path, options: &PrepareOptions, info: &StoreInfo) -> Result<(), Failure> {
+async fn keep_prepared(
+    context: &Context,
+    path: &Path,
+    options: &PrepareOptions,
+    info: &StoreInfo,
+) -> Result<(), Failure> {
     let cluster = match options.cluster.is_nil() {
         true => context.client.cluster().await?.uuid,
         false => options.cluster,
     };
     let difference = if info.cluster != cluster {
         format!("belongs to cluster {}, not {cluster}", info.cluster)
-    } else if options.size_bytes.is_some_and(|bytes| bytes > info.device_bytes_now) {
+    } else if options
+        .size_bytes
+        .is_some_and(|bytes| bytes > info.device_bytes_now)
+    {
         format!("has only {}", size(info.device_bytes_now))
     } else if info.checksums && !options.checksums {
         "has checksums".to_owned()

@@ -276,7 +276,8 @@ fn limits_end_with_a_failure_or_with_the_attachment() {
         assert_eq!(fixture.waiting_after(5), 9_900);
         if fails {
             let (volume, reason) = (VOLUME, volume::FailReason::Fenced);
-            fixture.on(|attached, io| attached.on_event(io, VolumeEvent::Failed { volume, reason }));
+            fixture
+                .on(|attached, io| attached.on_event(io, VolumeEvent::Failed { volume, reason }));
             assert_eq!(fixture.waiting_after(5), 0);
         }
         assert_eq!(fixture.waiting_after(10_000), 0);

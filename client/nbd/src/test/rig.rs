@@ -2,7 +2,8 @@
 //! queues, and with a mock storage backend whose operations complete when the test completes them.
 
 use crate::{
-    Backend, Demand, ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, SharedExports, Transport,
+    Backend, Demand, ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, SharedExports,
+    Transport,
 };
 use reactor::{
     Arena, ArenaConfig, Completion, Counters, Done, Doorbell, Driver, Errno, Event, FileInfo,

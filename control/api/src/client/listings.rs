@@ -2,8 +2,8 @@
 
 use super::{MetadClient, MetadError};
 use crate::{
-    ClusterView, Filter, HostView, Liveness, MemberView, MoveView, PoolView, Resilvers, SchedulesView,
-    SecurityView, ServerView, StoreView, VolumeView,
+    ClusterView, Filter, HostView, Liveness, MemberView, MoveView, PoolView, Resilvers,
+    SchedulesView, SecurityView, ServerView, StoreView, VolumeView,
 };
 use control_state::{EventRecord, RefusalCode, SecurityMode};
 use shardmap::level::Level;

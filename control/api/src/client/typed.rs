@@ -92,7 +92,11 @@ impl MetadClient {
     }
 
     /// Asks about the placement of a new volume. An earlier metad would ignore its pool and its server.
-    async fn placement<T>(&self, new: NewVolume, ask: fn(NewVolume) -> Question) -> Result<T, MetadError>
+    async fn placement<T>(
+        &self,
+        new: NewVolume,
+        ask: fn(NewVolume) -> Question,
+    ) -> Result<T, MetadError>
     where
         T: TryFrom<Answer, Error = String>,
     {
@@ -108,7 +112,12 @@ impl MetadClient {
         if copies.stride == STRIDE_WIDEST {
             self.require_level(Level(14)).await?;
         }
-        self.query(Question::Moves { empty: BTreeSet::new(), even: false, copies: Some(copies) }).await
+        self.query(Question::Moves {
+            empty: BTreeSet::new(),
+            even: false,
+            copies: Some(copies),
+        })
+        .await
     }
 
     /// Fetches a whole listing page by page, so that metad can serve other clients in between.

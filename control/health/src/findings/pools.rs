@@ -54,7 +54,9 @@ fn filling(view: &PoolView, listings: &Listings) -> Option<Finding> {
 
 /// Clones and views follow their origin, so they are not listed.
 fn outside_pool(volumes: &[VolumeView]) -> Option<Finding> {
-    let origins = volumes.iter().filter(|v| v.clone_of.is_empty() && v.shows.is_empty());
+    let origins = volumes
+        .iter()
+        .filter(|v| v.clone_of.is_empty() && v.shows.is_empty());
     let settled = origins.filter(|v| !v.changing_pool && !v.is_deleted());
     let outside = Vec::from_iter(settled.filter(|v| !v.outside_pool.is_empty()));
     let remedy = outside_pool_remedy(outside.first()?);
@@ -85,7 +87,10 @@ mod test {
 
     fn warnings(all: &Listings) -> String {
         let found = needing_attention(of_cluster(&[], all)).into_iter();
-        found.filter(|f| f.check == CHECK).map(|f| f.found).collect()
+        found
+            .filter(|f| f.check == CHECK)
+            .map(|f| f.found)
+            .collect()
     }
 
     #[test]

@@ -419,7 +419,10 @@ fn the_csi_driver_changes_the_pool_and_the_limits_of_its_own_volumes_only() {
         bytes_per_s_max: None,
     };
     for what in [VolumeChange::Pool("hdd".parse().unwrap()), limits] {
-        let table = [(change(CLAIMED, what.clone()), "csi"), (change(VOL, what), "")];
+        let table = [
+            (change(CLAIMED, what.clone()), "csi"),
+            (change(VOL, what), ""),
+        ];
         check_commands(&it.state, table);
     }
 }

@@ -33,7 +33,9 @@ fn listed(lab: &RunningCluster) -> VolumeView {
 
 fn run_until_empty(lab: &mut RunningCluster, what: &str, stores: [u32; 2]) {
     assert!(stores.iter().all(|store| lab.slices_on(*store) > 0));
-    lab.run_until(what, |lab| stores.iter().all(|store| lab.slices_on(*store) == 0));
+    lab.run_until(what, |lab| {
+        stores.iter().all(|store| lab.slices_on(*store) == 0)
+    });
 }
 
 /// The hard disks are emptier, so a planner that ignored pools would prefer them.
@@ -149,7 +151,8 @@ fn a_store_is_not_evacuated_for_being_slower_than_another_pool() {
 fn the_capacity_for_a_new_volume_is_that_of_its_pool() {
     let mut lab = two_pools(3, 3);
     let largest = |lab: &RunningCluster| {
-        ["default", "hdd", "none"].map(|pool| lab.view().largest_volume_bytes(&volume_in(pool)).unwrap())
+        ["default", "hdd", "none"]
+            .map(|pool| lab.view().largest_volume_bytes(&volume_in(pool)).unwrap())
     };
     let [size_bytes, ..] = largest(&lab);
     lab.send(Command::CreateVolume(NewVolume {

@@ -59,7 +59,9 @@ impl RunningCluster {
 
     /// Sends a command as a client would.
     pub(super) fn send(&mut self, mut command: Command) {
-        self.leader.admit(&self.it.state, self.now, CLIENT, &mut command).unwrap();
+        self.leader
+            .admit(&self.it.state, self.now, CLIENT, &mut command)
+            .unwrap();
         self.commit(command);
     }
 
@@ -75,7 +77,10 @@ impl RunningCluster {
         };
         let index = self.it.state.applied_index + 1;
         let (reply, _) = apply(&mut self.it.state, index, envelope);
-        assert!(!matches!(reply, Reply::Refused(_)), "{command:?}: {reply:?}");
+        assert!(
+            !matches!(reply, Reply::Refused(_)),
+            "{command:?}: {reply:?}"
+        );
     }
 
     pub(super) fn run_until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) {
@@ -102,7 +107,9 @@ impl RunningCluster {
             assert!(tick < 100, "the leader never sleeps");
             let mut commands = self.leader.tick(&self.it.state, Time { now, unix_ms: 1 });
             commands.extend(self.leader.take_events(&self.it.state));
-            commands.into_iter().for_each(|command| self.commit(command));
+            commands
+                .into_iter()
+                .for_each(|command| self.commit(command));
             let (committed, tick_ns) = (true, u64::MAX);
             self.leader.on_outcome(now, Outcome { committed, tick_ns });
             if self.leader.next_deadline() > now {
@@ -135,15 +142,24 @@ impl RunningCluster {
                 commands.extend(is_released.then_some(Command::ConfirmSliceGone { store, nsid }));
             } else if !slice.confirmed {
                 let size_blocks = record.map.size_blocks;
-                commands.push(Command::ConfirmSlice { store, nsid, size_blocks });
+                commands.push(Command::ConfirmSlice {
+                    store,
+                    nsid,
+                    size_blocks,
+                });
             } else if record.isr.first() == Some(&slice.store)
                 && state.slices_awaiting_stamp(volume).next().is_some()
             {
-                let change = VolumeChange::SliceStamped { nsid, seq: record.seq };
+                let change = VolumeChange::SliceStamped {
+                    nsid,
+                    seq: record.seq,
+                };
                 commands.push(Command::ChangeVolume { volume, change });
             }
         }
-        commands.into_iter().for_each(|command| self.commit(command));
+        commands
+            .into_iter()
+            .for_each(|command| self.commit(command));
     }
 
     fn run_host(&mut self, id: VolumeId) {
@@ -195,7 +211,9 @@ impl RunningCluster {
         let program = &Rc::new(Program::new("test".into(), 14));
         for (id, report) in (0..).zip(reports) {
             let connection = Connection { id, program };
-            self.leader.on_report(state, self.now, connection, report).unwrap();
+            self.leader
+                .on_report(state, self.now, connection, report)
+                .unwrap();
         }
     }
 }

@@ -38,7 +38,10 @@ fn a_volume_in_two_pools_gets_that_of_most_of_its_stores_and_does_not_move() {
         set_pools(&mut files, &pools);
         let state = state_of(&files);
         let volume = &state.volumes[&VOL];
-        assert_eq!((volume.pool.name(), volume.changing_pool), (pools[2], false));
+        assert_eq!(
+            (volume.pool.name(), volume.changing_pool),
+            (pools[2], false)
+        );
         assert_eq!(in_sync(&state), [1, 2, 3]);
     }
 }

@@ -1,7 +1,6 @@
 //! Records a volume as the inventories of the stores describe it (rules T18 to T22). The volume stays unverified,
 //! because an inventory fences no writer. No slice is deleted: one that loses its record becomes a leftover.
 
-use crate::pool::Pool;
 use super::checks::check_new_name;
 use super::{Step, check_limit};
 use crate::adoption::Adoption;
@@ -11,6 +10,7 @@ use crate::model::{
     Approval, Content, DISCOVERED_SNAPSHOT_PREFIX, InventoryCheck, Origin, Phase, SetId, Slice,
     Snapshot, State, Volume,
 };
+use crate::pool::Pool;
 use crate::query::{bytes_at, shard_without};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::schedule::SnapshotOwner;

@@ -126,7 +126,10 @@ impl Step<'_> {
             V::KeepSlowReplicas(keep) => self.keep_slow_replicas(id, keep),
             V::Reserve(reservation) => self.reserve(id, reservation),
             V::Pool(pool) => self.set_pool(id, pool),
-            V::Limits { iops_max, bytes_per_s_max } => self.set_io_limits(id, iops_max, bytes_per_s_max),
+            V::Limits {
+                iops_max,
+                bytes_per_s_max,
+            } => self.set_io_limits(id, iops_max, bytes_per_s_max),
             V::AcceptUnfinished => self.accept_unfinished(id),
             V::ReportGuesses { nsid, ranges } => self.record_guesses(id, nsid, ranges),
             V::ClearGuesses(revision) => self.clear_guesses(id, revision),

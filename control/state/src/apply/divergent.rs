@@ -102,7 +102,9 @@ pub fn recreation_obstacle(state: &State, id: VolumeId, store: ReplicaId) -> Opt
         return Some("the volume is being deleted; no action is needed".into());
     }
     if volume.isr.contains(&store) {
-        return Some("it has not left the in-sync set yet; keep the volume's other stores online".into());
+        return Some(
+            "it has not left the in-sync set yet; keep the volume's other stores online".into(),
+        );
     }
     // A parent's replica cannot be recreated once that of a clone is in sync again, so the parent goes first.
     let parent = parent_of(state, volume);

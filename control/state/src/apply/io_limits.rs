@@ -17,7 +17,10 @@ pub fn check_io_limits(iops_max: u64, bytes_per_s_max: u64) -> Result<(), Refusa
     if (1..BYTES_PER_S_LIMIT_MIN).contains(&bytes_per_s_max) {
         return Err(Refusal::invalid(
             format!("a limit of {bytes_per_s_max} bytes per second is too low"),
-            format!("use at least {} MiB, or 0 for no limit", BYTES_PER_S_LIMIT_MIN >> 20),
+            format!(
+                "use at least {} MiB, or 0 for no limit",
+                BYTES_PER_S_LIMIT_MIN >> 20
+            ),
         ));
     }
     Ok(())
@@ -49,7 +52,10 @@ impl Step<'_> {
     ) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
         let before = (volume.iops_max, volume.bytes_per_s_max);
-        let now = (iops_max.unwrap_or(before.0), bytes_per_s_max.unwrap_or(before.1));
+        let now = (
+            iops_max.unwrap_or(before.0),
+            bytes_per_s_max.unwrap_or(before.1),
+        );
         check_limits_of(&volume.name, volume.open_access, now)?;
         if now != before {
             (volume.iops_max, volume.bytes_per_s_max) = now;
@@ -69,8 +75,14 @@ mod test {
     use shardmap::level::Level;
 
     fn limit(iops_max: Option<u64>, bytes_per_s_max: Option<u64>) -> Command {
-        let change = VolumeChange::Limits { iops_max, bytes_per_s_max };
-        Command::ChangeVolume { volume: VOL, change }
+        let change = VolumeChange::Limits {
+            iops_max,
+            bytes_per_s_max,
+        };
+        Command::ChangeVolume {
+            volume: VOL,
+            change,
+        }
     }
 
     #[test]
@@ -99,7 +111,12 @@ mod test {
     fn an_open_access_volume_cannot_have_limits() {
         let mut it = TestCluster::with_servers(1);
         let create = |iops_max| {
-            Command::CreateVolume(NewVolume { replicas: 1, open_access: true, iops_max, ..volume("v") })
+            Command::CreateVolume(NewVolume {
+                replicas: 1,
+                open_access: true,
+                iops_max,
+                ..volume("v")
+            })
         };
         assert_eq!(it.refused(create(100)), RefusalCode::StillUsed);
         assert_eq!(it.run(create(0)), Reply::Volume(VOL));

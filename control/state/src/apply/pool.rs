@@ -62,7 +62,9 @@ impl Step<'_> {
             return;
         };
         let (first, pool) = (self.state.first_parent(id), volume.pool.clone());
-        if self.state.volumes[&first].phase != Phase::Deleting && is_family_in(self.state, first, &pool) {
+        if self.state.volumes[&first].phase != Phase::Deleting
+            && is_family_in(self.state, first, &pool)
+        {
             self.assign_pool(first, &pool, false);
             self.emit(Change::VolumeChanged(first, VolumeEvent::PoolReached(pool)));
         }
@@ -97,10 +99,16 @@ fn check_has_own_pool(state: &State, volume: &Volume) -> Result<(), Refusal> {
     let Some(origin) = volume.origin.or(volume.clone_of) else {
         return Ok(());
     };
-    let (name, first) = (&volume.name, state.volume_name(state.first_parent(origin.volume)));
+    let (name, first) = (
+        &volume.name,
+        state.volume_name(state.first_parent(origin.volume)),
+    );
     let (kind, alternative) = match volume.origin {
         Some(_) => ("view", String::new()),
-        None => ("clone", format!(", or run `ubsctl volume flatten {name}` first")),
+        None => (
+            "clone",
+            format!(", or run `ubsctl volume flatten {name}` first"),
+        ),
     };
     Err(Refusal::new(
         RefusalCode::StillUsed,
@@ -115,22 +123,32 @@ fn check_not_open(volume: &Volume) -> Result<(), Refusal> {
     }
     Err(Refusal::new(
         RefusalCode::StillUsed,
-        format!("volume {} is open to standard NVMe hosts, and cannot move to another pool", volume.name),
+        format!(
+            "volume {} is open to standard NVMe hosts, and cannot move to another pool",
+            volume.name
+        ),
         "create a volume in that pool, and copy the data",
     ))
 }
 
 /// Checks that the pool has a failure domain for each replica, including the S3 replica of any clone.
 fn check_domains(state: &State, id: VolumeId, pool: &Pool) -> Result<(), Refusal> {
-    let domain = state.domain_of(&state.volumes[&id]).cloned().unwrap_or_default();
+    let domain = state
+        .domain_of(&state.volumes[&id])
+        .cloned()
+        .unwrap_or_default();
     let found = domains(state, pool, &domain).len();
     for member in family(state, id) {
         let volume = &state.volumes[&member];
-        let needed = usize::from(volume.map.replicas()) + usize::from(volume.wanted_s3_replica().is_some());
+        let needed =
+            usize::from(volume.map.replicas()) + usize::from(volume.wanted_s3_replica().is_some());
         if needed > found {
             return Err(Refusal::new(
                 RefusalCode::TooFewServers,
-                format!("volume {} needs {needed} failure domains ({domain}), and pool {pool} has {found}", volume.name),
+                format!(
+                    "volume {} needs {needed} failure domains ({domain}), and pool {pool} has {found}",
+                    volume.name
+                ),
                 "add stores to the pool, ask for fewer --replicas, or choose another --domain",
             ));
         }
@@ -167,7 +185,16 @@ fn check_capacity(state: &State, id: VolumeId, pool: &Pool) -> Result<(), Refusa
 /// Returns the provisioned size of the shard groups that have no store in the pool.
 fn bytes_to_move(state: &State, volume: &Volume, pool: &Pool) -> u64 {
     let map = &volume.map;
-    let mut groups: BTreeSet<ShardGroup> = map.slots().map(|(slot, _)| map.group_of_slot(slot)).collect();
-    groups.retain(|group| !map.stores_of_group(*group).any(|s| state.in_pool(s.real_id(), pool)));
-    groups.into_iter().map(|group| replica_bytes(state.level(), volume, group)).sum()
+    let mut groups: BTreeSet<ShardGroup> = map
+        .slots()
+        .map(|(slot, _)| map.group_of_slot(slot))
+        .collect();
+    groups.retain(|group| {
+        !map.stores_of_group(*group)
+            .any(|s| state.in_pool(s.real_id(), pool))
+    });
+    groups
+        .into_iter()
+        .map(|group| replica_bytes(state.level(), volume, group))
+        .sum()
 }

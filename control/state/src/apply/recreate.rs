@@ -290,7 +290,10 @@ mod test {
         members.retain(|nsid| *nsid != stale);
         assert_eq!(report_revert(&mut it, members[0]), Reply::Kept([].into()));
         assert!(!it.state.volumes[&VOL].reverted && !it.state.slices[&stale].dropped);
-        assert_eq!(report_revert(&mut it, members[1]), Reply::Kept([members[1]].into()));
+        assert_eq!(
+            report_revert(&mut it, members[1]),
+            Reply::Kept([members[1]].into())
+        );
         let volume = &it.state.volumes[&VOL];
         assert!(volume.reverted);
         assert!(it.state.slices[&stale].dropped || volume.divergent.contains(&ReplicaId(3)));
@@ -353,7 +356,10 @@ mod test {
         set_isr(&mut it, CLONE, &[1, 2]);
         assert!(old.iter().all(|nsid| it.state.slices[nsid].dropped));
         // The clone's newest stamp still lists the old slice (rule V23).
-        assert_eq!(it.state.slices[&old[1]].awaited_stamp, it.state.volumes[&CLONE].seq);
+        assert_eq!(
+            it.state.slices[&old[1]].awaited_stamp,
+            it.state.volumes[&CLONE].seq
+        );
         assert!(it.state.volumes.values().all(|v| v.divergent.is_empty()));
     }
 

@@ -81,7 +81,11 @@ impl Step<'_> {
 
     /// Treats the store of a slice as reverted, but only for the slice's volume (rule B8).
     pub(super) fn slice_reverted(&mut self, id: VolumeId, nsid: Nsid) -> Result<Reply, Refusal> {
-        let slice = self.state.slices.get(&nsid).filter(|slice| slice.volume == id);
+        let slice = self
+            .state
+            .slices
+            .get(&nsid)
+            .filter(|slice| slice.volume == id);
         let volume = self.state.volumes.get(&id).filter(|volume| volume.verified);
         let (Some(slice), Some(volume)) = (slice, volume) else {
             return Ok(Reply::Done); // a restored metad has yet to adopt or verify it

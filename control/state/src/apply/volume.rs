@@ -1,17 +1,18 @@
 //! Creates and deletes volumes, and records the creation and removal of their slices.
 
-use super::io_limits::check_limits_of;
 use super::super::command::{Change, NewVolume, Reply};
 use super::super::indexes::SliceKey;
 use super::super::limits;
 use super::super::model::{
-    AdminState, Content, Domain, InventoryCheck, Phase, SetId, Slice, State, Store, StrideSet, Volume,
+    AdminState, Content, Domain, InventoryCheck, Phase, SetId, Slice, State, Store, StrideSet,
+    Volume,
 };
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
 use super::checks::{check_name, check_new_name};
 use super::clone::{Deletion, check_has_no_clones};
 use super::device::check_sector_size;
+use super::io_limits::check_limits_of;
 use super::reservation::{check_reservation, check_store_sizes};
 use super::view::check_no_views;
 use super::{Step, check_limit, s3_replica};
@@ -92,7 +93,11 @@ fn choose_widest(
 ) -> Result<Choice, PlacementError> {
     let with = |stride: u16| {
         let stride = Some(stride);
-        placement::choose(PlacementRequest { stride, ..request }, candidates, catalogue)
+        placement::choose(
+            PlacementRequest { stride, ..request },
+            candidates,
+            catalogue,
+        )
     };
     let narrowest = u16::from(request.replicas);
     let mut wider = (narrowest + 1..=limits::WIDEST_STRIDE_MAX).rev();
@@ -107,7 +112,10 @@ fn check_server(state: &State, new: &NewVolume) -> Result<(), Refusal> {
     check_name("server", &new.server)?;
     if new.replicas != 1 {
         return Err(Refusal::invalid(
-            format!("volume {}: --server places one replica, not {}", new.name, new.replicas),
+            format!(
+                "volume {}: --server places one replica, not {}",
+                new.name, new.replicas
+            ),
             "use --replicas 1, or leave out --server",
         ));
     }
@@ -118,7 +126,8 @@ fn check_server(state: &State, new: &NewVolume) -> Result<(), Refusal> {
 /// Returns whether a store is in the requested pool, and on the requested server if there is one.
 fn is_requested(state: &State, new: &NewVolume, store: &Store) -> bool {
     let server = || state.servers.get(&store.server);
-    store.pool == new.pool && (new.server.is_empty() || server().is_some_and(|s| s.name == new.server))
+    store.pool == new.pool
+        && (new.server.is_empty() || server().is_some_and(|s| s.name == new.server))
 }
 
 pub(super) fn check_size(name: &str, size: u64) -> Result<(), Refusal> {
@@ -257,14 +266,18 @@ fn placement_refusal(state: &State, new: &NewVolume, error: &PlacementError) -> 
     let (name, server, pool) = (&new.name, &new.server, state.pool_clause(&new.pool));
     let sentence = format!("volume {name}{pool}: {problem}{unused}");
     match error {
-        PlacementError::TooFewDomains { .. } | PlacementError::NoCapacity { .. } if !server.is_empty() => Refusal::new(
-            RefusalCode::NoRoom,
-            format!(
-                "volume {name}: server {server} has no usable store{pool} that can provision {}{unused}",
-                format_bytes(new.size_bytes)
-            ),
-            "choose another --server, add a store or delete volumes there, or make the volume smaller",
-        ),
+        PlacementError::TooFewDomains { .. } | PlacementError::NoCapacity { .. }
+            if !server.is_empty() =>
+        {
+            Refusal::new(
+                RefusalCode::NoRoom,
+                format!(
+                    "volume {name}: server {server} has no usable store{pool} that can provision {}{unused}",
+                    format_bytes(new.size_bytes)
+                ),
+                "choose another --server, add a store or delete volumes there, or make the volume smaller",
+            )
+        }
         PlacementError::TooFewDomains { .. } => too_few_domains(state, new, sentence),
         PlacementError::TooFewStores {
             stride,

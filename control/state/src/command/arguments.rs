@@ -1,7 +1,7 @@
 //! The arguments of the commands that register daemons and stores, create volumes and set the cluster's limits.
 
-use crate::pool::Pool;
 use crate::model::Domain;
+use crate::pool::Pool;
 use crate::reservation::Reservation;
 use serde::{Deserialize, Serialize};
 use shardmap::device::SectorSize;

@@ -1,7 +1,7 @@
 //! The changes that a command reports. `apply/event.rs` turns them into the texts of the event log.
 
-use crate::pool::Pool;
 use crate::model::{AdminState, Domain, HostId, SpaceLimits, Subject};
+use crate::pool::Pool;
 use crate::reservation::Reservation;
 use crate::schedule::SnapshotOwner;
 use shardmap::device::SectorSize;

@@ -65,7 +65,11 @@ impl Command {
     const fn requested_stride(&self) -> Option<u16> {
         if let Self::CreateVolume(new) | Self::RestoreVolume { new, .. } = self {
             new.stride
-        } else if let Self::ChangeVolume { change: VolumeChange::Replication { stride, .. }, .. } = self {
+        } else if let Self::ChangeVolume {
+            change: VolumeChange::Replication { stride, .. },
+            ..
+        } = self
+        {
             Some(*stride)
         } else {
             None

@@ -1,8 +1,8 @@
 //! The commands that change the record of one volume.
 
-use crate::pool::Pool;
 use crate::guesses::GuessedRange;
 use crate::model::{Content, Domain, HostId, Rollback};
+use crate::pool::Pool;
 use crate::reservation::Reservation;
 use crate::s3_replica::{S3Backup, S3Check};
 use crate::schedule::{RunOutcome, SnapshotOwner};

@@ -1,10 +1,10 @@
 //! The record of a volume, with its attachment, snapshots and backups.
 
-use crate::pool::Pool;
 use super::ids::{HostId, SetId};
 use super::recovery::InventoryCheck;
 use crate::data_path::ReadNumbers;
 use crate::guesses::Guesses;
+use crate::pool::Pool;
 use crate::reservation::Reservation;
 use crate::s3_replica::S3Replica;
 use crate::schedule::{RunRecord, SnapshotOwner};

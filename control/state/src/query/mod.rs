@@ -16,8 +16,8 @@ mod trash;
 pub(crate) use clones::{check_no_clones_on, clones_joining, clones_on, has_clones_on};
 pub use data_path::{policy_of_host, policy_of_server};
 pub(crate) use move_checks::{
-    check_not_view, domain_of, domains, may_move, may_place_again, may_start_without, may_take, movable,
-    no_free_slot, no_such_label, not_ready,
+    check_not_view, domain_of, domains, may_move, may_place_again, may_start_without, may_take,
+    movable, no_free_slot, no_such_label, not_ready,
 };
 pub(crate) use offline_resilver::{
     needed_offline_resilver, offline_resilver_of, resilver_candidates,

@@ -1,9 +1,9 @@
 //! Checks whether a volume's replicas may be moved now, and which stores may receive them. The move planner and the
 //! state machine use the same checks.
 
-use crate::pool::Pool;
 use super::{conflicting_stores, has_clones_on, may_add_s3_slice, shard_without};
 use crate::model::{AdminState, Domain, Phase, State, Volume};
+use crate::pool::Pool;
 use crate::refusal::{Refusal, RefusalCode};
 use crate::wording::text;
 use shardmap::level::Level;
@@ -96,7 +96,10 @@ pub(crate) fn may_take(
     }
     if !state.pool_allows(volume, to) {
         return Err(Refusal::invalid(
-            format!("{name} is in pool {}, and volume {} is in pool {}", store.pool, volume.name, volume.pool),
+            format!(
+                "{name} is in pool {}, and volume {} is in pool {}",
+                store.pool, volume.name, volume.pool
+            ),
             "name a store of the volume's pool, or move the whole volume (`ubsctl volume set --pool`)",
         ));
     }
@@ -123,7 +126,8 @@ fn check_domain(
             "name another store, or set the label in that server's storaged.toml",
         ));
     }
-    let mut others = conflicting_stores(volume, shard_group, gone).filter(|s| state.occupies_domain(volume, *s));
+    let mut others =
+        conflicting_stores(volume, shard_group, gone).filter(|s| state.occupies_domain(volume, *s));
     match others.find(|store| ours.is_none() || domain_of(state, domain, store.real_id()) == ours) {
         None => Ok(()),
         Some(other) => Err(Refusal::invalid(
@@ -149,7 +153,9 @@ pub(crate) fn domain_of(state: &State, domain: &Domain, store: StoreId) -> Optio
 /// Returns the failure domains of a pool's stores that are not draining.
 pub(crate) fn domains(state: &State, pool: &Pool, domain: &Domain) -> BTreeSet<String> {
     let stores = state.remaining_stores(pool);
-    stores.filter_map(|id| domain_of(state, domain, id)).collect()
+    stores
+        .filter_map(|id| domain_of(state, domain, id))
+        .collect()
 }
 
 /// Returns whether the parent `of` has an in-sync replica of a shard group on a store, and is not leaving it.

@@ -36,13 +36,17 @@ impl State {
         Err(Refusal::new(
             RefusalCode::NotFound,
             format!("pool {pool} has no stores ({others})"),
-            format!("use another --pool, or set `pool = \"{pool}\"` for a store in its storaged.toml"),
+            format!(
+                "use another --pool, or set `pool = \"{pool}\"` for a store in its storaged.toml"
+            ),
         ))
     }
 
     pub fn stores_outside_pool(&self, volume: &Volume) -> BTreeSet<StoreId> {
         let stores = volume.map.slots().map(|(_, store)| store.real_id());
-        stores.filter(|store| !self.in_pool(*store, &volume.pool)).collect()
+        stores
+            .filter(|store| !self.in_pool(*store, &volume.pool))
+            .collect()
     }
 
     /// Returns the pool that has most of these stores. A tie goes to `default`, or else to the first name.

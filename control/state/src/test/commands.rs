@@ -23,7 +23,10 @@ fn any_pool_or_limits() -> impl Strategy<Value = VolumeChange> {
     let name = proptest::sample::select(vec!["default", "hdd"]);
     prop_oneof![
         name.prop_map(|name| VolumeChange::Pool(name.parse().unwrap())),
-        (limit(), limit()).prop_map(|(iops_max, bytes_per_s_max)| VolumeChange::Limits { iops_max, bytes_per_s_max }),
+        (limit(), limit()).prop_map(|(iops_max, bytes_per_s_max)| VolumeChange::Limits {
+            iops_max,
+            bytes_per_s_max
+        }),
     ]
 }
 

@@ -92,7 +92,9 @@ fn a_local_claim_is_created_on_the_selected_node_or_not_at_all() {
         let info = plugin.node_get_info(NodeGetInfoRequest {}).await.unwrap();
         let here = info.into_inner().accessible_topology.unwrap();
         for name in ["a", "b"] {
-            let created = lab.controller.create_volume(local_claim(name, here.clone()));
+            let created = lab
+                .controller
+                .create_volume(local_claim(name, here.clone()));
             let created = created.await.unwrap().into_inner().volume.unwrap();
             let mut topologies = created.accessible_topology.iter();
             assert!(topologies.all(|t| !t.segments.contains_key(NODE_KEY)));

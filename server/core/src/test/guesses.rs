@@ -51,9 +51,10 @@ fn guesses_are_forgotten_only_when_recorded_and_reports_become_rarer() {
         is_approximate: true,
     }];
     let change = VolumeChange::ReportGuesses { nsid, ranges };
-    let report = [Effect::CallMetad(MetadCall::from(
-        Command::ChangeVolume { volume, change },
-    ))];
+    let report = [Effect::CallMetad(MetadCall::from(Command::ChangeVolume {
+        volume,
+        change,
+    }))];
     let forget = [Effect::Request(Request::ForgetGuesses {
         store_index,
         nsid,

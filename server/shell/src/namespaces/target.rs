@@ -55,7 +55,9 @@ impl Slices {
         let store_index = store_index.filter(|_| !self.is_closed_to(association, nsid));
         let store_index = store_index.ok_or(Status::INVALID_NAMESPACE)?;
         // A host treats this as a path that is down: it holds its writes or uses another replica.
-        if !self.serves(store_index, io.now_ns()) || !self.open_id_proofs.serves(store_index, Nsid(nsid)) {
+        if !self.serves(store_index, io.now_ns())
+            || !self.open_id_proofs.serves(store_index, Nsid(nsid))
+        {
             return Err(Status::PATH_INACCESSIBLE);
         }
         let header = CommandHeader {
@@ -199,9 +201,16 @@ impl Slices {
         };
         let is_ahead = store.match_open_id(known.from_store) != OpenIdMatch::InHistory;
         let is_unknown = |open_id: &OpenId| store.match_open_id(*open_id) == OpenIdMatch::Unknown;
-        let unknown = [known.from_store, known.from_metad].into_iter().find(is_unknown);
+        let unknown = [known.from_store, known.from_metad]
+            .into_iter()
+            .find(is_unknown);
         if let Some(unknown) = unknown {
-            let claim = RevertClaim { nsid, unknown, proof: known.proof, current: store.open_id() };
+            let claim = RevertClaim {
+                nsid,
+                unknown,
+                proof: known.proof,
+                current: store.open_id(),
+            };
             if !self.on_revert_claim(now, header, claim, &slice) {
                 return false;
             }
@@ -213,17 +222,30 @@ impl Slices {
     }
 
     /// Handles an unknown open ID, and returns whether the host may open the slice nevertheless.
-    fn on_revert_claim(&mut self, now: Moment, header: &CommandHeader, claim: RevertClaim, slice: &SliceState) -> bool {
+    fn on_revert_claim(
+        &mut self,
+        now: Moment,
+        header: &CommandHeader,
+        claim: RevertClaim,
+        slice: &SliceState,
+    ) -> bool {
         let (store_index, secure) = (header.store_index, self.access.requires_security());
-        match self.open_id_proofs.on_claim(now, store_index, claim, secure) {
+        match self
+            .open_id_proofs
+            .on_claim(now, store_index, claim, secure)
+        {
             ClaimOutcome::SliceKept => return true,
             ClaimOutcome::Impossible => {
                 self.refuse(Refusal::FalseOpenId, header.association, header.nsid);
             }
             ClaimOutcome::CloseSlice => {
                 self.refuse(Refusal::FalseOpenId, header.association, header.nsid);
-                let update = SliceUpdate::RevertClaimed { store_index, volume: slice.spec.volume };
-                self.app_events.push_back(AppEvent::Slice(claim.nsid, update));
+                let update = SliceUpdate::RevertClaimed {
+                    store_index,
+                    volume: slice.spec.volume,
+                };
+                self.app_events
+                    .push_back(AppEvent::Slice(claim.nsid, update));
             }
             ClaimOutcome::CloseStore => {
                 let host = self.access.host(header.association.0).map(|(nqn, _)| nqn);
@@ -234,7 +256,8 @@ impl Slices {
                     "a host presented an open ID that this store never had; the store is treated as reverted"
                 );
                 let update = StoreUpdate::UnknownOpenId(claim.unknown);
-                self.app_events.push_back(AppEvent::Store(store_index, update));
+                self.app_events
+                    .push_back(AppEvent::Store(store_index, update));
             }
         }
         false

@@ -93,7 +93,11 @@ impl DiskLayout {
     /// Gives every server two equal sets of disks, so that each pool can hold every volume.
     pub(crate) fn add_second_pool(&mut self) {
         let by_store = matches!(self.domain, Domain::Store);
-        let most = if by_store { SHARED_DISKS } else { DISKS_MAX / 2 };
+        let most = if by_store {
+            SHARED_DISKS
+        } else {
+            DISKS_MAX / 2
+        };
         for disks in &mut self.sizes {
             disks.truncate(usize::try_from(most).expect("few"));
             disks.extend_from_within(..);

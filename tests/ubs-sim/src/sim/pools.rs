@@ -10,7 +10,9 @@ use crate::sim::bay::Bay;
 use crate::sim::disks::paths;
 use crate::sim::metad::VOLUME;
 use crate::sim::task::Task;
-use control_state::{AdminState, Command, NewVolume, Phase, Pool, Reply, State, Volume, VolumeChange};
+use control_state::{
+    AdminState, Command, NewVolume, Phase, Pool, Reply, State, Volume, VolumeChange,
+};
 use reactor::sim::Prng;
 use shardmap::units::{Nsid, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};

@@ -102,9 +102,13 @@ fn io(volumes: &[VolumeView]) -> Value {
     busy.retain(|(_, rates)| *rates != VolumeRates::default());
     busy.sort_by_key(|(_, rates)| Reverse(rates.iops()));
     let sum = |of: fn(&VolumeRates) -> u64| {
-        busy.iter().map(|(_, rates)| of(rates)).fold(0, u64::saturating_add)
+        busy.iter()
+            .map(|(_, rates)| of(rates))
+            .fold(0, u64::saturating_add)
     };
-    let silent = volumes.iter().filter(|v| !v.held_by.is_empty() && v.rates().is_none());
+    let silent = volumes
+        .iter()
+        .filter(|v| !v.held_by.is_empty() && v.rates().is_none());
     let busiest = busy.iter().map(|(v, _)| *v).take(SUMMARY_VOLUMES_MAX);
     json!({
         "total": {
@@ -275,7 +279,10 @@ mod test {
         assert_eq!(found["total"]["readIops"], 4950);
         assert_eq!(found["unreported"], 1);
         assert_eq!(found["busiest"][0]["rates"]["readIops"], 99);
-        assert_eq!(found["busiest"].as_array().unwrap().len(), SUMMARY_VOLUMES_MAX);
+        assert_eq!(
+            found["busiest"].as_array().unwrap().len(),
+            SUMMARY_VOLUMES_MAX
+        );
         assert_eq!(io(&volumes[..1])["busiest"], json!([]), "it is idle");
     }
 }

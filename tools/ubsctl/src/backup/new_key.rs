@@ -11,8 +11,12 @@ use trust::BackupKey;
 
 pub(super) fn run(file: &Path, if_not_exists: bool, format: Format) -> Result<(), Failure> {
     let name = file.display().to_string();
-    let unusable = |error: io::Error| Failure::error(format!("cannot use {name} as a key file: {error}"));
-    let _lock = if_not_exists.then(|| lock_directory(file)).transpose().map_err(unusable)?;
+    let unusable =
+        |error: io::Error| Failure::error(format!("cannot use {name} as a key file: {error}"));
+    let _lock = if_not_exists
+        .then(|| lock_directory(file))
+        .transpose()
+        .map_err(unusable)?;
     let changed = file.symlink_metadata().is_err();
     if changed {
         write_secret(file, &BackupKey::generate())?;
@@ -24,7 +28,13 @@ pub(super) fn run(file: &Path, if_not_exists: bool, format: Format) -> Result<()
         )));
     }
     let pairs = [("key file", name.clone())];
-    print_detail(format, "BackupKey", &name, &pairs, json!({ "file": name, "changed": changed }));
+    print_detail(
+        format,
+        "BackupKey",
+        &name,
+        &pairs,
+        json!({ "file": name, "changed": changed }),
+    );
     if changed && format == Format::Table {
         eprint_line(
             "ubsctl: set `key_file` in the bucket file to this file, and save its line in a password manager; \
@@ -43,6 +53,8 @@ fn lock_directory(file: &Path) -> io::Result<File> {
 
 fn check_key(file: &Path) -> io::Result<()> {
     let mut bytes = Vec::new();
-    File::open(file)?.take(BackupKey::FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    File::open(file)?
+        .take(BackupKey::FILE_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes)?;
     BackupKey::parse(&bytes).map(drop).map_err(io::Error::other)
 }

@@ -52,7 +52,10 @@ pub(super) async fn delete(
     for name in names {
         match jobs::delete(repository, cluster.as_ref().ok(), &process, name, unpin).await {
             Err(JobError::NoSuchBackup(_)) if if_exists.is_set => {
-                print_success(globals.format(), &format!("there is no backup {name} to delete"));
+                print_success(
+                    globals.format(),
+                    &format!("there is no backup {name} to delete"),
+                );
                 if globals.format() == Format::Json {
                     print_document(&[], 0, 0);
                 }

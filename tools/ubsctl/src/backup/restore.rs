@@ -81,7 +81,9 @@ pub(super) async fn run(
     let views = context.client.volumes(Filter::default()).await?.list;
     let live = |name: &str| views.iter().find(|v| v.name == name && !v.is_deleted());
     // After a restore under the original name, that name no longer selects the backup.
-    if args.if_not_exists && let Some(volume) = live(args.to.as_ref().unwrap_or(&args.point.volume)) {
+    if args.if_not_exists
+        && let Some(volume) = live(args.to.as_ref().unwrap_or(&args.point.volume))
+    {
         return accept_existing(context, volume, args);
     }
     let volumes = views.iter().map(VolumeInfo::try_from);
@@ -120,7 +122,11 @@ pub(super) async fn run(
             Mode::Full => full(context, &staging, &reader, &plan, &from).await?,
             Mode::Instant => {
                 let bucket = repository.name.clone();
-                let address = BackupAddress { bucket, prefix: place, job };
+                let address = BackupAddress {
+                    bucket,
+                    prefix: place,
+                    job,
+                };
                 instant(context, &plan, &address, &from).await?;
             }
         }
@@ -139,14 +145,18 @@ fn accept_existing(context: &Context, volume: &VolumeView, args: &Restore) -> Re
         )));
     }
     let given = args.options.overrides(args.size.map(whole_blocks));
-    let is_usable = volume.phase == Phase::Ready && assess(volume).is_some_and(|found| found.health() != Health::Unavailable);
+    let is_usable = volume.phase == Phase::Ready
+        && assess(volume).is_some_and(|found| found.health() != Health::Unavailable);
     existing::check_complete(volume, args.instant && is_usable)?;
     existing::check_sizes(volume, &given)?;
     existing::check_pool_and_limits(volume, &given)?;
     if let Some(difference) = existing::differences(volume, &given).into_iter().next() {
         return Err(difference);
     }
-    let pairs = [("volume", name.clone()), ("data", "none: the volume already exists".into())];
+    let pairs = [
+        ("volume", name.clone()),
+        ("data", "none: the volume already exists".into()),
+    ];
     let json = json!({ "name": name, "id": volume.id.to_string(), "changed": false });
     print_detail(context.format, "BackupRestore", name, &pairs, json);
     Ok(())

@@ -57,7 +57,11 @@ pub(crate) struct MachineArgs {
 impl MachineArgs {
     /// Returns the stores that the daemon of this role gets.
     pub(super) fn stores_of(&self, role: Role) -> &[StoreOption] {
-        if role == Role::Storage { &self.stores } else { &[] }
+        if role == Role::Storage {
+            &self.stores
+        } else {
+            &[]
+        }
     }
 
     pub(super) fn name_or_hostname(&self) -> Result<String, Failure> {

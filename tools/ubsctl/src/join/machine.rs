@@ -69,8 +69,13 @@ fn configured_pool<'c>(config: &'c DaemonConfig, store: &StoreOption) -> Option<
 
 /// Makes the path absolute, and adds the pool from the configuration.
 fn resolve(store: &StoreOption, config: &DaemonConfig) -> Result<StoreOption, Failure> {
-    let pool = configured_pool(config, store).or(store.pool.as_ref()).cloned();
-    Ok(StoreOption { path: absolute(&store.path)?, pool })
+    let pool = configured_pool(config, store)
+        .or(store.pool.as_ref())
+        .cloned();
+    Ok(StoreOption {
+        path: absolute(&store.path)?,
+        pool,
+    })
 }
 
 /// Refuses options that contradict the operator's configuration, which is never changed.
@@ -93,7 +98,9 @@ fn check_options(args: &Args, config: &DaemonConfig, path: &Path) -> Result<(), 
         )));
     }
     for store in &args.machine.stores {
-        if let (Some(wanted), Some(has)) = (&store.pool, configured_pool(config, store)) && wanted != has {
+        if let (Some(wanted), Some(has)) = (&store.pool, configured_pool(config, store))
+            && wanted != has
+        {
             return Err(Failure::usage(format!(
                 "{shown} already exists and puts {} into pool {has}, not {wanted}; set `pool` in that [[store]], or \
                  omit ={wanted}",
@@ -101,7 +108,12 @@ fn check_options(args: &Args, config: &DaemonConfig, path: &Path) -> Result<(), 
             )));
         }
     }
-    let Some(store) = args.machine.stores.iter().find(|s| configured_pool(config, s).is_none()) else {
+    let Some(store) = args
+        .machine
+        .stores
+        .iter()
+        .find(|s| configured_pool(config, s).is_none())
+    else {
         return Ok(());
     };
     let next = match can_repeat {
@@ -311,13 +323,26 @@ mod test {
             path: file.path().to_owned(),
             pool: pool.map(|pool| pool.parse().unwrap()),
         };
-        let new = NewConfig { stores: vec![store(Some("hdd"))], ..NewConfig::default() };
+        let new = NewConfig {
+            stores: vec![store(Some("hdd"))],
+            ..NewConfig::default()
+        };
         let config: DaemonConfig = toml::from_str(&new.text("storaged")).unwrap();
         assert_eq!(resolve(&store(None), &config), Ok(store(Some("hdd"))));
         for (pool, agrees) in [(None, true), (Some("hdd"), true), (Some("default"), false)] {
-            let machine = MachineArgs { stores: vec![store(pool)], ..MachineArgs::default() };
-            let args = Args { data_dir: None, again: false, machine };
-            assert_eq!(check_options(&args, &config, Path::new("storaged.toml")).is_ok(), agrees);
+            let machine = MachineArgs {
+                stores: vec![store(pool)],
+                ..MachineArgs::default()
+            };
+            let args = Args {
+                data_dir: None,
+                again: false,
+                machine,
+            };
+            assert_eq!(
+                check_options(&args, &config, Path::new("storaged.toml")).is_ok(),
+                agrees
+            );
         }
     }
 

@@ -59,14 +59,18 @@ pub(super) fn choose<'a>(
     empty.sort_by_key(|(_, bytes)| Reverse(*bytes));
     let mut pairs = Vec::new();
     for store in stores {
-        let mut pools = empty.iter().map(|(disk, _)| disk.pool.clone().unwrap_or_default());
+        let mut pools = empty
+            .iter()
+            .map(|(disk, _)| disk.pool.clone().unwrap_or_default());
         if let Some(i) = pools.position(|pool| pool == store.pool) {
             let (disk, bytes) = empty.remove(i);
             check_size(store, &disk.path, bytes).map_err(|failure| refuse(failure.to_string()))?;
             pairs.push((disk.path.as_path(), store));
         } else if store.slices > 0 {
             let (id, pool) = (store.id, &store.pool);
-            return Err(refuse(format!("{id} needs an empty disk in its pool (--store DEVICE={pool})")));
+            return Err(refuse(format!(
+                "{id} needs an empty disk in its pool (--store DEVICE={pool})"
+            )));
         }
     }
     Ok(pairs)
@@ -111,7 +115,11 @@ mod test {
             pool: Default::default(),
         };
         let missing: Vec<StoreView> = (1..).zip(stores).map(store).collect();
-        let options = [("a", None), ("b", pool_of_b.parse().ok())].map(|(path, pool)| StoreOption { path: path.into(), pool });
+        let options =
+            [("a", None), ("b", pool_of_b.parse().ok())].map(|(path, pool)| StoreOption {
+                path: path.into(),
+                pool,
+            });
         let empty = options.iter().zip(disks.iter().copied());
         let pairs = choose(empty.collect(), &missing, vec![volume]).map_err(|e| e.to_string())?;
         let shown = pairs
@@ -122,14 +130,23 @@ mod test {
 
     #[test]
     fn a_disk_replaces_only_a_store_of_its_pool() {
-        let pairs = |stores: &[u64]| pairs_while(Liveness::Offline, "hdd", &[10, 20], stores, volume([true; 3]));
+        let pairs = |stores: &[u64]| {
+            pairs_while(
+                Liveness::Offline,
+                "hdd",
+                &[10, 20],
+                stores,
+                volume([true; 3]),
+            )
+        };
         assert_eq!(pairs(&[5]).unwrap(), "a=store-1");
         assert!(pairs(&[5, 5]).unwrap_err().contains("DEVICE=default"));
     }
 
     #[test]
     fn a_store_that_is_online_is_not_replaced() {
-        let refusal = pairs_while(Liveness::Online, "default", &[9], &[9], volume([true; 3])).unwrap_err();
+        let refusal =
+            pairs_while(Liveness::Online, "default", &[9], &[9], volume([true; 3])).unwrap_err();
         assert!(refusal.contains("store-1 is still online"), "{refusal}");
     }
 

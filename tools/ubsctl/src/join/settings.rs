@@ -71,5 +71,8 @@ fn add_store(config: &mut NewConfig, option: &StoreOption) {
         Some(_) | None => {}
     }
     let path = stable.unwrap_or_else(|| store.to_owned());
-    config.stores.push(StoreOption { path, pool: option.pool.clone() });
+    config.stores.push(StoreOption {
+        path,
+        pool: option.pool.clone(),
+    });
 }

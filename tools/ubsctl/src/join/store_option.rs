@@ -17,9 +17,15 @@ impl StoreOption {
             && is_absent(&value)
             && !is_absent(Path::new(path))
         {
-            return Ok(Self { path: path.into(), pool: Some(pool.parse::<Pool>()?) });
+            return Ok(Self {
+                path: path.into(),
+                pool: Some(pool.parse::<Pool>()?),
+            });
         }
-        Ok(Self { path: value, pool: None })
+        Ok(Self {
+            path: value,
+            pool: None,
+        })
     }
 }
 
@@ -45,7 +51,10 @@ mod test {
             assert_eq!(parsed.pool.as_ref().map(Pool::name), pool);
         }
         for value in ["a=", "a=two words"] {
-            assert!(StoreOption::parse(dir.path().join(value)).is_err(), "{value}");
+            assert!(
+                StoreOption::parse(dir.path().join(value)).is_err(),
+                "{value}"
+            );
         }
     }
 }

@@ -89,7 +89,12 @@ pub(crate) async fn add(context: &Context, args: &Add) -> Result<(), Failure> {
     let (id, address) = (args.id, args.address.to_string());
     let mut existing = None;
     if args.if_not_exists {
-        existing = context.client.members().await?.into_iter().find(|m| m.id == id);
+        existing = context
+            .client
+            .members()
+            .await?
+            .into_iter()
+            .find(|m| m.id == id);
     }
     if let Some(other) = existing.as_ref().filter(|m| m.address != address) {
         return Err(Failure::error(format!(
@@ -112,7 +117,10 @@ pub(crate) async fn add(context: &Context, args: &Add) -> Result<(), Failure> {
     };
     print_success(context.format, &message);
     if args.if_not_exists && context.format == Format::Json {
-        document("MetadMember", json!({ "id": id, "address": address, "changed": existing.is_none() }));
+        document(
+            "MetadMember",
+            json!({ "id": id, "address": address, "changed": existing.is_none() }),
+        );
     }
     Ok(())
 }
@@ -122,7 +130,11 @@ pub(crate) async fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
     let mut ids: BTreeSet<u64> = args.ids.iter().copied().collect();
     if args.if_exists.is_set {
         let members = context.client.members().await?;
-        for id in args.ids.iter().filter(|id| members.iter().all(|m| m.id != **id)) {
+        for id in args
+            .ids
+            .iter()
+            .filter(|id| members.iter().all(|m| m.id != **id))
+        {
             ids.remove(id);
             deletions.skip(&id.to_string());
         }

@@ -85,7 +85,11 @@ pub(super) async fn list(context: &Context) -> Result<(), Failure> {
 }
 
 /// Prints a schedule. `changed` is the result of `create --if-not-exists`.
-pub(super) async fn show(context: &Context, name: &str, changed: Option<bool>) -> Result<(), Failure> {
+pub(super) async fn show(
+    context: &Context,
+    name: &str,
+    changed: Option<bool>,
+) -> Result<(), Failure> {
     let listing = Listing::read(context).await?;
     let schedule = listing
         .schedules

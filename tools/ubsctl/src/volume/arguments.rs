@@ -14,7 +14,9 @@ pub(super) fn parse_stride(text: &str) -> Result<u16, String> {
     match text.parse::<u16>() {
         Ok(stride @ 1..STRIDE_WIDEST) => Ok(stride),
         _ if text == "max" => Ok(STRIDE_WIDEST),
-        _ => Err(format!("{text:?} is not a valid stride; use a number of stores, such as 6, or `max`")),
+        _ => Err(format!(
+            "{text:?} is not a valid stride; use a number of stores, such as 6, or `max`"
+        )),
     }
 }
 

@@ -14,8 +14,7 @@ use clap::builder::{NonEmptyStringValueParser, PossibleValue};
 use control_api::client::MetadError;
 use control_api::{PlanView, VolumeView};
 use control_state::{
-    Command, Domain, NewVolume, Phase, Pool, Refusal, Reservation, VolumeChange,
-    check_labels_of,
+    Command, Domain, NewVolume, Phase, Pool, Refusal, Reservation, VolumeChange, check_labels_of,
 };
 use documents::volume::slow_replicas;
 use input::size::parse;
@@ -171,15 +170,24 @@ impl Create {
 
     fn check_sizes_and_bucket(&self, v: &VolumeView, size_bytes: u64) -> Result<(), Failure> {
         existing::check_sizes(v, &self.options.overrides(Some(size_bytes)))?;
-        self.s3_replica.as_ref().map_or(Ok(()), |bucket| check_has_s3_replica(v, bucket))
+        self.s3_replica
+            .as_ref()
+            .map_or(Ok(()), |bucket| check_has_s3_replica(v, bucket))
     }
 
     /// A difference that release 0.3 accepted causes only a warning, because scripts rely on the exit code.
     fn compare_settings(&self, v: &VolumeView) -> Result<(), Failure> {
         let given = self.options.overrides(None);
         existing::check_pool_and_limits(v, &given)?;
-        let action = self.slow_replicas.and_then(|action| action.to_possible_value());
-        existing::compare(v, "slow-replicas", slow_replicas(v), action.as_ref().map(PossibleValue::get_name))?;
+        let action = self
+            .slow_replicas
+            .and_then(|action| action.to_possible_value());
+        existing::compare(
+            v,
+            "slow-replicas",
+            slow_replicas(v),
+            action.as_ref().map(PossibleValue::get_name),
+        )?;
         if let Some(requested) = self.reserve {
             reservation::check_has(v, requested)?;
         }
@@ -283,7 +291,10 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
 /// Prints the placement whenever metad finds one, even for an existing volume, as release 0.3 did.
 async fn dry_run(context: &Context, create: &Create, new: NewVolume) -> Result<(), Failure> {
     let (name, size_bytes) = (&create.name, new.size_bytes);
-    context.client.check_level(&Command::CreateVolume(new.clone())).await?;
+    context
+        .client
+        .check_level(&Command::CreateVolume(new.clone()))
+        .await?;
     let found = match create.if_not_exists {
         true => context.live_volume(name).await?,
         false => None,
@@ -311,7 +322,10 @@ fn report(context: &Context, name: &str, id: VolumeId, changed: bool) {
     let what = if changed { "created" } else { "already exists" };
     match context.format {
         Format::Table => print_line(&format!("volume {name} {what} ({id})")),
-        Format::Json => document("Volume", json!({ "name": name, "id": id.to_string(), "changed": changed })),
+        Format::Json => document(
+            "Volume",
+            json!({ "name": name, "id": id.to_string(), "changed": changed }),
+        ),
         Format::Name => print_line(name),
     }
 }

@@ -120,7 +120,11 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
 }
 
 /// Looks up the named volumes, and removes duplicates.
-async fn find_all(context: &Context, args: &Delete, deletions: &mut Deletions<'_>) -> Result<Vec<VolumeView>, Failure> {
+async fn find_all(
+    context: &Context,
+    args: &Delete,
+    deletions: &mut Deletions<'_>,
+) -> Result<Vec<VolumeView>, Failure> {
     let (mut names, mut volumes) = (Vec::new(), Vec::<VolumeView>::new());
     for wanted in &args.volumes {
         if let Some(volume) = deletions.found(wanted, context.volume(wanted).await)? {
@@ -130,7 +134,9 @@ async fn find_all(context: &Context, args: &Delete, deletions: &mut Deletions<'_
             }
         }
     }
-    names.into_iter().try_for_each(|wanted| refuse_uuid_prefix(wanted, &volumes))?;
+    names
+        .into_iter()
+        .try_for_each(|wanted| refuse_uuid_prefix(wanted, &volumes))?;
     Ok(volumes)
 }
 

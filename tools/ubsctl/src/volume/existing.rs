@@ -32,10 +32,18 @@ pub(crate) fn check_complete(v: &VolumeView, may_be_restoring: bool) -> Result<(
 pub(crate) fn check_sizes(v: &VolumeView, given: &Overrides) -> Result<(), Failure> {
     let has_bytes = v.map.size_bytes();
     if let Some(wanted) = given.size_bytes.filter(|wanted| *wanted != has_bytes) {
-        return Err(conflict(v, &format!("a size of {}, not {}", size(has_bytes), size(wanted)), "grow"));
+        return Err(conflict(
+            v,
+            &format!("a size of {}, not {}", size(has_bytes), size(wanted)),
+            "grow",
+        ));
     }
     if let Some(wanted) = given.sector_size.filter(|wanted| *wanted != v.sector_size) {
-        return Err(conflict(v, &format!("{}-byte sectors, not {wanted}", v.sector_size), "set --sector-size"));
+        return Err(conflict(
+            v,
+            &format!("{}-byte sectors, not {wanted}", v.sector_size),
+            "set --sector-size",
+        ));
     }
     Ok(())
 }
@@ -48,11 +56,28 @@ pub(crate) fn differences(v: &VolumeView, given: &Overrides) -> Vec<Failure> {
         compare(v, "replicas", v.map.replicas(), given.replicas),
         compare(v, "min-in-sync", v.min_in_sync, given.min_in_sync),
         compare(v, "shard", shard_bytes, given.shard_bytes),
-        compare(v, "layout", layout(v.map.shape.layout), given.layout.map(layout)),
+        compare(
+            v,
+            "layout",
+            layout(v.map.shape.layout),
+            given.layout.map(layout),
+        ),
         // A stride that metad chooses, like `--server`, describes only the moment of the creation.
-        compare(v, "stride", v.map.stride(), given.stride.filter(|stride| (1..STRIDE_WIDEST).contains(stride))),
+        compare(
+            v,
+            "stride",
+            v.map.stride(),
+            given
+                .stride
+                .filter(|stride| (1..STRIDE_WIDEST).contains(stride)),
+        ),
         // The domain is empty if metad does not list it.
-        compare(v, "domain", &v.domain, given.domain.as_ref().filter(|_| !v.domain.is_empty())),
+        compare(
+            v,
+            "domain",
+            &v.domain,
+            given.domain.as_ref().filter(|_| !v.domain.is_empty()),
+        ),
     ];
     let mut found: Vec<Failure> = options.into_iter().filter_map(Result::err).collect();
     let labels: BTreeMap<String, String> = given.labels.iter().cloned().collect();
@@ -70,14 +95,28 @@ pub(crate) fn differences(v: &VolumeView, given: &Overrides) -> Vec<Failure> {
 pub(crate) fn check_pool_and_limits(v: &VolumeView, given: &Overrides) -> Result<(), Failure> {
     compare(v, "pool", &v.pool, given.pool.as_ref())?;
     compare(v, "iops-max", v.iops_max, given.iops_max)?;
-    compare(v, "bytes-per-s-max", v.bytes_per_s_max, given.bytes_per_s_max)
+    compare(
+        v,
+        "bytes-per-s-max",
+        v.bytes_per_s_max,
+        given.bytes_per_s_max,
+    )
 }
 
 /// Fails if the option was given with another value than the volume has.
-pub(super) fn compare(v: &VolumeView, option: &str, has: impl Display, wanted: Option<impl Display>) -> Result<(), Failure> {
+pub(super) fn compare(
+    v: &VolumeView,
+    option: &str,
+    has: impl Display,
+    wanted: Option<impl Display>,
+) -> Result<(), Failure> {
     let has = has.to_string();
     match wanted.map(|wanted| wanted.to_string()) {
-        Some(wanted) if wanted != has => Err(conflict(v, &format!("--{option} {has}, not {wanted}"), "set --help")),
+        Some(wanted) if wanted != has => Err(conflict(
+            v,
+            &format!("--{option} {has}, not {wanted}"),
+            "set --help",
+        )),
         Some(_) | None => Ok(()),
     }
 }
@@ -97,7 +136,8 @@ mod test {
     #[test]
     fn only_an_instant_restore_may_be_unfinished() {
         let mut v = control_health::fixtures::volume([true; 3]);
-        let accepts = |v: &VolumeView| [false, true].map(|instant| check_complete(v, instant).is_ok());
+        let accepts =
+            |v: &VolumeView| [false, true].map(|instant| check_complete(v, instant).is_ok());
         assert_eq!(accepts(&v), [true, true]);
         v.restores_from = "site".into();
         assert_eq!(accepts(&v), [false, true]);

@@ -8,7 +8,11 @@ use control_state::{VolumeChange, check_io_limits};
 
 /// Parses the value of `--iops-max`.
 pub(super) fn parse_iops(text: &str) -> Result<u64, String> {
-    let wrong = |_| format!("{text:?} is not a number of operations per second; use a number such as 5000, or 0 for no limit");
+    let wrong = |_| {
+        format!(
+            "{text:?} is not a number of operations per second; use a number such as 5000, or 0 for no limit"
+        )
+    };
     let iops = text.parse::<u64>().map_err(wrong)?;
     check_io_limits(iops, 0).map_err(|refusal| refusal.to_string())?;
     Ok(iops)
@@ -34,7 +38,10 @@ pub(super) async fn set(
     iops_max: Option<u64>,
     bytes_per_s_max: Option<u64>,
 ) -> Result<(), Failure> {
-    let change = VolumeChange::Limits { iops_max, bytes_per_s_max };
+    let change = VolumeChange::Limits {
+        iops_max,
+        bytes_per_s_max,
+    };
     context.client.change_volume(volume.id, change).await?;
     let now = context.volume(&volume.id.to_string()).await?;
     let sentence = match (now.iops_max, now.bytes_per_s_max) {

@@ -13,17 +13,32 @@ pub(super) fn describe(v: &VolumeView) -> String {
     match (v.changing_pool, v.outside_pool.len()) {
         (true, _) => format!("{} (moving there)", v.pool),
         (false, 0) => v.pool.to_string(),
-        (false, stores) => format!("{} (also uses {} outside it)", v.pool, count_of(stores, "store")),
+        (false, stores) => format!(
+            "{} (also uses {} outside it)",
+            v.pool,
+            count_of(stores, "store")
+        ),
     }
 }
 
-pub(super) async fn set(context: &Context, volume: &VolumeView, pool: &Pool, how: &MoveOptions) -> Result<(), Failure> {
+pub(super) async fn set(
+    context: &Context,
+    volume: &VolumeView,
+    pool: &Pool,
+    how: &MoveOptions,
+) -> Result<(), Failure> {
     let (id, name) = (volume.id, &volume.name);
-    let command = Command::ChangeVolume { volume: id, change: VolumeChange::Pool(pool.clone()) };
+    let command = Command::ChangeVolume {
+        volume: id,
+        change: VolumeChange::Pool(pool.clone()),
+    };
     if how.dry_run {
         context.client.check_level(&command).await?;
         context.dry_run(vec![command]).await?;
-        print_success(context.format, &format!("volume {name} would move to pool {pool}"));
+        print_success(
+            context.format,
+            &format!("volume {name} would move to pool {pool}"),
+        );
         return Ok(());
     }
     context.client.run::<()>(command).await?;
@@ -32,7 +47,13 @@ pub(super) async fn set(context: &Context, volume: &VolumeView, pool: &Pool, how
         has_moved(not_deleted(now.as_ref(), name)?, pool)
     };
     if how.wait {
-        moves::wait(context, |m: &MoveView| m.volume == id, how.partly, async |_| is_complete().await).await?;
+        moves::wait(
+            context,
+            |m: &MoveView| m.volume == id,
+            how.partly,
+            async |_| is_complete().await,
+        )
+        .await?;
     }
     let sentence = if how.wait || is_complete().await? {
         format!("volume {name} is in pool {pool}")

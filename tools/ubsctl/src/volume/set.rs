@@ -87,8 +87,17 @@ struct Changes {
 }
 
 /// The options that cannot be combined with a change of the pool or of the IO limits.
-const OTHER_CHANGES: [&str; 9] =
-    ["replicas", "s3_replica", "no_s3_replica", "domain", "stride", "min_in_sync", "sector_size", "slow_replicas", "reserve"];
+const OTHER_CHANGES: [&str; 9] = [
+    "replicas",
+    "s3_replica",
+    "no_s3_replica",
+    "domain",
+    "stride",
+    "min_in_sync",
+    "sector_size",
+    "slow_replicas",
+    "reserve",
+];
 
 impl Set {
     pub(super) fn new_s3_bucket(&self) -> Option<&str> {
@@ -111,7 +120,13 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
         return pool::set(context, &volume, requested, &set.how).await;
     }
     if set.what.iops_max.or(set.what.bytes_per_s_max).is_some() {
-        return io_limits::set(context, &volume, set.what.iops_max, set.what.bytes_per_s_max).await;
+        return io_limits::set(
+            context,
+            &volume,
+            set.what.iops_max,
+            set.what.bytes_per_s_max,
+        )
+        .await;
     }
     set_replicas(context, volume, set).await
 }

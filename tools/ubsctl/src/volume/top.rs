@@ -15,7 +15,17 @@ use std::time::Duration;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Moves the cursor to the top left corner, and erases the screen.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
-const COLUMNS: [&str; 9] = ["NAME", "HOST", "R-IOPS", "W-IOPS", "READ/S", "WRITE/S", "LATENCY", "THROTTLED", "LIMITS"];
+const COLUMNS: [&str; 9] = [
+    "NAME",
+    "HOST",
+    "R-IOPS",
+    "W-IOPS",
+    "READ/S",
+    "WRITE/S",
+    "LATENCY",
+    "THROTTLED",
+    "LIMITS",
+];
 
 /// The arguments of `top`.
 #[derive(clap::Args)]
@@ -47,7 +57,12 @@ enum Key {
 pub(crate) async fn run(context: &Context, args: &Args) -> Result<(), Failure> {
     let terminal = console::Term::stdout();
     if args.once || context.format != Format::Table || !terminal.is_term() {
-        print_list(context.format, "VolumeRatesList", &COLUMNS, rows(context, args).await?);
+        print_list(
+            context.format,
+            "VolumeRatesList",
+            &COLUMNS,
+            rows(context, args).await?,
+        );
         return Ok(());
     }
     let ended = context.interrupts.during(refresh(context, args, &terminal));
@@ -96,7 +111,11 @@ fn row(v: &VolumeView) -> Row {
         "rates": volume::rates(v),
     });
     volume::add_limits(&mut json, v);
-    Row { name: v.name.clone(), cells, json }
+    Row {
+        name: v.name.clone(),
+        cells,
+        json,
+    }
 }
 
 fn rate_cells(rates: Option<VolumeRates>) -> [String; 6] {

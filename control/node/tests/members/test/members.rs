@@ -639,7 +639,7 @@ fn reports_are_seen_and_a_new_leader_asks_for_them_again() {
                 device: "/dev/ublkb0".into(),
                 note: String::new(),
                 full_stores: [].into(),
-            rates: None,
+                rates: None,
             }];
         });
         let seen = async |client: &MetadClient| {

@@ -85,7 +85,13 @@ impl Loads<'_> {
     }
 
     /// Finds the largest slice whose move makes two stores more even.
-    fn part(&self, pool: &[StoreId], from: StoreId, to: StoreId, measure: Measure) -> Option<Candidate> {
+    fn part(
+        &self,
+        pool: &[StoreId],
+        from: StoreId,
+        to: StoreId,
+        measure: Measure,
+    ) -> Option<Candidate> {
         let (source, target) = (&self.stores[&from], &self.stores[&to]);
         let used_range = self.used_range(pool);
         self.find(&source.parts, to, |part| {

@@ -18,7 +18,8 @@ pub(super) struct Drained {
 impl Drained {
     pub(super) fn new(state: &State, input: &PlanInput) -> Self {
         let stores = state.stores.iter();
-        let draining = stores.filter(|(id, s)| input.admin_state_of(state, **id, s) == AdminState::Draining);
+        let draining =
+            stores.filter(|(id, s)| input.admin_state_of(state, **id, s) == AdminState::Draining);
         let mut for_all = input.to_drain.clone();
         for_all.extend(draining.map(|(id, _)| *id));
         let changing = state.volumes.values().filter(|v| v.changing_pool);

@@ -748,7 +748,8 @@ fn domain_to_keep<'d>(
     leaves: Option<ReplicaId>,
     domains: &'d BTreeMap<StoreId, usize>,
 ) -> Option<&'d usize> {
-    let from = leaves.filter(|from| volume.changing_pool && state.occupies_domain(volume, *from))?;
+    let from =
+        leaves.filter(|from| volume.changing_pool && state.occupies_domain(volume, *from))?;
     domains.get(&from.real_id())
 }
 

@@ -102,9 +102,14 @@ impl Loads<'_> {
     /// pools that none of `parts` may enter are left out, because they would use up the budget of the search.
     fn targets(&self, parts: &[Candidate]) -> Vec<StoreId> {
         let state = self.state;
-        let pools: BTreeSet<&Pool> = parts.iter().map(|part| &state.volumes[&part.volume].pool).collect();
+        let pools: BTreeSet<&Pool> = parts
+            .iter()
+            .map(|part| &state.volumes[&part.volume].pool)
+            .collect();
         let is_target = |store: &StoreId| {
-            !self.input.avoid.contains(store) && self.input.usage.contains_key(store) && pools.contains(&state.stores[store].pool)
+            !self.input.avoid.contains(store)
+                && self.input.usage.contains_key(store)
+                && pools.contains(&state.stores[store].pool)
         };
         let mut targets: Vec<StoreId> = self.stores.keys().copied().filter(is_target).collect();
         targets.sort_by_cached_key(|store| self.stores[store].used_share());

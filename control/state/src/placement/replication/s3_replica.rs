@@ -18,7 +18,10 @@ pub(crate) fn check_domains(
     replicas: u8,
     domain: &Domain,
 ) -> Result<(), Refusal> {
-    let (needed, found) = (usize::from(replicas) + 1, domains(state, pool, domain).len());
+    let (needed, found) = (
+        usize::from(replicas) + 1,
+        domains(state, pool, domain).len(),
+    );
     if found >= needed {
         return Ok(());
     }

@@ -52,7 +52,10 @@ impl Replication {
 /// Counts the stores that the volume can be spread over.
 fn count_stores(state: &State, volume: &Volume, replication: &Replication) -> usize {
     let has_domain = |id: &StoreId| domain_of(state, &replication.domain, *id).is_some();
-    state.remaining_stores(&volume.pool).filter(has_domain).count()
+    state
+        .remaining_stores(&volume.pool)
+        .filter(has_domain)
+        .count()
 }
 
 /// Refuses an impossible stride, and suggests one that works.

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail};
 use control_api::client::MetadClient;
 use control_api::{Filter, Reporter, StoreReport};
 use control_state::limits::VOLUME_BYTES_MIN;
-use control_state::{NewServer, NewStore, Pool, NewVolume, Phase};
+use control_state::{NewServer, NewStore, NewVolume, Phase, Pool};
 use futures::{StreamExt as _, TryStreamExt as _};
 use shardmap::units::{ServerId, StoreId};
 use std::collections::BTreeSet;

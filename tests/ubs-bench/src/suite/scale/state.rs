@@ -4,7 +4,7 @@ use anyhow::{Result, bail, ensure};
 use control_api::wall_clock::unix_ms;
 use control_state::{
     Attachment, Certificate, ClientId, Command, Domain, Envelope, HostId, KeyId, NewHost,
-    NewServer, NewStore, Pool, NewVolume, Reply, SecurityChange, Slice, State, Volume, apply, fsck,
+    NewServer, NewStore, NewVolume, Pool, Reply, SecurityChange, Slice, State, Volume, apply, fsck,
 };
 use shardmap::device::SectorSize;
 use shardmap::level::Level;

@@ -22,7 +22,11 @@ async fn check_placement(it: &Programs, name: &str, pool: &str, is_on_second_sto
     let volume = settled(it, name).await;
     assert_eq!(volume.pool.name(), pool, "{name}");
     for slice in &volume.slices {
-        assert_eq!(slice.store.real_id() == StoreId(2), is_on_second_store, "{name}");
+        assert_eq!(
+            slice.store.real_id() == StoreId(2),
+            is_on_second_store,
+            "{name}"
+        );
     }
 }
 
@@ -32,7 +36,8 @@ fn a_restore_uses_the_recorded_pool_and_asks_for_another_if_it_is_gone() {
         let (mut it, _) = start(dir).await;
         it.ctl("backup create v --bucket site").await;
         for (name, mode) in [("full", ""), ("instant", " --instant")] {
-            it.ctl(&format!("backup restore v --bucket site --to {name}{mode}")).await;
+            it.ctl(&format!("backup restore v --bucket site --to {name}{mode}"))
+                .await;
             check_placement(&it, name, "hdd", true).await;
             assert_eq!(settled(&it, name).await.iops_max, 500);
         }
@@ -45,8 +50,12 @@ fn a_restore_uses_the_recorded_pool_and_asks_for_another_if_it_is_gone() {
         let refused = it.try_ctl("backup restore v --bucket site --to w").await;
         let message = String::from_utf8_lossy(&refused.stderr);
         assert_eq!(refused.status.code(), Some(5), "{message}");
-        assert!(message.contains("--pool") && message.contains("archive"), "{message}");
-        it.ctl("backup restore v --bucket site --to w --pool default").await;
+        assert!(
+            message.contains("--pool") && message.contains("archive"),
+            "{message}"
+        );
+        it.ctl("backup restore v --bucket site --to w --pool default")
+            .await;
         check_placement(&it, "w", "default", false).await;
     });
 }

@@ -238,9 +238,15 @@ fn an_unproved_open_id_gets_its_replica_recreated() {
         let connector = Connector::for_reader(&metad.client).await.unwrap();
         let frame = open_frame([OpenId(0), OpenId(1000 << 32)], 0);
         let answer = ask_server(server, connector, (old.nsid.0, frame)).await;
-        assert_eq!(answer.map(drop), Err(OneShotError::Refused(Status::PATH_INACCESSIBLE)));
+        assert_eq!(
+            answer.map(drop),
+            Err(OneShotError::Refused(Status::PATH_INACCESSIBLE))
+        );
         let is_recreated = |v: &VolumeView| ready(v) && v.slices.iter().all(|s| s.nsid != old.nsid);
-        let slices = metad.one_until("pair", "recreated", is_recreated).await.slices;
+        let slices = metad
+            .one_until("pair", "recreated", is_recreated)
+            .await
+            .slices;
         assert_eq!(slices.len(), 2);
     });
 }

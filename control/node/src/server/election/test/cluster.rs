@@ -133,7 +133,7 @@ impl Cluster {
             uuid: Uuid::new_v4(),
             size_bytes: 1 << 30,
             address: None,
-        pool: control_state::Pool::default(),
+            pool: control_state::Pool::default(),
         };
         let hosts = Rc::new(RefCell::new(Vec::new()));
         self.daemons.push(Daemon {

@@ -233,7 +233,7 @@ fn a_server_gets_the_store_of_another_only_after_the_operator_has_allowed_it() {
             uuid: Uuid::from_u128(101),
             size_bytes: 1 << 36,
             address: None,
-        pool: control_state::Pool::default(),
+            pool: control_state::Pool::default(),
         };
         assert_refused(
             s2.register_store(new.clone()).await,

@@ -39,10 +39,17 @@ fn a_repeated_creation_or_deletion_changes_nothing() {
     ] {
         changes_once(&lab, &format!("{line} --if-exists"));
     }
-    assert_eq!(json(&lab, "volume delete v --yes --if-exists")["absent"][0], "v");
+    assert_eq!(
+        json(&lab, "volume delete v --yes --if-exists")["absent"][0],
+        "v"
+    );
     assert_eq!(ok(&lab, "volume ls --deleted -o name"), "v\n");
     changes_once(&lab, "volume create v --size 2GiB --if-not-exists");
-    for line in ["server rm s9", "store rm store-9", "volume delete w --yes --keep-snapshots"] {
+    for line in [
+        "server rm s9",
+        "store rm store-9",
+        "volume delete w --yes --keep-snapshots",
+    ] {
         refused(&lab, line, 5, "there is no");
         assert_eq!(json(&lab, &format!("{line} --if-exists"))["changed"], false);
     }
@@ -51,25 +58,46 @@ fn a_repeated_creation_or_deletion_changes_nothing() {
 #[test]
 fn an_existing_object_must_agree_with_the_given_options() {
     let lab = Lab::start();
-    ok(&lab, "volume create v --size 1GiB --replicas 2 --label a=b --wait");
+    ok(
+        &lab,
+        "volume create v --size 1GiB --replicas 2 --label a=b --wait",
+    );
     ok(&lab, "volume create w --size 1GiB --wait");
     for snapshot in ["v@s", "w@s", "v@t"] {
         ok(&lab, &format!("snapshot create {snapshot}"));
     }
     ok(&lab, "snapshot view v@s view");
     ok(&lab, "snapshot clone v@s clone --wait");
-    ok(&lab, "schedule create hourly --volume v --snapshots --every 1h --keep 2");
+    ok(
+        &lab,
+        "schedule create hourly --volume v --snapshots --every 1h --keep 2",
+    );
     for (line, text) in [
-        ("volume create v --size 1GiB --pool hdd", "--pool default, not hdd"),
-        ("volume create v --size 1GiB --iops-max 500 --dry-run", "--iops-max 0, not 500"),
-        ("volume create v --size 1GiB --slow-replicas keep", "remove, not keep"),
+        (
+            "volume create v --size 1GiB --pool hdd",
+            "--pool default, not hdd",
+        ),
+        (
+            "volume create v --size 1GiB --iops-max 500 --dry-run",
+            "--iops-max 0, not 500",
+        ),
+        (
+            "volume create v --size 1GiB --slow-replicas keep",
+            "remove, not keep",
+        ),
         ("snapshot create v,w s", "same moment"),
         ("snapshot create v,w t", "v@t"),
         ("snapshot clone v@t clone", "not a clone of v@t"),
         ("snapshot clone v@s view", "not a clone of v@s"),
         ("snapshot view v@s clone", "not a view of v@s"),
-        ("schedule create hourly --volume v --snapshots --every 2h", "other settings"),
-        (&format!("meta add 1 {}", free_address()), "already exists at"),
+        (
+            "schedule create hourly --volume v --snapshots --every 2h",
+            "other settings",
+        ),
+        (
+            &format!("meta add 1 {}", free_address()),
+            "already exists at",
+        ),
     ] {
         refused(&lab, &format!("{line} --if-not-exists"), 1, text);
     }
@@ -79,7 +107,10 @@ fn an_existing_object_must_agree_with_the_given_options() {
 #[test]
 fn differences_that_release_0_3_accepted_cause_a_warning_and_no_change() {
     let lab = Lab::start();
-    ok(&lab, "volume create v --size 1GiB --replicas 2 --stride 0 --label a=b --wait");
+    ok(
+        &lab,
+        "volume create v --size 1GiB --replicas 2 --stride 0 --label a=b --wait",
+    );
     ok(&lab, "snapshot create v@s");
     ok(&lab, "snapshot view v@s view");
     for (arguments, warning) in [
@@ -88,14 +119,24 @@ fn differences_that_release_0_3_accepted_cause_a_warning_and_no_change() {
         ("v --min-in-sync 2", "--min-in-sync 1, not 2"),
         ("v --label a=c", "a=b, not a=c"),
         ("v --label c=d", "no label c"),
-        ("v --replicas 1 --stride 1 --open-access", "without --open-access"),
+        (
+            "v --replicas 1 --stride 1 --open-access",
+            "without --open-access",
+        ),
         ("view", "read-only view"),
     ] {
         let line = format!("volume create {arguments} --size 1GiB --if-not-exists -o json");
         let output = lab.ctl(&Vec::from_iter(line.split(' ')));
         let message = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() && message.contains(warning), "{line}: {message}");
-        assert_eq!(serde_json::from_slice::<Value>(&output.stdout).unwrap()["changed"], false, "{line}");
+        assert!(
+            output.status.success() && message.contains(warning),
+            "{line}: {message}"
+        );
+        assert_eq!(
+            serde_json::from_slice::<Value>(&output.stdout).unwrap()["changed"],
+            false,
+            "{line}"
+        );
     }
     assert_eq!(shown(&lab, "v", "labels"), serde_json::json!({ "a": "b" }));
 }
@@ -104,14 +145,31 @@ fn differences_that_release_0_3_accepted_cause_a_warning_and_no_change() {
 fn only_one_of_several_concurrent_commands_creates_the_object() {
     let lab = Lab::start();
     let key = format!("backup new-key {}", lab.dir.path().join("key").display());
-    for line in ["volume create v --size 1GiB --wait", "snapshot create v@s", &key] {
+    for line in [
+        "volume create v --size 1GiB --wait",
+        "snapshot create v@s",
+        &key,
+    ] {
         let mut command = lab.command(&Vec::from_iter(line.split(' ')));
-        command.args(["--if-not-exists", "-o", "json"]).stdout(Stdio::piped());
+        command
+            .args(["--if-not-exists", "-o", "json"])
+            .stdout(Stdio::piped());
         let children = [(); 4].map(|()| command.spawn().unwrap());
         let outputs = children.map(|child| child.wait_with_output().unwrap());
-        assert!(outputs.iter().all(|output| output.status.success()), "{line}");
-        let results = outputs.map(|output| serde_json::from_slice::<Value>(&output.stdout).unwrap());
-        assert_eq!(results.iter().filter(|result| result["changed"] == true).count(), 1, "{line}");
+        assert!(
+            outputs.iter().all(|output| output.status.success()),
+            "{line}"
+        );
+        let results =
+            outputs.map(|output| serde_json::from_slice::<Value>(&output.stdout).unwrap());
+        assert_eq!(
+            results
+                .iter()
+                .filter(|result| result["changed"] == true)
+                .count(),
+            1,
+            "{line}"
+        );
     }
 }
 
@@ -119,13 +177,26 @@ fn only_one_of_several_concurrent_commands_creates_the_object() {
 fn an_existing_file_is_kept_only_if_it_is_the_requested_store_or_key() {
     let lab = Lab::start();
     let path = |name: &str| lab.dir.path().join(name).display().to_string();
-    let prepare = format!("store prepare {} --size 64MiB --if-not-exists", path("store"));
+    let prepare = format!(
+        "store prepare {} --size 64MiB --if-not-exists",
+        path("store")
+    );
     changes_once(&lab, &prepare);
     let other = uuid::Uuid::from_u128(1);
-    refused(&lab, &format!("{prepare} --cluster {other}"), 3, "belongs to cluster");
+    refused(
+        &lab,
+        &format!("{prepare} --cluster {other}"),
+        3,
+        "belongs to cluster",
+    );
     refused(&lab, &format!("{prepare} --wipe"), 2, "--wipe");
     std::fs::write(path("key"), "").unwrap();
-    refused(&lab, &format!("backup new-key {} --if-not-exists", path("key")), 1, "cannot use");
+    refused(
+        &lab,
+        &format!("backup new-key {} --if-not-exists", path("key")),
+        1,
+        "cannot use",
+    );
 }
 
 #[cfg(feature = "s3")]
@@ -133,26 +204,40 @@ fn an_existing_file_is_kept_only_if_it_is_the_requested_store_or_key() {
 fn a_backup_is_restored_once_and_deleted_once() {
     testcluster::run_in_dir(async |dir| {
         let mut it = testcluster::programs::Programs::new(dir);
-        let (server, keys) = (it.start_s3_server(), ["right", "wrong"].map(|key| dir.join(key)));
+        let (server, keys) = (
+            it.start_s3_server(),
+            ["right", "wrong"].map(|key| dir.join(key)),
+        );
         it.start().await;
         for key in &keys {
             it.ctl(&format!("backup new-key {}", key.display())).await;
         }
         it.write_bucket_file("site", server, Some(&keys[0]));
-        it.ctl("volume create data --size 4MiB --shard 4MiB --wait").await;
+        it.ctl("volume create data --size 4MiB --shard 4MiB --wait")
+            .await;
         it.ctl("backup create data --bucket site").await;
-        it.ctl("volume delete data --with-snapshots --yes --wait").await;
+        it.ctl("volume delete data --with-snapshots --yes --wait")
+            .await;
 
         let delete = "backup delete data@1 --bucket site --yes --if-exists";
         it.write_bucket_file("site", server, Some(&keys[1]));
-        assert!(!it.try_ctl(delete).await.status.success(), "the key hides the backup");
+        assert!(
+            !it.try_ctl(delete).await.status.success(),
+            "the key hides the backup"
+        );
         it.write_bucket_file("site", server, Some(&keys[0]));
 
         let restore = "backup restore data --bucket site --if-not-exists";
         for changed in [true, false] {
             assert_eq!(it.json(restore).await["changed"], changed);
         }
-        assert_eq!(it.try_ctl(&format!("{restore} --replicas 1")).await.status.code(), Some(1));
+        assert_eq!(
+            it.try_ctl(&format!("{restore} --replicas 1"))
+                .await
+                .status
+                .code(),
+            Some(1)
+        );
         it.ctl("volume rename data restored").await;
         assert_eq!(it.json(&delete.replace("@1", "@9")).await["changed"], false);
         for changed in [true, false] {

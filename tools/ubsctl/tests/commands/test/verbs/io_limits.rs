@@ -7,12 +7,25 @@ use super::lab::Lab;
 fn each_limit_is_set_and_removed_separately() {
     let lab = Lab::start();
     ok(&lab, "volume create v --size 1GiB --iops-max 500 --wait");
-    assert_eq!(ok(&lab, "volume set v --bytes-per-s-max 8MiB"), "volume v is limited to 500 IOPS, 8.0 MiB/s\n");
+    assert_eq!(
+        ok(&lab, "volume set v --bytes-per-s-max 8MiB"),
+        "volume v is limited to 500 IOPS, 8.0 MiB/s\n"
+    );
     ok(&lab, "volume set v --iops-max 0");
     refused(&lab, "volume set v --iops-max 99", 2, "100");
     refused(&lab, "volume set v --bytes-per-s-max 8MB", 2, "MiB");
-    refused(&lab, "volume set v --iops-max 100 --dry-run", 2, "--dry-run");
-    refused(&lab, "volume set v --iops-max 100 --replicas 2", 2, "--replicas");
+    refused(
+        &lab,
+        "volume set v --iops-max 100 --dry-run",
+        2,
+        "--dry-run",
+    );
+    refused(
+        &lab,
+        "volume set v --iops-max 100 --replicas 2",
+        2,
+        "--replicas",
+    );
     assert!(shown(&lab, "v", "iopsMax").is_null());
     assert_eq!(shown(&lab, "v", "bytesPerSecondMax"), 8 << 20);
 

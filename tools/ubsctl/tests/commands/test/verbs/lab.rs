@@ -1,7 +1,9 @@
 //! The test cluster: a single-member metad in this process, with mock storageds and a mock clientd.
 
 use control_api::client::{ClientConfig, IsrResponse, MetadClient, ReportHandle};
-use control_api::{Reporter, ResilverOutcome, ResilverReport, VolumeHealth, VolumeRates, VolumeReport};
+use control_api::{
+    Reporter, ResilverOutcome, ResilverReport, VolumeHealth, VolumeRates, VolumeReport,
+};
 use control_node::NodeConfig;
 use control_state::Rollback;
 use shardmap::device::Via;

@@ -28,8 +28,14 @@ fn start() -> Lab {
 #[test]
 fn a_volume_is_placed_in_its_pool_and_listed_with_it() {
     let lab = start();
-    ok(&lab, "volume create logs --size 1GiB --replicas 1 --pool hdd --wait");
-    ok(&lab, "volume create db --size 1GiB --replicas 1 --server s1 --wait");
+    ok(
+        &lab,
+        "volume create logs --size 1GiB --replicas 1 --pool hdd --wait",
+    );
+    ok(
+        &lab,
+        "volume create db --size 1GiB --replicas 1 --server s1 --wait",
+    );
     for (volume, server) in [("logs", "s2"), ("db", "s1")] {
         assert_eq!(shown(&lab, volume, "stride"), 1);
         assert_eq!(shown(&lab, volume, "slices")[0]["server"], server);
@@ -49,7 +55,16 @@ fn a_volume_is_placed_in_its_pool_and_listed_with_it() {
     ok(&lab, "volume set db --pool hdd");
     // The mock daemons copy nothing, so the move never completes. The timeout can also end a slow request.
     lab.until(|| {
-        let (code, message) = lab.fails(&["volume", "set", "db", "--pool", "hdd", "--wait", "--timeout", "2"]);
+        let (code, message) = lab.fails(&[
+            "volume",
+            "set",
+            "db",
+            "--pool",
+            "hdd",
+            "--wait",
+            "--timeout",
+            "2",
+        ]);
         code == 4 && message.contains("in the background")
     });
     assert_eq!(shown(&lab, "db", "changingPool"), true);
@@ -58,12 +73,22 @@ fn a_volume_is_placed_in_its_pool_and_listed_with_it() {
 #[test]
 fn an_impossible_placement_is_refused_with_its_exit_code() {
     let lab = start();
-    ok(&lab, "volume create v --size 1GiB --replicas 1 --server s1 --wait");
-    ok(&lab, "volume create open --size 1GiB --replicas 1 --stride 1 --open-access --wait");
+    ok(
+        &lab,
+        "volume create v --size 1GiB --replicas 1 --server s1 --wait",
+    );
+    ok(
+        &lab,
+        "volume create open --size 1GiB --replicas 1 --stride 1 --open-access --wait",
+    );
     ok(&lab, "snapshot create v@s");
     ok(&lab, "snapshot clone v@s copy --wait");
     for (line, code, text) in [
-        ("create w --size 1GiB --pool a/b", 2, "not a valid pool name"),
+        (
+            "create w --size 1GiB --pool a/b",
+            2,
+            "not a valid pool name",
+        ),
         ("create w --size 1GiB --pool tape", 5, "hdd"),
         ("create w --size 1GiB --pool hdd", 1, "hdd"),
         ("create w --size 1GiB --server s1", 2, "replica"),
@@ -81,7 +106,10 @@ fn an_impossible_placement_is_refused_with_its_exit_code() {
 #[test]
 fn the_widest_stride_uses_all_stores() {
     let lab = Lab::start();
-    ok(&lab, "volume create v --size 1GiB --replicas 1 --stride max --wait");
+    ok(
+        &lab,
+        "volume create v --size 1GiB --replicas 1 --stride max --wait",
+    );
     assert_eq!(shown(&lab, "v", "stride"), 3);
     ok(&lab, "volume set v --stride max --wait");
 }
@@ -92,8 +120,18 @@ fn pools_and_limits_need_a_finished_upgrade() {
     ok(&lab, "volume create v --size 1GiB --wait");
     assert_eq!(ok(&lab, "pool ls -o name"), "default\n");
     for verb in ["create w --size 1GiB", "set v"] {
-        for option in ["--pool hdd", "--pool hdd --dry-run", "--iops-max 100", "--stride max"] {
-            refused(&lab, &format!("volume {verb} {option}"), 3, "finish the upgrade");
+        for option in [
+            "--pool hdd",
+            "--pool hdd --dry-run",
+            "--iops-max 100",
+            "--stride max",
+        ] {
+            refused(
+                &lab,
+                &format!("volume {verb} {option}"),
+                3,
+                "finish the upgrade",
+            );
         }
     }
 }
