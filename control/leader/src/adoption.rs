@@ -61,8 +61,10 @@ pub(crate) fn adopt_volumes(view: LeaderView<'_>) -> (Vec<Command>, AdoptionStat
                     approvals.push(new);
                 }
             }
-            (Err(hold), Some(_)) => {
-                status.holds.insert(id, hold);
+            (Err(hold), Some(record)) => {
+                status
+                    .holds
+                    .insert(id, (hold, record.inventory_check.clone()));
             }
             (Ok(None), _) | (Err(_), None) => {}
         }
@@ -129,7 +131,7 @@ impl LeaderView<'_> {
     /// Returns why a recorded volume is held back, a semicolon and the remedy, or an empty text. A store in `awaited` is
     /// not named again.
     pub(crate) fn adoption_problem(&self, id: VolumeId, awaited: &BTreeSet<StoreId>) -> String {
-        let hold = self.health.inventories.status.holds.get(&id);
+        let hold = self.health.inventories.status.hold(self.state, id);
         let hold =
             hold.filter(|hold| !matches!(hold, Hold::Silent(store) if awaited.contains(store)));
         hold.map_or_else(

@@ -2,8 +2,8 @@
 
 use control_api::{Report, Reporter, StoreHealth};
 use control_rebuild::{Hold, Holdings};
-use control_state::State;
 use control_state::inventory::{InventoryPage, Slice};
+use control_state::{InventoryCheck, State};
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,8 +22,8 @@ pub(crate) struct Inventories {
 /// What the last planning has found, for the listings.
 #[derive(Debug, Default)]
 pub(crate) struct AdoptionStatus {
-    /// The recorded volumes that are held back.
-    pub(crate) holds: BTreeMap<VolumeId, Hold>,
+    /// The recorded volumes that are held back, each with the check that its record had at the time.
+    pub(crate) holds: BTreeMap<VolumeId, (Hold, InventoryCheck)>,
     /// See [`Holdings::absent_members`].
     pub(crate) absent: BTreeSet<Nsid>,
     /// The volumes that may still adopt leftovers on each store.
@@ -33,7 +33,16 @@ pub(crate) struct AdoptionStatus {
 impl AdoptionStatus {
     /// Counts the recorded volumes about which the operator must decide.
     pub(crate) fn blocked(&self) -> usize {
-        self.holds.values().filter(|hold| !hold.is_wait()).count()
+        self.holds
+            .values()
+            .filter(|(hold, _)| !hold.is_wait())
+            .count()
+    }
+
+    /// Returns why a volume is held back, unless the operator has decided about it since the planning.
+    pub(crate) fn hold(&self, state: &State, id: VolumeId) -> Option<&Hold> {
+        let (hold, check) = self.holds.get(&id)?;
+        (state.volumes.get(&id)?.inventory_check == *check).then_some(hold)
     }
 }
 

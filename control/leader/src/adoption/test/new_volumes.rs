@@ -47,6 +47,13 @@ fn a_volume_that_was_being_created_continues_with_the_slices_that_exist() {
 }
 
 #[test]
+fn the_advice_to_adopt_ends_with_the_adoption() {
+    let mut lab = half_created(3);
+    assert!(lab.adopt(VOL, true));
+    assert_eq!(lab.listed().unverified.unwrap().adoption, "");
+}
+
+#[test]
 fn the_operator_is_told_to_delete_a_volume_of_which_a_shard_was_never_created() {
     let mut lab = half_created(1);
     let problem = lab.listed().unverified.unwrap().adoption;
