@@ -548,6 +548,16 @@ impl Replicas {
         pause - self.random % (pause / 4).max(1)
     }
 
+    /// Limits the next backoff of stores whose resilver is interrupted by a new or deleted snapshot. They have not
+    /// failed, and storaged takes a long pause for a stall: it detaches the volume, which loses the resilver's progress.
+    pub(super) fn limit_backoff(&mut self, targets: Members) {
+        /// With the interruption itself, this gives a pause of at most 0.8 s by default.
+        const FAILURES_MAX: u32 = 2;
+        for at in targets.iter() {
+            self[at].failures = self[at].failures.min(FAILURES_MAX);
+        }
+    }
+
     /// Counts a failure and schedules the next attempt.
     pub(super) fn retry_later(&mut self, at: Position, now: Moment) {
         let pause_ms = self.backoff_ms(self[at].failures);

@@ -257,6 +257,7 @@ impl Replicator {
         self.snapshots.barrier = Some(Barrier::new(snapshot, hold, false));
         // The resilver resumes later where it stopped. A catch-up that is running copies this snapshot next.
         if !self.is_joining() {
+            self.replicas.limit_backoff(self.target());
             self.abort_resilver(step);
         }
         step.wake_waiting = true;

@@ -223,6 +223,7 @@ impl Replicator {
     pub(in crate::core) fn on_snapshot_deleted(&mut self, deleted: Generation, step: &mut Step) {
         let catch_up = self.catch_up.as_mut();
         if catch_up.is_some_and(|c| !c.remove_deleted(deleted)) {
+            self.replicas.limit_backoff(self.catching_up());
             self.abort_catch_up(step);
         }
     }

@@ -2,9 +2,9 @@
 //! stores that wait for their turn, and a target that already has some of the data.
 
 use super::resilvering::copied;
-use super::script::{MS, Script, ask, config, done, grant, is_write, range, write};
+use super::script::{MS, Script, ask, at, config, done, grant, is_write, range, write};
 use super::snapshots::steps;
-use crate::core::{Command, Effect, Event, HostOpKind, Progress, TraceEvent};
+use crate::core::{Command, Effect, Event, HostOpKind, Progress, Timer, TraceEvent};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{BlockRange, Generation, ReplicaId};
 
@@ -47,6 +47,22 @@ fn copying_first_snapshot() -> (Script, Vec<Effect>) {
 fn was_dropped(script: &Script) -> bool {
     let mut traced = script.traced.iter();
     traced.any(|t| matches!(t, TraceEvent::DropCatchUp { .. }))
+}
+
+#[test]
+fn a_resilver_resumes_within_a_second_after_a_snapshot_is_taken_or_deleted() {
+    let mut resilvering = blank(2, &[], &[range(5, 1)], &[]);
+    resilvering.open(1);
+    let mut taken = with(&[]);
+    taken.begin(Generation(5));
+    let (catching_up, _) = copying_first_snapshot();
+    for (mut script, new) in [(resilvering, taken), (catching_up, with(&[2, 3]))] {
+        (0..8).for_each(|_| script.machine.replicas[at(1)].note_result(false));
+        let sent = script.step(Event::Generations(new));
+        script.serve(sent);
+        let reopen_at = script.armed[&Timer::Reopen(at(1))].0;
+        assert!((script.now..script.now + 1000 * MS).contains(&reopen_at));
+    }
 }
 
 #[test]
