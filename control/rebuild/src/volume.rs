@@ -3,7 +3,7 @@
 use crate::layout;
 use crate::membership::{Membership, slots_of};
 use crate::report::{Doubt, Obstacle};
-use crate::stamps::was_joining;
+use crate::stamps::{Freshness, freshness, was_joining};
 use crate::survey::Found;
 use control_state::{Origin, State, Volume};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
@@ -53,7 +53,8 @@ pub(crate) fn recover<'a>(
             .filter(|found| is_usable(state, *found, clone_of.is_some()))
             .collect()
     };
-    let (members, stale) = (usable(&membership.members), usable(&membership.stale));
+    let (mut members, mut stale) = (usable(&membership.members), usable(&membership.stale));
+    add_last_copies(&mut members, &mut stale, &membership, has_gaps);
     layout::checked_strides(&members)?;
     let (in_sync, lagging) = choose_in_sync(&members, &membership).map_err(|shard| {
         let holds = |m: &&Found<'_>| m.slice.shape.holds(m.slice.slot, shard);
@@ -106,6 +107,29 @@ pub(crate) fn recover<'a>(
         doubt,
         unfinished,
     })
+}
+
+/// If the members lack a shard, adds the slices that are in an in-sync slot but cannot prove that they are its member.
+/// The membership still reports their slots as missing, so the operator must accept the result.
+fn add_last_copies<'a>(
+    members: &mut Vec<Found<'a>>,
+    stale: &mut Vec<Found<'a>>,
+    membership: &Membership<'_>,
+    has_gaps: bool,
+) {
+    let top = members.iter().map(|found| found.slice.head.0).max();
+    let Some(top) = top.filter(|_| missing_shard(members).is_some()) else {
+        return;
+    };
+    let size_blocks = smallest_size(members);
+    members.extend(stale.extract_if(.., |Found { slice, .. }| {
+        let may_be_member = match freshness(slice, membership.stamp) {
+            Freshness::OneBehind => true,
+            Freshness::Outdated => !has_gaps, // its successor may be on a store that was not read
+            Freshness::Current | Freshness::NotInSync => false,
+        };
+        may_be_member && slice.head.0 + 1 >= top && slice.size_blocks >= size_blocks
+    }));
 }
 
 /// Returns the slots whose slices may have failed to join, so that the members are on stores that were not read.

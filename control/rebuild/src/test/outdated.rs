@@ -77,6 +77,21 @@ fn only_the_lagging_members_that_are_needed_are_in_sync_and_the_report_warns() {
 }
 
 #[test]
+fn a_last_copy_that_no_holder_has_opened_is_used_if_the_operator_accepts_it() {
+    for seq in [1, 2] {
+        let mut slices = mirrors();
+        for slice in &mut slices {
+            (slice.shape, slice.stamp) = (shape(3, 1), stamp(seq, &[0, 1, 2], &[0, 1, 2]));
+        }
+        (slices[1].stamp, slices[1].epoch) = Default::default();
+        let files = spread(slices);
+        let doubt = Doubt::MissingMembers([1].into());
+        assert_eq!(obstacle(&files, false), Obstacle::MayBeStale(doubt));
+        assert_eq!(in_sync(&accepted(&files)), [1, 2, 3]);
+    }
+}
+
+#[test]
 fn a_slice_that_was_replaced_after_an_earlier_rebuild_adds_no_replica() {
     for (replicas, stride) in [(2, 2), (2, 3), (3, 3)] {
         let mut model = model::Model::new(replicas, stride);
