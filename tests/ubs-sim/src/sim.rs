@@ -425,7 +425,7 @@ impl Sim {
             self.fail(format!("cannot create the volume: {reply:?}"));
             return false;
         }
-        self.check_failure_domains(0);
+        self.check_failure_domains(0, &[]);
         self.check_pools(0);
         self.create_neighbours();
         (0..self.servers.len()).for_each(|s| self.send_desired_soon(Party::Server(s)));

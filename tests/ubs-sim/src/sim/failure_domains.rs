@@ -5,7 +5,7 @@
 
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
-use control_state::{Domain, Phase, Slice, State, Volume};
+use control_state::{Change, Domain, Phase, Slice, State, Subject, Volume};
 use shardmap::map::ShardGroup;
 use shardmap::units::{Nsid, ReplicaId, ShardIndex};
 
@@ -60,6 +60,17 @@ fn is_surplus(volume: &Volume, shard: ShardIndex, place: ShardGroup, store: Repl
     is_in_sync(&place) || in_sync.count() >= usize::from(map.replicas())
 }
 
+/// Returns whether a new slice replaces one on the same store (rules T16 and T17).
+fn is_recreated(state: &State, slice: &Slice, changes: &[Change]) -> bool {
+    let event = format!(
+        "on {} is recreated,",
+        state.store_name(slice.store.real_id())
+    );
+    changes.iter().any(|change| {
+        matches!(change, Change::Noted(Subject::Volume(id), text) if *id == slice.volume && text.contains(&event))
+    })
+}
+
 impl Sim {
     /// Returns the rule that the operator has requested. Only clusters with racks record it outside of metad.
     pub(crate) fn requested_domain(&self, volume: &Volume) -> Domain {
@@ -72,7 +83,7 @@ impl Sim {
     }
 
     /// Checks the slices that the last command has created. `minted_before` is the last slice number before it.
-    pub(crate) fn check_failure_domains(&mut self, minted_before: u32) {
+    pub(crate) fn check_failure_domains(&mut self, minted_before: u32, changes: &[Change]) {
         for nsid in (minted_before + 1..=self.metad.state.last_ids.nsid).map(Nsid) {
             let state = &self.metad.state;
             let Some(slice) = state.slices.get(&nsid) else {
@@ -80,7 +91,8 @@ impl Sim {
             };
             let volume = &state.volumes[&slice.volume];
             // A clone has no choice: it is placed on the stores of its parent, whose disks may have changed servers.
-            if volume.clone_of.is_some() {
+            // A recreated replica stays on its store too.
+            if volume.clone_of.is_some() || is_recreated(state, slice, changes) {
                 continue;
             }
             let rule = self.requested_domain(volume);

@@ -220,7 +220,7 @@ impl Sim {
             pools.observe(&self.metad.state, &command);
         }
         let (reply, changes) = self.metad.apply(now_ns, client, sequence, command);
-        self.check_failure_domains(minted);
+        self.check_failure_domains(minted, &changes);
         self.check_pools(minted);
         self.record_applied(&reply, &changes);
         self.check_verification(&changes);
