@@ -17,7 +17,6 @@
 //! The numbered rules are in `docs/internals/replication-snapshots.md`.
 
 use super::discards::WindowData;
-use super::transfer::Transfer;
 use crate::core::empty_ranges::EmptyRanges;
 use crate::core::missed_blocks::Todo;
 use crate::core::{
@@ -207,7 +206,8 @@ impl Replicator {
             todo: Todo::default(),
             outdated: false,
         });
-        self.transfer = Transfer::new(step.now, self.config.resilver_bytes_per_s_max);
+        self.transfer
+            .restart(step.now, self.config.resilver_bytes_per_s_max);
         step.trace(TraceEvent::CatchUp { store, snapshots });
         if known || snapshots == 0 {
             return self.begin_next(step);

@@ -10,7 +10,6 @@
 
 use super::Copy;
 use super::discards::WindowData;
-use super::transfer::Transfer;
 use crate::core::empty_ranges::EmptyRanges;
 use crate::core::missed_blocks::Todo;
 use crate::core::replicas::Eviction;
@@ -212,7 +211,9 @@ impl Replicator {
         step: &mut Step,
     ) {
         self.abort_clearing(step);
-        self.transfer = Transfer::new(step.now, self.config.resilver_bytes_per_s_max);
+        self.transfer
+            .restart(step.now, self.config.resilver_bytes_per_s_max);
+        self.transfer.resume_waits(step.now);
         let store = self.replicas[at].store;
         self.replicas[at].former_member = None;
         self.resilver = Some(Resilver {

@@ -16,6 +16,8 @@ pub(in crate::core) struct Transfer {
     pub(super) throttle: Throttle,
     pub(super) window: CopyWindow,
     pub(super) unreadable: UnreadableBlocks,
+    /// The unreadable blocks of the head, from a resilver that a snapshot has interrupted. They outlive the attempt.
+    suspended: UnreadableBlocks,
     pub(super) meter: Meter,
     pub(super) changed: Option<ChangedQuery>,
     /// All copies in flight lie before this block.
@@ -23,12 +25,24 @@ pub(in crate::core) struct Transfer {
 }
 
 impl Transfer {
-    pub(super) fn new(now: Moment, limit_bytes_per_s: u64) -> Self {
-        Self {
+    /// Begins a new attempt.
+    pub(super) fn restart(&mut self, now: Moment, limit_bytes_per_s: u64) {
+        *self = Self {
+            suspended: std::mem::take(&mut self.suspended),
             throttle: Throttle::new(now, limit_bytes_per_s),
             meter: Meter::new(now),
             ..Self::default()
-        }
+        };
+    }
+
+    pub(super) fn resume_waits(&mut self, now: Moment) {
+        self.unreadable = std::mem::take(&mut self.suspended);
+        self.unreadable.forget_overdue(now);
+    }
+
+    /// Ends the suspended waits for blocks that the host has overwritten. Earlier errors say nothing about the new data.
+    pub(in crate::core) fn on_overwritten(&mut self, range: BlockRange) {
+        self.suspended.forget(range);
     }
 
     /// Starts from the first block again, for another generation.
@@ -56,6 +70,15 @@ impl Replicator {
             (Some(resilver), _) => &mut self.replicas[resilver.target].missed.todo,
             (None, catch_up) => &mut catch_up.as_mut().expect("one is running").todo,
         }
+    }
+
+    /// Keeps the waits for unreadable blocks for the next resilver. With frequent snapshots they would never end.
+    pub(in crate::core) fn suspend_waits(&mut self, target: Position) {
+        let (transfer, missed) = (&mut self.transfer, &self.replicas[target].missed);
+        transfer.suspended = std::mem::take(&mut transfer.unreadable);
+        transfer
+            .suspended
+            .retain(|block| missed.todo.intersects(block) || missed.undecided.intersects(block));
     }
 
     /// Tells the throttle what is in flight until the next event.

@@ -46,6 +46,23 @@ impl UnreadableBlocks {
         self.blocks.remove(&range.start());
     }
 
+    pub(super) fn retain(&mut self, is_needed: impl Fn(BlockRange) -> bool) {
+        self.blocks
+            .retain(|lba, _| BlockRange::new(*lba, Blocks(1)).is_some_and(&is_needed));
+    }
+
+    pub(super) fn forget(&mut self, range: BlockRange) {
+        self.blocks
+            .extract_if(range.start()..range.end(), |_, _| true)
+            .for_each(drop);
+    }
+
+    /// Forgets the blocks that have not been retried for minutes, because they may have been healed since.
+    pub(super) fn forget_overdue(&mut self, now: Moment) {
+        self.blocks
+            .retain(|_, retries| now < retries.next_at.plus_ms(UNREADABLE_WAIT_MS.1));
+    }
+
     /// Returns whether the servers have had time to heal a block.
     pub(super) fn has_waited(&self, lba: Lba) -> bool {
         self.blocks

@@ -7,6 +7,7 @@ use crate::core::{
     Answer, Command, Effect, Event, Fault, HostFault, HostOpKind, Members, Timer, TraceEvent,
 };
 use crate::limits::UNREADABLE_WAIT_MS;
+use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{Lba, ReplicaId};
 use slice::recovery::BlockState;
 
@@ -121,6 +122,34 @@ fn a_block_that_stays_corrupt_on_every_source_is_recorded_as_lost_after_a_wait()
     let fault = |_, block, _| bad.contains(&block).then_some(Fault::Medium);
     assert_eq!(resilver_with(&mut script, fault), Some(22));
     assert_copied_once(&script, 40, &bad);
+}
+
+#[test]
+fn a_snapshot_does_not_restart_the_wait_for_a_corrupt_block() {
+    for (is_overwritten, pause_s, seconds) in [(false, 5, 6), (true, 5, 22), (false, 400, 22)] {
+        let mut script = degraded(2, 40);
+        script.stores[0].bad_state = BlockState::Corrupt;
+        let fault = |_, block| (block == 5).then_some(Fault::Medium);
+        let opened = script.open(1);
+        serve_with(&mut script, opened, fault);
+        // Eleven failed reads account for 16.5 s of the 22.75 s.
+        for _ in 0..10 {
+            script.now = script.armed[&Timer::Resilver].0;
+            let retry = script.timer(Timer::Resilver);
+            serve_with(&mut script, retry, fault);
+        }
+        for snapshot in [Some((1, SnapshotState::Pending)), None] {
+            let sent = script.step(Event::Generations(VolumeGenerations::of(2, snapshot)));
+            script.serve(sent);
+        }
+        if is_overwritten {
+            script.run(1, write(5, false));
+        }
+        script.step(Event::PathLost(Members::one(at(1))));
+        script.now += pause_s * 1000 * MS;
+        let waited = resilver_with(&mut script, |at, block, _| fault(at, block));
+        assert_eq!((waited, recorded_lost(&script)), (Some(seconds), vec![5]));
+    }
 }
 
 #[test]
