@@ -125,7 +125,7 @@ pub(crate) fn replica_set_for(map: &VolumeMap, found: Found<'_>) -> Option<Repli
     same_store.or_else(free).or_else(|| sets().next())
 }
 
-/// Returns the number of replicas that every shard has or had, whether in sync or not.
+/// Returns the number of full replicas that every shard has or had, whether in sync or not.
 ///
 /// `lost` are slots whose slices are gone. `unexplained` are slots that were occupied at the last stamp and have no
 /// slice now, either because it is gone or because it was removed on purpose. They count only where the first replica
@@ -135,7 +135,10 @@ pub(crate) fn replica_count(
     lost: &BTreeSet<u16>,
     unexplained: &BTreeSet<u16>,
 ) -> u8 {
-    let mut groups: BTreeSet<_> = map.slots().map(|(s, _)| map.group_of_slot(s)).collect();
+    let mut groups: BTreeSet<_> = map
+        .full_slots()
+        .map(|(s, _)| map.group_of_slot(s))
+        .collect();
     let has_first_set = groups.iter().any(|g| g.replica_set == ReplicaSet::FIRST);
     let mut others = Vec::new();
     for slot in lost.union(unexplained) {

@@ -13,8 +13,9 @@ use control_state::fixtures::{CLUSTER, VOL};
 use control_state::{Content, Domain, Origin, Volume};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::map::{Layout, Shape};
+use shardmap::replica_set::ReplicaSet;
 use shardmap::unfinished::Unfinished;
-use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ShardIndex, VolumeId};
+use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ReplicaId, ShardIndex, VolumeId};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
@@ -546,4 +547,14 @@ fn a_volume_is_unfinished_if_an_in_sync_replica_records_that() {
                 .is_nothing()
         );
     }
+}
+
+#[test]
+fn a_recorded_s3_slice_does_not_raise_the_replica_count() {
+    let only = slice(1, shape(1, 1), 0, stamp(1, &[0], &[0]));
+    let mut map = state_of(&[file(1, 1, vec![only])]).volumes[&VOL]
+        .map
+        .clone();
+    map.assign_slot(1, ReplicaId(2), ReplicaSet::S3);
+    assert_eq!(layout::replica_count(&map, &[].into(), &[].into()), 1);
 }
