@@ -1,6 +1,6 @@
 //! Records the commands that stores execute, for the simulator and its checks against the TLA+ models.
 
-use shardmap::units::{BlockRange, Epoch, Lba, Nsid};
+use shardmap::units::{BlockRange, Epoch, Generation, Lba, Nsid};
 use std::collections::BTreeMap;
 use store::{AcceptedBlock, MovedBadBlock, StoreFault, StoreOp, StoreRequest};
 
@@ -28,8 +28,8 @@ pub enum StoreAction {
     /// A block got a checksum without a write. The client, the healer or the store itself has decided that.
     Accepted(AcceptedBlock),
     MovedBadBlock(MovedBadBlock),
-    /// A command has failed, because this block is bad.
-    FailedRead(Lba),
+    /// A command has failed, because this block is bad. A read also names its generation.
+    FailedRead(Lba, Option<Generation>),
     /// A command has failed, because an instant restore has not fetched its blocks in time.
     NotRestored,
 }
@@ -74,7 +74,12 @@ impl CommandTrace {
     }
 
     /// Ends a request. Returns its record if it succeeded, or if it failed because a block cannot be served.
-    pub(crate) fn end(&mut self, id: u64, fault: Option<&StoreFault>) -> Option<ExecutedCommand> {
+    pub(crate) fn end(
+        &mut self,
+        id: u64,
+        read_generation: Option<Generation>,
+        fault: Option<&StoreFault>,
+    ) -> Option<ExecutedCommand> {
         let executed = self.0.remove(&id);
         let Some(fault) = fault else {
             return executed;
@@ -84,7 +89,7 @@ impl CommandTrace {
         | StoreFault::Lost { nsid, lba }
         | StoreFault::ChecksumLost { nsid, lba } = *fault
         {
-            (nsid, StoreAction::FailedRead(lba))
+            (nsid, StoreAction::FailedRead(lba, read_generation))
         } else if let StoreFault::NotRestoredYet { nsid, .. } = *fault {
             (nsid, StoreAction::NotRestored)
         } else {

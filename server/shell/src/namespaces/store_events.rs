@@ -134,7 +134,8 @@ impl Slices {
         }
         let growth = growth_of(&result);
         let trace = self.trace.as_mut();
-        let executed = trace.and_then(|trace| trace.end(id, result.as_ref().err()));
+        let generation = pending.reads.map(|(_, generation)| generation);
+        let executed = trace.and_then(|trace| trace.end(id, generation, result.as_ref().err()));
         self.answer_or_read_through(io, index, id, pending, result);
         let grown = growth.map(|growth| self.on_grown(index, growth));
         grown.or(executed.map(AppEvent::Executed))

@@ -28,7 +28,9 @@ impl Sim {
                 settles.on_opened(now_ns);
                 self.corruption.answers.on_opened(nsid, now_ns);
             }
-            StoreAction::FailedRead(lba) => self.on_failed_read(nsid, lba.0),
+            StoreAction::FailedRead(lba, generation) => {
+                self.on_failed_read(nsid, lba.0, generation);
+            }
             StoreAction::NotRestored => self.corruption.answers.on_not_restored(nsid, now_ns),
             StoreAction::Settled => settles.on_settled(now_ns),
             StoreAction::Accepted(block) => self.check_accepted(block),

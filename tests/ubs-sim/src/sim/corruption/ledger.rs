@@ -259,7 +259,12 @@ impl Sim {
     }
 
     /// Records a block that a store has refused to serve, if its copy in the head is really bad.
-    pub(super) fn on_failed_read(&mut self, nsid: Nsid, block: u64) {
+    pub(super) fn on_failed_read(
+        &mut self,
+        nsid: Nsid,
+        block: u64,
+        generation: Option<Generation>,
+    ) {
         let record = &self.metad.state.slices[&nsid];
         let (slice, volume) = (
             (record.store, nsid),
@@ -274,7 +279,10 @@ impl Sim {
         {
             let now_ns = self.world.now_ns();
             self.corruption.answers.on_bad_block(nsid, block, now_ns);
-            if self.is_provably_corrupt(slice, block, HEAD) {
+            // The store learns nothing about the head if a snapshot has its own copy of the block.
+            let read = self.copy_of(slice, block, generation.unwrap_or(HEAD));
+            let is_same_copy = read.is_none_or(|it| it.offset_bytes == copy.offset_bytes);
+            if is_same_copy && self.is_provably_corrupt(slice, block, HEAD) {
                 self.disk_mut(copy.bay)
                     .ledger
                     .refused_ns

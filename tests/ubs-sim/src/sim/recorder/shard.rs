@@ -383,7 +383,7 @@ impl Sim {
             | StoreAction::Settled
             | StoreAction::Accepted(_)
             | StoreAction::MovedBadBlock(_)
-            | StoreAction::FailedRead(_)
+            | StoreAction::FailedRead(..)
             | StoreAction::NotRestored => {}
             StoreAction::Flushed => shard.flushed(to),
             StoreAction::Stamped => shard.log_store("stamp", epoch, store),
