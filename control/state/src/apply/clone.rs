@@ -9,7 +9,7 @@
 //! DeleteSnapshot:  a snapshot with clones loses its name, and is retained until its last clone is gone
 //! ```
 
-use super::super::command::{Change, Reply, SnapshotEvent};
+use super::super::command::{Change, Replication, Reply, SnapshotEvent};
 use super::super::limits;
 use super::super::model::{Origin, Phase, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
@@ -17,6 +17,7 @@ use super::checks::check_new_name;
 use super::checks::until_verified;
 use super::view::complete_snapshot;
 use super::{Step, check_limit};
+use crate::placement::replication;
 use crate::query::{bytes_at, shard_without};
 use crate::wording::text;
 use shardmap::level::Level;
@@ -107,15 +108,25 @@ impl Step<'_> {
     }
 }
 
-/// Extends the refusal of a clone that does not fit on its parent's stores, if the pool has other stores.
+/// Returns whether metad would accept `volume set --stride max`, and spread the volume over more stores.
+fn can_widen(state: &State, id: VolumeId) -> bool {
+    let volume = &state.volumes[&id];
+    let request = Replication {
+        replicas: volume.map.replicas(),
+        volume: id,
+        domain: state.domain_of(volume).cloned().unwrap_or_default(),
+        stride: limits::STRIDE_WIDEST,
+    };
+    !volume.is_deleted()
+        && request.resolved(state).stride > volume.map.stride()
+        && replication::check(state, &request).is_ok()
+}
+
+/// Extends the refusal of a clone that does not fit on its parent's stores, if the parent can use more of them.
 fn suggest_wider_stride(state: &State, parent: VolumeId, mut refusal: Refusal) -> Refusal {
-    let first = &state.volumes[&state.first_parent(parent)];
-    let (name, stride) = (&first.name, first.map.stride());
-    let wider = stride + first.map.shape.stride;
-    if state.level() >= Level(14)
-        && wider <= limits::WIDEST_STRIDE_MAX
-        && usize::from(wider) <= state.remaining_stores(&first.pool).count()
-    {
+    let first = state.first_parent(parent);
+    if state.level() >= Level(14) && can_widen(state, first) {
+        let name = &state.volumes[&first].name;
         refusal.remedy = format!(
             "clones stay on the stores of {name}, so spread it over more of them (`ubsctl volume set {name} --stride \
              max`), {}",

@@ -2,7 +2,10 @@
 
 use crate::desired_state::slices_of_server;
 use crate::test::{self, TestCluster, VOL, requests};
-use crate::{Command, DesiredSlice, Origin, Phase, RefusalCode, Reply, SliceParent, VolumeChange};
+use crate::{
+    Command, DesiredSlice, NewVolume, Origin, Phase, Refusal, RefusalCode, Reply, SliceParent,
+    VolumeChange,
+};
 use shardmap::level::Level;
 use shardmap::units::{Generation, Nsid, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -276,4 +279,26 @@ fn a_volume_follows_its_clone_into_the_trash_and_leaves_it_first() {
     assert_eq!(it.run(restore(VOL)), Reply::Done);
     assert_eq!(it.run(restore(CLONE)), Reply::Done);
     assert!(it.state.volumes.values().all(|v| !v.is_deleted()));
+}
+
+#[test]
+fn a_wider_stride_is_suggested_only_if_metad_would_accept_it() {
+    for (stride, bucket, is_suggested) in [(1, "", true), (1, "site", false), (2, "", false)] {
+        let mut it = TestCluster::with_servers(3);
+        let new = NewVolume {
+            replicas: 1,
+            stride: Some(stride),
+            s3_replica: bucket.into(),
+            ..test::volume("v")
+        };
+        assert_eq!(it.run(Command::CreateVolume(new)), Reply::Volume(VOL));
+        it.confirm_all();
+        let refusal = Refusal::new(RefusalCode::NoRoom, "the store is full", "add stores");
+        let remedy = super::suggest_wider_stride(&it.state, VOL, refusal).remedy;
+        assert_eq!(
+            remedy.contains("--stride max"),
+            is_suggested,
+            "{stride}, {bucket:?}"
+        );
+    }
 }
