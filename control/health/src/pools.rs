@@ -1,4 +1,5 @@
-//! Computes the free space of a pool, and describes whether a volume's replicas are in its pool.
+//! Computes the free space of a pool, and describes whether a volume's replicas are in its pool and on the
+//! requested server.
 
 use control_api::{Liveness, StoreHealth, StoreView, VolumeView};
 use control_state::Pool;
@@ -31,12 +32,23 @@ impl OnlineSpace {
     }
 }
 
+/// Returns a server other than `requested` that has part of a full replica. An empty name requests no server. metad
+/// does not remember the request, so it can use any server to replace a store that fails, fills or drains.
+pub fn other_server<'v>(v: &'v VolumeView, requested: &str) -> Option<&'v str> {
+    if requested.is_empty() {
+        return None;
+    }
+    let full = v.slices.iter().filter(|s| !s.layer.is_s3());
+    full.map(|s| s.server_name.as_str())
+        .find(|server| *server != requested)
+}
+
 /// Returns the line of `ubsctl volume explain`, unless the volume is entirely in the default pool.
 pub(crate) fn summary(v: &VolumeView) -> Option<String> {
     let pool = &v.pool;
     if v.changing_pool {
         return Some(format!(
-            "it is moving to pool {pool}; `ubsctl moves` shows the progress"
+            "it is moving to pool {pool}; `ubsctl moves` shows the progress, and setting the earlier pool cancels the move"
         ));
     }
     if v.outside_pool.is_empty() {
@@ -69,6 +81,7 @@ mod test {
     use super::*;
     use crate::explain::lines;
     use crate::fixtures::{EMPTY_CLUSTER, volume};
+    use shardmap::replica_set::ReplicaSet;
     use shardmap::units::StoreId;
 
     #[test]
@@ -84,5 +97,16 @@ mod test {
         assert!(says(&v, "volume explain base`") && !says(&v, "--pool"));
         v.changing_pool = true;
         assert!(says(&v, "moving to pool hdd") && !says(&v, "outside"));
+        assert!(says(&v, "cancels the move"));
+    }
+
+    #[test]
+    fn only_the_full_replica_must_be_on_the_requested_server() {
+        let mut v = volume([true; 3]);
+        v.slices.truncate(2);
+        assert_eq!(other_server(&v, ""), None);
+        assert_eq!(other_server(&v, "s1"), Some("s2"));
+        v.slices[1].layer = ReplicaSet::S3;
+        assert_eq!(other_server(&v, "s1"), None);
     }
 }

@@ -22,7 +22,7 @@ mod timeout;
 pub(crate) mod top;
 
 pub(crate) use control_health::text::seconds;
-pub(crate) use create::{Options, print_plan, until_ready};
+pub(crate) use create::{Options, check_server, print_plan, until_ready};
 pub(crate) use delete::parse_seconds;
 pub(crate) use show::to_json;
 

@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::output::{eprint_line, print_detail, size, whole_blocks};
 use crate::progress::progress;
 use crate::unreadable;
-use crate::volume::{Options, existing, print_plan, until_ready};
+use crate::volume::{Options, check_server, existing, print_plan, until_ready};
 use backup::format::{BackupAddress, BackupReader, BackupRecord};
 use backup::jobs::find::{BackupName, full_name};
 use backup::jobs::{Repository, RetryingS3, VolumeInfo, find};
@@ -131,7 +131,8 @@ pub(super) async fn run(
             }
         }
         print_omissions(&name, &repository.name, reader.record());
-        unreadable::check(&point.unreadable, &format!("volume {name}"))
+        unreadable::check(&point.unreadable, &format!("volume {name}"))?;
+        check_server(context, plan.volume.id, &plan.volume.server).await
     };
     with_backup_hold(repository, (place, job), "backup restore", work).await
 }

@@ -13,6 +13,7 @@ use clap::ValueEnum;
 use clap::builder::{NonEmptyStringValueParser, PossibleValue};
 use control_api::client::MetadError;
 use control_api::{PlanView, VolumeView};
+use control_health::pools::other_server;
 use control_state::{
     Command, Domain, NewVolume, Phase, Pool, Refusal, Reservation, VolumeChange, check_labels_of,
 };
@@ -199,6 +200,7 @@ impl Create {
                 v.name
             )));
         }
+        differences.extend(check_is_on(v, &given.server).err());
         for difference in differences {
             eprint_line(&format!("ubsctl: warning: {difference}"));
         }
@@ -277,6 +279,9 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
     }
     if create.wait {
         until_ready(context, id, name).await?;
+        if found.as_ref().is_none_or(|v| v.phase == Phase::Creating) {
+            check_server(context, id, &new.server).await?;
+        }
         if let Some(requested) = create.reserve {
             reservation::until_held(context, id, name, requested).await?;
         }
@@ -339,6 +344,29 @@ fn check_has_s3_replica(existing: &VolumeView, bucket: &str) -> Result<(), Failu
         "volume {0} already exists without an S3 replica in bucket {bucket}; add one with `ubsctl volume set {0} \
          --s3-replica {bucket}`",
         existing.name
+    )))
+}
+
+/// Fails if a new volume has left the server that `--server` names. The volume is kept, because it may be in use.
+pub(crate) async fn check_server(
+    context: &Context,
+    id: VolumeId,
+    server: &str,
+) -> Result<(), Failure> {
+    if server.is_empty() {
+        return Ok(());
+    }
+    check_is_on(&context.volume(&id.to_string()).await?, server)
+}
+
+fn check_is_on(v: &VolumeView, server: &str) -> Result<(), Failure> {
+    let Some(other) = other_server(v, server) else {
+        return Ok(());
+    };
+    Err(Failure::error(format!(
+        "volume {0} exists, but uses server {other} instead of {server}; metad replaces a store that fails, fills or \
+         drains (see `ubsctl events --volume {0}`); use the volume where it is, or create another one",
+        v.name
     )))
 }
 

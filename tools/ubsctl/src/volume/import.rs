@@ -77,6 +77,7 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
     let new = create.volume(id, create.size);
     let labels = create.options.labels.into_iter().collect();
     let copied = image.import(context.cluster(), &new, labels).await?;
+    create::check_server(context, id, &new.server).await?;
     report(context, id, Some(copied)).await
 }
 
