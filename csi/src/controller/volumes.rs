@@ -171,7 +171,9 @@ pub(super) async fn create(
     let volume = match made {
         Ok(volume) => volume,
         // The caller may not retry after a final refusal, so delete what the call has created.
-        Err(refused) if claim.source.is_some() && is_final(refused.code()) => {
+        Err(refused)
+            if (claim.source.is_some() || claim.class.local) && is_final(refused.code()) =>
+        {
             reconcile(&client, deadline, &observe, |seen| clean_up(claim, seen)).await?;
             return Err(refused);
         }

@@ -14,8 +14,9 @@ use super::params::{Attributes, Class};
 use super::stage::is_encrypted;
 use super::{Code, Next};
 use control_api::{S3ReplicaState, S3ReplicaView, SnapshotView, VolumeView};
+use control_health::pools::other_server;
 use control_state::placement::degraded::replicas_to_start;
-use control_state::{Command, Origin, Phase, Refusal, Reservation, VolumeChange, limits};
+use control_state::{Command, Content, Origin, Phase, Refusal, Reservation, VolumeChange, limits};
 use shardmap::level::Level;
 use shardmap::map::Shape;
 use shardmap::units::{BLOCK_BYTES, ReplicaId, VolumeId};
@@ -23,6 +24,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The label that records the source of a clone. metad forgets the source when the clone is flattened.
 const SOURCE_LABEL: &str = "csi-source";
+/// The label that records the server on which a local volume was completed. Its replica may move afterwards.
+const SERVER_LABEL: &str = "csi-created-on";
 
 #[derive(Clone, Debug)]
 pub struct Claim {
@@ -111,6 +114,9 @@ fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, Vo
         );
         return Next::Refuse(Code::AlreadyExists, reason);
     }
+    if let Some(reason) = server_mismatch(claim, made) {
+        return Next::Refuse(Code::ResourceExhausted, reason);
+    }
     // The source is recorded before any wait, during which the operator may flatten the clone. The claim's labels come
     // last, because they can make a schedule cover the volume.
     let source = claim.source.map(|s| (SOURCE_LABEL.to_owned(), s.label()));
@@ -138,6 +144,9 @@ fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, Vo
         return Next::Do(Command::ChangeVolume { volume, change });
     }
     let mut labels = claim.labels.clone();
+    if !claim.class.server.is_empty() && !made.labels.contains_key(SERVER_LABEL) {
+        labels.insert(SERVER_LABEL.into(), claim.class.server.clone());
+    }
     if seen.level >= Level(14) {
         if let Some(reason) = waits_for_replicas(claim, made) {
             return Next::Wait(reason);
@@ -147,6 +156,20 @@ fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, Vo
         }
     }
     add_labels(made, labels).map_or_else(|| Next::Done(made.clone()), Next::Do)
+}
+
+/// Returns an error message if a local volume is not on its node, unless a call has completed it or a host has used it.
+fn server_mismatch(claim: &Claim, made: &VolumeView) -> Option<String> {
+    let is_new = !made.labels.contains_key(SERVER_LABEL)
+        && made.content == Content::Empty
+        && made.published_on.is_empty();
+    let requested = &claim.class.server;
+    let other = other_server(made, requested).filter(|_| is_new)?;
+    Some(format!(
+        "local volume {} was placed on server {other} instead of {requested}; check whether a store of {requested} is \
+         offline, full or draining, or use another node",
+        made.name
+    ))
 }
 
 /// Explains why a ready volume has too few in-sync replicas for its claim. metad completes a creation without the
@@ -404,11 +427,13 @@ fn encryption_mismatch(of: &VolumeView, is_encrypted: bool) -> String {
 }
 
 /// Returns the next step to clean up after a claim that metad has refused. It deletes a clone that cannot grow to the
-/// claimed size, and the snapshot that was created for it. The caller may never send the claim again.
+/// claimed size, the snapshot that was created for it, and a new local volume on the wrong server. The caller may never
+/// send the claim again.
 pub fn clean_up(claim: &Claim, seen: &Observed) -> Next<Command, ()> {
     let half_made = |v: &&VolumeView| {
-        let begun = claim.source.is_some() && matches_claim(claim, v);
-        begun && v.map.size_bytes() < claim.min_bytes && v.published_on.is_empty()
+        let is_short = claim.source.is_some() && v.map.size_bytes() < claim.min_bytes;
+        let is_unusable = is_short || server_mismatch(claim, v).is_some();
+        is_unusable && matches_claim(claim, v) && v.published_on.is_empty()
     };
     if let Some(volume) = seen.existing.as_ref().filter(half_made) {
         return Next::Do(Command::DeleteVolume {

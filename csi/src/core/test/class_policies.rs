@@ -1,24 +1,20 @@
-//! Tests of the StorageClass parameters `allowDegraded` and `trash`.
+//! Tests of the StorageClass parameters `allowDegraded`, `local` and `trash`.
 
 use super::world::World;
-use crate::core::Next;
-use crate::core::create::{Claim, Observed, create};
+use crate::core::create::{Claim, Observed, clean_up, create};
 use crate::core::delete::delete;
 use crate::core::params::{Attributes, Class};
+use crate::core::{Code, Next};
 use control_api::VolumeView;
-use control_state::{Command, VolumeChange};
+use control_state::{Command, Content, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::VolumeId;
 
 const ID: VolumeId = VolumeId([1; 16]);
 
-fn next(
-    parameter: (&str, &str),
-    level: Level,
-    existing: Option<VolumeView>,
-) -> Next<Command, VolumeView> {
+fn claim(parameter: (&str, &str)) -> Claim {
     let parameters = [(parameter.0.to_owned(), parameter.1.to_owned())];
-    let claim = Claim {
+    Claim {
         name: "v".into(),
         min_bytes: 64 << 20,
         max_bytes: u64::MAX,
@@ -27,9 +23,16 @@ fn next(
         labels: [].into(),
         source: None,
         id: ID,
-    };
+    }
+}
+
+fn next(
+    parameter: (&str, &str),
+    level: Level,
+    existing: Option<VolumeView>,
+) -> Next<Command, VolumeView> {
     create(
-        &claim,
+        &claim(parameter),
         &Observed {
             level,
             existing,
@@ -92,5 +95,53 @@ fn a_class_can_bypass_the_trash() {
             delete(Some(&volume)),
             Next::Do(Command::ChangeVolume { volume: ID, change })
         );
+    }
+}
+
+#[test]
+fn a_local_volume_on_another_server_is_refused_and_deleted_only_while_it_is_new() {
+    let mut local = claim(("local", "true"));
+    local.class.server = "s1".into();
+    let on = |server: &str, mut volume: VolumeView| {
+        for slice in &mut volume.slices {
+            slice.server_name = server.into();
+        }
+        Observed {
+            level: Level(14),
+            existing: Some(volume),
+            ..Observed::default()
+        }
+    };
+    let new = provision(("local", "true"));
+    let moved = on("s2", new.clone());
+    assert!(matches!(
+        create(&local, &moved),
+        Next::Refuse(Code::ResourceExhausted, _)
+    ));
+    assert!(matches!(
+        clean_up(&local, &moved),
+        Next::Do(Command::DeleteVolume { .. })
+    ));
+
+    let step = create(&local, &on("s1", new.clone()));
+    let Next::Do(Command::ChangeVolume {
+        change: VolumeChange::Label(labels),
+        ..
+    }) = step
+    else {
+        panic!("the driver does not record the server");
+    };
+    let completed = VolumeView {
+        labels,
+        ..new.clone()
+    };
+    let written = VolumeView {
+        content: Content::Ext4,
+        ..new
+    };
+    for volume in [completed, written] {
+        let moved = on("s2", volume);
+        assert!(!matches!(create(&local, &moved), Next::Refuse(..)));
+        assert_eq!(clean_up(&local, &moved), Next::Done(()));
     }
 }
