@@ -10,6 +10,7 @@ use control_api::{VolumeRates, VolumeView};
 use documents::volume;
 use serde_json::json;
 use std::cmp::Reverse;
+use std::pin::pin;
 use std::time::Duration;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -26,6 +27,12 @@ const COLUMNS: [&str; 9] = [
     "THROTTLED",
     "LIMITS",
 ];
+
+/// The columns that a narrow terminal omits, in this order.
+const OPTIONAL_COLUMNS: [&str; 2] = ["LIMITS", "HOST"];
+/// The spaces after each column of a table.
+const COLUMN_GAP: usize = 2;
+const NAME_WIDTH_MIN: usize = 11;
 
 /// The arguments of `top`.
 #[derive(clap::Args)]
@@ -71,13 +78,66 @@ pub(crate) async fn run(context: &Context, args: &Args) -> Result<(), Failure> {
 
 async fn refresh(context: &Context, args: &Args, terminal: &console::Term) -> Result<(), Failure> {
     loop {
-        let rows = rows(context, args).await?;
+        let request = rows(context, args);
+        let erase = || print_line(&format!("{CLEAR_SCREEN}waiting for metad to answer"));
+        let rows = notify_if_late(request, REFRESH_INTERVAL, erase).await?;
+        let (height, width) = terminal.size();
         // The last line holds the cursor.
-        let height = usize::from(terminal.size().0).saturating_sub(1);
-        let text = table(&COLUMNS, rows.iter().take(height).map(|row| &row.cells));
+        let height = usize::from(height).saturating_sub(1);
+        let mut cells = Vec::from_iter(rows.into_iter().take(height).map(|row| row.cells));
+        let columns = fit(&mut cells, width.into());
+        let text = table(&columns, cells.iter());
         let visible = Vec::from_iter(text.lines().take(height)).join("\n");
         print_line(&format!("{CLEAR_SCREEN}{visible}"));
         tokio::time::sleep(REFRESH_INTERVAL).await;
+    }
+}
+
+/// Waits for a request, and calls `notify` once it has taken longer than `limit`.
+async fn notify_if_late<T>(
+    request: impl Future<Output = T>,
+    limit: Duration,
+    notify: impl FnOnce(),
+) -> T {
+    let mut request = pin!(request);
+    if let Ok(answer) = tokio::time::timeout(limit, request.as_mut()).await {
+        return answer;
+    }
+    notify();
+    request.await
+}
+
+/// Omits columns and then shortens the names, so that each volume takes one line. Returns the remaining columns.
+fn fit(rows: &mut [Vec<String>], width: usize) -> Vec<&'static str> {
+    let mut columns = COLUMNS.to_vec();
+    let mut widths = Vec::from_iter(COLUMNS.iter().enumerate().map(|(index, column)| {
+        let cells = rows.iter().map(|row| row[index].len());
+        cells.fold(column.len(), usize::max) + COLUMN_GAP
+    }));
+    for optional in OPTIONAL_COLUMNS {
+        if widths.iter().sum::<usize>() > width
+            && let Some(index) = columns.iter().position(|column| *column == optional)
+        {
+            columns.remove(index);
+            widths.remove(index);
+            for row in rows.iter_mut() {
+                row.remove(index);
+            }
+        }
+    }
+    let taken = widths[1..].iter().sum::<usize>() + COLUMN_GAP;
+    let name_width = width.saturating_sub(taken).max(NAME_WIDTH_MIN);
+    for row in rows {
+        shorten(&mut row[0], name_width);
+    }
+    columns
+}
+
+/// Replaces the middle of a long name with `*`, which makes it a pattern for `volume ls`.
+fn shorten(name: &mut String, width: usize) {
+    if name.len() > width && name.is_ascii() {
+        let middle = width / 2..name.len() - (width - 1) / 2;
+        name.replace_range(middle, "*");
     }
 }
 
@@ -144,5 +204,32 @@ mod test {
         assert_eq!(rate_cells(idle)[0], "0");
         assert!(rank(None, Key::Iops) < rank(idle, Key::Iops));
         assert_eq!(rank(None, Key::Name), rank(idle, Key::Name));
+    }
+
+    #[test]
+    fn a_kubernetes_volume_takes_one_line_of_a_narrow_terminal() {
+        let mut cells = vec!["0".to_owned(); COLUMNS.len()];
+        cells[0] = "pvc-7acfae77-a28d-4747-8a74-0312ecad14a1".into();
+        let mut rows = [cells.clone()];
+        assert_eq!(fit(&mut rows, 109), COLUMNS);
+        assert_eq!(rows[0], cells);
+        let columns = fit(&mut rows, 80);
+        assert_eq!(columns[1..], COLUMNS[2..8]);
+        assert_eq!(rows[0].len(), columns.len());
+        assert_eq!(rows[0][0], "pvc-7acfae77*0312ecad14a1");
+    }
+
+    #[test]
+    fn a_late_answer_is_announced_and_still_awaited() {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_time().build().unwrap().block_on(async {
+            let (sender, answer) = futures::channel::oneshot::channel();
+            let late = notify_if_late(answer, Duration::ZERO, || sender.send(1).unwrap());
+            assert_eq!(late.await, Ok(1));
+            notify_if_late(async {}, Duration::ZERO, || {
+                panic!("the answer is not late")
+            })
+            .await;
+        });
     }
 }
