@@ -44,6 +44,21 @@ pub(crate) struct IfExists {
     pub(crate) is_set: bool,
 }
 
+/// Refuses a pattern, a list, and a snapshot in place of another object. No object has such a name, so `--if-exists`
+/// would report success although the intended objects remain.
+fn check_is_one_name(kind: &str, name: &str) -> Result<(), Failure> {
+    let remedy = if name.trim().contains(['*', '?', ',', ' ', '\n']) {
+        "give each name in full, as a separate argument"
+    } else if name.contains('@') && kind != "snapshot" {
+        "delete a snapshot with `ubsctl snapshot rm`"
+    } else {
+        return Ok(());
+    };
+    Err(Failure::usage(format!(
+        "{name:?} cannot be the name of a {kind}; {remedy}"
+    )))
+}
+
 /// Records which objects a command has deleted, and which did not exist.
 pub(crate) struct Deletions<'a> {
     context: &'a Context,
@@ -72,6 +87,7 @@ impl<'a> Deletions<'a> {
     ) -> Result<Option<T>, Failure> {
         match result {
             Err(Failure::NotFound(_)) if self.if_exists => {
+                check_is_one_name(self.kind, name)?;
                 self.skip(name);
                 Ok(None)
             }
@@ -171,5 +187,14 @@ mod test {
         );
         assert_eq!(race(true, RefusalCode::Forbidden, 1), (None, 1));
         assert_eq!(race(false, RefusalCode::NameTaken, 0), (None, 1));
+    }
+
+    #[test]
+    fn a_pattern_or_a_list_does_not_count_as_absent() {
+        for name in ["db-*", "a b", "a,b", "a\nb", "v@s"] {
+            assert!(check_is_one_name("volume", name).is_err(), "{name}");
+        }
+        assert_eq!(check_is_one_name("volume", "db-1"), Ok(()));
+        assert_eq!(check_is_one_name("snapshot", "v@s"), Ok(()));
     }
 }
