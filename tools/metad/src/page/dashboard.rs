@@ -171,6 +171,7 @@ fn volume_row(v: &VolumeView) -> Value {
         "desiredOn": v.desired_on,
         "labels": v.labels,
         "pool": v.pool.name(),
+        "changingPool": v.changing_pool,
         "isView": !v.shows.is_empty(),
         "backup": newest_backup(v).map(|b| json!({
             "bucket": b.bucket,

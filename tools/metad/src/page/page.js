@@ -91,7 +91,7 @@ const usage = (store, cluster) => {
   return [bar(100, [store.usedBytes && Math.max(fill, 0.1), fillTone(fill, cluster)]),
     note(`${size(store.usedBytes)} of ${size(store.sizeBytes)} (${fill} %)`)];
 };
-const poolNote = (item) => note(item?.pool && item.pool !== "default" && `pool ${item.pool}`);
+const poolNote = (item) => note(item?.changingPool ? `moving to pool ${item.pool}` : item?.pool && item.pool !== "default" && `pool ${item.pool}`);
 const device = (store) => store?.path && [element("code", store.path), note(store.serial && `serial ${store.serial}`), note(store.note)];
 
 const backupAge = ({ backup, isView }) => {

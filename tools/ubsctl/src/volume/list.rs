@@ -1,7 +1,7 @@
 //! `ubsctl volume ls`: filters, sorts and lists volumes.
 
 use super::parse_label;
-use super::to_json;
+use super::{pool, to_json};
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -138,7 +138,9 @@ fn sort(volumes: &mut [VolumeView], by: Key, used: Option<&BTreeMap<VolumeId, u6
 }
 
 fn print(context: &Context, volumes: &[VolumeView], used: Option<&BTreeMap<VolumeId, u64>>) {
-    let has_pools = volumes.iter().any(|v| !v.pool.is_default());
+    let has_pools = volumes
+        .iter()
+        .any(|v| !v.pool.is_default() || v.changing_pool || !v.outside_pool.is_empty());
     let row = |v: &VolumeView| {
         let mut json = to_json(v);
         let mut cells = vec![v.name.clone(), size(v.map.size_bytes())];
@@ -153,7 +155,7 @@ fn print(context: &Context, volumes: &[VolumeView], used: Option<&BTreeMap<Volum
         cells.push(or_dash(host(v)));
         let device = v.report.as_ref().map_or("", |r| &r.device);
         cells.push(or_dash(device));
-        cells.extend(has_pools.then(|| v.pool.to_string()));
+        cells.extend(has_pools.then(|| pool::describe(v)));
         Row {
             name: v.name.clone(),
             cells,

@@ -8,7 +8,7 @@ use crate::output::{count_of, print_success};
 use control_api::{MoveView, VolumeView};
 use control_state::{Command, Pool, VolumeChange};
 
-/// Formats the pool as `volume show` prints it.
+/// Formats the pool as `volume show` and `volume ls` print it.
 pub(super) fn describe(v: &VolumeView) -> String {
     match (v.changing_pool, v.outside_pool.len()) {
         (true, _) => format!("{} (moving there)", v.pool),

@@ -169,7 +169,7 @@ async fn set_replicas(context: &Context, volume: VolumeView, set: &Set) -> Resul
             s3_replica::check_manual_backups(&volume, bucket)?;
         }
         if set.how.dry_run {
-            let settings = settings(&volume, &set.what);
+            let settings = settings(&copies, &set.what);
             let sentence = format!("volume {} would have {settings}", volume.name);
             print_success(context.format, &sentence);
         }
@@ -183,20 +183,17 @@ async fn set_replicas(context: &Context, volume: VolumeView, set: &Set) -> Resul
     if set.how.dry_run {
         return Ok(());
     }
-    apply(context, &volume, set, commands, higher_min).await?;
+    let copies = apply(context, &volume, set, commands, higher_min).await?;
     let is_immediate = planned.is_empty() && set.what.s3_bucket().is_none();
-    let sentence = describe(&volume, &set.what, is_immediate || set.how.wait);
+    let sentence = describe(&volume, &copies, &set.what, is_immediate || set.how.wait);
     print_success(context.format, &sentence);
     Ok(())
 }
 
 /// Describes the replicas that the volume has after the change.
-fn settings(volume: &VolumeView, what: &Changes) -> String {
-    let copies = what.copies(volume);
+fn settings(copies: &Replication, what: &Changes) -> String {
     let mut settings = count_of(copies.replicas.into(), "replica");
-    if copies.stride == STRIDE_WIDEST {
-        settings += ", with the widest stride";
-    } else if copies.stride > 0 {
+    if copies.stride > 0 {
         settings += &format!(", each on {} stores", copies.stride);
     }
     match what.s3_bucket() {
@@ -207,8 +204,13 @@ fn settings(volume: &VolumeView, what: &Changes) -> String {
     settings
 }
 
-fn describe(volume: &VolumeView, what: &Changes, is_complete: bool) -> String {
-    let (name, settings) = (&volume.name, settings(volume, what));
+fn describe(
+    volume: &VolumeView,
+    copies: &Replication,
+    what: &Changes,
+    is_complete: bool,
+) -> String {
+    let (name, settings) = (&volume.name, settings(copies, what));
     if is_complete {
         return format!("volume {name} has {settings}");
     }
@@ -219,14 +221,15 @@ fn describe(volume: &VolumeView, what: &Changes, is_complete: bool) -> String {
     format!("volume {name} is changing to {settings}; `ubsctl {progress}` shows the progress")
 }
 
-/// Sends the commands. A higher minimum of in-sync replicas is set last, after the new replicas exist.
+/// Sends the commands. A higher minimum of in-sync replicas is set last, after the new replicas exist. Returns the
+/// settings, with the stride that metad has chosen for `max`.
 async fn apply(
     context: &Context,
     volume: &VolumeView,
     set: &Set,
     commands: Vec<Command>,
     higher_min: Option<u8>,
-) -> Result<(), Failure> {
+) -> Result<Replication, Failure> {
     let (how, mut copies) = (&set.how, set.what.copies(volume));
     let command = |change| Command::ChangeVolume {
         volume: volume.id,
@@ -240,10 +243,10 @@ async fn apply(
     for command in commands {
         context.client.run::<()>(command).await?;
     }
+    if copies.stride == STRIDE_WIDEST {
+        copies.stride = context.volume(&volume.id.to_string()).await?.map.stride();
+    }
     if how.wait {
-        if copies.stride == STRIDE_WIDEST {
-            copies.stride = context.volume(&volume.id.to_string()).await?.map.stride();
-        }
         // A new S3 replica is in sync before a full replica leaves, and an old one leaves after the others are in sync.
         if let Some(bucket) = &set.what.s3_replica {
             s3_replica::wait(context, volume.id, &volume.name, bucket).await?;
@@ -262,7 +265,7 @@ async fn apply(
     if let Some(raise) = raise {
         context.client.run::<()>(raise).await?;
     }
-    Ok(())
+    Ok(copies)
 }
 
 /// Fails if the volume's settings are no longer the requested ones.
