@@ -180,3 +180,12 @@ fn the_addition_of_a_member_is_cancelled_by_its_removal() {
     ok(&lab, "meta rm 2");
     assert_fails(child, "member 2");
 }
+
+#[test]
+fn a_creation_on_one_server_is_superseded_by_its_drain() {
+    let lab = Lab::start_with_hung_server();
+    let create = format!("{CREATE} --server s4 --wait");
+    let child = start(&lab, &create, ("volume ls -o name", "v"));
+    ok(&lab, "server drain s4");
+    assert_fails(child, "instead of s4");
+}

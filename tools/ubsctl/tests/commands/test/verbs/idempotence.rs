@@ -28,6 +28,7 @@ fn a_repeated_creation_or_deletion_changes_nothing() {
         changes_once(&lab, &format!("{line} --if-not-exists"));
     }
     refused(&lab, "volume delete v --if-exists", 3, "--yes");
+    refused(&lab, "volume delete v* --yes --if-exists", 2, "in full");
     refused(&lab, "server rm s1 --if-exists", 3, "storaged runs");
     for line in [
         "meta rm 2 --wait",

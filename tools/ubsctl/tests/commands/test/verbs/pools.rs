@@ -68,6 +68,7 @@ fn a_volume_is_placed_in_its_pool_and_listed_with_it() {
         code == 4 && message.contains("in the background")
     });
     assert_eq!(shown(&lab, "db", "changingPool"), true);
+    assert!(ok(&lab, "volume ls db").contains("hdd (moving there)"));
 }
 
 #[test]
@@ -111,7 +112,7 @@ fn the_widest_stride_uses_all_stores() {
         "volume create v --size 1GiB --replicas 1 --stride max --wait",
     );
     assert_eq!(shown(&lab, "v", "stride"), 3);
-    ok(&lab, "volume set v --stride max --wait");
+    assert!(ok(&lab, "volume set v --stride max --wait").contains("on 3 stores"));
 }
 
 #[test]
