@@ -227,6 +227,7 @@ fn an_unproved_open_id_gets_its_replica_recreated() {
         let metad = &cluster.programs.metad;
         let new = NewVolume {
             replicas: 2,
+            stride: Some(2),
             shard_bytes: 4 << 20,
             ..NewVolume::new(SINGLE, "pair", 4 << 20)
         };
