@@ -1,6 +1,7 @@
 //! The CSI `Node` service, which kubelet calls to stage, publish and expand volumes on its node.
 
 mod failed_calls;
+mod file_error;
 mod luks;
 mod mounts;
 mod operations;

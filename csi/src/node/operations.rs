@@ -1,6 +1,7 @@
 //! Performs kubelet's requests on this host: stages, publishes, inspects and expands volumes.
 
 use super::failed_calls::failed_publishing;
+use super::file_error::failed;
 use super::luks::{self, Mapped};
 use super::mounts::{Device, Mounts};
 use super::programs;
@@ -91,10 +92,6 @@ pub(super) fn clientd_unavailable(host: &Path, reason: impl std::fmt::Display) -
         "clientd does not answer at {}: {reason}; see `systemctl status clientd` on this host",
         host.display()
     ))
-}
-
-pub(super) fn failed(what: &str, path: &Path, error: &io::Error) -> Status {
-    Status::internal(format!("cannot {what} {}: {error}", path.display()))
 }
 
 fn not_at(volume: &str, path: &Path) -> Status {

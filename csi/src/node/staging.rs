@@ -1,8 +1,9 @@
 //! Stages a volume by performing the steps that [`stage::stage`] decides.
 
+use super::file_error::failed;
 use super::luks::{self, Key, Mapped};
 use super::mounts::{Device, Mounts};
-use super::operations::{Operations, clientd_unavailable, device_of, failed, mapped, mounts};
+use super::operations::{Operations, clientd_unavailable, device_of, mapped, mounts};
 use super::{programs, write_protection};
 use crate::call::Deadline;
 use crate::core::Next;

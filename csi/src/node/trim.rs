@@ -2,8 +2,9 @@
 //!
 //! Only blocks that a file system lists as free are discarded, so preallocated files and raw block volumes keep theirs.
 
+use super::file_error::failed;
 use super::mounts::Device;
-use super::operations::{Operations, device_of, failed, mapped, mounts};
+use super::operations::{Operations, device_of, mapped, mounts};
 use super::programs;
 use crate::core::trim::{Schedule, steps};
 use control_api::VolumeHealth;

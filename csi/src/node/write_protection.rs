@@ -3,8 +3,8 @@
 //! The kernel has one flag for the whole device, so a device that a pod may write to is never protected. The flag ends
 //! with the device, which clientd deletes when it detaches the volume.
 
+use super::file_error::failed;
 use super::mounts::{Device, Mounts};
-use super::operations::failed;
 use super::programs::succeed;
 use crate::core::publish::write_protection;
 use std::ffi::OsStr;

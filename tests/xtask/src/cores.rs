@@ -17,6 +17,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
         Some(&[
             "query",
             "model",
+            "pool",
             "reservation",
             "s3_replica",
             "schedule",
@@ -34,6 +35,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
             "placement",
             "query",
             "model",
+            "pool",
             "indexes",
             "wording",
             "refusal",

@@ -12,7 +12,7 @@ pub(super) fn parse_sector_size(text: &str) -> Result<SectorSize, String> {
 /// Parses the value of `--stride`: a number of stores, or `max`.
 pub(super) fn parse_stride(text: &str) -> Result<u16, String> {
     match text.parse::<u16>() {
-        Ok(stride @ 1..STRIDE_WIDEST) => Ok(stride),
+        Ok(stride) if (1..STRIDE_WIDEST).contains(&stride) => Ok(stride),
         _ if text == "max" => Ok(STRIDE_WIDEST),
         _ => Err(format!(
             "{text:?} is not a valid stride; use a number of stores, such as 6, or `max`"
