@@ -52,14 +52,18 @@ fn was_dropped(script: &Script) -> bool {
 #[test]
 fn a_resilver_resumes_within_a_second_after_a_snapshot_is_taken_or_deleted() {
     let mut resilvering = blank(2, &[], &[range(5, 1)], &[]);
-    resilvering.open(1);
+    let opened = resilvering.open(1);
     let mut taken = with(&[]);
     taken.begin(Generation(5));
-    let (catching_up, _) = copying_first_snapshot();
-    for (mut script, new) in [(resilvering, taken), (catching_up, with(&[2, 3]))] {
+    let cases = [
+        ((resilvering, opened), taken),
+        (copying_first_snapshot(), with(&[2, 3])),
+    ];
+    for ((mut script, unanswered), new) in cases {
         (0..8).for_each(|_| script.machine.replicas[at(1)].note_result(false));
         let sent = script.step(Event::Generations(new));
         script.serve(sent);
+        script.serve(unanswered);
         let reopen_at = script.armed[&Timer::Reopen(at(1))].0;
         assert!((script.now..script.now + 1000 * MS).contains(&reopen_at));
     }
