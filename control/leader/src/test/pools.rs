@@ -70,14 +70,27 @@ fn two_hundred_volumes_stay_in_their_pools_through_a_drain_a_replacement_and_a_r
     lab.run_until("the rebalance", |lab| !lab.it.state.space_limits().even_out);
     assert!(lab.slices_on(13) > 0 && lab.slices_on(14) > 0);
 
-    let used_bytes = lab.store_report(StoreId(3)).used_bytes;
-    lab.other_bytes.insert(StoreId(3), (55 << 30) - used_bytes);
+    for i in [201, 202] {
+        lab.send(Command::CreateVolume(NewVolume {
+            id: VolumeId([i; 16]),
+            size_bytes: 48 << 30,
+            replicas: 1,
+            server: "s3".into(),
+            ..volume(&format!("large{i}"))
+        }));
+    }
     assert!(lab.store_report(StoreId(3)).is_filling(85));
     lab.run_until("the relief of store 3", |lab| {
         !lab.store_report(StoreId(3)).is_filling(85) && lab.moves().is_empty()
     });
     lab.assert_in_pool_after(0);
-    assert!(lab.it.state.volumes.values().all(|v| v.isr.len() == 3));
+    assert!(
+        lab.it
+            .state
+            .volumes
+            .values()
+            .all(|v| v.isr.len() == usize::from(v.map.replicas()))
+    );
 }
 
 #[test]
@@ -115,7 +128,8 @@ fn an_evacuation_and_a_wider_stride_use_only_the_pool() {
     };
     lab.send(change(VOL, wider));
     lab.run_until("the new stride", |lab| lab.moves().is_empty());
-    assert_eq!(listed(&lab).slices.len(), 6);
+    let used = (8..=14).filter(|store| lab.slices_on(*store) > 0);
+    assert_eq!(used.count(), 6);
 }
 
 #[test]

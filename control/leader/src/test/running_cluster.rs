@@ -9,7 +9,7 @@ use control_state::{
     apply, fsck,
 };
 use shardmap::units::{Moment, ReplicaId, ServerId, StoreId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use uuid::Uuid;
 
@@ -21,8 +21,6 @@ pub(super) struct RunningCluster {
     pub(super) it: TestCluster,
     pub(super) leader: Leader,
     pub(super) offline: Option<ServerId>,
-    /// The bytes that a store uses in addition to those of its slices.
-    pub(super) other_bytes: BTreeMap<StoreId, u64>,
     /// The report of host 1, which attaches every volume.
     pub(super) host: ReportContents,
     now: Moment,
@@ -38,7 +36,6 @@ impl RunningCluster {
             it,
             leader: Leader::new(Config::default(), Moment(0)),
             offline: None,
-            other_bytes: BTreeMap::new(),
             host: ReportContents::default(),
             now: Moment(0),
         }
@@ -186,11 +183,10 @@ impl RunningCluster {
             nsid: *nsid,
             bytes: slice.provisioned_bytes / 2,
         }));
-        let other_bytes = self.other_bytes.get(&store).copied().unwrap_or(0);
         StoreReport {
             store,
             size_bytes: self.it.state.stores[&store].size_bytes,
-            used_bytes: other_bytes + held.iter().map(|slice| slice.bytes).sum::<u64>(),
+            used_bytes: held.iter().map(|slice| slice.bytes).sum(),
             held,
             ..StoreReport::default()
         }
