@@ -388,7 +388,11 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     }
 
     fn poll_devices(&mut self, io: &mut dyn Driver) {
-        for event in self.front_end.take_events() {
+        let events = self.front_end.take_events();
+        if events.is_empty() {
+            return; // this runs about eight times for each request
+        }
+        for event in events {
             self.on_device(io, event);
         }
     }
