@@ -88,9 +88,9 @@ measure() { # measure NAME: sets $percent and $latency_us for the local store
 measure healthy
 [ "$percent" -ge 90 ] || fail "too few reads are local"
 
-# storaged enters the kernel at least twice for a read, so this makes it about ten times slower.
+# A read waits for up to four of these calls, so it becomes at most about ten times slower.
 pid=$(cat "$dir/storaged1.pid")
-strace -f -qq -o /dev/null -e trace=io_uring_enter -e inject=io_uring_enter:delay_exit=$((4 * latency_us)) -p "$pid" &
+strace -f -qq -o /dev/null -e trace=io_uring_enter -e inject=io_uring_enter:delay_exit=$((2 * latency_us)) -p "$pid" &
 wait_for 60 "strace" grep 'TracerPid:.[1-9]' "/proc/$pid/status"
 measure slow
 [ "$percent" -lt 10 ] || fail "too many reads go to the slow store"
