@@ -6,14 +6,16 @@ use control_state::inventory::{InventoryPage, Slice};
 use control_state::{InventoryCheck, State};
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
+use uuid::Uuid;
 
 /// The inventory of one store. A page is `None` until it has arrived.
 type Pages = Vec<Option<Vec<Slice>>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Inventories {
-    /// The stores that had an inventory in the last report of each server.
-    servers: BTreeMap<ServerId, BTreeMap<StoreId, Pages>>,
+    /// The stores that had an inventory in the last report of each server. A restored metad may register a store with
+    /// that server only later, and the report is not repeated then. [`Self::slices`] therefore checks the owner.
+    servers: BTreeMap<ServerId, BTreeMap<(StoreId, Uuid), Pages>>,
     pub(crate) status: AdoptionStatus,
     /// The volumes whose last verification the leader has rejected, each with the store of the unproved member.
     pub(crate) rejected: BTreeMap<VolumeId, StoreId>,
@@ -60,34 +62,36 @@ impl Inventories {
         let (mut before, mut has_changed) = (std::mem::take(stores), false);
         for reported in &mut contents.stores {
             let (id, page) = (reported.store, reported.inventory.take());
-            let own = state.stores.get(&id).filter(|s| s.server == server);
-            let Some(store) = own.filter(|_| reported.health == StoreHealth::Online) else {
+            if reported.health != StoreHealth::Online {
                 continue;
-            };
+            }
             // After a restore, a storaged may still use the IDs and the desired state of the lost lineage.
             let is_current = |page: &InventoryPage| {
-                page.store == store.uuid
-                    && page.lineage == u64::from(state.lineage())
-                    && page.is_valid()
+                page.lineage == u64::from(state.lineage()) && page.is_valid()
             };
             if let Some(page) = page.filter(is_current) {
-                let mut pages = before.remove(&id).unwrap_or_default();
+                let key = (id, page.store);
+                let mut pages = before.remove(&key).unwrap_or_default();
                 has_changed |= insert(&mut pages, page);
-                stores.insert(id, pages);
-            } else if state.lineage() == 1 && reported.unknown_slices == 0 {
-                stores.insert(id, Vec::new());
+                stores.insert(key, pages);
+            } else if state.lineage() == 1
+                && reported.unknown_slices == 0
+                && let Some(store) = state.stores.get(&id)
+            {
+                stores.insert((id, store.uuid), Vec::new());
             }
         }
         has_changed
     }
 
-    /// Iterates over the slices of a store, if all pages of its inventory have arrived.
+    /// Iterates over the slices of a store, if all pages of its inventory have arrived from its server.
     pub(crate) fn slices(
         &self,
-        server: ServerId,
-        store: StoreId,
+        state: &State,
+        id: StoreId,
     ) -> Option<impl Iterator<Item = &Slice>> {
-        let pages = self.servers.get(&server)?.get(&store)?;
+        let store = state.stores.get(&id)?;
+        let pages = self.servers.get(&store.server)?.get(&(id, store.uuid))?;
         pages
             .iter()
             .all(Option::is_some)
@@ -102,7 +106,7 @@ impl Inventories {
         is_online: impl Fn(ServerId) -> bool,
     ) -> Holdings<'a> {
         let current = state.stores.iter().filter_map(|(id, store)| {
-            let slices = self.slices(store.server, *id)?;
+            let slices = self.slices(state, *id)?;
             is_online(store.server).then(|| (*id, Vec::from_iter(slices)))
         });
         Holdings::new(state, current)

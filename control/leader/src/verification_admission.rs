@@ -71,7 +71,7 @@ impl LeaderView<'_> {
         if program.is_some_and(|it| it.max_level < Level(14)) {
             return Ok(true); // such a release sends no inventory
         }
-        if let Some(mut slices) = self.health.inventories.slices(server, store) {
+        if let Some(mut slices) = self.health.inventories.slices(self.state, store) {
             return Ok(slices.any(|it| it.nsid == nsid && stamp_proves_member(it, seq)));
         }
         let reported = self.health.reported_store(server, store);

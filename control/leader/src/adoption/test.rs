@@ -280,6 +280,17 @@ fn an_inventory_counts_only_if_it_is_whole_valid_and_current() {
 }
 
 #[test]
+fn an_inventory_counts_once_its_store_is_registered_with_the_server_that_sent_it() {
+    let (mut lab, store) = (Lab::moved(), StoreId(4));
+    let registered = lab.it.state.clone();
+    lab.it.state.stores.get_mut(&store).unwrap().server = ServerId(5);
+    ALL.iter().for_each(|number| lab.send(*number, |_| ()));
+    assert_eq!(lab.view().leftovers(None).silent, [store].into());
+    lab.it.state = registered;
+    assert!(lab.view().leftovers(None).silent.is_empty());
+}
+
+#[test]
 fn the_former_occupant_of_a_reused_slot_is_not_taken_for_the_member() {
     let mut lab = Lab::restored();
     lab.put(VOL, 1, &[(1, 1, 0), (2, 2, 1), (3, 3, 2)]);
