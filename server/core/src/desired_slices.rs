@@ -10,12 +10,14 @@ use control_state::{Command, DesiredSlice};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::generations::{FIRST_GENERATION, VolumeGenerations};
 use shardmap::units::{BLOCK_BYTES, MembershipSeq, Moment, Nsid, StoreId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::{FlattenProgress, GuessedRun, Parent, SliceSpec, SliceState};
 
 /// The maximum number of slices that are being created or removed at once. A store accepts a limited number of commands
 /// and must also serve its hosts, so further requests wait here.
 const IN_FLIGHT_MAX: usize = 64;
+/// The time that a list without a removed slice may take to arrive after metad has accepted the confirmation.
+const LIST_DELAY_MS: u64 = 30_000;
 
 /// Tracks the difference between the desired slices and the requests that the stores have carried out.
 #[derive(Debug, Default)]
@@ -33,6 +35,8 @@ pub(crate) struct DesiredSlices {
     due_removals: BTreeSet<Nsid>,
     /// Removed slices that metad still lists because their confirmation is queued. They are not removed again.
     removed: BTreeSet<Nsid>,
+    /// The listed slices whose removal metad has accepted, in the order of the time at which it is repeated.
+    accepted_removals: VecDeque<(Moment, Nsid)>,
     /// A request that follows the one just returned for the same slice.
     next: Option<Request>,
     /// The size last requested for each existing slice, so that the request is repeated only to grow it.
@@ -147,6 +151,7 @@ impl DesiredSlices {
             .retain(|nsid, _| self.desired.contains_key(nsid));
         let is_listed = |nsid: &Nsid| self.desired.get(nsid).is_some_and(|slice| slice.remove);
         self.removed.retain(is_listed);
+        self.accepted_removals.retain(|(_, nsid)| is_listed(nsid));
         self.due_removals.clear();
         self.due = self.desired.keys().copied().collect();
         self.refused.retain(|nsid, _| self.due.contains(nsid));
@@ -173,6 +178,27 @@ impl DesiredSlices {
     /// Records that metad has accepted the confirmation of a slice with this size.
     pub(crate) fn on_confirmed(&mut self, nsid: Nsid, size_blocks: u64) {
         self.confirmed.insert(nsid, size_blocks);
+    }
+
+    pub(crate) fn on_removal_accepted(&mut self, now: Moment, nsid: Nsid) {
+        if self.removed.contains(&nsid) {
+            self.accepted_removals
+                .push_back((now.plus_ms(LIST_DELAY_MS), nsid));
+        }
+    }
+
+    pub(crate) fn next_repeated_removal(&self) -> Option<Moment> {
+        self.accepted_removals.front().map(|(at, _)| *at)
+    }
+
+    /// Repeats the accepted removals that are still listed. The operator can delete a slice again as a leftover of an
+    /// outdated inventory, and the server may receive no list between the two deletions.
+    pub(crate) fn repeat_removals(&mut self, now: Moment) {
+        let count = self.accepted_removals.partition_point(|(at, _)| *at <= now);
+        for (_, nsid) in self.accepted_removals.drain(..count) {
+            self.removed.remove(&nsid);
+            self.due.insert(nsid);
+        }
     }
 
     /// Records that metad refused the confirmation of a removal. The removal is repeated if the next list still has the

@@ -185,6 +185,7 @@ impl Server {
         let due = self.reopen_schedule.next_at().into_iter();
         let due = due.chain(self.offloads.next_due());
         let due = due.chain(self.slices.guesses.next_due());
+        let due = due.chain(self.slices.next_repeated_removal());
         let due = due.chain(self.inventory_reports.next_due());
         due.chain(self.listen_at).chain(self.retry_at).min()
     }
@@ -276,6 +277,7 @@ impl Server {
             self.metad_queue.push_commands(self.reverts.retry());
             self.register_refused_stores();
         }
+        self.slices.repeat_removals(now);
         let requests = std::iter::from_fn(|| self.slices.next_request());
         out.extend(requests.map(Effect::Request));
         let steps = std::iter::from_fn(|| self.slices.flattens.next_request());
@@ -506,6 +508,9 @@ impl Server {
                 },
                 Answer::Reply(Reply::Done),
             ) => self.slices.on_confirmed(nsid, size_blocks),
+            (Command::ConfirmSliceGone { nsid, .. }, Answer::Reply(Reply::Done)) => {
+                self.slices.on_removal_accepted(now, nsid);
+            }
             (Command::ConfirmSliceGone { nsid, .. }, Answer::Refused(_)) => {
                 self.slices.forget_removal(nsid);
             }

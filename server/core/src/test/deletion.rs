@@ -147,6 +147,22 @@ fn a_removal_is_repeated_if_metad_refused_the_confirmation() {
 }
 
 #[test]
+fn an_accepted_removal_is_repeated_if_metad_lists_the_slice_again() {
+    let mut deletion = Deletion::begin(1);
+    deletion.asked = None;
+    deletion.run(Event::Answer(Answer::Reply(Reply::Done)));
+    deletion.send_list();
+    assert_eq!(deletion.removals, 1);
+    deletion.fixture.now = deletion.fixture.now.plus_ms(30_000);
+    deletion.run(Event::Due);
+    assert_eq!(deletion.removals, 2);
+    assert!(matches!(
+        deletion.commit(),
+        Some(Command::ConfirmSliceGone { .. })
+    ));
+}
+
+#[test]
 fn a_removal_is_repeated_after_a_restore_of_metad() {
     let mut deletion = Deletion::begin(1);
     deletion.run(Event::Answer(Answer::Reply(Reply::Done)));
