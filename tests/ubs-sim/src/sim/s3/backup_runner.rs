@@ -245,6 +245,7 @@ impl Sim {
         self.delete_abandoned_clones();
         let job = self.s3_mut().runner.requested.pop_front();
         let job = job.or_else(|| self.scheduled_backup())?;
+        self.apply_overcommit_remedy();
         self.log(format_args!("backup machine: starts {job:?}"));
         let has_faults = !self.faults_ended;
         let runner = &mut self.s3_mut().runner;

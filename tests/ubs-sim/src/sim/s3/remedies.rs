@@ -5,6 +5,7 @@ use super::backup_runner::BackupJob;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::metad::VOLUME;
+use control_state::{Command, NewSpaceLimits};
 use shardmap::units::Generation;
 
 impl Sim {
@@ -44,6 +45,33 @@ impl Sim {
         let is_paused = error.contains("not rolled back") && error.contains("is full");
         if is_paused && self.faults_ended && self.has_small_gateway() && self.wants_s3_replica() {
             self.set_s3_replica(false);
+        }
+    }
+
+    /// Doubles the overcommit limit if `ubsctl moves` says that it keeps an S3 replica off the small store of the only
+    /// gateway. Each clone provisions its own S3 replica there.
+    pub(super) fn apply_overcommit_remedy(&mut self) {
+        if !self.faults_ended || !self.has_small_gateway() {
+            return;
+        }
+        let moves = self.plan_of_moves();
+        if moves
+            .iter()
+            .any(|it| it.note.contains("would exceed its overcommit limit"))
+        {
+            let percent = self
+                .metad
+                .state
+                .space_limits()
+                .overcommit_percent
+                .saturating_mul(2);
+            self.log(format_args!(
+                "operator: raises the overcommit limit to {percent}%"
+            ));
+            self.execute_or_fail(Command::SetSpaceLimits(NewSpaceLimits {
+                overcommit_percent: Some(percent),
+                ..NewSpaceLimits::default()
+            }));
         }
     }
 
