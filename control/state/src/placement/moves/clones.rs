@@ -36,7 +36,10 @@ impl CloneMoves<'_> {
             left.extend(replaced_divergent(parent));
             let is_unwanted = |store| is_unwanted(input, drained, &left, store);
             let has_replacement = |from: &ReplicaId| {
-                let to = target_of_clones(state, id, parent, *from, is_unwanted);
+                let to = target_of_clones(state, id, parent, *from, is_unwanted).or_else(|| {
+                    let disk = gathering_disk(state, input, drained, id, *from)?;
+                    successor(parent, *from).filter(|to| to.real_id() == disk)
+                });
                 to.is_some_and(|to| parent.isr.contains(&to))
             };
             let stores = parent.isr.iter().copied().chain(replaced_divergent(parent));
@@ -82,11 +85,13 @@ pub(super) fn target_of_clones(
     (is_unwanted(from) || are_split()).then_some(to)
 }
 
-/// Returns the draining disk to which a clone moves from `from`, which is draining too.
+/// Returns the disk to which a clone moves from `from` even if its family must leave that disk afterwards.
 ///
 /// A volume cannot leave a store before its clones. If its move between two stores has left clones on both, and both
 /// are draining, all clones therefore gather on the later store, and the whole family then moves on from there. The
 /// family's first volume decides the direction, so that clones of clones agree with it.
+///
+/// The clones also gather on the replacement of a divergent replica, because that move cannot be reversed.
 pub(super) fn gathering_disk(
     state: &State,
     input: &PlanInput,
@@ -94,17 +99,21 @@ pub(super) fn gathering_disk(
     id: VolumeId,
     from: ReplicaId,
 ) -> Option<StoreId> {
-    if state.level() < Level(13) || !drained.contains(&from.real_id()) {
+    if state.level() < Level(13) {
         return None;
     }
-    let volume = &state.volumes[&id];
+    let (volume, is_drained) = (&state.volumes[&id], drained.contains(&from.real_id()));
+    if !is_drained && replaced_divergent(volume).any(|store| store == from) {
+        let to = successor(volume, from)?.real_id();
+        return (!input.lost.contains(&to) && !input.full.contains(&to)).then_some(to);
+    }
     if let Some(origin) = volume.clone_of {
         let below = volume.alias_in(from, state.volumes.get(&origin.volume)?)?;
         return gathering_disk(state, input, drained, origin.volume, below);
     }
     let to = target_of_clones(state, id, volume, from, |_| false)?;
     let can_take = volume.isr.contains(&to) && !input.lost.contains(&to.real_id());
-    (can_take && volume.isr.contains(&from) && drained.contains(&to.real_id()))
+    (is_drained && can_take && volume.isr.contains(&from) && drained.contains(&to.real_id()))
         .then_some(to.real_id())
 }
 

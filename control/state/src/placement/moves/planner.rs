@@ -390,9 +390,12 @@ impl<'a> Planner<'a> {
     /// Plans the last step of a move, when `to` is in sync in the shard group of `from`.
     fn finish_move(&self, id: VolumeId, from: ReplicaId, to: ReplicaId) -> MoveStatus {
         let state = self.state;
+        // In the first two cases `to` leaves first, and another store then replaces `from`.
+        if self.gathers_on(id, to, from) {
+            return MoveStatus::Waits;
+        }
         if self.drained.contains(&to.real_id()) {
-            // In both cases `to` leaves first, and a third store then replaces `from`.
-            if !state.volumes[&id].isr.contains(&from) || self.gathers_on(id, to, from) {
+            if !state.volumes[&id].isr.contains(&from) {
                 return MoveStatus::Waits;
             }
             if self.drained.contains(&from.real_id())
@@ -416,7 +419,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns whether the clones in the volume's family move from `from` to `to` although both are draining.
+    /// Returns whether the clones in the volume's family move from `from` to `to` even if `to` is draining.
     fn gathers_on(&self, id: VolumeId, from: ReplicaId, to: ReplicaId) -> bool {
         gathering_disk(self.state, self.input, self.drained, id, from) == Some(to.real_id())
     }
