@@ -105,6 +105,8 @@ struct Store {
     source_state: SourceState,
     /// The store has answered that it does not have the snapshot, because it is out of sync.
     lacks_snapshot: bool,
+    /// metad gave no address for the store when the view opened, and it has not connected since.
+    lacks_address: bool,
     /// The number of commands in flight to the store.
     outstanding: u32,
     /// Until this time, reads wait for a full replica that is connecting, instead of going to an S3 slice.
@@ -112,6 +114,11 @@ struct Store {
 }
 
 impl Store {
+    /// Returns whether a read that other stores have failed should wait for this one.
+    const fn may_serve(&self) -> bool {
+        !self.lacks_snapshot && !self.lacks_address
+    }
+
     fn is_expected(&self, now: Moment) -> bool {
         let connecting = matches!(self.source_state, SourceState::Offline | SourceState::Asked);
         connecting && now < self.expected_until
@@ -160,6 +167,11 @@ impl View {
             empty: EmptyRanges::default(),
             empty_since: Generation(0),
         }
+    }
+
+    /// Records that metad withholds the address of a store, for example because its replica is divergent (rule T17).
+    pub fn mark_without_address(&mut self, at: Position) {
+        self.store_mut(at).lacks_address = true;
     }
 
     pub fn step(&mut self, now: Moment, event: Event, out: &mut Outbox) {
@@ -262,6 +274,7 @@ impl View {
     }
 
     fn ask(&mut self, at: Position, step: &mut Step) {
+        self.store_mut(at).lacks_address = false;
         self.set_state(at, SourceState::Asked, step);
         self.send(at, Purpose::Ask, Command::SliceState, step);
     }
@@ -555,7 +568,7 @@ impl View {
                 break;
             }
             let mut untried = piece.replicas.minus(piece.tried).iter();
-            if !piece.tried.is_empty() && untried.all(|at| self.stores[at.index()].lacks_snapshot) {
+            if !piece.tried.is_empty() && !untried.any(|at| self.stores[at.index()].may_serve()) {
                 fault = Some(HostFault::Medium);
                 break;
             }

@@ -17,7 +17,13 @@ impl Volumes {
         let (id, map) = (grant.id, &grant.map);
         self.check_map(id, map, &grant.slices)?;
         let paths = self.paths_of(map, &grant.slices);
-        let core = View::new(map.clone(), grant.generation, grant.attach_wait_ms);
+        let mut core = View::new(map.clone(), grant.generation, grant.attach_wait_ms);
+        for (slot, store) in map.slots() {
+            let slice = grant.slices.get(&store);
+            if slice.is_some_and(|slice| slice.address.port() == 0) {
+                core.mark_without_address(Position::new(usize::from(slot)));
+            }
+        }
         let slot = self.free_slot();
         let entry = VolumeState::of_view(grant, Core::View(Box::new(core)), paths);
         self.slots[slot as usize].entry = Some(Box::new(entry));

@@ -270,6 +270,17 @@ fn an_unreadable_block_does_not_wait_for_a_store_that_lacks_the_snapshot() {
 }
 
 #[test]
+fn an_unreadable_block_does_not_wait_for_a_store_without_an_address() {
+    let mut script = Script::started();
+    script.view.mark_without_address(at(1));
+    script.connect(0, SnapshotState::Complete);
+    script.connect(2, SnapshotState::Complete);
+    let read = script.read(1, 5, 1);
+    let effects = script.done(&read[0], Err(Fault::Medium));
+    assert_eq!(effects, ends(1, Err(HostFault::Medium)));
+}
+
+#[test]
 fn a_refusing_store_is_retried_and_an_unanswered_read_times_out() {
     let mut script = Script::attached();
     let first = script.read(1, 0, 1);
