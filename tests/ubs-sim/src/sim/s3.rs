@@ -120,6 +120,8 @@ pub(crate) struct S3Replicas {
     views: SnapshotViews,
     gateways: Gateways,
     offloaded: OffloadedData,
+    /// Since the main volume's last recorded backup, one has failed with the advice to remove the S3 replica.
+    is_removal_advised: bool,
 }
 
 impl S3Replicas {
@@ -134,6 +136,7 @@ impl S3Replicas {
             views: SnapshotViews::new(world.add_node()),
             gateways: Gateways::default(),
             offloaded: OffloadedData::default(),
+            is_removal_advised: false,
             timer_ns: None,
             executor,
             plan,

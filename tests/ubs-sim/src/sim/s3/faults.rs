@@ -198,6 +198,7 @@ impl Sim {
     /// Handles a backup of the main volume that metad has just recorded. Sometimes the user deletes its snapshot before
     /// a gateway can offload to it.
     pub(super) fn on_s3_backup_recorded(&mut self, generation: Generation) {
+        self.s3_mut().is_removal_advised = false;
         let is_possible =
             self.main_volume().verified && self.deletable_snapshots().contains(&generation);
         if !self.faults_ended

@@ -69,11 +69,32 @@ impl Sim {
         self.rewrite_failed_blocks();
     }
 
+    /// Applies the last remedy for a retained snapshot that is still unreadable when the full replicas are in sync.
+    /// Backups must then succeed again.
+    fn replace_s3_replica_if_advised(&mut self) {
+        if !self.s3().is_removal_advised || !self.wants_s3_replica() {
+            return;
+        }
+        self.set_s3_replica(false);
+        self.wait_for(STEP_S, "the S3 replica is removed as advised", |sim| {
+            sim.main_volume().s3_replica.is_none()
+        });
+        let reply = self.set_s3_replica(true);
+        if reply == Reply::Done {
+            self.wait_for(STEP_S, "the new S3 replica has a backup", |sim| {
+                !sim.s3().is_removal_advised
+            });
+        } else if !self.leaves_too_few_stores() {
+            self.fail(format!("cannot add the S3 replica again: {reply:?}"));
+        }
+    }
+
     /// Runs the final scenarios, each on a healthy volume.
     pub(crate) fn check_s3_guarantees(&mut self) {
         if self.s3.is_none() || self.finding.is_some() {
             return;
         }
+        self.replace_s3_replica_if_advised();
         if !self.wants_s3_replica()
             && !self.has_moves()
             && let Reply::Refused(refusal) = self.set_s3_replica(true)

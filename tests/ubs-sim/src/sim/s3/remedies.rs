@@ -22,6 +22,7 @@ impl Sim {
         if volume != VOLUME {
             return self.abandon_clone(volume);
         }
+        self.s3_mut().is_removal_advised = error.contains("remove the S3 replica and add it again");
         for generation in self.snapshots_named_in(error) {
             if error.contains("its clones") {
                 self.abandon_clones_of(VOLUME, Some(generation));
