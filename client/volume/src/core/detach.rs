@@ -21,6 +21,8 @@ enum DetachStage {
 pub(super) struct Detach {
     stage: DetachStage,
     closing: Members,
+    /// This client has recorded a block as lost on some store.
+    has_lost_blocks: bool,
 }
 
 impl Detach {
@@ -30,6 +32,15 @@ impl Detach {
 
     pub(super) fn is_closing(&self) -> bool {
         self.stage == DetachStage::Closing
+    }
+
+    pub(super) fn on_block_lost(&mut self) {
+        self.has_lost_blocks = true;
+    }
+
+    /// Returns whether the detach is waiting for its last Settles.
+    pub(super) fn is_settling(&self) -> bool {
+        self.has_lost_blocks && self.stage == DetachStage::Flushed
     }
 
     pub(super) fn on_flushed(&mut self, step: &mut Step) {
@@ -86,6 +97,10 @@ impl Replicator {
             }
             DetachStage::Flushing => {}
             DetachStage::Flushed => {
+                // The healers cannot restore a lost block while it is recent, and no client may follow this one.
+                if self.detach.is_settling() && !self.may_clear_marks() && self.settle_now(step) {
+                    return;
+                }
                 self.detach.stage = DetachStage::Clearing;
                 step.wake_waiting = true;
                 if self.may_clear_marks() {

@@ -327,7 +327,7 @@ impl Replicator {
         step: &mut Step,
     ) {
         match (purpose, answer) {
-            (Purpose::Settle, Answer::Done) => self.on_settled(at),
+            (Purpose::Settle, Answer::Done) => self.on_settled(at, step),
             (Purpose::Inspect(round), Answer::Inspected(blocks)) => {
                 self.on_inspected(round, at, blocks, step)
             }

@@ -6,7 +6,7 @@
 //! The numbered rules are in `docs/internals/replication-integrity.md`.
 
 use super::replicas::Replica;
-use super::{Command, Members, Position, Purpose, Replicator, Step, Timer};
+use super::{Command, Members, Phase, Position, Purpose, Replicator, Step, Timer};
 use crate::limits::SETTLE_PERIOD_MS;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::BlockRange;
@@ -53,7 +53,8 @@ impl Replicator {
     }
 
     fn members_to_settle(&self) -> Members {
-        if !self.serves_or_drains() || !self.reconcile.is_empty() {
+        let is_last = self.phase == Phase::Detaching && self.detach.is_settling();
+        if !(self.serves_or_drains() || is_last) || !self.reconcile.is_empty() {
             return Members::EMPTY;
         }
         let is_due =
@@ -93,6 +94,14 @@ impl Replicator {
         self.send_settles(self.members_to_settle(), step);
     }
 
+    /// Sends the Settles that are due without waiting for the timer. Returns whether any Settle is in flight.
+    pub(super) fn settle_now(&mut self, step: &mut Step) -> bool {
+        self.send_settles(self.members_to_settle(), step);
+        let is_busy = |r: &Replica| r.is_usable() && r.unsettled.settling.is_some();
+        let busy = self.replicas.filter(self.membership.isr(), is_busy);
+        !busy.is_empty()
+    }
+
     fn send_settles(&mut self, members: Members, step: &mut Step) {
         for at in members.iter() {
             let barrier = self.replicas[at].unsettled.barrier;
@@ -115,7 +124,8 @@ impl Replicator {
         }
     }
 
-    pub(super) fn on_settled(&mut self, at: Position) {
+    pub(super) fn on_settled(&mut self, at: Position, step: &mut Step) {
+        step.wake_waiting |= self.detach.is_settling();
         let replica = &mut self.replicas[at];
         replica.unsettled.settling = None;
         replica.unsettled.barrier = self.host.last_start();
