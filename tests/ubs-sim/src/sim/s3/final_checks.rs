@@ -66,6 +66,11 @@ impl Sim {
                     .any(|(store, _)| volume.isr.contains(&store) && !volume.map.is_s3_store(store))
             })
         });
+        // A holder that is detaching refuses all requests.
+        self.wait_for(seconds, "a host serves the volume", |sim| {
+            let status = sim.holder().and_then(|host| sim.status_of(host));
+            blocks.is_empty() || status.is_some_and(|status| status.serving)
+        });
         self.rewrite_failed_blocks();
     }
 
