@@ -49,6 +49,8 @@ struct Plan {
     confirms: BTreeMap<Position, Vec<Confirmation>>,
     /// The copies that have not started. No two of them overlap.
     chunks: VecDeque<Chunk>,
+    /// The blocks whose source is a guess (rule Q4).
+    guessed: BlockSet,
     deferred: BlockSet,
     /// The deferred blocks that restart the wait, and those whose reads fail (rule C2).
     unreadable: BlockSet,
@@ -72,6 +74,9 @@ impl Plan {
         (source, is_guess): (Position, bool),
         members: Members,
     ) {
+        if is_guess {
+            self.guessed.insert(block);
+        }
         let equal = ballot.equal_to(source);
         let unproven = ballot.stores(|report| report.state.needs_confirm());
         for at in unproven.and(equal).and(members.with(source)).iter() {
@@ -656,11 +661,12 @@ impl Replicator {
                 }
                 missed.todo.blocks.insert(chunk.range);
             }
+            missed.todo.blocks.merge(&plan.guessed); // it may have the content from before the damage
         }
         if !vote.is_wanted {
             self.reconcile.is_sparse = vote.is_sparse();
         }
-        if !plan.chunks.is_empty() {
+        if !plan.chunks.is_empty() || !plan.guessed.is_empty() {
             self.invalidate_resilver(generation, step);
             self.invalidate_catch_up(generation);
         }
