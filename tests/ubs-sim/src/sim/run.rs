@@ -332,6 +332,14 @@ impl Sim {
         let slots = self.main_volume().map.slots();
         let stores: Vec<_> = slots.map(|(_, store)| store).collect();
         let store = stores[index(&mut self.fault_prng, stores.len())];
+        // If the only other copy is a damaged backup, the leader waits for the old disk or for the operator.
+        let has_last_good_copy = self.volume_view(VOLUME).is_some_and(|view| {
+            view.s3_replica.as_ref().is_some_and(|s3| s3.damaged)
+                && control_health::guards::discard::must_wait_for(&view, store.real_id())
+        });
+        if has_last_good_copy {
+            return false;
+        }
         let bay = self.bay_of(store);
         let replaced = self.finding.is_none() && self.wipe(bay, (1_000_000, 3_000_000_000));
         if replaced {
