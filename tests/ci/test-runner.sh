@@ -18,7 +18,7 @@ error() {
 same() { [ "$2" = "$3" ] || error "$1: expected '$2', found '$3'"; } # same WHAT EXPECTED FOUND
 listed() { grep -qxF -- "$1" <<< "$names" || error "add the part $1 to $table"; }
 
-same "malformed rows" '' "$(grep -vE '^\S+ +[1-9] +[0-9]+ (measured|derived|guess)( +[A-Z_]+=\S+)*$' <<< "$rows")"
+same "malformed rows" '' "$(grep -vE '^\S+ +[1-9][0-9]? +[0-9]+ (measured|derived|guess)( +[A-Z_]+=\S+)*$' <<< "$rows")"
 same "parts listed twice" '' "$(sort <<< "$names" | uniq -d)"
 
 # The parts of CI exist and fit.
