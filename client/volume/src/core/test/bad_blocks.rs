@@ -116,6 +116,35 @@ fn what_every_source_has_lost_is_lost_on_the_target_and_the_rest_is_copied() {
     assert_copied_once(&script, 40, &bad);
 }
 
+/// Store 2 stays out of sync, so the detach cannot clear the write-intent bits.
+#[test]
+fn a_degraded_detach_settles_lost_blocks_on_the_members_that_stay_connected() {
+    for (disconnects, expected) in [(false, [2, 2]), (true, [2, 1])] {
+        let mut script = degraded(3, 40);
+        script.lose(2, (1, 2), &[0]);
+        let fault = |_, block, _| (block == 5).then_some(Fault::Lost);
+        assert!(resilver_with(&mut script, fault).is_some());
+        assert_eq!(recorded_lost(&script), [5]);
+        let stamps = script.committed(2, 3, &[0, 1]);
+        script.serve(stamps);
+        script.sent.clear();
+
+        let settle = Command::Settle { all_in_sync: false };
+        let leaving = script.step(Event::Detach);
+        let mut rest = script.serve_except(leaving, |to, what| to == 1 && *what == settle);
+        assert!(!script.sent.contains(&(1, Command::CloseSlice)));
+        if disconnects {
+            rest = script.step(Event::PathLost(Members::one(at(1))));
+        }
+        assert_eq!(script.serve(rest), [Effect::Detached]);
+        let settles = [0_usize, 1].map(|store| {
+            let sent = script.sent.iter().filter(|(to, _)| *to == store);
+            sent.filter(|(_, what)| *what == settle).count()
+        });
+        assert_eq!(settles, expected);
+    }
+}
+
 #[test]
 fn a_block_that_stays_corrupt_on_every_source_is_recorded_as_lost_after_a_wait() {
     let (mut script, bad) = (degraded(3, 40), [5, 20, 21]);

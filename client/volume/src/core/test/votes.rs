@@ -454,6 +454,32 @@ fn a_resilver_survives_a_crash_of_its_only_source() {
     cluster.assert_recovers(5, NEW);
 }
 
+#[test]
+fn a_guess_reaches_a_store_whose_interrupted_resilver_has_already_copied_the_block() {
+    let mut cluster = Cluster::filled(2);
+    cluster.stop(1);
+    cluster.pass_ms(10_000);
+    cluster.write(5, NEW);
+    cluster.hold(|to, what| to == 1 && *what == Command::Flush);
+    cluster.start(&[1]);
+    cluster.stop(1);
+    assert_eq!(cluster.stores[1].value(5), NEW);
+    assert_eq!(cluster.metad.isr, members(&[0]));
+
+    cluster.corrupt(0, 5);
+    cluster.crash_and_start(&[0]);
+    let guess = cluster.read(5).unwrap();
+    assert_ne!(guess, NEW);
+    assert_eq!(cluster.guessed(), [5]);
+
+    cluster.start(&[1]);
+    cluster.assert_recovers(4, OLD);
+    let head = cluster.metad.generations.head;
+    for store in &mut cluster.stores {
+        assert_eq!(store.read(range(5, 1), head), Ok(vec![guess]));
+    }
+}
+
 /// Returns a volume that needs both stores, and a write to block 4 that waits for store 1. That store has crashed, and
 /// needs block 5.
 fn below_minimum() -> (Cluster, OpId) {
