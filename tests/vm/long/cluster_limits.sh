@@ -61,6 +61,9 @@ all_write() { [ "$(events)" = "$volumes" ]; }
 start_load "$volumes" 60 128k
 wait_for 60 "writes on all volumes" all_write
 say "$(metric ubs_host_buffer_bytes) bytes of buffers are in use, and $idle when idle"
+queued=$(awk '{print $1 + $2}' "/sys/block/${dev##*/}/inflight")
+[ "$queued" -gt 0 ] || lose "the load has ended before the kill of clientd"
+say "$queued requests of the last volume are in flight"
 ubsctl dev kill --dir "$dir" clientd > /dev/null
 ubsctl dev start --dir "$dir" clientd > /dev/null
 ends "$load" 0 "the load on all volumes"
