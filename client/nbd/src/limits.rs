@@ -9,6 +9,8 @@ pub const ALIGNMENT_BYTES: u32 = 512;
 pub const REQUEST_BYTES_MAX: u32 = 32 << 20;
 /// The largest piece of a read or write: the largest buffer of the arena.
 pub const PIECE_BYTES_MAX: u32 = 128 << 10;
+/// The largest piece of a write that always passes through the receive buffer. That buffer never holds two larger ones.
+pub const COPIED_BYTES_MAX: u32 = PIECE_BYTES_MAX / 2;
 /// The largest piece of a trim, a write of zeroes or a block status query. Pieces do not cross a multiple of this.
 pub const RANGE_BYTES_MAX: u32 = 64 << 20;
 /// The maximum data length of one option in the handshake.

@@ -4,11 +4,14 @@ use crate::backend::{Backend, ExportId, Outcome, PieceId};
 use crate::connection::{Client, Connection, Shared, Start};
 use crate::exports::{Export, ExportSpec, Exports, Member, Transport};
 use crate::handover::{Handover, Peers, SharedExports};
-use crate::limits::{ACCEPT_PAUSE_NS, CONNECTIONS_MAX, PIECE_BYTES_MAX, SMALL_BUFFER_BYTES};
+use crate::limits::{
+    ACCEPT_PAUSE_NS, CONNECTIONS_MAX, PIECE_BYTES_MAX, SEND_BYTES_MAX, SMALL_BUFFER_BYTES,
+};
 use crate::proto::reply::Fault;
 use reactor::{
-    Arena, BufMut, Completion, Done, Driver, Event, Handle, Mailbox, Op, SetupError, Token,
+    Arena, BufMut, Completion, Done, Driver, Errno, Event, Handle, Mailbox, Op, SetupError, Token,
 };
+use rustix::net::sockopt::set_socket_send_buffer_size;
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::OwnedFd;
 
@@ -275,6 +278,11 @@ impl Server {
                     (Transport::Unix, Some(pid)) => format!("process {pid}"),
                     (Transport::Unix, None) => "a process in another PID namespace".to_owned(),
                 };
+                if transport == Transport::Unix
+                    && let Err(errno) = enlarge_send_buffer(io, handle)
+                {
+                    tracing::warn!(client = name, why = %errno, "cannot enlarge the send buffer of an NBD connection");
+                }
                 let client = Client {
                     handle,
                     transport,
@@ -393,6 +401,12 @@ impl Server {
             self.removed.push(id);
         }
     }
+}
+
+/// Lets a Unix socket hold the largest send, as far as `net.core.wmem_max` allows. Unlike a TCP socket, it never grows
+/// by itself, and both processes are woken each time that it runs full.
+fn enlarge_send_buffer(io: &dyn Driver, socket: Handle) -> Result<(), Errno> {
+    set_socket_send_buffer_size(io.duplicate(socket)?, SEND_BYTES_MAX as usize).map_err(Errno::from)
 }
 
 /// Allocates the receive buffer and the header buffer of a connection, which keeps them until it closes. A large

@@ -3,6 +3,7 @@
 mod admission;
 mod client;
 mod clients;
+mod costs;
 mod fuzz;
 mod handover;
 mod handshake;

@@ -1,5 +1,7 @@
 //! The receive buffer of a connection.
 
+use super::payload::Payload;
+use crate::proto::request::HEADER_BYTES;
 use reactor::BufMut;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -8,6 +10,8 @@ use std::ops::Range;
 pub(super) struct Inbox {
     /// `None` while a receive operation owns the buffer.
     buffer: Option<BufMut>,
+    /// The end of the buffer, while a receive operation owns only its start.
+    withheld: Option<BufMut>,
     unread: Range<usize>,
     /// The bytes that another server received before it handed the connection over. They may not fit into the buffer,
     /// which stays empty until they have been read.
@@ -18,6 +22,7 @@ impl Inbox {
     pub(super) fn new(buffer: BufMut, carried: Vec<u8>) -> Self {
         Self {
             buffer: Some(buffer),
+            withheld: None,
             unread: 0..0,
             carried: carried.into(),
         }
@@ -47,14 +52,41 @@ impl Inbox {
         result
     }
 
-    /// Hands out the buffer for the next receive, once everything in it has been read.
-    pub(super) fn lend(&mut self) -> Option<BufMut> {
+    /// Hands out the windows for the next receive, once all earlier input has been read. If `payload` is received in
+    /// place, only a header's length is received after it, so that the next payload need not be copied either.
+    pub(super) fn lend(
+        &mut self,
+        payload: Option<&mut Payload>,
+    ) -> Option<(BufMut, Option<BufMut>)> {
         let is_empty = self.is_empty();
-        self.buffer.take_if(|_| is_empty)
+        let mut buffer = self.buffer.take_if(|_| is_empty)?;
+        let Some(missing) = payload.and_then(Payload::lend) else {
+            return Some((buffer, None));
+        };
+        let header = buffer.split_to(u32::try_from(HEADER_BYTES).expect("28"));
+        self.withheld = Some(buffer);
+        Some((missing, Some(header)))
     }
 
-    pub(super) fn refill(&mut self, buffer: BufMut, received_bytes: u32) {
+    /// Takes back the windows of a receive. The payload is gone if the connection was closed meanwhile.
+    pub(super) fn refill(
+        &mut self,
+        windows: (BufMut, Option<BufMut>),
+        mut received_bytes: u32,
+        payload: Option<&mut Payload>,
+    ) {
+        self.buffer = Some(match windows {
+            (buffer, None) => buffer,
+            (missing, Some(mut buffer)) => {
+                let payload_bytes = received_bytes.min(missing.len_bytes());
+                received_bytes -= payload_bytes;
+                if let Some(payload) = payload {
+                    payload.refill(missing, payload_bytes);
+                }
+                buffer.join(self.withheld.take().expect("the buffer was split"));
+                buffer
+            }
+        });
         self.unread = 0..received_bytes as usize;
-        self.buffer = Some(buffer);
     }
 }

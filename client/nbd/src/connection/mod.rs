@@ -3,6 +3,7 @@
 mod in_flight;
 mod inbox;
 mod outbox;
+mod payload;
 mod session;
 
 use crate::backend::{Backend, ExportId, Outcome, PieceId};
@@ -14,6 +15,7 @@ use crate::proto::reply::Fault;
 use crate::proto::{Geometry, Terms, Violation};
 use inbox::Inbox;
 use outbox::Outbox;
+use payload::Payload;
 use reactor::{BufMut, Done, Driver, Errno, Event, Handle, Hangup, Mailbox, Op, TimerId, Token};
 use session::Session;
 
@@ -39,6 +41,15 @@ pub(crate) enum Pause {
 enum Phase {
     Handshake(Handshake),
     Transmission(Box<Session>),
+}
+
+impl Phase {
+    fn payload(&mut self) -> Option<&mut Payload> {
+        match self {
+            Self::Handshake(_) => None,
+            Self::Transmission(session) => session.payload.as_mut(),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -202,12 +213,12 @@ impl Connection {
     pub(crate) fn on_event(&mut self, io: &mut dyn Driver, exports: &mut Exports, event: Event) {
         match event {
             Event::Op {
-                op: Op::Recv {
-                    into: (buffer, _), ..
-                },
+                op: Op::Recv { into, .. },
                 result,
             } => match result {
-                Ok(Done::Bytes(received @ 1..)) => self.inbox.refill(buffer, received),
+                Ok(Done::Bytes(received @ 1..)) => {
+                    self.inbox.refill(into, received, self.phase.payload());
+                }
                 ended => self.on_socket_ended(io, exports, ended.err()),
             },
             Event::Op {
@@ -446,16 +457,10 @@ impl Connection {
         // The bytes after a deferred option are left in the socket for the server that answers it.
         if self.socket == Socket::Open
             && !self.has_deferred_option()
-            && let Some(buffer) = self.inbox.lend()
+            && let Some(into) = self.inbox.lend(self.phase.payload())
         {
             self.receive_ns = io.now_ns();
-            io.submit(
-                self.token,
-                Op::Recv {
-                    socket,
-                    into: (buffer, None),
-                },
-            );
+            io.submit(self.token, Op::Recv { socket, into });
         }
         // A deadline never becomes earlier, so a timer that is armed is never late.
         if self.timer.is_none()

@@ -4,6 +4,7 @@
 use super::in_flight::InFlight;
 use super::inbox::Inbox;
 use super::outbox::Outbox;
+use super::payload::Payload;
 use super::{Pause, Shared};
 use crate::backend::{Backend, Demand, ExportId, Outcome, Piece, PieceId};
 use crate::budget::{self, BufferCounts};
@@ -47,8 +48,8 @@ pub(super) struct Session {
     admitted_bytes: u32,
     /// The backend has refused to admit the rest so far.
     pub(super) awaits_admission: bool,
-    /// The buffer of the next piece of a write, how much of it is filled, and when it was taken.
-    filling: Option<(BufMut, usize, u64)>,
+    /// The next piece of a write.
+    pub(super) payload: Option<Payload>,
     pub(super) in_flight: InFlight,
     /// Pieces at the backend.
     pub(super) pieces: u32,
@@ -74,7 +75,7 @@ impl Session {
             current: None,
             admitted_bytes: 0,
             awaits_admission: false,
-            filling: None,
+            payload: None,
             in_flight: InFlight::new(terms.structured_replies),
             pieces: 0,
             waiting: Vec::new(),
@@ -88,7 +89,8 @@ impl Session {
 
     /// Returns the time since which a buffer has been waiting for the rest of a write's payload.
     pub(super) fn awaits_payload_since_ns(&self) -> Option<u64> {
-        self.filling.as_ref().map(|(_, _, since_ns)| *since_ns)
+        let payload = self.payload.as_ref()?;
+        (!payload.is_complete()).then_some(payload.since_ns)
     }
 
     /// Consumes input and submits pieces until it needs more input or reaches a limit.
@@ -237,7 +239,7 @@ impl Session {
         Ok(())
     }
 
-    /// Copies the payload of a piece out of the receive buffer.
+    /// Returns the payload of a piece once all of it has arrived.
     fn fill(
         &mut self,
         io: &dyn Driver,
@@ -245,22 +247,16 @@ impl Session {
         inbox: &mut Inbox,
         len_bytes: u32,
     ) -> Result<Buf, Pause> {
-        let (mut buffer, mut filled, since_ns) = match self.filling.take() {
-            Some(filling) => filling,
-            None => (self.take_buffer(io, exports, len_bytes)?, 0, io.now_ns()),
+        let mut payload = match self.payload.take() {
+            Some(payload) => payload,
+            None => Payload::new(self.take_buffer(io, exports, len_bytes)?, io.now_ns()),
         };
-        inbox.read(|input| {
-            let missing = &mut buffer.bytes_mut()[filled..];
-            let (taken, rest) = input.split_at(missing.len().min(input.len()));
-            missing[..taken.len()].copy_from_slice(taken);
-            filled += taken.len();
-            *input = rest;
-        });
-        if filled < len_bytes as usize {
-            self.filling = Some((buffer, filled, since_ns));
+        inbox.read(|input| payload.copy_from(input));
+        if !payload.is_complete() {
+            self.payload = Some(payload);
             return Err(Pause::Input);
         }
-        Ok(buffer.freeze())
+        Ok(payload.finish())
     }
 
     fn take_buffer(
@@ -321,8 +317,8 @@ impl Session {
     /// Drops the unsubmitted work and the unsent replies of a closed connection.
     pub(super) fn abandon(&mut self, exports: &mut Exports) {
         let mut freed = self.in_flight.abandon();
-        if let Some((buffer, ..)) = self.filling.take() {
-            freed.add(buffer.len_bytes());
+        if let Some(payload) = self.payload.take() {
+            freed.add(payload.len_bytes);
         }
         self.release(exports, freed);
         let members = &mut exports.get_mut(self.export).members;

@@ -6,12 +6,14 @@ use crate::{
     Transport,
 };
 use reactor::{
-    Arena, ArenaConfig, Completion, Counters, Done, Doorbell, Driver, Errno, Event, FileInfo,
-    Handle, Hangup, Op, OpId, OpenFile, SetupError, TimerId, Token,
+    Arena, ArenaConfig, BufMut, Completion, Counters, Done, Doorbell, Driver, Errno, Event,
+    FileInfo, Handle, Hangup, Op, OpId, OpenFile, SetupError, TimerId, Token,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,6 +30,32 @@ pub(super) struct Socket {
     pub(super) client_sends_no_more: bool,
     pub(super) client_closed: bool,
     pub(super) server_closed: bool,
+    /// The real socket whose options the server sets, if the test checks them.
+    pub(super) descriptor: Option<OwnedFd>,
+    /// The addresses that each receive has filled, in its first window.
+    pub(super) receives: Vec<Range<usize>>,
+    pub(super) sends: usize,
+}
+
+impl Socket {
+    /// Fills the windows in order with at most `len_max` bytes, and returns their number.
+    fn receive(&mut self, (first, second): &mut (BufMut, Option<BufMut>), len_max: usize) -> usize {
+        let mut fill = |window: &mut BufMut, len_max: usize| {
+            assert!(!window.is_empty());
+            let len = self.to_server.len().min(len_max).min(window.bytes().len());
+            std::io::Read::read_exact(&mut self.to_server, &mut window.bytes_mut()[..len]).unwrap();
+            len
+        };
+        let len = fill(first, len_max);
+        let more = second
+            .as_mut()
+            .map_or(0, |second| fill(second, len_max - len));
+        if len > 0 {
+            let start = first.bytes().as_ptr().addr();
+            self.receives.push(start..start + len);
+        }
+        len + more
+    }
 }
 
 pub(super) struct Io {
@@ -67,13 +95,7 @@ impl Io {
             }
             Op::Recv { socket, into } => {
                 let socket = &mut self.sockets[socket.index as usize];
-                let len = socket
-                    .to_server
-                    .len()
-                    .min(self.receive_bytes)
-                    .min(into.0.bytes().len());
-                std::io::Read::read_exact(&mut socket.to_server, &mut into.0.bytes_mut()[..len])
-                    .unwrap();
+                let len = socket.receive(into, self.receive_bytes);
                 (len > 0 || socket.client_closed).then(|| Ok(Done::Bytes(len.try_into().unwrap())))
             }
             Op::Send { socket, parts } => {
@@ -83,6 +105,7 @@ impl Io {
                     return Some(Err(Errno::CONNECTION_RESET));
                 }
                 (!socket.is_stalled).then(|| {
+                    socket.sends += 1;
                     parts
                         .iter()
                         .for_each(|part| socket.to_client.extend(part.bytes()));
@@ -180,7 +203,10 @@ impl Driver for Io {
                 assert_ne!(*busy, socket);
             }
         }
-        Ok(std::io::pipe().unwrap().0.into())
+        Ok(match &self.sockets[socket.index as usize].descriptor {
+            Some(descriptor) => descriptor.try_clone().unwrap(),
+            None => UnixDatagram::unbound().unwrap().into(),
+        })
     }
     fn peer_pid(&self, socket: Handle) -> Option<u32> {
         Some(socket.index)
