@@ -141,6 +141,8 @@ pub(super) struct Replica {
     read_ns: u64,
     /// When `read_ns` was last measured.
     read_at: Moment,
+    /// When the store was last sent a small host read, and how many more may join it at that moment.
+    read_batch: (Moment, u32),
     /// A read was cancelled for being late, and the store has answered no probe since.
     has_late_read: bool,
     /// A probe of this kind is in flight on the current session.

@@ -56,6 +56,8 @@ impl Piece {
         let Some(at) = at.filter(|at| replicas[*at].accepts_read(s3_reads_max)) else {
             return;
         };
+        let untried = readable.minus(self.failed.or(self.restoring));
+        let at = replicas.batch_read(at, untried, self.range, step.now);
         if self.restoring.has(at) {
             self.restoring = Members::EMPTY;
         }

@@ -9,6 +9,12 @@ use shardmap::units::{BlockRange, Generation, Moment};
 const PROBE_EVERY: u64 = 32;
 /// The latency of a replica that has answered no read for this long is outdated.
 const OUTDATED_MS: u64 = 100;
+/// The maximum number of reads in a batch. A deeper queue still uses several stores.
+const BATCH_READS_MAX: u32 = 8;
+/// The largest read that is batched. The transfer of a larger one costs more than its message.
+const BATCH_READ_BLOCKS_MAX: u32 = 4;
+/// Reads are batched only on a store whose latency is below this. A hard disk would serve them one after the other.
+const BATCH_LATENCY_NS: u64 = 1_000_000;
 
 impl Replica {
     pub(in crate::core) fn note_read_time(&mut self, sent_at: Moment, now: Moment) {
@@ -29,9 +35,48 @@ impl Replica {
         let cost = cost_ns.checked_ilog2().unwrap_or(0);
         cost.saturating_sub(self.is_local.into())
     }
+
+    /// Returns the reasons to read from another store whatever its latency, the strongest first.
+    fn read_penalties(&self) -> [bool; 3] {
+        let may_leave = self.eviction.is_some() || self.is_stopping || self.slow_at.is_some();
+        [self.is_s3, self.has_late_read, may_leave]
+    }
+
+    /// Returns how many more reads may join the store's batch.
+    fn batch_vacancies(&self, now: Moment) -> u32 {
+        let (sent_at, vacancies) = self.read_batch;
+        if sent_at == now { vacancies } else { 0 }
+    }
 }
 
 impl Replicas {
+    /// Adds a small host read to a batch, and returns its store: one of the `candidates` that has an unfilled batch and is
+    /// about as good as `best`, or else `best` (rule R1). The clock stands still during a reactor iteration, so the
+    /// reads of a batch share one send and one wake-up of the server.
+    pub(in crate::core) fn batch_read(
+        &mut self,
+        best: Position,
+        candidates: Members,
+        range: BlockRange,
+        now: Moment,
+    ) -> Position {
+        if range.blocks().0 > BATCH_READ_BLOCKS_MAX {
+            return best;
+        }
+        let may_join = |at: &Position| {
+            let replica = &self[*at];
+            replica.batch_vacancies(now) > 0
+                && replica.is_usable()
+                && replica.read_penalties() == [false; 3]
+                && (1..BATCH_LATENCY_NS).contains(&replica.read_ns)
+                && replica.read_ns / 2 < self[best].read_ns
+        };
+        let at = candidates.iter().find(may_join).unwrap_or(best);
+        let vacancies = self[at].batch_vacancies(now).checked_sub(1);
+        self[at].read_batch = (now, vacancies.unwrap_or(BATCH_READS_MAX - 1));
+        at
+    }
+
     /// Records a host read that the `others` could have served too, and occasionally probes them (rule R1).
     pub(in crate::core) fn note_host_read(
         &mut self,
@@ -102,9 +147,7 @@ impl Replicas {
         let rank = |(order, at): &(u64, Position)| {
             let replica = &self[*at];
             (
-                replica.is_s3,
-                replica.has_late_read,
-                replica.eviction.is_some() || replica.is_stopping || replica.slow_at.is_some(),
+                replica.read_penalties(),
                 replica.read_cost(),
                 replica.outstanding,
                 !replica.is_local,

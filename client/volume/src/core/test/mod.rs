@@ -25,6 +25,7 @@ mod long_copies;
 mod offline_resilver;
 mod oracle;
 mod planned_stop;
+mod read_batches;
 mod read_repair;
 mod recovery;
 mod repair_cost;
