@@ -1,9 +1,11 @@
 //! The buffers for metadata, hashes, the scrub and merges. They are allocated once when the store opens, so a
-//! checkpoint or a journal record never waits for the arena.
+//! checkpoint or a journal record never waits for the arena. Parallel copies and combined reads borrow further buffers
+//! while the arena has plenty, and work without them otherwise.
 
 use crate::limits::{
     CHECKPOINT_WRITES_MAX, CHECKSUM_READS_MAX, CHECKSUM_WRITES_MAX, META_READ_BYTES_MAX,
 };
+use reactor::arena::SLOT_BYTES;
 use reactor::{Arena, Buf, BufMut};
 use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES};
 
@@ -24,6 +26,25 @@ pub const SLOTS: [usize; 3] = [
     LARGE_BUFFERS + INSPECT_BUFFERS,
 ];
 
+/// The maximum number of copies in flight. This leaves half of a SATA drive's queue to the hosts.
+pub(crate) const COPIES_MAX: usize = 16;
+
+/// Borrows a slot of at least `len_bytes` for work that can do without it. It leaves half of the slots of each size
+/// free for requests.
+pub(crate) fn borrow(arena: &Arena, len_bytes: u32) -> Option<BufMut> {
+    let slot_bytes = SLOT_BYTES.into_iter().find(|&bytes| {
+        bytes >= len_bytes && arena.free_slot_count(bytes) > arena.slot_count(bytes) / 2
+    })?;
+    arena.take_unreserved(slot_bytes)
+}
+
+/// Where the buffer of a copy comes from.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Origin {
+    Own,
+    Borrowed,
+}
+
 /// Metadata buffers by size.
 #[derive(Debug)]
 pub(crate) struct Buffers {
@@ -36,8 +57,10 @@ pub(crate) struct Buffers {
     pub(crate) inspect: Vec<BufMut>,
     /// For the scrub, one extent at a time.
     pub(crate) scrub: Option<BufMut>,
-    /// For copies of a merge, one at a time.
-    pub(crate) copy: Option<BufMut>,
+    /// For one copy, so that a merge advances even if it can borrow nothing.
+    copy: Option<BufMut>,
+    /// The number of buffers that further copies have borrowed.
+    borrowed_for_copies: usize,
 }
 
 impl Buffers {
@@ -59,6 +82,7 @@ impl Buffers {
                 .collect::<Option<_>>()?,
             scrub: Some(arena.take(EXTENT_BYTES)?),
             copy: Some(arena.take(EXTENT_BYTES)?),
+            borrowed_for_copies: 0,
         })
     }
 
@@ -77,6 +101,26 @@ impl Buffers {
             .map(|b| (len_bytes.saturating_sub(b.len_bytes()), b.len_bytes()));
         let (_, best) = misfits.zip(0..).min()?;
         Some(self.inspect.swap_remove(best))
+    }
+
+    /// Takes a buffer of at least `len_bytes` for a copy. Returns `None` only while another copy is in flight.
+    pub(crate) fn take_copy(&mut self, arena: &Arena, len_bytes: u32) -> Option<(BufMut, Origin)> {
+        if let Some(buffer) = self.copy.take() {
+            return Some((buffer, Origin::Own));
+        }
+        if self.borrowed_for_copies + 1 == COPIES_MAX {
+            return None;
+        }
+        let buffer = borrow(arena, len_bytes)?;
+        self.borrowed_for_copies += 1;
+        Some((buffer, Origin::Borrowed))
+    }
+
+    pub(crate) fn put_copy(&mut self, buffer: BufMut, origin: Origin) {
+        match origin {
+            Origin::Own => self.copy = Some(buffer),
+            Origin::Borrowed => self.borrowed_for_copies -= 1,
+        }
     }
 
     pub(crate) fn take_checksums(&mut self) -> BufMut {

@@ -31,6 +31,7 @@ pub mod hash;
 pub mod limits;
 mod offline;
 pub mod prepare;
+mod read_plan;
 mod signature;
 mod store;
 mod sysfs_entry;

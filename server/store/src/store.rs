@@ -9,6 +9,7 @@ mod hash_requests;
 mod healer_queries;
 mod inspect_requests;
 mod metadata_copies;
+mod reads;
 mod scrub_pacing;
 mod slots;
 
@@ -18,6 +19,7 @@ use self::core_timer::CORE_TIMER;
 use self::device::{CopyJob, MetaJob, OpContext, full_length};
 use self::hash_requests::HashJob;
 use self::inspect_requests::Inspections;
+use self::reads::CombinedReads;
 use self::scrub_pacing::Scrub;
 use self::slots::{Body, Owner, Slot, allocate_block, kind_of, rejoin, split};
 use crate::api::{LocalOp, StoreEvent, StoreOp, StoreReply, StoreRequest};
@@ -43,6 +45,7 @@ use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba, Moment, 
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::path::Path;
+use std::vec::Drain;
 use uuid::Uuid;
 
 /// The `Token::value` of the final close. It cannot collide with the 32-bit IDs of device operations.
@@ -80,7 +83,8 @@ pub struct Store {
     pub(crate) buffers: Buffers,
     /// Metadata effects that wait for a buffer.
     pub(crate) meta: VecDeque<MetaJob>,
-    /// Copies that wait for the copy buffer.
+    combined_reads: CombinedReads,
+    /// Copies that wait for a buffer.
     pub(crate) copies: VecDeque<CopyJob>,
     /// Operations that wait because the limit on operations in flight is reached.
     pub(crate) queue: VecDeque<(Token, Op)>,
@@ -187,6 +191,7 @@ impl Store {
             contexts: Vec::new(),
             buffers,
             meta: VecDeque::new(),
+            combined_reads: CombinedReads::default(),
             copies: VecDeque::new(),
             queue: VecDeque::new(),
             in_flight: 0,
@@ -533,6 +538,13 @@ impl Store {
                 self.parts(command)[part] = Some(into);
                 self.on_transfer_done(io, id, result, sums, out);
             }
+            (OpContext::ReadInPlace { command, part }, Op::Read { into, .. }) => {
+                self.parts(command)[part] = Some(into);
+                self.on_combined_transfer(io, command, None, result, out);
+            }
+            (OpContext::ReadScratch { command, transfer }, Op::Read { into, .. }) => {
+                self.on_combined_transfer(io, command, Some((transfer, into)), result, out);
+            }
             (OpContext::MetaRead { rest }, Op::Read { mut into, .. }) => {
                 match result {
                     Ok(()) => {
@@ -554,19 +566,15 @@ impl Store {
                 drop(from);
                 self.on_transfer_done(io, id, result, sums, out);
             }
-            (OpContext::CopyRead { to_bytes, rest }, Op::Read { mut into, .. }) => match result {
-                Ok(()) => self.write_copy(io, id, to_bytes, into, rest),
-                Err(_) => {
-                    into.join(rest);
-                    self.buffers.copy = Some(into);
-                    self.step(io, CoreEvent::IoDone { io: id, result }, out);
-                }
-            },
-            (OpContext::CopyWrite { whole }, Op::Write { from, .. }) => {
+            (OpContext::CopyRead(read), Op::Read { into, .. }) => {
+                self.on_copy_read(io, id, read, into, result, out);
+            }
+            (OpContext::CopyWrite { whole, origin }, Op::Write { from, .. }) => {
                 let sums = self.sums_of(result, from.bytes());
                 drop(from);
                 let whole = whole.try_unfreeze();
-                self.buffers.copy = Some(whole.expect("the op has returned its window"));
+                let whole = whole.expect("the op has returned its window");
+                self.buffers.put_copy(whole, origin);
                 self.on_transfer_done(io, id, result, sums, out);
             }
             (OpContext::MetaWrite { whole }, Op::Write { from, .. }) => {
@@ -645,9 +653,11 @@ impl Store {
         // The vector is reused. A nested step, such as a deferred stop, finds it empty and allocates its own.
         let mut effects = std::mem::take(&mut self.effects);
         self.core.step(Moment(io.now_ns()), event, &mut effects);
-        for effect in effects.drain(..) {
-            self.perform(io, effect, out);
+        let mut later = effects.drain(..);
+        while let Some(effect) = later.next() {
+            self.perform(io, effect, &mut later, out);
         }
+        drop(later);
         self.effects = effects;
         self.report_metadata_damage();
         self.log_guesses();
@@ -671,6 +681,7 @@ impl Store {
         self.queue.clear();
         self.meta.clear();
         self.copies.clear();
+        self.combined_reads = CombinedReads::default();
         let hashes = self.hashes.drain(..).map(|job| job.id);
         let slots = self.slots.drain(..).flatten();
         let requests = slots.filter_map(|slot| match slot.owner {
@@ -690,11 +701,18 @@ impl Store {
         self.close(io, Ending::Released);
     }
 
-    fn perform(&mut self, io: &mut dyn Driver, effect: Effect, out: &mut Vec<StoreEvent>) {
+    fn perform(
+        &mut self,
+        io: &mut dyn Driver,
+        effect: Effect,
+        later: &mut Drain<'_, Effect>,
+        out: &mut Vec<StoreEvent>,
+    ) {
         match effect {
-            Effect::ReadData { .. } | Effect::FillZero { .. } | Effect::WriteData { .. } => {
-                self.move_data(io, &effect);
+            Effect::ReadData { command, .. } | Effect::FillZero { command, .. } => {
+                self.start_read(io, command, &effect, later);
             }
+            Effect::WriteData { .. } => self.write_data(io, &effect),
             Effect::ReadMeta { .. } | Effect::WriteMeta { .. } => self.move_meta(io, effect),
             Effect::ReadChecksums { .. } | Effect::WriteChecksums { .. } => {
                 self.move_checksums(io, &effect);
@@ -792,32 +810,8 @@ impl Store {
         }
     }
 
-    fn move_data(&mut self, io: &mut dyn Driver, effect: &Effect) {
+    fn write_data(&mut self, io: &mut dyn Driver, effect: &Effect) {
         let file = self.file;
-        if let &Effect::ReadData {
-            io: id,
-            command,
-            blocks,
-            offset_bytes,
-            ..
-        } = effect
-        {
-            let (into, part) = self.cut(command, blocks);
-            let op = Op::Read {
-                file,
-                offset_bytes,
-                into,
-            };
-            self.start(io, id, OpContext::ReadPart { command, part }, op);
-        }
-        if let &Effect::FillZero {
-            command, blocks, ..
-        } = effect
-        {
-            let (mut into, part) = self.cut(command, blocks);
-            into.bytes_mut().fill(0);
-            self.parts(command)[part] = Some(into);
-        }
         if let &Effect::WriteData {
             io: id,
             command,
@@ -875,28 +869,6 @@ impl Store {
             value: CLOSE,
         };
         io.submit(token, Op::close(self.file));
-    }
-
-    fn parts(&mut self, command: CommandId) -> &mut SmallVec<[Option<BufMut>; 2]> {
-        let slot = self.slots[command.0 as usize]
-            .as_mut()
-            .expect("a command in flight");
-        let Body::Read { parts, .. } = &mut slot.body else {
-            unreachable!("reads have parts")
-        };
-        parts
-    }
-
-    /// Splits off the next part of a read's buffer, and returns it with its index.
-    fn cut(&mut self, command: CommandId, blocks: u32) -> (BufMut, usize) {
-        let slot = self.slots[command.0 as usize]
-            .as_mut()
-            .expect("a command in flight");
-        let Body::Read { parts, rest } = &mut slot.body else {
-            unreachable!("reads have parts")
-        };
-        parts.push(None);
-        (rest.split_to(blocks * BLOCK_BYTES), parts.len() - 1)
     }
 
     fn respond(

@@ -2,6 +2,7 @@
 
 mod checked_read;
 mod damaged_metadata;
+mod fragmentation;
 mod inspect;
 mod integrity;
 mod stored;

@@ -1,4 +1,5 @@
-//! The read path. It issues one device read per physically contiguous run. Absent and zero blocks need no device IO.
+//! The read path. It requests one device read per physically contiguous run, and the shell may combine them (see
+//! `read_plan`). Absent and zero blocks need no device IO.
 
 use super::active::Purpose;
 use super::cell::{known_lanes, lanes, present_lanes};

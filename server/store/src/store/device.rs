@@ -3,8 +3,10 @@
 
 use super::Store;
 use crate::api::StoreEvent;
+use crate::buffers::Origin;
 use crate::core::io::{CommandId, Event as CoreEvent, IoId};
 use crate::limits::DEVICE_OPS_MAX;
+use crate::read_plan::Transfer;
 use crate::sysfs_entry::SysfsEntry;
 use reactor::{Buf, BufMut, Done, Driver, Op, Token};
 
@@ -17,6 +19,16 @@ pub(crate) enum OpContext {
         command: CommandId,
         part: usize,
     },
+    /// A transfer of a combined read into the command's buffer.
+    ReadInPlace {
+        command: CommandId,
+        part: usize,
+    },
+    /// A transfer of a combined read into its scratch buffer.
+    ReadScratch {
+        command: CommandId,
+        transfer: Transfer,
+    },
     Data,
     /// A metadata read, with the unused rest of its buffer.
     MetaRead {
@@ -25,15 +37,20 @@ pub(crate) enum OpContext {
     MetaWrite {
         whole: Buf,
     },
-    /// The read half of a copy, with the destination offset and the unused rest of the copy buffer.
-    CopyRead {
-        to_bytes: u64,
-        rest: BufMut,
-    },
+    CopyRead(CopyRead),
     CopyWrite {
         whole: Buf,
+        origin: Origin,
     },
     Plain,
+}
+
+/// The read half of a copy, with the destination offset and the unused rest of its buffer.
+#[derive(Debug)]
+pub(crate) struct CopyRead {
+    to_bytes: u64,
+    rest: BufMut,
+    origin: Origin,
 }
 
 /// A metadata read or write that is waiting for a buffer.
@@ -52,7 +69,7 @@ pub(crate) enum MetaJob {
     },
 }
 
-/// A copy within the device that is waiting for the copy buffer.
+/// A copy within the device that is waiting for a buffer.
 #[derive(Debug)]
 pub(crate) struct CopyJob {
     pub(crate) id: IoId,
@@ -121,43 +138,52 @@ impl Store {
         self.start_meta(io);
     }
 
+    /// Starts queued copies while buffers are available. No copy of a batch depends on another, so they may finish in
+    /// any order.
     pub(crate) fn start_copies(&mut self, io: &mut dyn Driver) {
-        let Some(buffer) = &mut self.buffers.copy else {
-            return;
-        };
-        let Some(job) = self.copies.pop_front() else {
-            return;
-        };
-        let into = buffer.split_to(job.len_bytes);
-        let rest = self.buffers.copy.take().expect("just seen");
-        let to_bytes = job.to_bytes;
-        let op = Op::Read {
-            file: self.file,
-            offset_bytes: job.from_bytes,
-            into,
-        };
-        self.start(io, job.id, OpContext::CopyRead { to_bytes, rest }, op);
+        while let Some(job) = self.copies.pop_front() {
+            let Some((mut rest, origin)) = self.buffers.take_copy(io.arena(), job.len_bytes) else {
+                self.copies.push_front(job);
+                return;
+            };
+            let op = Op::Read {
+                file: self.file,
+                offset_bytes: job.from_bytes,
+                into: rest.split_to(job.len_bytes),
+            };
+            let read = CopyRead {
+                to_bytes: job.to_bytes,
+                rest,
+                origin,
+            };
+            self.start(io, job.id, OpContext::CopyRead(read), op);
+        }
     }
 
-    /// Writes the data of a copy to its destination after it was read.
-    pub(crate) fn write_copy(
+    /// Writes the data of a copy to its destination, or reports that it could not be read.
+    pub(crate) fn on_copy_read(
         &mut self,
         io: &mut dyn Driver,
         id: IoId,
-        to_bytes: u64,
+        read: CopyRead,
         mut whole: BufMut,
-        rest: BufMut,
+        result: Result<(), i32>,
+        out: &mut Vec<StoreEvent>,
     ) {
-        let len_bytes = whole.len_bytes();
-        whole.join(rest);
+        let (len_bytes, origin) = (whole.len_bytes(), read.origin);
+        whole.join(read.rest);
+        if result.is_err() {
+            self.buffers.put_copy(whole, origin);
+            return self.step(io, CoreEvent::IoDone { io: id, result }, out);
+        }
         let whole = whole.freeze();
         let op = Op::Write {
             file: self.file,
-            offset_bytes: to_bytes,
+            offset_bytes: read.to_bytes,
             from: whole.slice(0, len_bytes),
             durable: false,
         };
-        self.start(io, id, OpContext::CopyWrite { whole }, op);
+        self.start(io, id, OpContext::CopyWrite { whole, origin }, op);
     }
 
     /// Reads a checksum block. Checksum blocks have their own buffers, so they never delay other metadata.
