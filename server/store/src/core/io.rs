@@ -120,7 +120,7 @@ pub enum Event<'a> {
 }
 
 /// An action for the shell to perform. Parts of a command's buffer are given in blocks from its start. The parts of a
-/// read are issued in order and cover the whole buffer.
+/// read are issued consecutively and in order, and cover the whole buffer.
 #[derive(Debug)]
 pub enum Effect {
     /// Read from the device into a part of a command's buffer.
