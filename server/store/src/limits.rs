@@ -99,7 +99,8 @@ pub const LOST_EXTENTS_MAX: usize = 179;
 /// a millisecond.
 pub const SPACE_CELLS_MAX: u64 = 4096;
 /// The maximum number of concurrent reads of checksum blocks. A data read whose checksums are not cached waits for one.
-pub const CHECKSUM_READS_MAX: usize = 16;
+/// Together with their data reads, this many take half of [`DEVICE_OPS_MAX`].
+pub const CHECKSUM_READS_MAX: usize = 64;
 /// The number of attempts to read a checksum block before its checksums count as unknown. This is one more than a
 /// recovering drive needs, and few enough that a dead sector delays reads only briefly.
 pub const CHECKSUM_READ_TRIES_MAX: u32 = 3;
@@ -110,7 +111,7 @@ pub const CHECKSUM_WRITES_MAX: usize = 8;
 pub const CHECKSUM_EVICTION_STEPS_MAX: usize = 64;
 /// The memory for one cached checksum block, including its bookkeeping. The block covers almost 4 MiB of data.
 pub const CHECKSUM_BLOCK_MEMORY_BYTES: u64 = 4160;
-/// The default budget of the checksum cache is this size plus a share of the store's capacity.
+/// Unless storaged sets a budget, the checksum cache has this size plus a share of the store's capacity.
 pub const CHECKSUM_CACHE_BASE_BYTES: u64 = 16 << 20;
 /// That share is 16 MiB per TiB, which is less than a quarter of the memory for the extent map of a full store.
 pub const CHECKSUM_CACHE_DIVISOR: u64 = 1 << 16;
@@ -133,8 +134,8 @@ pub const CHECKSUMS_JOURNALED_MIN: u64 = 1 << 20;
 pub const CHECKSUMS_JOURNALED_MAX: u64 = 6 << 20;
 /// The maximum number of checksum blocks that a checkpoint or a stop queues for writing at a time.
 pub const CHECKSUM_BATCH_STEP_BLOCKS_MAX: usize = 8 * CHECKSUM_WRITES_MAX;
-/// The maximum number of checksum blocks that are loaded in the background at a time. Reads keep the other half.
-pub const CHECKSUM_BACKGROUND_READS_MAX: usize = CHECKSUM_READS_MAX / 2;
+/// The maximum number of checksum blocks that are loaded in the background at a time. Commands keep the other reads.
+pub const CHECKSUM_BACKGROUND_READS_MAX: usize = 8;
 /// The maximum number of bad blocks that an unchecked slice remembers for the healer. The scrub finds the others.
 pub const SUSPECTS_MAX: usize = 4096;
 /// The maximum number of corrupt blocks that a store records for all slices together. Adding one examines all others.

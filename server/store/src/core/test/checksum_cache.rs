@@ -160,3 +160,22 @@ fn a_read_overtakes_the_checksum_blocks_that_earlier_writes_need() {
     assert!(completions <= CHECKSUM_READS_MAX + 2, "{completions}");
     world.settle();
 }
+
+#[test]
+fn sixty_four_misses_are_read_at_the_same_time() {
+    let mut world = filled(80, 80);
+    clean(&mut world, 1);
+    world.step(crate::core::io::Event::Stop);
+    world.settle();
+    world.reopen();
+    world.open_session(1);
+    world.settle();
+    let reads: Vec<_> = (0..80)
+        .map(|nth| world.submit(1, read(nth * COVERED, 1)))
+        .collect();
+    assert_eq!(world.order.len(), 80 + 64, "data and checksum blocks");
+    world.settle();
+    for id in reads {
+        world.take_response(id).unwrap();
+    }
+}
