@@ -7,6 +7,8 @@ use control_state::check_name;
 use daemon::config::{
     ArenaConfig, Config, InvalidValue, IoDriver, check_metrics_listen, check_spin,
 };
+use daemon::machine::Machine;
+use daemon::reactor_count::ReactorCount;
 use input::Address;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -18,6 +20,12 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 
 /// The maximum number of reactors of one clientd. Each uses a core when it is busy, and memory at all times.
 const REACTORS_MAX: u64 = 64;
+
+/// The maximum with `reactors = "auto"`. Each reactor may take one of the 256 associations of a server's reactor.
+const AUTO_REACTORS_MAX: usize = 4;
+
+/// `reactors = "auto"` leaves most cores to the programs that use the volumes.
+const CORES_PER_REACTOR: usize = 4;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -45,9 +53,10 @@ pub(crate) struct ClientdConfig {
     /// The interval of heartbeats and usage reports, 100 to 10 000. Keep it well below metad's `suspect_after_ms`.
     #[serde(default = "report_interval_ms_default")]
     pub(crate) report_interval_ms: u64,
-    /// The number of IO threads, called *reactors*, 1 to 64. Each attached volume is served by one of them.
-    #[serde(default = "reactors_default")]
-    pub(crate) reactors: usize,
+    /// The number of IO threads, called *reactors*, 1 to 64. Each attached volume is served by one of them. `"auto"`
+    /// chooses one for every four cores, but at most 4.
+    #[serde(default)]
+    pub(crate) reactors: ReactorCount,
     /// `"uring"`, or `"poll"` for a [host without io_uring](../install.md#hosts-without-io_uring), which is slower and
     /// ignores `spin_us`. With `"poll"`, clientd does not use ublk.
     #[serde(default)]
@@ -74,6 +83,11 @@ pub(crate) struct ClientdConfig {
 }
 
 impl ClientdConfig {
+    fn resolve_reactors(&mut self, machine: Machine) {
+        let wanted = AUTO_REACTORS_MAX.min(machine.cores / CORES_PER_REACTOR);
+        self.reactors.resolve(wanted, machine, &self.arena);
+    }
+
     fn check_paths_and_ports(&self) -> Result<(), InvalidValue> {
         let socket = self.nbd_socket();
         if socket.file_name().is_none() || socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
@@ -135,10 +149,6 @@ impl ClientdConfig {
 
 fn runtime_dir_default() -> PathBuf {
     PathBuf::from("/run/ublkstor/clientd")
-}
-
-const fn reactors_default() -> usize {
-    1
 }
 
 const fn report_interval_ms_default() -> u64 {
@@ -332,6 +342,11 @@ impl NbdConfig {
 impl Config for ClientdConfig {
     const PROGRAM: &'static str = "clientd";
 
+    fn resolve(&mut self) -> Result<(), InvalidValue> {
+        self.resolve_reactors(Machine::detect());
+        Ok(())
+    }
+
     fn check(&self) -> Result<(), InvalidValue> {
         let within = |key: &str, value: u64, min: u64, max: u64| {
             let good = (min..=max).contains(&value);
@@ -356,7 +371,7 @@ impl Config for ClientdConfig {
                 "name at least one metad address",
             ));
         }
-        within("reactors", self.reactors as u64, 1, REACTORS_MAX)?;
+        within("reactors", self.reactors.get() as u64, 1, REACTORS_MAX)?;
         // metad suspects a daemon that is silent for 12 s.
         within("report_interval_ms", self.report_interval_ms, 100, 10_000)?;
         within(
@@ -498,7 +513,13 @@ mod test {
 
     #[test]
     fn there_is_one_reactor_by_default_and_at_most_64() {
-        assert_eq!(toml::from_str::<ClientdConfig>(GOOD).unwrap().reactors, 1);
+        assert_eq!(
+            toml::from_str::<ClientdConfig>(GOOD)
+                .unwrap()
+                .reactors
+                .get(),
+            1
+        );
         let reactors = |count: u32| refused(&format!("reactors = {count}\n{GOOD}"));
         assert!(reactors(64).is_none());
         for count in [0, 65] {
@@ -508,6 +529,22 @@ mod test {
                 ("reactors", "use 1 to 64")
             );
         }
+    }
+
+    #[test]
+    fn automatic_reactors_follow_the_cores() {
+        let mut auto: ClientdConfig =
+            toml::from_str(&format!("reactors = \"auto\"\n{GOOD}")).unwrap();
+        for (cores, expected) in [(2, 1), (8, 2), (128, 4)] {
+            let mut config = auto.clone();
+            config.resolve_reactors(Machine {
+                cores,
+                memory_bytes: 64 << 30,
+                available_bytes: 0,
+            });
+            assert_eq!(config.reactors.get(), expected);
+        }
+        auto.resolve().and_then(|()| auto.check()).unwrap();
     }
 
     #[test]

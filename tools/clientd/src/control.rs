@@ -96,7 +96,8 @@ impl Control {
         });
         let (answers, answers_in) = mpsc::channel(ANSWERS_MAX);
         let number_writer = NumberWriter::start(config.data_dir.clone())?;
-        let count = NonZeroUsize::new(config.reactors).expect("the configuration was checked");
+        let count =
+            NonZeroUsize::new(config.reactors.get()).expect("the configuration was checked");
         Ok(Self {
             security: Security::new(reactors.credentials().clone()),
             client,

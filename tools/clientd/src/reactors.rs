@@ -52,7 +52,7 @@ impl ReactorSetup {
     /// Builds the first reactor on this thread, and starts the others. Returns the first, which the caller must run,
     /// and the mailboxes of all.
     pub(crate) fn start(self, listeners: Listeners) -> Result<(Reactor, Vec<Mailbox<ToReactor>>)> {
-        let count = self.config.reactors;
+        let count = self.config.reactors.get();
         let failure = |index: usize| {
             format!("cannot start reactor {index} (reactors = {count} in clientd.toml)")
         };

@@ -6,8 +6,10 @@ pub mod dir_lock;
 pub mod environment;
 mod exposition;
 pub mod identity;
+pub mod machine;
 pub mod metrics;
 pub mod probes;
+pub mod reactor_count;
 pub mod service;
 
 pub use config::{Cli, ConfigError};

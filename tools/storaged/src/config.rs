@@ -7,6 +7,8 @@ use control_state::{Pool, check_labels_of, check_name};
 use daemon::config::{
     ArenaConfig, Config, InvalidValue, IoDriver, check_metrics_listen, check_spin,
 };
+use daemon::machine::Machine;
+use daemon::reactor_count::ReactorCount;
 use input::Address;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,9 +30,10 @@ pub(crate) struct StoragedConfig {
     pub(crate) data_dir: PathBuf,
     /// The `ip:port` of the NVMe/TCP target.
     pub(crate) listen: SocketAddr,
-    /// The number of IO threads, called *reactors*: at most 64, and at most the number of stores.
-    #[serde(default = "reactors_default")]
-    pub(crate) reactors: usize,
+    /// The number of IO threads, called *reactors*: at most 64, and at most the number of stores. `"auto"` chooses one
+    /// for each store, but at most 16, and at most one for every two cores.
+    #[serde(default)]
+    pub(crate) reactors: ReactorCount,
     /// The `ip:port` that hosts connect to; required if `listen` is `0.0.0.0` or `[::]`. An address without a port, or
     /// with port 0, means the port in use. Default: `listen`.
     #[serde(default, deserialize_with = "advertise::deserialize")]
@@ -71,6 +74,10 @@ pub(crate) struct StoragedConfig {
     /// Whether [stores on files](../operating/servers.md#stores-on-files) return freed space to their file system.
     #[serde(default = "trim_files_default")]
     pub(crate) trim_files: bool,
+    /// The share of the memory for the [checksum caches](../operating/caches.md#the-checksum-cache) of all stores, 0 to
+    /// 50. With 0, each store has its minimum budget.
+    #[serde(default = "checksum_cache_memory_percent_default")]
+    pub(crate) checksum_cache_memory_percent: u8,
     /// The *arena* is the pool of IO buffers, in locked memory. With the defaults it takes 64 MiB.
     #[serde(default)]
     pub(crate) arena: ArenaConfig,
@@ -92,7 +99,7 @@ struct ServerEntry {
     #[serde(default, deserialize_with = "advertise::deserialize")]
     advertise: Option<SocketAddr>,
     /// Replaces the top-level `reactors`.
-    reactors: Option<usize>,
+    reactors: Option<ReactorCount>,
     /// Labels that are added to the top-level `labels`, and replace those with the same key.
     #[serde(default)]
     labels: BTreeMap<String, String>,
@@ -103,8 +110,8 @@ struct ServerEntry {
 /// With this alias, the reference does not list the keys of a store a second time.
 type StoreList = Vec<StoreConfig>;
 
-const fn reactors_default() -> usize {
-    1
+const fn checksum_cache_memory_percent_default() -> u8 {
+    25
 }
 
 const fn trim_files_default() -> bool {
@@ -136,6 +143,12 @@ const STORES_MAX: usize = 100;
 /// The maximum number of reactors of one storaged. Each uses a core when it is busy, and memory at all times.
 const REACTORS_MAX: usize = 64;
 
+/// The maximum with `reactors = "auto"`, which bounds the range of ports that a firewall must allow.
+const AUTO_REACTORS_MAX: usize = 16;
+
+/// `reactors = "auto"` leaves every second core to the kernel's network processing and to other programs.
+const CORES_PER_REACTOR: usize = 2;
+
 /// A slower resilver would appear to make no progress.
 const RESILVER_BYTES_PER_S_MIN: u64 = 1 << 20;
 
@@ -151,7 +164,7 @@ pub(crate) struct StoreConfig {
     #[serde(default, deserialize_with = "input::size::deserialize_some")]
     pub(crate) create_bytes: Option<u64>,
     /// The memory budget of the store's [checksum cache](../operating/caches.md#the-checksum-cache), at least 1 MiB.
-    /// Each MiB covers about 1 GiB of data. Without it, the budget is 16 MiB plus 16 MiB for each TiB of the store.
+    /// Each MiB covers about 1 GiB of data. Without it, the store gets a part of `checksum_cache_memory_percent`.
     #[serde(default, deserialize_with = "input::size::deserialize_some")]
     pub(crate) checksum_cache_bytes: Option<u64>,
     /// Whether [`--prepare-stores`](#prepare-stores-automatically) may overwrite data at this
@@ -187,6 +200,10 @@ impl StoragedConfig {
                 "one storaged serves at most 100 stores; run a second one for the rest, \
                  with its own name, data_dir and port",
             ));
+        }
+        if let percent @ 51.. = self.checksum_cache_memory_percent {
+            let key = "checksum_cache_memory_percent";
+            return Err(InvalidValue::new(key, percent, "use 0 to 50"));
         }
         for (i, store) in self.stores.iter().enumerate() {
             let is_too_small = |bytes: &u64| *bytes < DEVICE_BYTES_MIN && !store.path.exists();
@@ -229,19 +246,27 @@ pub(crate) fn address_of(first: SocketAddr, reactor: usize) -> SocketAddr {
 
 impl StoragedConfig {
     pub(crate) fn listens(&self) -> impl Iterator<Item = SocketAddr> + '_ {
-        (0..self.reactors).map(|reactor| address_of(self.listen, reactor))
+        (0..self.reactors.get()).map(|reactor| address_of(self.listen, reactor))
     }
 
     pub(crate) fn stores_of(&self, reactor: usize) -> usize {
         let stores = 0..self.stores.len();
-        let ours = |store: &usize| storaged_core::reactor_of(*store, self.reactors) == reactor;
+        let ours =
+            |store: &usize| storaged_core::reactor_of(*store, self.reactors.get()) == reactor;
         stores.filter(ours).count()
     }
 
+    fn resolve_reactors(&mut self, machine: Machine) {
+        let most = self.stores.len().min(AUTO_REACTORS_MAX);
+        let wanted = most.min(machine.cores / CORES_PER_REACTOR);
+        self.reactors.resolve(wanted, machine, &self.arena);
+    }
+
     fn check_reactors(&self) -> Result<(), InvalidValue> {
+        let count = self.reactors.get();
         let most = self.stores.len().min(REACTORS_MAX);
-        let refused = |remedy: &str| Err(InvalidValue::new("reactors", self.reactors, remedy));
-        if !(1..=most).contains(&self.reactors) {
+        let refused = |remedy: &str| Err(InvalidValue::new("reactors", count, remedy));
+        if !(1..=most).contains(&count) {
             return refused(&format!(
                 "use 1 to {most}; each reactor needs at least one store, and there are {}",
                 self.stores.len()
@@ -249,7 +274,7 @@ impl StoragedConfig {
         }
         let first = [Some(self.listen), self.advertise];
         let ports = first.into_iter().flatten().map(|a| usize::from(a.port()));
-        if ports.max().unwrap_or(0) + self.reactors - 1 > usize::from(u16::MAX) {
+        if ports.max().unwrap_or(0) + count - 1 > usize::from(u16::MAX) {
             return refused(
                 "each reactor needs a port, counting up from `listen` and `advertise`; use lower ports",
             );
@@ -273,7 +298,7 @@ impl StoragedConfig {
 impl Config for StoragedConfig {
     const PROGRAM: &'static str = "storaged";
 
-    /// Applies this server's `[[server]]` entry, and drops the others.
+    /// Applies this server's `[[server]]` entry, drops the others, and chooses the number of reactors.
     fn resolve(&mut self) -> Result<(), InvalidValue> {
         let mut names = BTreeSet::new();
         for entry in std::mem::take(&mut self.servers) {
@@ -290,6 +315,7 @@ impl Config for StoragedConfig {
                 }
             }
         }
+        self.resolve_reactors(Machine::detect());
         Ok(())
     }
 
@@ -410,7 +436,8 @@ mod test {
             let labels: Vec<_> = config.labels.values().collect();
             format!(
                 "{paths:?} {labels:?} {} {:?}",
-                config.reactors, config.advertise
+                config.reactors.get(),
+                config.advertise
             )
         };
         assert_eq!(summary("s1"), r#"["s1.img"] ["r1", "a"] 1 None"#);
@@ -527,6 +554,38 @@ mod test {
     }
 
     #[test]
+    fn a_server_opens_further_ports_only_on_request() {
+        let ports = |key: &str, stores: usize, cores: usize| {
+            let mut config = parse(&format!("{key}\n{GOOD}"));
+            config.stores = vec![config.stores[0].clone(); stores];
+            config.resolve_reactors(Machine {
+                cores,
+                memory_bytes: 64 << 30,
+                available_bytes: 0,
+            });
+            config.listens().count()
+        };
+        assert_eq!(ports("", 24, 64), 1);
+        for (stores, cores, expected) in [(4, 1, 1), (4, 6, 3), (4, 64, 4), (24, 64, 16)] {
+            assert_eq!(ports("reactors = \"auto\"", stores, cores), expected);
+        }
+    }
+
+    /// `ubsctl doctor` reads the number from `--print-config`.
+    #[test]
+    fn auto_is_printed_as_the_chosen_number() {
+        let mut config = parse(&format!(
+            "{GOOD}[[server]]\nname = \"s1\"\nreactors = \"auto\"\n"
+        ));
+        config.resolve().unwrap();
+        assert!(
+            toml::to_string(&config)
+                .unwrap()
+                .contains("\nreactors = 1\n")
+        );
+    }
+
+    #[test]
     fn a_store_is_in_the_default_pool_unless_it_names_a_valid_one() {
         assert!(parse(GOOD).stores[0].pool.is_default());
         let with = |name: &str| toml::from_str::<StoragedConfig>(&format!("{GOOD}pool = {name:?}"));
@@ -548,6 +607,10 @@ mod test {
             (
                 format!("metrics_listen = \"127.0.0.1:4420\"\n{GOOD}"),
                 "metrics_listen",
+            ),
+            (
+                format!("checksum_cache_memory_percent = 51\n{GOOD}"),
+                "checksum_cache_memory_percent",
             ),
             (format!("arena.slots_128k = 4294967295\n{GOOD}"), "arena"),
             (

@@ -6,6 +6,7 @@ mod advertise;
 mod bucket_names;
 mod bucket_thread;
 mod channels;
+mod checksum_budgets;
 mod config;
 mod control;
 mod device_monitor;
@@ -39,6 +40,7 @@ use clap::Parser as _;
 use control_api::identity_file::IdentityFile;
 use daemon::dir_lock::DirLock;
 use daemon::identity::Identity;
+use daemon::machine::Machine;
 use daemon::{Cli, service};
 use nvmf::target::{Target, TargetConfig};
 use reactor::{AnyDriver, MailboxConfig, ReactorThread, UringConfig};
@@ -120,7 +122,16 @@ fn serve(config: StoragedConfig, buckets: Buckets) -> Result<()> {
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let (all_senders, receivers) = channels::channels(config.reactors);
+    let (machine, count) = (Machine::detect(), config.reactors.get());
+    let caches = checksum_budgets::choose(&config, machine)?;
+    tracing::info!(
+        reactors = count,
+        cores = machine.cores,
+        memory_bytes = machine.memory_bytes,
+        available_bytes = machine.available_bytes,
+        "resources"
+    );
+    let (all_senders, receivers) = channels::channels(count);
     let credentials = Credentials::new();
     let (mut mailboxes, mut threads) = (Vec::new(), Vec::new());
     for (reactor, senders) in all_senders.into_iter().enumerate() {
@@ -133,6 +144,7 @@ fn serve(config: StoragedConfig, buckets: Buckets) -> Result<()> {
             senders,
             credentials.clone(),
             proofs.clone(),
+            caches.clone(),
         )?;
         mailboxes.push(started.mailbox);
         threads.push(started.thread);
@@ -165,6 +177,7 @@ fn start_reactor(
     senders: Senders,
     credentials: Credentials,
     proofs: OpenIdProofs,
+    caches: Vec<Option<u64>>,
 ) -> Result<ReactorThread<ReactorRequest>> {
     let entrance = MailboxConfig {
         token: CONTROL_TOKEN,
@@ -172,11 +185,6 @@ fn start_reactor(
     };
     let (listen, scrub) = (address_of(config.listen, reactor), config.scrub());
     let trim_files = config.trim_files;
-    let caches = config
-        .stores
-        .iter()
-        .map(|s| s.checksum_cache_bytes)
-        .collect();
     let paths: Vec<PathBuf> = config.stores.iter().map(|s| s.path.clone()).collect();
     let target = TargetConfig::new(OWNER_TARGET, storaged_shell::subsystem(server));
     let ports: Vec<u16> = config.listens().map(|listen| listen.port()).collect();
@@ -242,7 +250,9 @@ fn wait_for_port(listen: SocketAddr) -> Result<()> {
                 thread::sleep(PREDECESSOR_STEP);
             }
             Err(reason) => {
-                let what = format!("cannot listen on {listen} (`listen` in the configuration)");
+                let what = format!(
+                    "cannot listen on {listen} (`listen` in the configuration; each further reactor uses the next port)"
+                );
                 return Err(reason).context(what);
             }
         }
