@@ -91,14 +91,18 @@ metad:
 
 storaged:
   enabled: true
+  # Whether the reactors and the checksum caches follow the node's cores and memory, within `resources.limits`: true,
+  # false or null. With null, a new installation has true, an installed one keeps its setting, and `helm template` has
+  # false. With true, a node uses one port for each store, at most 16, and up to a quarter of its memory for caches.
+  autoSize: null
   # The nodes that run storaged, by node name. The chart touches no device that is not listed here.
   #   node1:
   #     labels: {rack: a}                   # failure domains
   #     advertise: 192.0.2.1                # its address in a storage network; default: the node's address
-  #     reactors: 2                         # IO threads, at most one for each store
+  #     reactors: 2                         # IO threads, at most one for each store; default: see autoSize
   #     stores:
   #       - device: /dev/disk/by-id/nvme-X  # prepared only if it is blank
-  #         checksumCache: 256MiB           # default: 16 MiB, plus 16 MiB for each TiB
+  #         checksumCache: 256MiB           # default: see autoSize
   #       - device: /dev/disk/by-id/nvme-Y
   #         wipe: true                      # erased once, unless it is already a ublkstor store
   #         pool: hdd                       # default: the pool `default`
@@ -121,6 +125,8 @@ storaged:
 clientd:
   # Disable this if the nodes run clientd under systemd.
   enabled: true
+  # Whether clientd has up to four reactors, by the node's cores, with 64 MiB each. The values are as for storaged.
+  autoSize: null
   # With false, the module ublk_drv is not loaded and clientd does not use it.
   ublk: true
   # Whether nodes without ublk use the kernel's NBD client: true, false, or auto for the same value as ublk. Without

@@ -1,4 +1,5 @@
 {{- define "ublkstor.storaged.config" -}}
+{{- $autoSize := include "ublkstor.autoSize" (list . "storaged") -}}
 {{- $storaged := .Values.storaged -}}
 data_dir = "/var/lib/ublkstor/storaged"
 listen = "0.0.0.0:{{ int $storaged.port }}"
@@ -11,7 +12,11 @@ metad = {{ include "ublkstor.metadArray" . }}
 
 [[server]]
 name = "{{ $node }}"
+{{- if and $autoSize (not $server.reactors) }}
+reactors = "auto"
+{{- else }}
 reactors = {{ int ($server.reactors | default 1) }}
+{{- end }}
 {{- with $server.advertise }}
 advertise = "{{ . }}"
 {{- end }}
@@ -47,6 +52,10 @@ env:
   {{- include "ublkstor.fieldVariable" (list "UBS_STORAGED__NAME" "spec.nodeName") | nindent 2 }}
   {{- include "ublkstor.fieldVariable" (list "UBS_STORAGED__ADVERTISE" "status.hostIP") | nindent 2 }}
   {{- include "ublkstor.metadVariable" . | nindent 2 }}
+  {{- if not (or (include "ublkstor.autoSize" (list . "storaged")) (regexMatch "(?m)^[^#]*checksum_cache_memory_percent" .Values.storaged.extraConfig)) }}
+  - name: UBS_STORAGED__CHECKSUM_CACHE_MEMORY_PERCENT
+    value: "0"
+  {{- end }}
 resources:
   {{- toYaml .Values.storaged.resources | nindent 2 }}
 securityContext:

@@ -154,7 +154,11 @@
     {{- end }}
     {{- $_ := set $advertised . true }}
   {{- end }}
-  {{- $reactors := int ($server.reactors | default 1) }}
+  {{- $most := 1 }}
+  {{- if include "ublkstor.autoSize" (list $ "storaged") }}
+    {{- $most = min 16 (len $server.stores) }}
+  {{- end }}
+  {{- $reactors := int ($server.reactors | default $most) }}
   {{- if gt $reactors (len $server.stores) }}
     {{- fail (printf "storaged.nodes.%s has %d reactors; use at most %d, one for each store" $node $reactors (len $server.stores)) }}
   {{- end }}

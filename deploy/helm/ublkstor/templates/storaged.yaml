@@ -4,6 +4,11 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   {{- include "ublkstor.metadata" (list . "storaged") | nindent 2 }}
+  {{- if include "ublkstor.autoSize" (list . "storaged") }}
+  annotations:
+    # A later upgrade finds the setting here if storaged.autoSize is not set.
+    ublkstor.io/auto-size: enabled
+  {{- end }}
 data:
   storaged.toml: |
     {{- include "ublkstor.storaged.config" . | nindent 4 }}
