@@ -104,10 +104,13 @@ const BAY_SALT: u64 = 0x6261_7973_0000_0000;
 /// The buffers of a machine, by size.
 const BUFFERS: [u32; 3] = [192, 96, 40];
 
+/// The buffers of a server's reactor that no store holds.
+const SERVER_BUFFERS: [u32; 3] = [167, 89, 33];
+
 /// Returns the buffers of a server's reactor. As in storaged, each store adds its own.
 fn buffers_for(stores: usize) -> [u32; 3] {
-    let more = store::SLOTS.map(|slots| u32::try_from(slots * (stores - 1)).expect("few"));
-    std::array::from_fn(|size| BUFFERS[size] + more[size])
+    let more = store::SLOTS.map(|slots| u32::try_from(slots * stores).expect("few"));
+    std::array::from_fn(|size| SERVER_BUFFERS[size] + more[size])
 }
 
 fn world_of(seed: u64) -> SimWorld {

@@ -85,7 +85,7 @@ impl Writer {
     /// Opens an existing store.
     pub(super) fn start(path: PathBuf) -> Self {
         let config = UringConfig {
-            arena: ArenaConfig::of([64, 64, 64]),
+            arena: ArenaConfig::of([112, 64, 64]),
             ..UringConfig::default()
         };
         let (mut io, mut events) = (UringDriver::new(config).unwrap(), Vec::new());
