@@ -64,6 +64,10 @@ impl NewConfig {
             self.metrics
                 .map(|at| format!("metrics_listen = \"{at}\"\n")),
         );
+        // Another port suggests that the machine has several servers, which may use the following ports.
+        if self.listen.is_none_or(|at| at.port() == network::NVME_PORT) {
+            text += "reactors = \"auto\"\n";
+        }
         text.extend(self.uses_poll.then_some("io = \"poll\"\n"));
         text.extend(self.front_end.map(FrontEnd::setting));
         for store in &self.stores {
@@ -142,4 +146,21 @@ pub(super) fn write(path: &Path, text: &str) -> Result<(), Failure> {
         File::open(directory)?.sync_all()
     };
     write().map_err(|error| Failure::error(format!("cannot write {}: {error}", path.display())))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn reactors_are_automatic_unless_the_operator_chose_the_port() {
+        for (port, is_auto) in [(None, true), (Some(4420), true), (Some(4421), false)] {
+            let config = NewConfig {
+                listen: port.map(|port| SocketAddr::from(([192, 0, 2, 1], port))),
+                ..NewConfig::default()
+            };
+            let text = config.text("daemon");
+            assert_eq!(text.contains("\nreactors = \"auto\"\n"), is_auto, "{text}");
+        }
+    }
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs 
 use std::time::Duration;
 
 /// The port that is assigned to NVMe over Fabrics.
-const NVME_PORT: u16 = 4420;
+pub(super) const NVME_PORT: u16 = 4420;
 pub(super) const METAD_PORT: u16 = 7700;
 pub(super) const METAD_METRICS_PORT: u16 = 9701;
 const STORAGED_METRICS_PORT: u16 = 9702;
