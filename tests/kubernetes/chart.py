@@ -327,6 +327,22 @@ class ChartTest(unittest.TestCase):
         self.assertEqual([server.get("advertise") for server in servers], ["198.51.100.1", None, None])
         self.assertEqual([store.get("checksum_cache_bytes") for store in servers[0]["store"]], ["1GiB", None])
 
+    def test_storaged_is_sized_by_its_node_only_on_request(self) -> None:
+        nodes = {"a": {"stores": TWO_REACTORS["stores"]}, "b": TWO_REACTORS}
+        for auto, reactors, percent in [(None, 1, "0"), (False, 1, "0"), (True, "auto", None)]:
+            objects = render(with_value(CLUSTER, "storaged", {"autoSize": auto, "nodes": nodes}))
+            self.assertEqual([server["reactors"] for server in config(objects, "storaged")["server"]], [reactors, 2])
+            found = variables(pod(objects, "DaemonSet/storaged")["containers"][0])
+            self.assertEqual(found.get("UBS_STORAGED__CHECKSUM_CACHE_MEMORY_PERCENT"), percent)
+        overlapping = {"autoSize": True, "port": 9701, "nodes": {"a": nodes["a"]}}
+        self.assertIn("the same port", helm_template(with_value(CLUSTER, "storaged", overlapping)).stderr)
+
+    def test_clientd_keeps_the_reactors_of_its_extra_configuration(self) -> None:
+        for auto, extra, reactors in [(None, "", None), (True, "# reactors", "auto"), (True, "reactors = 2", None)]:
+            objects = render(with_value(CLUSTER, "clientd", {"autoSize": auto, "extraConfig": extra}))
+            found = variables(pod(objects, "DaemonSet/clientd")["containers"][0])
+            self.assertEqual(found.get("UBS_CLIENTD__REACTORS"), reactors)
+
     def test_each_store_has_its_own_pool(self) -> None:
         stores = [store for server in config(self.everything, "storaged")["server"] for store in server["store"]]
         self.assertEqual([store.get("pool") for store in stores], [None, "hdd", None, "files"])
