@@ -49,7 +49,7 @@ struct Rig {
 }
 
 fn driver() -> UringDriver {
-    let arena = ArenaConfig::of([112, 64, 64]);
+    let arena = ArenaConfig::of([160, 64, 64]);
     UringDriver::new(UringConfig {
         ops_max: 1024,
         arena,
