@@ -29,6 +29,7 @@ mod doorbell;
 pub mod driver;
 pub mod error;
 mod file;
+pub mod gcm;
 pub mod mailbox;
 #[cfg(test)]
 mod parity;
