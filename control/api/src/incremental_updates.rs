@@ -92,6 +92,7 @@ impl Incremental for HostDesiredState {
                 true => before.policy.clone(),
                 false => self.policy,
             },
+            level: self.level,
             ..Self::default()
         })
     }

@@ -104,6 +104,8 @@ pub struct HostDesiredState {
     pub policy: DataPathPolicy,
     /// In an incremental update: the policy is as in the previous list, and is not sent.
     pub same_policy: bool,
+    /// The cluster's level. 0 means that metad is too old to send it. A new level alone does not end a watch.
+    pub level: Level,
 }
 
 /// Resilvers, running and past.
@@ -263,7 +265,7 @@ questions! {
         /// The [`HostDesiredState::token`] of the list that the client has, or 0 if it has none.
         known: u64,
     } -> Attachments(
-        #[wire(flat(index, volumes = list, token, changes, gone, policy, same_policy))]
+        #[wire(flat(index, volumes = list, token, changes, gone, policy, same_policy, level))]
         HostDesiredState
     );
     /// A report or a heartbeat. The answer is false if this leader lacks the contents, and the daemon must send them.

@@ -342,6 +342,7 @@ impl SentStates {
     ) -> (SentToHost, HostDesiredState) {
         let answer = HostDesiredState {
             volumes: attachments_of_host(state, host),
+            level: state.level(),
             ..HostDesiredState::default()
         };
         let list = SentToHost {

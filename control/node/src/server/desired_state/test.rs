@@ -108,6 +108,7 @@ impl World {
                 let whole =
                     SentStates::default().attachments(state, *host, 0, self.versions(ServerId(0)));
                 assert_eq!(self.hosts[host], whole);
+                assert_eq!(whole.level, state.level());
             }
         }
     }
