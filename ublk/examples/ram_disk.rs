@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! ram_disk [--size-mib 64] [--file /dev/shm/ublk-ram] [--id N | --recover N]
-//!          [--queues 1] [--depth 128] [--delay-us 0] [--large-slots 64] [--protect]
+//!          [--queues 1] [--depth 128] [--request-kib 1024] [--delay-us 0] [--large-slots 64] [--protect]
 //! ```
 //!
 //! The program prints `live /dev/ublkbN` and serves requests. SIGTERM or SIGINT stops and deletes the device unless it
@@ -23,7 +23,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use ublk::{Device, DeviceConfig, DeviceError, DeviceSpec, Fault, RequestOp, TagIndex, UblkEvent};
+use ublk::{Device, DeviceConfig, DeviceError, DeviceSpec, Fault, Piece, RequestOp, UblkEvent};
 
 const BLOCK_BYTES: u64 = ublk::limits::BLOCK_BYTES as u64;
 const ZERO_BLOCK: [u8; ublk::limits::BLOCK_BYTES as usize] = [0; _];
@@ -40,6 +40,7 @@ struct Options {
     recover: Option<u32>,
     queues: u16,
     depth: u16,
+    request_kib: u16,
     delay_us: u64,
     large_slots: u32,
     protect: bool,
@@ -54,6 +55,7 @@ impl Options {
             recover: None,
             queues: 1,
             depth: 128,
+            request_kib: 1024,
             delay_us: 0,
             large_slots: 64,
             protect: false,
@@ -75,6 +77,7 @@ impl Options {
                 "--recover" => options.recover = Some(value.parse().map_err(bad)?),
                 "--queues" => options.queues = value.parse().map_err(bad)?,
                 "--depth" => options.depth = value.parse().map_err(bad)?,
+                "--request-kib" => options.request_kib = value.parse().map_err(bad)?,
                 "--delay-us" => options.delay_us = value.parse().map_err(bad)?,
                 "--large-slots" => options.large_slots = value.parse().map_err(bad)?,
                 _ => return Err(format!("unknown option {word}")),
@@ -106,7 +109,7 @@ struct RamDisk {
     content: File,
     delay_ns: u64,
     /// Delayed requests, by timer ID.
-    held: BTreeMap<u64, (TagIndex, RequestOp)>,
+    held: BTreeMap<u64, (Piece, RequestOp)>,
     counters: Counters,
     flags: Arc<SignalFlags>,
     ended: Option<ExitCode>,
@@ -134,6 +137,7 @@ impl RamDisk {
             sector_bytes: ublk::limits::BLOCK_BYTES,
             queue_count: options.queues,
             queue_depth: options.depth,
+            io_bytes_max: u32::from(options.request_kib) * 1024,
             read_only: false,
             boundary_blocks: None,
             owner_tag: OWNER_TAG,
@@ -166,12 +170,12 @@ impl RamDisk {
     fn handle(&mut self, io: &mut dyn Driver, events: Vec<UblkEvent>) {
         for event in events {
             match event {
-                UblkEvent::Request { tag, op } if self.delay_ns > 0 => {
+                UblkEvent::Request { piece, op } if self.delay_ns > 0 => {
                     let token = Token::of(DELAY);
                     let TimerId(timer) = io.arm(token, io.now_ns() + self.delay_ns);
-                    self.held.insert(timer, (tag, op));
+                    self.held.insert(timer, (piece, op));
                 }
-                UblkEvent::Request { tag, op } => self.answer(io, tag, op),
+                UblkEvent::Request { piece, op } => self.answer(io, piece, op),
                 UblkEvent::Live { path, .. } => say(&format!("live {}", path.display())),
                 UblkEvent::StopRefused { error } => say(&format!("still serving: {error}")),
                 UblkEvent::Grown { size_blocks } => say(&format!("grown to {size_blocks} blocks")),
@@ -191,13 +195,13 @@ impl RamDisk {
         }
     }
 
-    fn answer(&mut self, io: &mut dyn Driver, tag: TagIndex, op: RequestOp) {
+    fn answer(&mut self, io: &mut dyn Driver, piece: Piece, op: RequestOp) {
         let (result, data) = match self.serve(op) {
             Ok(data) => (Ok(()), data),
             Err(e) if e.raw_os_error() == Some(28) => (Err(Fault::NoSpace), None),
             Err(_) => (Err(Fault::Io), None),
         };
-        self.device.complete(io, tag, result, data);
+        self.device.complete(io, piece, result, data);
     }
 
     fn serve(&mut self, op: RequestOp) -> std::io::Result<Option<Buf>> {
@@ -287,8 +291,8 @@ impl App for RamDisk {
         match (completion.token.owner, &completion.event) {
             (SIGNAL, _) => self.on_signal(io),
             (DELAY, Event::Timer(TimerId(timer))) => {
-                let (tag, op) = self.held.remove(timer).expect("armed for a request");
-                self.answer(io, tag, op);
+                let (piece, op) = self.held.remove(timer).expect("armed for a request");
+                self.answer(io, piece, op);
             }
             _ => {
                 let mut events = Vec::new();
@@ -300,8 +304,9 @@ impl App for RamDisk {
 
     fn on_iteration_end(&mut self, io: &mut dyn Driver) {
         let mut events = Vec::new();
-        self.device.on_iteration_end(io, &mut events);
-        self.handle(io, events);
+        while self.device.start_piece(io, &mut events) {
+            self.handle(io, std::mem::take(&mut events));
+        }
     }
 
     fn is_finished(&self) -> bool {

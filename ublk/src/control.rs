@@ -108,6 +108,8 @@ pub struct DeviceSpec {
     /// The number of queues. The kernel caps it at the number of CPUs.
     pub queue_count: u16,
     pub queue_depth: u16,
+    /// The largest read or write that the kernel may send. It cannot change while the device exists.
+    pub io_bytes_max: u32,
     pub read_only: bool,
     /// No read or write crosses a multiple of this many blocks (the shard size). `None` sets no boundary.
     pub boundary_blocks: Option<u32>,
@@ -239,7 +241,7 @@ impl Control {
         let wanted = DevInfo {
             nr_hw_queues: spec.queue_count,
             queue_depth: spec.queue_depth,
-            max_io_buf_bytes: IO_BYTES_MAX,
+            max_io_buf_bytes: spec.io_bytes_max,
             dev_id: id,
             flags: REQUIRED_FEATURES.iter().map(|(flag, _)| flag).sum::<u64>()
                 | self.features & OPTIONAL_FEATURES,
@@ -477,7 +479,7 @@ fn params(spec: &DeviceSpec) -> Params {
             physical_bs_shift: shift,
             io_opt_shift: IO_OPTIMAL_SHIFT,
             io_min_shift: shift,
-            max_sectors: IO_BYTES_MAX / SECTOR_BYTES,
+            max_sectors: spec.io_bytes_max / SECTOR_BYTES,
             chunk_sectors: spec.boundary_blocks.unwrap_or(0) * BLOCK_SECTORS,
             dev_sectors: spec.size_blocks * u64::from(BLOCK_SECTORS),
             virt_boundary_mask: 0,
@@ -553,6 +555,7 @@ mod test {
         sector_bytes: 4096,
         queue_count: 1,
         queue_depth: 128,
+        io_bytes_max: IO_BYTES_MAX,
         read_only: false,
         boundary_blocks: Some(16_384),
         owner_tag: 7,
@@ -563,7 +566,7 @@ mod test {
         let p = params(&SPEC);
         assert_eq!(p.basic.attrs, uapi::ATTR_VOLATILE_CACHE | uapi::ATTR_FUA);
         assert_eq!((p.basic.logical_bs_shift, p.basic.io_min_shift), (12, 12));
-        assert_eq!((p.basic.max_sectors, p.basic.dev_sectors), (256, 8000));
+        assert_eq!((p.basic.max_sectors, p.basic.dev_sectors), (2048, 8000));
         assert_eq!(p.basic.chunk_sectors, 64 * 1024 * 1024 / 512);
         assert_eq!(
             (
@@ -574,10 +577,12 @@ mod test {
         );
         let small = params(&DeviceSpec {
             sector_bytes: 512,
+            io_bytes_max: 128 << 10,
             ..SPEC
         })
         .basic;
         assert_eq!((small.logical_bs_shift, small.physical_bs_shift), (9, 12));
+        assert_eq!(small.max_sectors, 256);
         let frozen = params(&DeviceSpec {
             read_only: true,
             boundary_blocks: None,

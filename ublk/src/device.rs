@@ -3,7 +3,7 @@
 //!
 //! The device emits [`UblkEvent::Request`] as soon as its tags are fetched, which is *before* [`UblkEvent::Live`],
 //! because the kernel reads the partition table during the start and waits for the result. The owner completes each
-//! request exactly once, with [`Device::complete`].
+//! request exactly once, with [`Device::complete`]. Reads and writes begin only with [`Device::start_piece`].
 //!
 //! To hand a device over to the next process, as in a restart for an upgrade, do not stop it. Exit the process without
 //! draining the reactor. The kernel keeps the disk and its requests for [`Device::recover`]. Fetches end only when the
@@ -15,8 +15,11 @@ use crate::control::{DeviceInfo, DeviceSpec, block_path};
 use crate::control_job::{Job, JobResult, Prepared};
 use crate::error::{ControlError, DeviceError};
 use crate::lifecycle::{Lifecycle, LifecycleEffect, LifecycleEvent, Origin, Phase, Report};
-use crate::limits::{BLOCK_BYTES, BLOCK_SECTORS, QUEUE_DEPTH_MAX, QUEUES_MAX, SECTOR_BYTES};
-use crate::request_path::{self, TagEffect, TagEvent, TagIndex, Tags};
+use crate::limits::{
+    BLOCK_BYTES, BLOCK_SECTORS, IO_BYTES_MAX, PIECE_BYTES_MAX, QUEUE_DEPTH_MAX, QUEUES_MAX,
+    SECTOR_BYTES,
+};
+use crate::request_path::{self, Piece, TagEffect, TagEvent, TagIndex, Tags};
 use crate::status::Fault;
 use crate::sys::Descriptors;
 use reactor::driver::Doorbell;
@@ -25,6 +28,9 @@ use request_io::{Payload, Purpose, Serving};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, Sender, channel};
+
+/// The piece in the tokens of ops that concern the whole device.
+const NO_PIECE: Piece = Piece::first(TagIndex(0));
 
 #[derive(Debug)]
 pub enum RequestOp {
@@ -58,9 +64,9 @@ pub enum RequestOp {
 
 #[derive(Debug)]
 pub enum UblkEvent {
-    /// A block IO request. The owner must complete it with [`Device::complete`].
+    /// A block IO request, or a piece of a large one. The owner must complete it with [`Device::complete`].
     Request {
-        tag: TagIndex,
+        piece: Piece,
         op: RequestOp,
     },
     Live {
@@ -151,7 +157,7 @@ impl Device {
         index: u32,
         origin: Origin,
     ) -> Result<Self, DeviceError> {
-        let value = Purpose::Bell.value(TagIndex(0));
+        let value = Purpose::Bell.value(NO_PIECE);
         let bell = io.doorbell(Token {
             owner,
             index,
@@ -243,9 +249,9 @@ impl Device {
 
     /// Returns the request that a completion delivers, if it delivers a valid one.
     pub(crate) fn peek_request(&self, completion: &Completion) -> Option<request_path::Request> {
-        if let (Purpose::Command, tag) = Purpose::split(completion.token.value)
+        if let (Purpose::Command, piece) = Purpose::split(completion.token.value)
             && let Event::Op { result, .. } = completion.event
-            && let TagEvent::Offered { desc, .. } = self.command_ended(tag, result)
+            && let TagEvent::Offered { desc, .. } = self.command_ended(piece.tag, result)
         {
             let size_blocks = self.serving.as_ref()?.tags.size_blocks();
             return request_path::parse(desc, size_blocks).ok();
@@ -259,7 +265,7 @@ impl Device {
         completion: Completion,
         out: &mut Vec<UblkEvent>,
     ) {
-        let (purpose, tag) = Purpose::split(completion.token.value);
+        let (purpose, piece) = Purpose::split(completion.token.value);
         match (purpose, completion.event) {
             (Purpose::Bell, Event::Rung) => {
                 while let Ok(answer) = self.answers.try_recv() {
@@ -267,8 +273,8 @@ impl Device {
                 }
             }
             (Purpose::Command, Event::Op { result, .. }) => {
-                let event = self.command_ended(tag, result);
-                self.step_tags(io, event, out);
+                let event = self.command_ended(piece.tag, result);
+                self.step_tags(io, event, Payload::Absent, out);
             }
             (
                 Purpose::CopyIn,
@@ -278,8 +284,8 @@ impl Device {
                 },
             ) => {
                 let complete = result == Ok(Done::Bytes(into.len_bytes()));
-                self.store_payload(tag, Payload::Full(into.freeze()));
-                self.step_tags(io, TagEvent::CopiedIn { tag, complete }, out);
+                let event = TagEvent::CopiedIn { piece, complete };
+                self.step_tags(io, event, Payload::Full(into.freeze()), out);
             }
             (
                 Purpose::CopyOut,
@@ -289,7 +295,8 @@ impl Device {
                 },
             ) => {
                 let complete = result == Ok(Done::Bytes(from.len_bytes()));
-                self.step_tags(io, TagEvent::CopiedOut { tag, complete }, out);
+                let event = TagEvent::CopiedOut { piece, complete };
+                self.step_tags(io, event, Payload::Absent, out);
             }
             (Purpose::Close, Event::Op { .. }) => {
                 self.step_lifecycle(io, LifecycleEvent::Closed, out)
@@ -298,32 +305,32 @@ impl Device {
         }
     }
 
-    /// Retries the requests that wait for a buffer, at the end of an event loop iteration. Call it before
-    /// `on_iteration_end` of the shells that send, so that they send these requests in the same iteration.
-    pub fn on_iteration_end(&mut self, io: &mut dyn Driver, out: &mut Vec<UblkEvent>) {
-        if self
-            .serving
-            .as_ref()
-            .is_some_and(|serving| serving.tags.waiting_count() > 0)
+    /// Gives one waiting piece a buffer, and returns whether it did. The owner repeats this at the end of each event
+    /// loop iteration, before the shells that send, until it returns false. [`crate::RoundRobin`] does so for several
+    /// devices.
+    pub fn start_piece(&mut self, io: &mut dyn Driver, out: &mut Vec<UblkEvent>) -> bool {
+        if let Some(serving) = &self.serving
+            && let Some((_, len_bytes)) = serving.tags.next_waiting()
+            && let Some(buffer) = io.arena().take_unreserved(len_bytes)
         {
-            self.step_tags(io, TagEvent::IterationEnded, out);
+            self.step_tags(io, TagEvent::BufferTaken, Payload::Empty(buffer), out);
+            return true;
         }
+        false
     }
 
     /// Completes a request. A successful read must pass exactly the requested number of bytes in `data`; all other
-    /// requests need none. Panics if the tag has no outstanding request, or if a successful read has no data.
+    /// requests need none. Panics if the piece is not outstanding, or if a successful read has no data.
     pub fn complete(
         &mut self,
         io: &mut dyn Driver,
-        tag: TagIndex,
+        piece: Piece,
         result: Result<(), Fault>,
         data: Option<Buf>,
     ) {
-        if let Some(data) = data {
-            self.store_payload(tag, Payload::Full(data));
-        }
+        let payload = data.map_or(Payload::Absent, Payload::Full);
         let mut out = Vec::new();
-        self.step_tags(io, TagEvent::Completed { tag, result }, &mut out);
+        self.step_tags(io, TagEvent::Completed { piece, result }, payload, &mut out);
         assert!(out.is_empty(), "a completion causes no event");
     }
 
@@ -392,7 +399,9 @@ impl Device {
                     };
                     self.step_lifecycle(io, event, out);
                 }
-                LifecycleEffect::Fetch => self.step_tags(io, TagEvent::Mapped, out),
+                LifecycleEffect::Fetch => {
+                    self.step_tags(io, TagEvent::Mapped, Payload::Absent, out)
+                }
                 LifecycleEffect::RunStart => {
                     let origin = self.lifecycle.origin();
                     self.run(Job::Start {
@@ -409,7 +418,7 @@ impl Device {
                 }
                 LifecycleEffect::Close => {
                     let serving = self.serving.take().expect("closed once");
-                    self.submit(io, Purpose::Close, TagIndex(0), Op::close(serving.handle));
+                    self.submit(io, Purpose::Close, NO_PIECE, Op::close(serving.handle));
                 }
                 LifecycleEffect::RunRemove => self.run(Job::Remove {
                     device: self.known_id(),
@@ -456,24 +465,20 @@ impl Device {
         }
         let handle = io.adopt(char_device)?;
         let tag_count = u32::from(info.queue_count) * u32::from(info.queue_depth);
-        let payloads = std::iter::repeat_with(Payload::default)
-            .take(tag_count as usize)
-            .collect();
         let tags = Tags::new(tag_count, size_blocks);
         self.serving = Some(Serving {
             handle,
             descriptors,
             tags,
-            payloads,
         });
         Ok(())
     }
 
-    fn submit(&self, io: &mut dyn Driver, purpose: Purpose, tag: TagIndex, op: Op) {
+    fn submit(&self, io: &mut dyn Driver, purpose: Purpose, piece: Piece, op: Op) {
         let token = Token {
             owner: self.owner,
             index: self.index,
-            value: purpose.value(tag),
+            value: purpose.value(piece),
         };
         io.submit(token, op);
     }
@@ -507,6 +512,12 @@ fn check(spec: &DeviceSpec) -> Result<(), DeviceError> {
     }
     if spec.queue_depth == 0 || spec.queue_depth > QUEUE_DEPTH_MAX {
         return bad("queue_depth", spec.queue_depth.into(), "must be 1 to 1024");
+    }
+    if !(PIECE_BYTES_MAX..=IO_BYTES_MAX).contains(&spec.io_bytes_max)
+        || !spec.io_bytes_max.is_multiple_of(PIECE_BYTES_MAX)
+    {
+        let rule = "must be a multiple of 128 KiB, up to 1 MiB";
+        return bad("io_bytes_max", spec.io_bytes_max.into(), rule);
     }
     match spec.boundary_blocks {
         Some(0) => bad("boundary_blocks", 0, "must be at least 1"),

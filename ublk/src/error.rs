@@ -85,7 +85,7 @@ pub enum ControlError {
     },
     #[error(
         "ublk device {device} has blocks of {block_bytes} bytes and IOs of {io_bytes} bytes; this \
-         version serves 512 or 4096 and at most 131072: stop the device and create a new one"
+         version serves 512 or 4096 and at most 1048576: stop the device and create a new one"
     )]
     UnsupportedGeometry {
         device: u32,

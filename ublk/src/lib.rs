@@ -17,6 +17,7 @@ pub mod lifecycle;
 pub mod limits;
 mod openers;
 pub mod request_path;
+mod round_robin;
 pub mod status;
 #[allow(unsafe_code, reason = "this module holds all unsafe code of the crate")]
 mod sys;
@@ -28,5 +29,6 @@ pub use deadlock_protection::protect_process;
 pub use device::{Device, DeviceConfig, RequestOp, UblkEvent};
 pub use error::{ControlError, DeviceError};
 pub use openers::find_opener;
-pub use request_path::TagIndex;
+pub use request_path::{Piece, TagIndex};
+pub use round_robin::RoundRobin;
 pub use status::Fault;

@@ -10,9 +10,14 @@ pub const BLOCK_BYTES: u32 = 4096;
 
 pub const BLOCK_SECTORS: u32 = BLOCK_BYTES / SECTOR_BYTES;
 
-/// The largest read or write that the kernel may send, in bytes. It equals the arena's largest
-/// slot.
-pub const IO_BYTES_MAX: u32 = 128 * 1024;
+/// The largest read or write that the kernel may send, in bytes.
+pub const IO_BYTES_MAX: u32 = 1024 * 1024;
+
+/// The largest read or write that the owner of a device gets, in bytes. It equals the arena's largest slot.
+pub const PIECE_BYTES_MAX: u32 = 128 * 1024;
+
+/// The maximum number of pieces of one request. A request that begins inside a block may need an extra one.
+pub const PIECES_MAX: usize = (IO_BYTES_MAX / PIECE_BYTES_MAX) as usize + 1;
 
 /// The largest discard or write-zeroes request, in bytes. It is 64 MiB (16 384 blocks), the most
 /// that a volume accepts in one operation; clientd asserts that the two agree. The kernel splits
@@ -28,7 +33,7 @@ pub const IO_OPTIMAL_SHIFT: u8 = 16;
 pub const QUEUES_MAX: u16 = 16;
 
 /// The maximum number of requests in flight per queue. One queue can use up to this many times
-/// [`IO_BYTES_MAX`] of the arena.
+/// [`PIECE_BYTES_MAX`] of the arena.
 pub const QUEUE_DEPTH_MAX: u16 = 1024;
 
 /// The timeout of control commands that only access memory. It is needed because a kernel that
@@ -53,8 +58,9 @@ pub const NODE_WAIT_MS: u64 = 5_000;
 pub const RETRY_PAUSE_MS: u64 = 20;
 
 const _: () = assert!(BLOCK_BYTES.is_multiple_of(SECTOR_BYTES));
-const _: () = assert!(IO_BYTES_MAX == reactor::arena::SLOT_BYTES[2]);
-const _: () = assert!(IO_BYTES_MAX.is_multiple_of(BLOCK_BYTES));
+const _: () = assert!(PIECE_BYTES_MAX == reactor::arena::SLOT_BYTES[2]);
+const _: () = assert!(PIECE_BYTES_MAX.is_multiple_of(BLOCK_BYTES));
+const _: () = assert!(IO_BYTES_MAX.is_multiple_of(PIECE_BYTES_MAX));
 const _: () = assert!((IO_BYTES_MAX as u64) < 1 << uapi::USER_COPY_TAG_SHIFT);
 const _: () = assert!(QUEUE_DEPTH_MAX <= uapi::QUEUE_DEPTH_MAX);
 const _: () = assert!(QUEUES_MAX <= uapi::QUEUES_MAX);

@@ -1,39 +1,70 @@
 //! The state machine of the ublk request path. It tracks each tag (request slot) of a device from fetch to commit, and
 //! is modelled in TLA+ as `UblkDrv`.
 //!
+//! A request consists of *pieces*, which the owner serves independently. A read or write has one piece for each buffer
+//! that it needs, and every other request has one piece.
+//!
 //! ```text
-//!            Mapped            Offered (flush, discard, zeroes) ──────────────┐
-//! Unfetched ───────► Fetching ───────► Wanting ──► CopyingIn ──► Serving ◄────┘
-//!                       │     Offered     │  (write)                │ ▲
-//!                       │                 └──────────(read)─────────┼─┘
-//!             Withdrawn │                                 Completed │ read, without a fault
-//!                       ▼                                     ┌─────┴──────► CopyingOut
-//!                   Withdrawn ◄─────── Committing ◄───────────┴──────────────────┘
-//!                           Withdrawn      │ Offered: as from Fetching
+//! tag:    Unfetched ──► Fetching ──► Busy ◄──► Committing
+//!                          └──► Withdrawn ◄────────┘
+//!
+//! piece of a write:  Wanting ──► CopyingIn ──► Serving ─────────────────► Done
+//! piece of a read:   Wanting ────────────────► Serving ──► CopyingOut ──► Done
+//! any other piece:                             Serving ─────────────────► Done
 //! ```
 //!
 //! The state machine guarantees that:
 //!
 //! * the driver gets exactly one fetch per tag, and then exactly one commit per request;
 //! * no command is issued for a withdrawn tag;
-//! * each request is passed to the owner exactly once, and its result is committed even while the device is stopping,
-//!   because the driver waits for it;
-//! * requests that wait for a buffer get one in arrival order.
+//! * each piece is passed to the owner exactly once, unless its payload cannot be copied;
+//! * a request is committed when all its pieces are done, even while the device is stopping, and fails if any of them
+//!   has failed;
+//! * no more pieces of reads and writes are in progress than the device has tags;
+//! * requests with one piece get their buffers in arrival order, and so do larger ones. The two kinds alternate.
 //!
-//! The caller must report one event for each command that it is told to issue, and one result for each request that it
-//! is given.
+//! The caller must report one event for each command that it is told to issue, and one result for each piece that it
+//! is given. It must offer a buffer to [`Tags::next_waiting`] before it sleeps.
 //!
 //! This module holds no payloads and has no timers. A request may take indefinitely long, because the volume is
 //! responsible for timeouts.
 
-use crate::limits::{BLOCK_SECTORS, IO_BYTES_MAX, RANGE_BYTES_MAX, SECTOR_BYTES};
+use crate::limits::{
+    BLOCK_BYTES, BLOCK_SECTORS, IO_BYTES_MAX, PIECE_BYTES_MAX, PIECES_MAX, RANGE_BYTES_MAX,
+    SECTOR_BYTES,
+};
 use crate::status::{Fault, commit_result};
 use crate::uapi::{self, IoDesc};
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// The index of a tag among all tags of a device: queue × depth + tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TagIndex(pub u32);
+
+/// Identifies a piece of the request that a tag has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Piece {
+    pub tag: TagIndex,
+    pub nth: u8,
+}
+
+impl Piece {
+    pub const fn first(tag: TagIndex) -> Self {
+        Self { tag, nth: 0 }
+    }
+
+    pub const fn to_bits(self) -> u32 {
+        (self.tag.0 << 8) | self.nth as u32
+    }
+
+    pub const fn from_bits(bits: u32) -> Self {
+        Self {
+            tag: TagIndex(bits >> 8),
+            nth: bits.to_le_bytes()[0],
+        }
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
@@ -70,6 +101,79 @@ impl Request {
             Self::Flush | Self::Discard { .. } | Self::WriteZeroes { .. } => 0,
         }
     }
+
+    /// Returns by how much the first piece is shortened, so that no two pieces share a block. A shared block would be
+    /// written in two steps, and a crash could tear it.
+    fn skew_bytes(self) -> u32 {
+        if let Self::Read {
+            offset_bytes,
+            len_bytes,
+        }
+        | Self::Write {
+            offset_bytes,
+            len_bytes,
+            ..
+        } = self
+            && len_bytes > PIECE_BYTES_MAX
+        {
+            return u32::try_from(offset_bytes % u64::from(BLOCK_BYTES))
+                .expect("less than a block");
+        }
+        0
+    }
+
+    fn piece_count(self) -> u8 {
+        let count = (self.skew_bytes() + self.payload_bytes()).div_ceil(PIECE_BYTES_MAX);
+        u8::try_from(count.max(1)).expect("at most PIECES_MAX")
+    }
+
+    /// Returns the bytes of the payload that belong to a piece.
+    fn span(self, nth: u8) -> Range<u32> {
+        let start = |nth: u8| (u32::from(nth) * PIECE_BYTES_MAX).saturating_sub(self.skew_bytes());
+        start(nth)..start(nth + 1).min(self.payload_bytes())
+    }
+
+    /// Returns a piece as a request of its own.
+    fn piece(mut self, nth: u8) -> Self {
+        let span = self.span(nth);
+        if let Self::Read {
+            offset_bytes,
+            len_bytes,
+        }
+        | Self::Write {
+            offset_bytes,
+            len_bytes,
+            ..
+        } = &mut self
+        {
+            *offset_bytes += u64::from(span.start);
+            *len_bytes = span.end - span.start;
+        }
+        self
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PieceState {
+    /// The piece waits for a buffer.
+    Wanting,
+    /// The payload of a write is being copied from the kernel into its buffer.
+    CopyingIn,
+    /// The owner has the piece and has not completed it.
+    Serving,
+    /// The payload of a read is being copied to the kernel.
+    CopyingOut,
+    Done,
+}
+
+/// A request between its delivery and its commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Progress {
+    request: Request,
+    /// The entries after the request's last piece are `Done`.
+    pub pieces: [PieceState; PIECES_MAX],
+    /// The first fault of any piece.
+    result: Result<(), Fault>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,13 +182,7 @@ pub enum TagState {
     Unfetched,
     /// Idle: the first fetch is pending in the driver.
     Fetching,
-    Wanting(Request),
-    /// The payload of a write is being copied from the kernel into its buffer.
-    CopyingIn(Request),
-    /// The owner has the request and has not completed it.
-    Serving(Request),
-    /// The payload of a read is being copied to the kernel.
-    CopyingOut(Request),
+    Busy(Progress),
     /// Idle: a commit of the previous request, which also fetches the next one, is pending in the driver.
     Committing,
     /// The driver aborted the tag or refused its command. The tag is never used again.
@@ -96,46 +194,27 @@ pub enum TagEvent {
     /// The descriptor array is mapped, so the tags can be fetched.
     Mapped,
     /// A fetch or commit completed with a request.
-    Offered {
-        tag: TagIndex,
-        desc: IoDesc,
-    },
+    Offered { tag: TagIndex, desc: IoDesc },
     /// A fetch or commit was aborted because the device is stopping.
-    Withdrawn {
-        tag: TagIndex,
-    },
+    Withdrawn { tag: TagIndex },
     /// A fetch or commit failed with an unexpected error.
     Refused {
         tag: TagIndex,
         /// Positive error number.
         code: i32,
     },
-    BufferTaken {
-        tag: TagIndex,
-    },
-    BufferDenied {
-        tag: TagIndex,
-    },
+    /// The caller has a buffer for [`Tags::next_waiting`].
+    BufferTaken,
     /// The copy of a write's payload has ended. `complete` says whether it succeeded.
-    CopiedIn {
-        tag: TagIndex,
-        complete: bool,
-    },
+    CopiedIn { piece: Piece, complete: bool },
     Completed {
-        tag: TagIndex,
+        piece: Piece,
         result: Result<(), Fault>,
     },
     /// The copy of a read's payload has ended. `complete` says whether it succeeded.
-    CopiedOut {
-        tag: TagIndex,
-        complete: bool,
-    },
-    /// An event loop iteration has ended, so buffers may have become free.
-    IterationEnded,
+    CopiedOut { piece: Piece, complete: bool },
     /// The device is growing. Requests for its new blocks are valid from now on.
-    Grown {
-        size_blocks: u64,
-    },
+    Grown { size_blocks: u64 },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,25 +222,21 @@ pub enum TagEffect {
     Fetch {
         tag: TagIndex,
     },
-    /// Try to allocate a buffer. The shell must answer immediately with `BufferTaken` or `BufferDenied`.
-    TakeBuffer {
-        tag: TagIndex,
-        len_bytes: u32,
-    },
-    /// Copy the payload from the kernel into the tag's buffer.
+    /// Copy the request's payload from `start_bytes` on into the piece's buffer.
     CopyIn {
-        tag: TagIndex,
+        piece: Piece,
+        start_bytes: u32,
     },
-    /// Pass the request to the owner, with its buffer if it has one.
+    /// Pass the piece to the owner as `request`, with its buffer if it has one.
     Dispatch {
-        tag: TagIndex,
+        piece: Piece,
         request: Request,
     },
-    /// Copy the payload from the tag's buffer to the kernel.
+    /// Copy the piece's buffer to the request's payload at `start_bytes`.
     CopyOut {
-        tag: TagIndex,
+        piece: Piece,
+        start_bytes: u32,
     },
-    /// Drop the tag's buffer, if any, and issue a commit.
     Commit {
         tag: TagIndex,
         /// A byte count, or a negative error number.
@@ -183,10 +258,13 @@ pub const EFFECTS_PER_EVENT_MAX: usize = 2;
 #[derive(Debug)]
 pub struct Tags {
     states: Box<[TagState]>,
-    /// Tags in `Wanting`, oldest first.
-    waiting: VecDeque<TagIndex>,
-    /// Whether the oldest waiting tag has been denied a buffer since the last `IterationEnded`.
-    starved: bool,
+    /// The pieces in `Wanting`, oldest first: those of requests with one piece, and those of larger requests. In a
+    /// single queue, a small request could wait for eight pieces of every other tag.
+    waiting: [VecDeque<Piece>; 2],
+    /// The queue that gets the next buffer, unless it is empty.
+    preferred_queue: usize,
+    /// The number of pieces that have been given a buffer and are not done.
+    started_count: usize,
     withdrawn_count: u32,
     size_blocks: u64,
 }
@@ -197,8 +275,9 @@ impl Tags {
         assert!(count > 0, "a device without tags");
         Self {
             states: (0..count).map(|_| TagState::Unfetched).collect(),
-            waiting: VecDeque::with_capacity(count as usize),
-            starved: false,
+            waiting: Default::default(),
+            preferred_queue: 0,
+            started_count: 0,
             withdrawn_count: 0,
             size_blocks,
         }
@@ -208,15 +287,21 @@ impl Tags {
         self.states[tag.0 as usize]
     }
 
-    pub fn waiting_count(&self) -> usize {
-        self.waiting.len()
+    /// Returns the piece that may take a buffer now, and its length in bytes.
+    pub fn next_waiting(&self) -> Option<(Piece, u32)> {
+        let piece = self.waiting[self.next_queue()?][0];
+        let request = self.request_of(piece, PieceState::Wanting);
+        Some((piece, request.piece(piece.nth).payload_bytes()))
     }
 
-    /// Returns whether the owner has any request that it has not completed.
-    pub fn is_serving(&self) -> bool {
-        self.states
-            .iter()
-            .any(|state| matches!(state, TagState::Serving(_)))
+    fn next_queue(&self) -> Option<usize> {
+        if self.started_count == self.states.len() {
+            return None;
+        }
+        let queues = [self.preferred_queue, 1 - self.preferred_queue];
+        queues
+            .into_iter()
+            .find(|queue| !self.waiting[*queue].is_empty())
     }
 
     pub fn size_blocks(&self) -> u64 {
@@ -234,15 +319,10 @@ impl Tags {
                 out.push(TagEffect::TagFailed { tag, code });
                 self.on_withdrawn(tag, out);
             }
-            TagEvent::BufferTaken { tag } => self.on_buffer_taken(tag, out),
-            TagEvent::BufferDenied { tag } => self.on_buffer_denied(tag),
-            TagEvent::CopiedIn { tag, complete } => self.on_copied_in(tag, complete, out),
-            TagEvent::Completed { tag, result } => self.on_completed(tag, result, out),
-            TagEvent::CopiedOut { tag, complete } => self.on_copied_out(tag, complete, out),
-            TagEvent::IterationEnded => {
-                self.starved = false;
-                self.request_next_buffer(out);
-            }
+            TagEvent::BufferTaken => self.on_buffer_taken(out),
+            TagEvent::CopiedIn { piece, complete } => self.on_copied_in(piece, complete, out),
+            TagEvent::Completed { piece, result } => self.on_completed(piece, result, out),
+            TagEvent::CopiedOut { piece, complete } => self.on_copied_out(piece, complete, out),
             TagEvent::Grown { size_blocks } => {
                 // Never shrink. A resize that the kernel refused may be followed by a smaller one.
                 self.size_blocks = self.size_blocks.max(size_blocks);
@@ -264,16 +344,22 @@ impl Tags {
 
     fn on_offered(&mut self, tag: TagIndex, desc: IoDesc, out: &mut Vec<TagEffect>) {
         self.assert_with_driver(tag);
-        match parse(desc, self.size_blocks) {
-            Err(fault) => self.commit(tag, Err(fault), out),
-            Ok(request) if request.payload_bytes() == 0 => self.dispatch(tag, request, out),
-            Ok(request) => {
-                self.set(tag, TagState::Wanting(request));
-                self.waiting.push_back(tag);
-                if self.waiting.len() == 1 {
-                    self.request_next_buffer(out);
-                }
-            }
+        let request = match parse(desc, self.size_blocks) {
+            Ok(request) => request,
+            Err(fault) => return self.commit(tag, Err(fault), out),
+        };
+        let count = request.piece_count();
+        let mut progress = Progress {
+            request,
+            pieces: [PieceState::Done; PIECES_MAX],
+            result: Ok(()),
+        };
+        progress.pieces[..usize::from(count)].fill(PieceState::Wanting);
+        self.set(tag, TagState::Busy(progress));
+        if request.payload_bytes() == 0 {
+            self.dispatch(Piece::first(tag), request, out);
+        } else {
+            self.waiting[usize::from(count > 1)].extend((0..count).map(|nth| Piece { tag, nth }));
         }
     }
 
@@ -286,88 +372,83 @@ impl Tags {
         }
     }
 
-    fn on_buffer_taken(&mut self, tag: TagIndex, out: &mut Vec<TagEffect>) {
-        assert_eq!(
-            self.waiting.pop_front(),
-            Some(tag),
-            "buffers go to the oldest"
-        );
-        let TagState::Wanting(request) = self.state(tag) else {
-            panic!("tag {} got a buffer in state {:?}", tag.0, self.state(tag));
-        };
+    fn on_buffer_taken(&mut self, out: &mut Vec<TagEffect>) {
+        let queue = self.next_queue().expect("a piece may take a buffer");
+        let piece = self.waiting[queue].pop_front().expect("not empty");
+        self.preferred_queue = 1 - queue;
+        self.started_count += 1;
+        let request = self.request_of(piece, PieceState::Wanting);
         if let Request::Write { .. } = request {
-            self.set(tag, TagState::CopyingIn(request));
-            out.push(TagEffect::CopyIn { tag });
+            self.advance(piece, PieceState::CopyingIn);
+            let start_bytes = request.span(piece.nth).start;
+            out.push(TagEffect::CopyIn { piece, start_bytes });
         } else {
-            self.dispatch(tag, request, out);
+            self.dispatch(piece, request, out);
         }
-        self.request_next_buffer(out);
     }
 
-    fn on_buffer_denied(&mut self, tag: TagIndex) {
-        assert_eq!(self.waiting.front(), Some(&tag), "not the oldest tag");
-        self.starved = true;
-    }
-
-    fn on_copied_in(&mut self, tag: TagIndex, complete: bool, out: &mut Vec<TagEffect>) {
-        let TagState::CopyingIn(request) = self.state(tag) else {
-            panic!("tag {} was copied in state {:?}", tag.0, self.state(tag));
-        };
+    fn on_copied_in(&mut self, piece: Piece, complete: bool, out: &mut Vec<TagEffect>) {
+        let request = self.request_of(piece, PieceState::CopyingIn);
         if complete {
-            self.dispatch(tag, request, out);
+            self.dispatch(piece, request, out);
         } else {
-            self.commit(tag, Err(Fault::Io), out);
+            self.finish(piece, Err(Fault::Io), out);
         }
     }
 
-    fn on_completed(&mut self, tag: TagIndex, result: Result<(), Fault>, out: &mut Vec<TagEffect>) {
-        let TagState::Serving(request) = self.state(tag) else {
-            panic!("tag {} was answered in state {:?}", tag.0, self.state(tag));
-        };
-        match (request, result) {
-            (Request::Read { .. }, Ok(())) => {
-                self.set(tag, TagState::CopyingOut(request));
-                out.push(TagEffect::CopyOut { tag });
-            }
-            (_, Ok(())) => self.commit(tag, Ok(request.payload_bytes()), out),
-            (_, Err(fault)) => self.commit(tag, Err(fault), out),
-        }
-    }
-
-    fn on_copied_out(&mut self, tag: TagIndex, complete: bool, out: &mut Vec<TagEffect>) {
-        let TagState::CopyingOut(request) = self.state(tag) else {
-            panic!("tag {} was copied in state {:?}", tag.0, self.state(tag));
-        };
-        let outcome = if complete {
-            Ok(request.payload_bytes())
+    fn on_completed(&mut self, piece: Piece, result: Result<(), Fault>, out: &mut Vec<TagEffect>) {
+        let request = self.request_of(piece, PieceState::Serving);
+        if let (Request::Read { .. }, Ok(())) = (request, result) {
+            self.advance(piece, PieceState::CopyingOut);
+            let start_bytes = request.span(piece.nth).start;
+            out.push(TagEffect::CopyOut { piece, start_bytes });
         } else {
-            Err(Fault::Io)
-        };
-        self.commit(tag, outcome, out);
-    }
-
-    fn request_next_buffer(&mut self, out: &mut Vec<TagEffect>) {
-        let Some(&tag) = self.waiting.front() else {
-            return;
-        };
-        let TagState::Wanting(request) = self.state(tag) else {
-            panic!(
-                "tag {} waits for a buffer in state {:?}",
-                tag.0,
-                self.state(tag)
-            );
-        };
-        if !self.starved {
-            out.push(TagEffect::TakeBuffer {
-                tag,
-                len_bytes: request.payload_bytes(),
-            });
+            self.finish(piece, result, out);
         }
     }
 
-    fn dispatch(&mut self, tag: TagIndex, request: Request, out: &mut Vec<TagEffect>) {
-        self.set(tag, TagState::Serving(request));
-        out.push(TagEffect::Dispatch { tag, request });
+    fn on_copied_out(&mut self, piece: Piece, complete: bool, out: &mut Vec<TagEffect>) {
+        self.request_of(piece, PieceState::CopyingOut);
+        let result = if complete { Ok(()) } else { Err(Fault::Io) };
+        self.finish(piece, result, out);
+    }
+
+    fn dispatch(&mut self, piece: Piece, whole: Request, out: &mut Vec<TagEffect>) {
+        self.advance(piece, PieceState::Serving);
+        let request = whole.piece(piece.nth);
+        out.push(TagEffect::Dispatch { piece, request });
+    }
+
+    /// Ends a piece. A failed request also waits for its other pieces: after the commit, their copies would access the
+    /// tag's next request, and their writes could overwrite newer data.
+    fn finish(&mut self, piece: Piece, result: Result<(), Fault>, out: &mut Vec<TagEffect>) {
+        let progress = self.advance(piece, PieceState::Done);
+        progress.result = progress.result.and(result);
+        let progress = *progress;
+        let payload_bytes = progress.request.payload_bytes();
+        self.started_count -= usize::from(payload_bytes > 0);
+        if progress.pieces == [PieceState::Done; PIECES_MAX] {
+            self.commit(piece.tag, progress.result.map(|()| payload_bytes), out);
+        }
+    }
+
+    /// Returns the whole request of a piece. Panics unless the piece is in the expected state.
+    fn request_of(&self, piece: Piece, expected: PieceState) -> Request {
+        let state = &self.states[piece.tag.0 as usize];
+        if let TagState::Busy(progress) = state
+            && progress.pieces[usize::from(piece.nth)] == expected
+        {
+            return progress.request;
+        }
+        panic!("{piece:?} should be in state {expected:?}, but its tag is {state:?}");
+    }
+
+    fn advance(&mut self, piece: Piece, to: PieceState) -> &mut Progress {
+        let TagState::Busy(progress) = &mut self.states[piece.tag.0 as usize] else {
+            panic!("{piece:?} belongs to no request");
+        };
+        progress.pieces[usize::from(piece.nth)] = to;
+        progress
     }
 
     fn commit(&mut self, tag: TagIndex, outcome: Result<u32, Fault>, out: &mut Vec<TagEffect>) {
@@ -394,18 +475,17 @@ impl Tags {
     }
 
     fn check_invariants(&self) {
-        assert!(self.waiting.len() <= self.states.len());
+        assert!(self.started_count <= self.states.len());
         if cfg!(debug_assertions) {
-            let count =
-                |wanted: fn(&TagState) -> bool| self.states.iter().filter(|s| wanted(s)).count();
-            assert_eq!(
-                count(|s| matches!(s, TagState::Wanting(_))),
-                self.waiting.len()
-            );
-            assert_eq!(
-                count(|s| *s == TagState::Withdrawn),
-                self.withdrawn_count as usize
-            );
+            let (mut wanting, mut withdrawn) = (0, 0);
+            for state in &self.states {
+                withdrawn += u32::from(*state == TagState::Withdrawn);
+                if let TagState::Busy(Progress { pieces, .. }) = state {
+                    wanting += pieces.iter().filter(|p| **p == PieceState::Wanting).count();
+                }
+            }
+            assert_eq!(wanting, self.waiting[0].len() + self.waiting[1].len());
+            assert_eq!(withdrawn, self.withdrawn_count);
         }
     }
 }

@@ -17,6 +17,7 @@ use host::{
 use reactor::{Completion, Driver};
 use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
+use shardmap::level::Level;
 use shardmap::units::{Incarnation, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -25,7 +26,7 @@ use volume::VolumeEvent;
 
 /// The maximum number of operations that the front ends have in flight on one reactor. Any reactor may have all devices
 /// of the host. It has one NBD server for exports and one for devices.
-pub const OPS_MAX: u32 = REQUESTS_MAX + 2 * nbd::limits::OPS_MAX;
+pub const OPS_MAX: u32 = 2 * REQUESTS_MAX + 2 * nbd::limits::OPS_MAX;
 
 /// The settings and the state that the front ends of all reactors share.
 #[derive(Clone, Debug)]
@@ -54,6 +55,11 @@ impl SharedState {
             nbd,
         };
         Ok((shared, listeners))
+    }
+
+    /// Sets the cluster's level, which limits the request size of new ublk devices.
+    pub fn set_level(&self, level: Level) {
+        self.devices.set_level(level);
     }
 
     /// Deletes the export records of the volumes that are neither wanted on this host nor exported.

@@ -9,13 +9,15 @@ use crate::udev::Udev;
 use host::{Cost, DeviceDescription, DeviceEvent, DeviceOp, FrontEnd, Gate};
 use reactor::{Completion, Driver};
 use shardmap::grant::AttachGrant;
+use shardmap::level::Level;
 use shardmap::units::{BLOCK_BYTES, Incarnation, ReplicaId, VolumeId};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use ublk::limits::{IO_BYTES_MAX, PIECE_BYTES_MAX};
 use ublk::request_path::Request;
 use ublk::{
-    AdmissionQueue, ControlError, Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, RequestOp,
-    TagIndex, UblkEvent,
+    AdmissionQueue, ControlError, Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, Piece,
+    RequestOp, RoundRobin, UblkEvent,
 };
 use uuid::Uuid;
 use volume::{HostBuffer, HostFault, VolumeEvent};
@@ -30,8 +32,8 @@ pub(crate) fn owner_tag_of(host: Uuid, volume: VolumeId) -> u64 {
     half(host.as_bytes()) ^ half(&volume.0)
 }
 
-// The largest request of the kernel must fit into one operation of a volume.
-const _: () = assert!(ublk::limits::IO_BYTES_MAX == volume::limits::IO_BLOCKS_MAX * BLOCK_BYTES);
+// The largest piece of a request must fit into one operation of a volume.
+const _: () = assert!(PIECE_BYTES_MAX == volume::limits::IO_BLOCKS_MAX * BLOCK_BYTES);
 const _: () =
     assert!(ublk::limits::RANGE_BYTES_MAX == volume::limits::ZERO_BLOCKS_MAX * BLOCK_BYTES);
 
@@ -43,6 +45,18 @@ pub fn devices_max(settings: &UblkSettings) -> u32 {
 fn requests_of_new(settings: &UblkSettings) -> u32 {
     let queues = settings.queue_count.min(ublk::queues_max());
     u32::from(queues) * u32::from(settings.queue_depth)
+}
+
+/// Returns the size of the largest read or write of a new device with this many requests.
+fn io_bytes_max(level: Level, requests: u32) -> u32 {
+    // Release 0.3 cannot take over a device with larger requests, and may be reinstalled until the upgrade is finished.
+    if level < Level(14) {
+        return PIECE_BYTES_MAX;
+    }
+    // Deep queues get smaller requests. This bounds the time in which a full queue drains under a rate limit. It also
+    // leaves the volume capacity for one piece with a buffer, and one request without, for each tag.
+    let pieces = u32::try_from(volume::limits::HOST_OPS_MAX).expect("small") / requests;
+    (PIECE_BYTES_MAX << pieces.max(1).ilog2()).min(IO_BYTES_MAX)
 }
 
 #[derive(Debug)]
@@ -86,6 +100,7 @@ pub(crate) struct UblkFrontEnd {
     reserved: BTreeMap<VolumeId, Reserved>,
     /// The devices by token index. A reactor never reuses an index.
     disks: BTreeMap<u32, UblkDevice>,
+    buffer_order: RoundRobin,
     next_index: u32,
     scratch: Vec<UblkEvent>,
     device_events: Vec<DeviceEvent>,
@@ -110,6 +125,7 @@ impl UblkFrontEnd {
             takeover,
             reserved: BTreeMap::new(),
             disks: BTreeMap::new(),
+            buffer_order: RoundRobin::default(),
             next_index: 0,
             scratch: Vec::new(),
             device_events: Vec::new(),
@@ -173,6 +189,7 @@ impl UblkFrontEnd {
                     sector_bytes: reserved.device.sector_size.bytes(),
                     queue_count: self.settings.queue_count,
                     queue_depth: self.settings.queue_depth,
+                    io_bytes_max: io_bytes_max(self.table.level(), self.requests_of(None)),
                     read_only: reserved.device.read_only,
                     boundary_blocks: None,
                     owner_tag,
@@ -195,10 +212,12 @@ impl UblkFrontEnd {
             waiting: AdmissionQueue::default(),
         };
         self.disks.insert(index, disk);
+        self.buffer_order.add(index);
         Ok(())
     }
 
     fn remove(&mut self, index: u32) {
+        self.buffer_order.remove(index);
         if let Some(UblkDevice { volume, number, .. }) = self.disks.remove(&index) {
             // In this order, because another reactor may describe a new device as soon as the number is free.
             self.udev.forget(&format!("ublkb{number}"));
@@ -222,7 +241,7 @@ impl UblkFrontEnd {
         result: Result<(), HostFault>,
         buffer: HostBuffer,
     ) {
-        let (index, tag) = split(id);
+        let (index, piece) = split(id);
         let Some(disk) = self.disks.get_mut(&index) else {
             return tracing::debug!(%volume, id, "a request completed after its device was removed");
         };
@@ -231,7 +250,7 @@ impl UblkFrontEnd {
             (Ok(()) | Err(_), _) => None,
         };
         disk.device
-            .complete(io, tag, result.map_err(fault_of), data);
+            .complete(io, piece, result.map_err(fault_of), data);
     }
 
     /// Calls `act` on a device and handles the resulting events.
@@ -262,7 +281,7 @@ impl UblkFrontEnd {
             };
             let volume = disk.volume;
             match event {
-                UblkEvent::Request { tag, op } => submit(io, gate, disk, index, tag, op),
+                UblkEvent::Request { piece, op } => submit(io, gate, disk, index, piece, op),
                 UblkEvent::Live { path, .. } => {
                     self.device_events
                         .push(DeviceEvent::Live(volume, path.display().to_string()));
@@ -432,17 +451,21 @@ impl FrontEnd for UblkFrontEnd {
         });
     }
 
-    /// Retries the requests that waited for the gate or for a buffer.
+    /// Retries the requests that waited for the gate, and then shares the free buffers among the devices.
     fn on_iteration_end(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
-        let indices: Vec<u32> = self.disks.keys().copied().collect();
-        for index in indices {
-            self.with_device(io, gate, index, |disk, io, gate, events| {
-                let ask = |io: &mut dyn Driver, request| admit(io, gate, disk.volume, request);
-                disk.waiting
-                    .start_admitted(io, &mut disk.device, events, ask);
-                disk.device.on_iteration_end(io, events);
-            });
+        let events = &mut self.scratch;
+        for (index, disk) in &mut self.disks {
+            let ask = |io: &mut dyn Driver, request| admit(io, gate, disk.volume, request);
+            disk.waiting
+                .start_admitted(io, &mut disk.device, events, ask);
+            submit_all(io, gate, disk, *index, events);
         }
+        self.buffer_order.serve(|index| {
+            let disk = self.disks.get_mut(&index).expect("removed together");
+            let has_started = disk.device.start_piece(io, events);
+            submit_all(io, gate, disk, index, events);
+            has_started
+        });
     }
 
     fn take_events(&mut self) -> Vec<DeviceEvent> {
@@ -450,14 +473,14 @@ impl FrontEnd for UblkFrontEnd {
     }
 }
 
-/// Builds the request ID for the volume from the device index and the tag.
-fn join(index: u32, tag: TagIndex) -> u64 {
-    u64::from(index) << 32 | u64::from(tag.0)
+/// Builds the request ID for the volume from the device index and the piece.
+fn join(index: u32, piece: Piece) -> u64 {
+    u64::from(index) << 32 | u64::from(piece.to_bits())
 }
 
-fn split(id: u64) -> (u32, TagIndex) {
+fn split(id: u64) -> (u32, Piece) {
     let part = |n: u64| u32::try_from(n & u64::from(u32::MAX)).expect("masked");
-    (part(id >> 32), TagIndex(part(id)))
+    (part(id >> 32), Piece::from_bits(part(id)))
 }
 
 fn submit(
@@ -465,11 +488,26 @@ fn submit(
     gate: &mut Gate,
     disk: &mut UblkDevice,
     index: u32,
-    tag: TagIndex,
+    piece: Piece,
     op: RequestOp,
 ) {
-    if let Err(fault) = gate.submit(io, disk.volume, join(index, tag), device_op(op)) {
-        disk.device.complete(io, tag, Err(fault_of(fault)), None);
+    if let Err(fault) = gate.submit(io, disk.volume, join(index, piece), device_op(op)) {
+        disk.device.complete(io, piece, Err(fault_of(fault)), None);
+    }
+}
+
+fn submit_all(
+    io: &mut dyn Driver,
+    gate: &mut Gate,
+    disk: &mut UblkDevice,
+    index: u32,
+    events: &mut Vec<UblkEvent>,
+) {
+    for event in events.drain(..) {
+        let UblkEvent::Request { piece, op } = event else {
+            unreachable!("the start of a request caused {event:?}");
+        };
+        submit(io, gate, disk, index, piece, op);
     }
 }
 
@@ -530,9 +568,28 @@ mod test {
     use crate::device_numbers::DeviceNumbers;
 
     #[test]
-    fn device_and_tag_survive_the_request_id() {
-        let id = join(7, TagIndex(127));
-        assert_eq!(split(id), (7, TagIndex(127)));
+    fn device_and_piece_survive_the_request_id() {
+        let piece = Piece {
+            tag: ublk::TagIndex(1023),
+            nth: 8,
+        };
+        assert_eq!(split(join(7, piece)), (7, piece));
+    }
+
+    #[test]
+    fn release_0_3_can_take_over_new_devices_until_the_upgrade_is_finished() {
+        let table = DeviceTable::new(DeviceNumbers::default());
+        assert_eq!(io_bytes_max(table.level(), 128), 128 << 10);
+        for (level, kib) in [(0, 128), (13, 128), (14, 1024)] {
+            table.set_level(Level(level));
+            assert_eq!(io_bytes_max(table.level(), 128) >> 10, kib);
+        }
+    }
+
+    #[test]
+    fn deep_queues_get_smaller_requests() {
+        let kib = [1, 129, 512, 513, 1024].map(|requests| io_bytes_max(Level(14), requests) >> 10);
+        assert_eq!(kib, [1024, 512, 256, 128, 128]);
     }
 
     #[test]

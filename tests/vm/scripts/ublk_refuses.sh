@@ -22,6 +22,7 @@ grep -q 'the number is taken' /tmp/refuses.out || fail "$(cat /tmp/refuses.out)"
 
 say "two large buffers serve 64 large requests"
 fio_verify /dev/ublkb7 32M --bs=128k --iodepth=64
+fio_verify /dev/ublkb7 32M --bs=1M --iodepth=8
 
 say "without privileges"
 refuses "a disk created by an unprivileged user" setpriv --reuid 65534 --regid 65534 --clear-groups ram_disk --size-mib 16 --file /tmp/unprivileged

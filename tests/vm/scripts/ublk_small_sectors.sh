@@ -17,6 +17,7 @@ same "the physical sector size" 4096 "$(cat "$queue/physical_block_size")"
 say "partial writes that share blocks, and large ones that begin and end inside a block"
 fio_verify "$dev" 128k --bs=512 --iodepth=32
 fio_verify "$dev" 4M --offset=512 --bs=128k
+fio_verify "$dev" 4M --offset=1536 --bs=1M
 
 say "a file system with 1 KiB blocks survives a restart of clientd"
 mkfs.ext4 -q -F -b 1024 "$dev"

@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 use ublk::TagIndex;
 use ublk::lifecycle::{Lifecycle, LifecycleEffect, LifecycleEvent, Origin, Phase};
-use ublk::request_path::{TagEffect, TagEvent, TagState, Tags};
+use ublk::request_path::{Piece, TagEffect, TagEvent, TagState, Tags};
 use ublk::uapi::{IO_F_FUA, IoDesc, OP_FLUSH, OP_READ, OP_WRITE};
 
 const TAGS: u32 = 3;
@@ -89,16 +89,12 @@ pub(crate) struct World {
     step: u32,
 }
 
-fn name(state: TagState) -> &'static str {
-    match state {
-        TagState::Unfetched => "Unfetched",
-        TagState::Fetching => "Fetching",
-        TagState::Wanting(_) => "Wanting",
-        TagState::CopyingIn(_) => "CopyingIn",
-        TagState::Serving(_) => "Serving",
-        TagState::CopyingOut(_) => "CopyingOut",
-        TagState::Committing => "Committing",
-        TagState::Withdrawn => "Withdrawn",
+/// Returns the model's name of a state. Every request here has one piece.
+fn name(state: TagState) -> String {
+    if let TagState::Busy(progress) = state {
+        format!("{:?}", progress.pieces[0])
+    } else {
+        format!("{state:?}")
     }
 }
 
@@ -257,9 +253,8 @@ impl World {
         tags.step(event, &mut out);
         let state = name(tags.state(TagIndex(tag)));
         let fields = format!("t |-> {tag}, ts |-> \"{state}\"");
-        match action {
-            "turn" | "mapped" => {}
-            _ => self.log(action, &fields),
+        if event != TagEvent::Mapped {
+            self.log(action, &fields);
         }
         out.into_iter()
             .for_each(|effect| self.do_tag_effect(effect));
@@ -269,17 +264,10 @@ impl World {
         let server = self.server.as_mut().expect("a server runs");
         match effect {
             TagEffect::Fetch { tag } => self.own[tag.0 as usize] = Own::Driver,
-            TagEffect::TakeBuffer { tag, .. } => {
-                if server.buffers_taken.len() < BUFFERS {
-                    server.buffers_taken.push(tag.0);
-                    self.step_tags("take", tag.0, TagEvent::BufferTaken { tag });
-                } else {
-                    self.step_tags("deny", tag.0, TagEvent::BufferDenied { tag });
-                }
-            }
-            TagEffect::CopyIn { tag } => server.copying_in.push(tag.0),
-            TagEffect::CopyOut { tag } => server.copying_out.push(tag.0),
-            TagEffect::Dispatch { tag, .. } => {
+            TagEffect::CopyIn { piece, .. } => server.copying_in.push(piece.tag.0),
+            TagEffect::CopyOut { piece, .. } => server.copying_out.push(piece.tag.0),
+            TagEffect::Dispatch { piece, .. } => {
+                let tag = piece.tag;
                 let request = self.requests[tag.0 as usize].expect("handed out");
                 self.volume_ops.push(VolumeOp {
                     epoch: server.epoch,
@@ -311,14 +299,14 @@ impl World {
         if inward {
             if let Some(tag) = server.copying_in.pop() {
                 let event = TagEvent::CopiedIn {
-                    tag: TagIndex(tag),
+                    piece: Piece::first(TagIndex(tag)),
                     complete,
                 };
                 self.step_tags("in", tag, event);
             }
         } else if let Some(tag) = server.copying_out.pop() {
             let event = TagEvent::CopiedOut {
-                tag: TagIndex(tag),
+                piece: Piece::first(TagIndex(tag)),
                 complete,
             };
             self.step_tags("out", tag, event);
@@ -329,7 +317,16 @@ impl World {
         let live = |s: &Server| s.machines.is_some();
         if self.server.as_ref().is_some_and(live) {
             self.log("turn", "");
-            self.step_tags("turn", 0, TagEvent::IterationEnded);
+        }
+        while let Some(server) = &mut self.server
+            && let Some((_, tags)) = &server.machines
+            && let Some((Piece { tag, .. }, _)) = tags.next_waiting()
+        {
+            if server.buffers_taken.len() == BUFFERS {
+                return self.log("deny", &format!("t |-> {}", tag.0));
+            }
+            server.buffers_taken.push(tag.0);
+            self.step_tags("take", tag.0, TagEvent::BufferTaken);
         }
     }
 
@@ -366,7 +363,7 @@ impl World {
         if let Some(index) = self.volume_ops.iter().position(current) {
             let op = self.volume_ops.swap_remove(index);
             let event = TagEvent::Completed {
-                tag: TagIndex(op.tag),
+                piece: Piece::first(TagIndex(op.tag)),
                 result: Ok(()),
             };
             self.step_tags("answered", op.tag, event);

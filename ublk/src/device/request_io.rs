@@ -1,17 +1,17 @@
 //! Performs the IO of the ublk request path on the reactor, as the [`Tags`] state machine directs: it fetches requests
-//! from the kernel, allocates buffers, copies payloads and commits results.
+//! from the kernel, copies payloads and commits results.
 
 use super::{Device, RequestOp, UblkEvent};
 use crate::error::DeviceError;
 use crate::lifecycle::LifecycleEvent;
-use crate::request_path::{Request, TagEffect, TagEvent, TagIndex, Tags};
+use crate::request_path::{Piece, Request, TagEffect, TagEvent, TagIndex, Tags};
 use crate::sys::Descriptors;
 use crate::uapi::{self, IoCmd};
 use reactor::{Buf, BufMut, Done, Driver, Errno, Handle, Op};
 use zerocopy::IntoBytes;
 
 /// The kind of op that a completion belongs to. `Token::value` holds the purpose in its high 32
-/// bits and the tag in its low 32 bits.
+/// bits and the piece in its low 32 bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Command = 1,
@@ -22,11 +22,11 @@ pub(super) enum Purpose {
 }
 
 impl Purpose {
-    pub(super) const fn value(self, tag: TagIndex) -> u64 {
-        (self as u64) << 32 | tag.0 as u64
+    pub(super) const fn value(self, piece: Piece) -> u64 {
+        (self as u64) << 32 | piece.to_bits() as u64
     }
 
-    pub(super) fn split(value: u64) -> (Self, TagIndex) {
+    pub(super) fn split(value: u64) -> (Self, Piece) {
         let all = [
             Self::Command,
             Self::CopyIn,
@@ -35,15 +35,15 @@ impl Purpose {
             Self::Bell,
         ];
         let purpose = all.into_iter().find(|p| *p as u64 == value >> 32);
-        let tag = u32::try_from(value & u64::from(u32::MAX)).expect("masked");
+        let bits = u32::try_from(value & u64::from(u32::MAX)).expect("masked");
         (
             purpose.expect("ublk: a completion with an unknown purpose"),
-            TagIndex(tag),
+            Piece::from_bits(bits),
         )
     }
 }
 
-/// The payload buffer of a tag's request, while the device holds it.
+/// The buffer of the piece that an event concerns. It is freed unless an effect of the event passes it on.
 #[derive(Debug, Default)]
 pub(super) enum Payload {
     #[default]
@@ -58,7 +58,6 @@ pub(super) struct Serving {
     pub(super) handle: Handle,
     pub(super) descriptors: Vec<Descriptors>,
     pub(super) tags: Tags,
-    pub(super) payloads: Vec<Payload>,
 }
 
 impl Device {
@@ -66,76 +65,57 @@ impl Device {
         &mut self,
         io: &mut dyn Driver,
         event: TagEvent,
+        mut payload: Payload,
         out: &mut Vec<UblkEvent>,
     ) {
         let mut effects = std::mem::take(&mut self.tag_effects);
-        let mut next = Some(event);
-        let mut done = 0;
-        loop {
-            if let Some(event) = next.take() {
-                self.serving_mut().tags.step(event, &mut effects);
-            }
-            let Some(effect) = effects.get(done).copied() else {
-                break;
-            };
-            done += 1;
-            next = self.apply(io, effect, out);
+        self.serving_mut().tags.step(event, &mut effects);
+        for effect in effects.drain(..) {
+            self.apply(io, effect, &mut payload, out);
         }
-        effects.clear();
         self.tag_effects = effects;
     }
 
-    pub(super) fn apply(
+    fn apply(
         &mut self,
         io: &mut dyn Driver,
         effect: TagEffect,
+        payload: &mut Payload,
         out: &mut Vec<UblkEvent>,
-    ) -> Option<TagEvent> {
+    ) {
         match effect {
             TagEffect::Fetch { tag } => self.command(io, tag, uapi::IO_FETCH_REQ, 0),
             TagEffect::Commit { tag, result } => {
-                self.store_payload(tag, Payload::Absent);
                 self.command(io, tag, uapi::IO_COMMIT_AND_FETCH_REQ, result);
             }
-            TagEffect::TakeBuffer { tag, len_bytes } => {
-                let Some(buffer) = io.arena().take_unreserved(len_bytes) else {
-                    return Some(TagEvent::BufferDenied { tag });
+            TagEffect::CopyIn { piece, start_bytes } => {
+                let Payload::Empty(into) = std::mem::take(payload) else {
+                    panic!("ublk: {piece:?} has no buffer to fill");
                 };
-                self.store_payload(tag, Payload::Empty(buffer));
-                return Some(TagEvent::BufferTaken { tag });
+                let (file, offset_bytes) = self.payload_position(piece.tag, start_bytes);
+                let op = Op::Read {
+                    file,
+                    offset_bytes,
+                    into,
+                };
+                self.submit(io, Purpose::CopyIn, piece, op);
             }
-            TagEffect::CopyIn { tag } => {
-                let Payload::Empty(into) = self.take_payload(tag) else {
-                    panic!("ublk: tag {} has no buffer to fill", tag.0);
+            TagEffect::CopyOut { piece, start_bytes } => {
+                let Payload::Full(from) = std::mem::take(payload) else {
+                    panic!("ublk: the read of {piece:?} was completed without data");
                 };
-                let (file, offset_bytes) = self.payload_position(tag);
-                self.submit(
-                    io,
-                    Purpose::CopyIn,
-                    tag,
-                    Op::Read {
-                        file,
-                        offset_bytes,
-                        into,
-                    },
-                );
-            }
-            TagEffect::CopyOut { tag } => {
-                let Payload::Full(from) = self.take_payload(tag) else {
-                    panic!("ublk: the read of tag {} was completed without data", tag.0);
-                };
-                let (file, offset_bytes) = self.payload_position(tag);
+                let (file, offset_bytes) = self.payload_position(piece.tag, start_bytes);
                 let op = Op::Write {
                     file,
                     offset_bytes,
                     from,
                     durable: false,
                 };
-                self.submit(io, Purpose::CopyOut, tag, op);
+                self.submit(io, Purpose::CopyOut, piece, op);
             }
-            TagEffect::Dispatch { tag, request } => {
-                let op = self.build_request(tag, request);
-                out.push(UblkEvent::Request { tag, op });
+            TagEffect::Dispatch { piece, request } => {
+                let op = Self::build_request(request, std::mem::take(payload));
+                out.push(UblkEvent::Request { piece, op });
             }
             TagEffect::AllWithdrawn => self.step_lifecycle(io, LifecycleEvent::AllWithdrawn, out),
             TagEffect::TagFailed { tag, code } => {
@@ -151,11 +131,10 @@ impl Device {
                 self.step_lifecycle(io, event, out);
             }
         }
-        None
     }
 
-    pub(super) fn build_request(&mut self, tag: TagIndex, request: Request) -> RequestOp {
-        match (request, self.take_payload(tag)) {
+    fn build_request(request: Request, payload: Payload) -> RequestOp {
+        match (request, payload) {
             (
                 Request::Read {
                     offset_bytes,
@@ -242,7 +221,7 @@ impl Device {
         self.submit(
             io,
             Purpose::Command,
-            tag,
+            Piece::first(tag),
             Op::Command {
                 file,
                 command,
@@ -257,23 +236,16 @@ impl Device {
             .expect("tags live between open and close")
     }
 
-    pub(super) fn store_payload(&mut self, tag: TagIndex, payload: Payload) {
-        self.serving_mut().payloads[tag.0 as usize] = payload;
-    }
-
-    pub(super) fn take_payload(&mut self, tag: TagIndex) -> Payload {
-        std::mem::take(&mut self.serving_mut().payloads[tag.0 as usize])
-    }
-
-    /// Returns the handle and offset at which a tag's payload is read or written.
-    pub(super) fn payload_position(&self, tag: TagIndex) -> (Handle, u64) {
+    /// Returns the handle and offset at which a tag's payload is read or written, from `start_bytes` on.
+    fn payload_position(&self, tag: TagIndex, start_bytes: u32) -> (Handle, u64) {
         let (queue, slot) = self.split(tag);
         let handle = self
             .serving
             .as_ref()
             .expect("a copy without a device")
             .handle;
-        (handle, uapi::user_copy_position(queue, slot))
+        let position = uapi::user_copy_position(queue, slot);
+        (handle, position + u64::from(start_bytes))
     }
 
     /// Splits a tag index into its queue and its tag within that queue.

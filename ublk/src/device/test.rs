@@ -146,7 +146,7 @@ impl Rig {
 
     /// Completes the oldest op of this tag with the result of `finish`.
     fn end(&mut self, tag: u32, finish: impl FnOnce(&mut Op) -> Result<Done, Errno>) {
-        let about = |(token, _): &(Token, Op)| Purpose::split(token.value).1 == TagIndex(tag);
+        let about = |(token, _): &(Token, Op)| Purpose::split(token.value).1.tag == TagIndex(tag);
         let at = self
             .io
             .asked
@@ -166,6 +166,11 @@ impl Rig {
 
     fn offer(&mut self, tag: u32) {
         self.end(tag, |_| Ok(Done::Value(0)));
+        self.end_iteration();
+    }
+
+    fn end_iteration(&mut self) {
+        while self.device.start_piece(&mut self.io, &mut self.out) {}
     }
 
     /// Returns the command that is in flight for a tag, and its result field.
@@ -224,7 +229,7 @@ fn a_write_is_delivered_with_its_payload_and_committed_with_its_length() {
         into.bytes_mut().fill(0xa5);
         Ok(Done::Bytes(8192))
     });
-    let Some(UblkEvent::Request { tag, op }) = rig.out.pop() else {
+    let Some(UblkEvent::Request { piece, op }) = rig.out.pop() else {
         panic!("no request")
     };
     let RequestOp::Write {
@@ -237,7 +242,7 @@ fn a_write_is_delivered_with_its_payload_and_committed_with_its_length() {
         panic!("not the write: {op:?}");
     };
     assert!(data.len_bytes() == 8192 && data.bytes().iter().all(|b| *b == 0xa5));
-    rig.device.complete(&mut rig.io, tag, Ok(()), None);
+    rig.device.complete(&mut rig.io, piece, Ok(()), None);
     assert_eq!(rig.command_of(0), (uapi::IO_COMMIT_AND_FETCH_REQ, 8192));
 }
 
@@ -245,7 +250,7 @@ fn a_write_is_delivered_with_its_payload_and_committed_with_its_length() {
 fn a_read_copies_its_payload_to_its_tags_offset_before_the_commit() {
     let mut rig = Rig::live(1, &[desc(0, 0, 1), desc(uapi::OP_READ, 9, 1)]);
     rig.offer(1);
-    let Some(UblkEvent::Request { tag, op }) = rig.out.pop() else {
+    let Some(UblkEvent::Request { piece, op }) = rig.out.pop() else {
         panic!("no request")
     };
     let RequestOp::Read {
@@ -258,7 +263,7 @@ fn a_read_copies_its_payload_to_its_tags_offset_before_the_commit() {
     };
     into.bytes_mut().fill(0x5a);
     rig.device
-        .complete(&mut rig.io, tag, Ok(()), Some(into.freeze()));
+        .complete(&mut rig.io, piece, Ok(()), Some(into.freeze()));
     rig.end(1, |op| {
         let place = uapi::user_copy_position(0, 1);
         let Op::Write {
@@ -286,25 +291,28 @@ fn a_request_without_a_buffer_waits_until_one_is_free() {
     rig.offer(0);
     rig.offer(1);
     assert_eq!(rig.out.len(), 1, "one buffer, one request");
-    let Some(UblkEvent::Request { tag, op }) = rig.out.pop() else {
+    let Some(UblkEvent::Request { piece, op }) = rig.out.pop() else {
         panic!("no request")
     };
-    rig.device.on_iteration_end(&mut rig.io, &mut rig.out);
+    rig.end_iteration();
     assert!(rig.out.is_empty(), "the buffer is still in use");
     drop(op);
     rig.device
-        .complete(&mut rig.io, tag, Err(Fault::NoSpace), None);
+        .complete(&mut rig.io, piece, Err(Fault::NoSpace), None);
     assert_eq!(
         rig.command_of(0),
         (uapi::IO_COMMIT_AND_FETCH_REQ, -libc::ENOSPC)
     );
-    rig.device.on_iteration_end(&mut rig.io, &mut rig.out);
+    rig.end_iteration();
     let first = rig.out.pop();
     assert!(
         matches!(
             first,
             Some(UblkEvent::Request {
-                tag: TagIndex(1),
+                piece: Piece {
+                    tag: TagIndex(1),
+                    nth: 0
+                },
                 ..
             })
         ),
@@ -334,7 +342,10 @@ fn requests_are_served_while_the_kernel_is_starting_the_disk() {
     assert!(matches!(
         rig.out.pop(),
         Some(UblkEvent::Request {
-            tag: TagIndex(0),
+            piece: Piece {
+                tag: TagIndex(0),
+                nth: 0
+            },
             ..
         })
     ));
@@ -501,11 +512,16 @@ fn impossible_devices_are_refused_with_the_rule() {
         sector_bytes: 4096,
         queue_count: 1,
         queue_depth: 128,
+        io_bytes_max: IO_BYTES_MAX,
         read_only: false,
         boundary_blocks: None,
         owner_tag: 0,
     };
     let bad = [
+        DeviceSpec {
+            io_bytes_max: 2 << 20,
+            ..spec
+        },
         DeviceSpec {
             sector_bytes: 1024,
             ..spec
@@ -561,13 +577,15 @@ fn requests_wait_for_admission_in_order_and_without_a_buffer() {
     }
     let Rig { io, device, out } = &mut rig;
     queue.start_admitted(io, device, out, |_, _| false);
-    device.on_iteration_end(io, out);
+    assert!(!device.start_piece(io, out));
     assert_eq!((out.len(), io.arena.in_use_bytes()), (1, 0), "the flush");
 
     let mut is_first = true;
     queue.start_admitted(io, device, out, |_, _| std::mem::take(&mut is_first));
+    while device.start_piece(io, out) {}
     assert_eq!((out.len(), io.arena.in_use_bytes()), (2, 128 << 10));
     queue.start_admitted(io, device, out, |_, _| true);
+    while device.start_piece(io, out) {}
     assert_eq!(io.arena.in_use_bytes(), 256 << 10);
 }
 
@@ -584,7 +602,85 @@ fn a_stop_waits_for_a_request_that_is_not_admitted_yet() {
     assert!(rig.io.asked.is_empty() && rig.out.is_empty());
 
     queue.start_admitted(&mut rig.io, &mut rig.device, &mut rig.out, |_, _| true);
-    rig.device.complete(&mut rig.io, TagIndex(0), Ok(()), None);
+    rig.device
+        .complete(&mut rig.io, Piece::first(TagIndex(0)), Ok(()), None);
     rig.end(0, |_| Err(Errno(libc::ENODEV)));
     assert!(matches!(rig.io.asked[0].1, Op::Close { .. }));
+}
+
+#[test]
+fn an_arriving_request_takes_no_buffer_ahead_of_other_devices() {
+    let mut rig = Rig::live(1, &[desc(uapi::OP_READ, 0, 32)]);
+    rig.end(0, |_| Ok(Done::Value(0)));
+    assert_eq!(rig.io.arena.in_use_bytes(), 0);
+    assert!(rig.device.start_piece(&mut rig.io, &mut rig.out));
+}
+
+#[test]
+fn one_buffer_serves_a_write_of_1_mib_with_eight_copies_and_one_commit() {
+    let mut rig = Rig::live(1, &[desc(uapi::OP_WRITE | uapi::IO_F_FUA, 5, 256)]);
+    rig.offer(0);
+    for nth in 0..8_u8 {
+        let start = u64::from(nth) << 17;
+        rig.end(0, |op| {
+            let Op::Read {
+                offset_bytes, into, ..
+            } = op
+            else {
+                panic!("wanted the copy of a write, got {op:?}");
+            };
+            assert_eq!(*offset_bytes, uapi::user_copy_position(0, 0) + start);
+            into.bytes_mut().fill(nth);
+            Ok(Done::Bytes(128 << 10))
+        });
+        let Some(UblkEvent::Request { piece, op }) = rig.out.pop() else {
+            panic!("no request")
+        };
+        let RequestOp::Write {
+            offset_bytes,
+            fua: true,
+            data,
+            ..
+        } = op
+        else {
+            panic!("not a write with FUA: {op:?}");
+        };
+        assert_eq!((offset_bytes, data.bytes()[0]), (20_480 + start, nth));
+        drop(data);
+        rig.device.complete(&mut rig.io, piece, Ok(()), None);
+        rig.end_iteration();
+    }
+    assert_eq!(rig.command_of(0), (uapi::IO_COMMIT_AND_FETCH_REQ, 1 << 20));
+    assert_eq!(rig.io.asked.len(), usize::from(DEPTH));
+}
+
+#[test]
+fn the_pieces_of_a_read_reach_their_own_offsets_in_any_order() {
+    let mut rig = Rig::live(3, &[desc(uapi::OP_READ, 0, 65)]);
+    rig.offer(0);
+    assert_eq!(rig.out.len(), 3);
+    while let Some(UblkEvent::Request { piece, op }) = rig.out.pop() {
+        let RequestOp::Read {
+            offset_bytes: start,
+            len_bytes,
+            into,
+        } = op
+        else {
+            panic!("not a read: {op:?}");
+        };
+        rig.device
+            .complete(&mut rig.io, piece, Ok(()), Some(into.freeze()));
+        rig.end(0, |op| {
+            let Op::Write { offset_bytes, .. } = op else {
+                panic!("wanted the copy of a read, got {op:?}");
+            };
+            assert_eq!(*offset_bytes, uapi::user_copy_position(0, 0) + start);
+            Ok(Done::Bytes(len_bytes))
+        });
+    }
+    assert_eq!(
+        rig.command_of(0),
+        (uapi::IO_COMMIT_AND_FETCH_REQ, 65 * 4096)
+    );
+    assert_eq!(rig.io.arena.in_use_bytes(), 0);
 }
