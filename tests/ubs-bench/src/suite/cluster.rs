@@ -125,6 +125,22 @@ impl Cluster {
         self.start(store_bytes, shape)
     }
 
+    /// Restarts a server with one more setting for its last store, whose table ends its configuration.
+    pub(super) fn restart_store_with(&mut self, server: &str, setting: &str) -> Result<()> {
+        let before = members(&self.daemons()?, "storaged", "pid");
+        self.ctl_with_dir(&["dev", "stop", server])?;
+        let path = self.dir.join(format!("{server}.toml"));
+        let config = std::fs::read_to_string(&path)?;
+        std::fs::write(&path, format!("{config}{setting}\n"))?;
+        let start = || self.ctl_with_dir(&["dev", "start", server]);
+        crate::cpu::pinned(processors().0, start)??;
+        let after = members(&self.daemons()?, "storaged", "pid");
+        let pairs = before.into_iter().zip(after);
+        let used = pairs.filter(|(old, _)| self.storageds.contains(old));
+        self.storageds = used.map(|(_, new)| new).collect();
+        Ok(())
+    }
+
     /// Restarts clientd on the load CPU, and returns its process ID.
     pub(super) fn move_clientd_to_load_cpu(&self) -> Result<u32> {
         self.ctl_with_dir(&["dev", "stop", "clientd"])?;

@@ -1,5 +1,5 @@
 //! Benchmark T17: a write and a flush at a time on a disk, which is how a database commits. The baseline is fio on
-//! three plain files on the same disk.
+//! three plain files on the same disk. There is no aim, because the disk merges more of fio's flushes than of ours.
 
 use super::cluster::{Cluster, REPLICAS, SERVERS};
 use super::fio;
@@ -10,7 +10,6 @@ use super::replication::load;
 use super::report::{Budget, Row, iops_row};
 use anyhow::Result;
 
-const AIM: f64 = 0.6;
 const SAMPLE_S: f64 = 2.0;
 
 /// The options for one commit at a time: fio submits a synchronous write to each of the three files at once, and waits
@@ -57,9 +56,5 @@ fn rows(plan: &Plan) -> Result<Vec<Row>> {
             Ok(fio::run_for(sampling.runtime, &commits)?.figures(REPLICAS))
         }
     })?;
-    Ok(vec![iops_row(
-        "randwrite 4k QD1 + flush",
-        &samples,
-        Some(AIM),
-    )])
+    Ok(vec![iops_row("randwrite 4k QD1 + flush", &samples, None)])
 }

@@ -1,8 +1,9 @@
-//! `ubs-bench suite`: measures the performance targets (budgets) T1 to T22 and T24 to T26, as far as this machine
+//! `ubs-bench suite`: measures the performance targets (budgets) T1 to T22 and T24 to T27, as far as this machine
 //! allows. docs/internals/benchmarks.md describes them.
 
 mod backups;
 mod chart;
+mod checksum_cache;
 mod child;
 mod cluster;
 mod commits;
@@ -126,7 +127,7 @@ fn measure(plan: &Plan, into: &Path) -> Result<native::Native> {
     let (sampling, size) = (plan.sampling, plan.quick_or(128 << 20, 512 << 20));
     let mut found = native::run(plan, size)?;
     found.budgets.extend(replication::run(plan));
-    let independent: [(&str, &dyn Fn() -> Budget); 13] = [
+    let independent: [(&str, &dyn Fn() -> Budget); 14] = [
         ("T5", &|| idle::run(sampling, &plan.scratch)),
         ("T11", &|| commits::run(sampling, &plan.disk)),
         ("T15", &|| reactors::run(sampling, &plan.scratch, size / 2)),
@@ -140,6 +141,7 @@ fn measure(plan: &Plan, into: &Path) -> Result<native::Native> {
         ("T24", &|| security::run(plan)),
         ("T25", &|| repair::resilver_rate(plan)),
         ("T26", &|| repair::slow_server(plan)),
+        ("T27", &|| checksum_cache::run(plan)),
     ];
     let wanted = independent.into_iter().filter(|(key, _)| plan.wants(key));
     found.budgets.extend(wanted.map(|(_, run)| run()));

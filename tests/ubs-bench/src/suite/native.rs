@@ -18,16 +18,37 @@ pub(super) const NO_SPDK: &str =
 const BULK: &str = "128k";
 const SPIN_CASE: &str = "randread 4k QD1, spin 15 µs vs asleep";
 
-/// The workloads of T1 and T2, with aim and floor of each.
-const STORE_LOADS: [(Workload, [(f64, f64); 2]); 8] = [
-    (small("randread", 1), [(1.0, 0.95), (0.40, 0.38)]),
-    (small("randwrite", 1), [(1.0, 0.95), (0.40, 0.38)]),
-    (small("randread", 32), [(1.0, 0.95), (0.9, 0.75)]),
-    (small("randwrite", 32), [(1.0, 0.95), (0.9, 0.75)]),
-    (small("randread", 128), [(1.0, 0.95), (1.0, 0.85)]),
-    (small("randwrite", 128), [(1.0, 0.95), (1.0, 0.85)]),
-    (bulk("read"), [(0.85, 0.7), (0.9, 0.7)]),
-    (bulk("write"), [(0.85, 0.7), (0.9, 0.7)]),
+/// The aim and the floor of a case, if it has them.
+type Bounds = Option<(f64, f64)>;
+
+/// The workloads of T1 and T2. Large reads of T1 have no bounds, because they mostly measure the kernel's copies.
+const STORE_LOADS: [(Workload, [Bounds; 2]); 8] = [
+    (
+        small("randread", 1),
+        [Some((1.0, 0.95)), Some((0.40, 0.38))],
+    ),
+    (
+        small("randwrite", 1),
+        [Some((1.0, 0.95)), Some((0.40, 0.38))],
+    ),
+    (
+        small("randread", 32),
+        [Some((1.0, 0.95)), Some((0.9, 0.75))],
+    ),
+    (
+        small("randwrite", 32),
+        [Some((1.0, 0.95)), Some((0.9, 0.75))],
+    ),
+    (
+        small("randread", 128),
+        [Some((1.0, 0.95)), Some((1.0, 0.85))],
+    ),
+    (
+        small("randwrite", 128),
+        [Some((1.0, 0.95)), Some((1.0, 0.85))],
+    ),
+    (bulk("read"), [None, Some((0.9, 0.7))]),
+    (bulk("write"), [Some((0.85, 0.7)), Some((0.9, 0.7))]),
 ];
 
 const fn small(rw: &'static str, iodepth: u32) -> Workload {
@@ -152,15 +173,10 @@ impl Bench<'_> {
     }
 
     /// Measures one workload on both servers.
-    fn compare(
-        &mut self,
-        pair: &mut ServerPair,
-        what: Workload,
-        bounds: (f64, f64),
-    ) -> Result<Row> {
+    fn compare(&mut self, pair: &mut ServerPair, what: Workload, bounds: Bounds) -> Result<Row> {
         let (samples, enters) = pair.run(what, self.sampling)?;
         self.note(&samples);
-        let mut row = compared(what.name(), what, &samples, Some(bounds));
+        let mut row = compared(what.name(), what, &samples, bounds);
         if let Some(ours) = &mut row.ours {
             ours.insert("target_enters_per_io", enters);
         }

@@ -6,9 +6,9 @@ use clap::Args;
 use std::path::PathBuf;
 
 /// The keys of all benchmarks of the suite.
-const KEYS: [&str; 25] = [
+const KEYS: [&str; 26] = [
     "T1", "T2", "T3", "T4", "T5", "T6", "T7", "T8", "T9", "T10", "T11", "T12", "T13", "T14", "T15",
-    "T16", "T17", "T18", "T19", "T20", "T21", "T22", "T24", "T25", "T26",
+    "T16", "T17", "T18", "T19", "T20", "T21", "T22", "T24", "T25", "T26", "T27",
 ];
 
 /// The options of `ubs-bench suite`.

@@ -27,7 +27,8 @@ const LOADS: [(Workload, [(f64, f64); 2]); 3] = [
 ];
 
 /// The aims for the same workloads with three replicas, relative to SPDK's mirror over three targets.
-const THREE_TARGETS_AIMS: [f64; 3] = [0.9, 1.15, 1.0];
+/// QD1 has none, because SPDK's client polls and ours sleeps.
+const THREE_TARGETS_AIMS: [Option<f64>; 3] = [None, Some(1.15), Some(1.0)];
 
 pub(super) const fn load(bs: &'static str, iodepth: u32, rw: &'static str) -> Workload {
     Workload { rw, bs, iodepth }
@@ -122,8 +123,11 @@ impl Cluster {
         let Some(spdk) = &plan.spdk else {
             return Ok(rows);
         };
-        let aims = THREE_TARGETS_AIMS.map(Some);
-        let cases = mirror_cases(plan, "3 replicas / SPDK raid1 on three targets", aims);
+        let cases = mirror_cases(
+            plan,
+            "3 replicas / SPDK raid1 on three targets",
+            THREE_TARGETS_AIMS,
+        );
         rows.extend(self.compare_with_spdk(plan, spdk, &[Kind::File; 3], cases)?);
         // One polling target on memory is a single failure domain, so these cases have no aim.
         let polling = [Kind::Memory(3)];

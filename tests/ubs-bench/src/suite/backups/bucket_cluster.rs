@@ -1,5 +1,5 @@
 //! Starts a local cluster that is configured with an S3 bucket, for the backup benchmarks. It also runs benchmark B7,
-//! which measures how soon a volume is readable during an instant restore, and the throughput of that restore.
+//! which measures how soon a volume is readable during an instant restore, and the cost of that restore.
 
 use super::super::cluster::Cluster;
 use super::super::paired::{self, median};
@@ -17,6 +17,7 @@ use tokio::task::LocalSet;
 /// The size of the large volume, which is mostly empty.
 const LARGE: &str = "128GiB";
 const FILLED: &str = "64MiB";
+const CPU_S_PER_GIB_AIM: f64 = 1.2;
 
 /// A cluster whose daemons and `ubsctl` have a bucket file. Dropping it deletes its objects from the bucket.
 pub(super) struct BucketCluster {
@@ -104,7 +105,17 @@ pub(super) fn measure_instant_restore(
     let size = volume_bytes.to_string();
     let small = time_to_first_read(&bucket_cluster, "data", &size, None)?;
     let large = time_to_first_read(&bucket_cluster, "large", LARGE, Some(FILLED))?;
-    let filled = time_to_complete(&bucket_cluster, "data")?;
+    for earlier in ["data-again", "large-again"] {
+        wait_until_restored(&bucket_cluster, earlier)?;
+    }
+    // This restore has no reads, and one replica like the volume that was backed up.
+    let (before_ns, began) = (servers_cpu_ns(&bucket_cluster.cluster)?, Instant::now());
+    restore(&bucket_cluster, "data", "data-unread")?;
+    wait_until_restored(&bucket_cluster, "data-unread")?;
+    let filled = began.elapsed();
+    let cpu_ns = servers_cpu_ns(&bucket_cluster.cluster)?.checked_sub(before_ns);
+    let cpu_s = cpu_ns.context("a thread of storaged ended during the restore")? as f64 / 1e9;
+    let gib = volume_bytes as f64 / f64::from(1_u32 << 30);
     let rate = volume_bytes as f64 / 1e6 / filled.as_secs_f64();
     let figures = |value: f64| Some(Figures::from([("value", value)]));
     Ok(vec![
@@ -119,8 +130,13 @@ pub(super) fn measure_instant_restore(
             peer: figures(median(get_rates).unwrap_or_default()),
             ratio: paired::ratio(&[rate], &[median(get_rates).unwrap_or_default()]),
             bound: Bound::AtLeast,
-            ..Row::new("MB/s until the restore is complete", Some(0.7), None)
+            ..Row::new("MB/s until the restore is complete", None, None)
         },
+        value_row(
+            "CPU seconds per GiB and replica",
+            cpu_s / gib,
+            Some(CPU_S_PER_GIB_AIM),
+        ),
     ])
 }
 
@@ -161,18 +177,20 @@ fn restore(bucket_cluster: &BucketCluster, name: &str, to: &str) -> Result<()> {
     Ok(())
 }
 
-/// Restores the volume again, without any reads, and returns the time until the restore is complete.
-fn time_to_complete(bucket_cluster: &BucketCluster, name: &str) -> Result<Duration> {
-    let copy = format!("{name}-whole");
+fn servers_cpu_ns(cluster: &Cluster) -> Result<u64> {
+    let pids = cluster.storageds.iter();
+    pids.map(|pid| crate::cpu::process_ns(pid.parse()?)).sum()
+}
+
+fn wait_until_restored(bucket_cluster: &BucketCluster, name: &str) -> Result<()> {
     let began = Instant::now();
-    restore(bucket_cluster, name, &copy)?;
     while began.elapsed() < Duration::from_secs(600) {
-        let shown = bucket_cluster.ctl(&["volume", "show", &copy, "-o", "json"])?;
+        let shown = bucket_cluster.ctl(&["volume", "show", name, "-o", "json"])?;
         let shown: serde_json::Value = serde_json::from_str(&shown)?;
         if shown["restoresFrom"].is_null() {
-            return Ok(began.elapsed());
+            return Ok(());
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    bail!("the restore of {copy} is not complete after ten minutes")
+    bail!("the restore of {name} is not complete after ten minutes")
 }
