@@ -63,6 +63,7 @@ lint() {
     step perlcritic perlcritic --profile deploy/proxmox/perlcriticrc deploy/proxmox tests/proxmox
     step manifests tests/kubernetes/manifests.sh
     step chart tests/kubernetes/chart.sh
+    step performance-page tests/peers/publish.py --check
     step doctests "$cargo" test -q --workspace --doc --no-fail-fast
     step docs env RUSTDOCFLAGS="-D warnings" "$cargo" doc --workspace --no-deps --document-private-items
 }
