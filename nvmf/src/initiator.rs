@@ -1,11 +1,11 @@
 //! The NVMe/TCP initiator (host side). It connects to targets and sends them commands, on a reactor.
 //!
-//! An *association* is the admin queue and the IO queue to one target, each on its own TCP connection. The initiator
+//! An *association* is the admin queue and the IO queues to one target, each on its own TCP connection. The initiator
 //! owns the sockets and the PDU headers, and guarantees that:
 //!
 //! * every request that [`Initiator::submit`] accepts is returned, with its buffers, in exactly one
 //!   [`InitiatorEvent::Done`];
-//! * when an association is lost, its requests are returned after both sockets are closed, so the kernel no longer
+//! * when an association is lost, its requests are returned after all sockets are closed, so the kernel no longer
 //!   accesses their buffers, and before its single [`InitiatorEvent::Lost`].
 //!
 //! The initiator never retries or reconnects; the caller decides on that. The caller must pass the initiator's
@@ -45,7 +45,7 @@ pub struct Config {
     pub host_id: [u8; 16],
     /// Keep-alive timeout in milliseconds; zero for none.
     pub kato_ms: u32,
-    /// The maximum number of IO commands in flight per association, `2..=256`.
+    /// The maximum number of IO commands in flight per IO queue, `2..=256`.
     pub queue_depth: u16,
     /// Overrides the default, which is a header digest on every unencrypted connection.
     pub header_digest: Option<bool>,
@@ -269,6 +269,20 @@ impl Initiator {
         taken
     }
 
+    /// Starts to open another IO queue, unless the target, the arena or recent latencies forbid that. No event reports
+    /// the result, but [`Self::free_slots`] grows. It shrinks again when the queue closes. Commands on different queues
+    /// can overtake each other.
+    pub fn add_io_queue(&mut self, io: &mut dyn Driver, association: AssociationId) {
+        if let Some(found) = find(&mut self.slots, association) {
+            let mut context = Context {
+                events: &mut Vec::new(),
+                counters: &mut self.counters,
+                loans: &mut self.loans,
+            };
+            found.add_io_queue(io, &mut context);
+        }
+    }
+
     /// Returns a read and its buffer without waiting for the target. Its [`InitiatorEvent::Done`] has the status
     /// "aborted by request". The event is appended to `events` at once, unless a receive into the buffer must be
     /// cancelled first.
@@ -287,7 +301,7 @@ impl Initiator {
         }
     }
 
-    /// Returns the number of cancelled reads that still occupy slots of the IO queue.
+    /// Returns the number of cancelled reads that still occupy slots of the IO queues.
     pub fn cancelled_reads(&self, association: AssociationId) -> usize {
         self.get(association)
             .map_or(0, |found| found.cancelled_reads)
@@ -383,27 +397,37 @@ impl Initiator {
         self.get(association)?.host.info()
     }
 
-    /// Returns the identity that the server of a ready association has proved, and whether both queues are encrypted.
+    /// Returns the identity that the server of a ready association has proved, and whether all queues are encrypted.
     /// Returns `None` if the association uses plaintext.
     pub fn peer(&self, association: AssociationId) -> Option<PeerIdentity> {
         self.get(association)?.peer()
     }
 
-    /// Returns whether the association's IO queue would accept a request now.
+    /// Returns whether the association would accept an IO request now.
     pub fn has_capacity(&self, association: AssociationId) -> bool {
-        self.get(association)
-            .is_some_and(|found| found.host.has_capacity(QueueId::Io))
+        self.free_slots(association, QueueId::Io) > 0
     }
 
-    /// Returns how many more requests a queue of the association would accept now.
+    /// Returns how many more requests with this [`Request::queue`] the association would accept now.
     pub fn free_slots(&self, association: AssociationId, queue: QueueId) -> usize {
-        self.get(association)
-            .map_or(0, |found| found.host.free_slots(queue))
+        self.get(association).map_or(0, |found| {
+            let free_slots = |queue: QueueId| found.host.free_slots(queue);
+            if queue.is_io() {
+                QueueId::IO.into_iter().map(free_slots).sum()
+            } else {
+                free_slots(queue)
+            }
+        })
     }
 
+    /// Returns the number of commands in flight on all IO queues.
     pub fn in_flight(&self, association: AssociationId) -> usize {
-        self.get(association)
-            .map_or(0, |found| found.host.in_flight(QueueId::Io))
+        self.get(association).map_or(0, |found| {
+            QueueId::IO
+                .into_iter()
+                .map(|queue| found.host.in_flight(queue))
+                .sum()
+        })
     }
 
     pub fn counters(&self) -> &Counters {

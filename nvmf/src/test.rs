@@ -3,6 +3,7 @@
 mod authentication;
 mod chap_host;
 mod client;
+mod extra_queues;
 mod fixture;
 mod fuzz;
 mod fuzz_initiator;

@@ -10,6 +10,15 @@ pub const ZERO_BLOCKS_MAX: u32 = 16_384;
 /// The maximum number of outstanding host requests per volume, enough for two full ublk queues. Further requests are
 /// refused until some complete.
 pub const HOST_OPS_MAX: usize = 1024;
+/// Volumes compete for a store while at least two have had IO for it within this time.
+pub const COMPETITION_NS: u64 = 2_000_000_000;
+/// A competing volume may have this many commands in flight for each slot that it leaves free. One busy volume then
+/// takes four fifths of the slots, and four take 16 in 17.
+pub const FREE_SLOTS_FACTOR: usize = 4;
+/// The payload that a competing volume may have in flight to one store. It is a quarter of a full queue.
+pub const VOLUME_IN_FLIGHT_BYTES_MAX: u32 = 4 << 20;
+/// A store gets more commands than one IO queue would give it only for this long after it has answered one.
+pub const ANSWERING_NS: u64 = 500_000_000;
 /// How long writes wait for a full store before the volume continues without it, if it can. Space often returns within
 /// this time, and the other stores have reported by then whether they are about to fill up too.
 pub const FULL_GRACE_MS: u64 = 5_000;

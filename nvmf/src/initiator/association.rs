@@ -2,6 +2,7 @@
 //! state machine (`proto/host.rs`) into socket operations on the reactor, and their completions into events.
 
 mod cancel;
+mod extra_queues;
 mod setup;
 
 use super::connection::{Connection, Pending, Socket};
@@ -72,7 +73,7 @@ pub(super) struct Association {
     transport: Transport,
     pub(super) host: Host,
     outbox: Outbox,
-    connections: [Connection; 2],
+    connections: [Connection; QueueId::ALL.len()],
     timer: Option<TimerId>,
     ending: Option<Ending>,
     /// Whether a connection has data to send at the end of this event loop iteration.
@@ -93,7 +94,7 @@ impl Association {
             transport: Transport::Undecided,
             host: Host::new(config),
             outbox: Outbox::new(),
-            connections: [Connection::new(), Connection::new()],
+            connections: QueueId::ALL.map(|_| Connection::new()),
             timer: None,
             ending: None,
             dirty: false,
@@ -149,6 +150,7 @@ impl Association {
     fn perform(&mut self, io: &mut dyn Driver, effect: Effect, context: &mut Context<'_>) {
         match effect {
             Effect::Open { queue } => self.connect(io, queue),
+            Effect::Close { queue, failure } => self.close_extra(io, queue, failure),
             Effect::Send {
                 queue,
                 header,
@@ -235,11 +237,16 @@ impl Association {
         request: Request,
         context: &mut Context<'_>,
     ) -> Result<(), Request> {
-        let queue = request.queue();
+        let queue = if request.queue().is_io() {
+            self.host.choose_io_queue()
+        } else {
+            QueueId::Admin
+        };
         if !self.host.has_capacity(queue) {
             return Err(request);
         }
-        let command = request.command();
+        let mut command = request.command();
+        command.queue = queue;
         let Ok(staged) = request.staged(io.arena()) else {
             return Err(request);
         };
@@ -361,8 +368,11 @@ impl Association {
                 self.on_sent(io, queue, parts, result, context)
             }
             (Purpose::Close, Op::Close { .. }) => {
-                let socket = &mut self.connections[queue.index()].socket;
-                let previous = std::mem::replace(socket, Socket::Closed);
+                let connection = &mut self.connections[queue.index()];
+                let previous = std::mem::replace(&mut connection.socket, Socket::Closed);
+                if let Some((_, receiver)) = connection.halves.take() {
+                    context.loans.release(&receiver);
+                }
                 if matches!(previous, Socket::FallingBack) && self.ending.is_none() {
                     self.connect(io, queue);
                 }
@@ -416,12 +426,12 @@ impl Association {
             Err(_) => 0,
         };
         self.connections[queue.index()].give_back(into, bytes);
-        if self.ending.is_some() {
+        if !self.connections[queue.index()].is_open() {
             return;
         }
         let cancelled = self.connections[queue.index()].cancelling.take();
         if let Some(index) = cancelled {
-            self.return_cancelled(index, context.events);
+            self.return_cancelled(queue, index, context.events);
         }
         let is_overfull = self.connections[queue.index()].sender().is_overfull();
         let lost = match result {
@@ -456,7 +466,7 @@ impl Association {
 
     /// Parses PDUs from the staging buffer until it needs more bytes.
     fn parse(&mut self, io: &mut dyn Driver, queue: QueueId, context: &mut Context<'_>) {
-        while self.ending.is_none() {
+        while self.connections[queue.index()].is_open() {
             let more = match self.connections[queue.index()].receiver().expect {
                 Expect::Header => self.parse_header(io, queue, context),
                 Expect::Data(incoming) => self.parse_data(io, queue, incoming, context),
@@ -576,7 +586,7 @@ impl Association {
         let index = usize::from(incoming.slot.index);
         let data = match queue {
             QueueId::Admin => std::mem::take(&mut connection.collected[index]),
-            QueueId::Io => Vec::new(),
+            QueueId::Io | QueueId::Io2 | QueueId::Io3 | QueueId::Io4 => Vec::new(),
         };
         let mut outbox = std::mem::take(&mut self.outbox);
         let event = Event::DataReceived {
@@ -656,7 +666,7 @@ impl Association {
         );
     }
 
-    /// Finishes a lost association once both connections are closed: returns all outstanding
+    /// Finishes a lost association once all connections are closed: returns all outstanding
     /// requests, then reports the loss. Returns true if the association has ended.
     pub(super) fn finish(&mut self, io: &mut dyn Driver, context: &mut Context<'_>) -> bool {
         let closed = |connection: &Connection| matches!(connection.socket, Socket::Closed);
@@ -668,9 +678,6 @@ impl Association {
         }
         let association = self.id;
         for connection in &mut self.connections {
-            if let Some((_, receiver)) = &connection.halves {
-                context.loans.release(receiver);
-            }
             for Pending { user, request, .. } in connection.pending.drain(..).flatten() {
                 let result = Err(Failure::ConnectionLost);
                 context.events.push(InitiatorEvent::Done {

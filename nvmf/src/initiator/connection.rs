@@ -1,4 +1,4 @@
-//! Holds the state of one TCP connection from the initiator to a target, for either the admin queue or the IO queue:
+//! Holds the state of one TCP connection from the initiator to a target, for either the admin queue or an IO queue:
 //! its socket, its sender and receiver, and its requests in flight.
 
 use super::receiver::{Expect, Incoming, PendingReadBytes, Receiver};
@@ -76,6 +76,10 @@ impl Connection {
         }
     }
 
+    pub(super) const fn is_open(&self) -> bool {
+        matches!(self.socket, Socket::Open(_))
+    }
+
     pub(super) fn sender(&mut self) -> &mut Sender {
         &mut self.halves.as_mut().expect("initiator: not open").0
     }
@@ -100,8 +104,7 @@ impl Connection {
 
     /// Returns whether a payload belongs to a cancelled read.
     pub(super) fn discards(&self, incoming: &Incoming) -> bool {
-        incoming.slot.queue == QueueId::Io
-            && self.pending[usize::from(incoming.slot.index)].is_none()
+        incoming.slot.queue.is_io() && self.pending[usize::from(incoming.slot.index)].is_none()
     }
 
     /// Returns the receive in flight, if it writes directly into the buffer of the read in this slot.
@@ -117,9 +120,7 @@ impl Connection {
         let free = self.receiver().lend();
         let expected = self.receiver().expect;
         match expected {
-            Expect::Data(incoming)
-                if incoming.slot.queue == QueueId::Io && !self.discards(&incoming) =>
-            {
+            Expect::Data(incoming) if incoming.slot.queue.is_io() && !self.discards(&incoming) => {
                 let window = read_window(&mut self.pending, incoming.slot.index);
                 let head = window.split_to(incoming.at_bytes());
                 let direct = window.split_to(incoming.left_bytes());
@@ -164,7 +165,7 @@ impl Connection {
         let index = incoming.slot.index;
         match incoming.slot.queue {
             QueueId::Admin => self.collected[usize::from(index)].extend_from_slice(bytes),
-            QueueId::Io => {
+            QueueId::Io | QueueId::Io2 | QueueId::Io3 | QueueId::Io4 => {
                 let at = incoming.at_bytes() as usize;
                 let into = read_window(&mut self.pending, index);
                 into.bytes_mut()[at..at + bytes.len()].copy_from_slice(bytes);
@@ -180,7 +181,9 @@ impl Connection {
         let index = incoming.slot.index;
         match incoming.slot.queue {
             QueueId::Admin => digest(&self.collected[usize::from(index)][range]),
-            QueueId::Io => digest(&read_window(&mut self.pending, index).bytes()[range]),
+            QueueId::Io | QueueId::Io2 | QueueId::Io3 | QueueId::Io4 => {
+                digest(&read_window(&mut self.pending, index).bytes()[range])
+            }
         }
     }
 }

@@ -57,17 +57,16 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    /// Creates a receiver. Returns `None` if the arena is exhausted.
-    pub(super) fn new(arena: &Arena) -> Option<Self> {
-        let staging = arena.take(STAGING_BYTES)?;
-        Some(Self {
+    /// Creates a receiver with a staging buffer of [`STAGING_BYTES`].
+    pub(super) fn new(staging: BufMut) -> Self {
+        Self {
             expect: Expect::Header,
             staging,
             own: None,
             start: 0,
             end: 0,
             direct_head: None,
-        })
+        }
     }
 
     /// Returns the bytes that were received and not yet parsed.
@@ -212,7 +211,7 @@ mod test {
     fn a_connection_borrows_a_large_slot_while_many_small_reads_are_in_flight() {
         let arena = Arena::new(&ArenaConfig::of([8, 2, 9])).unwrap();
         let (mut loans, mut pending) = (StagingLoans::default(), PendingReadBytes::default());
-        let mut receiver = Receiver::new(&arena).unwrap();
+        let mut receiver = Receiver::new(arena.take(STAGING_BYTES).unwrap());
         let small = read(&arena, 1);
         for _ in 0..4 {
             pending.add(&small);
@@ -242,7 +241,9 @@ mod test {
         let (mut loans, mut pending) = (StagingLoans::default(), PendingReadBytes::default());
         let small = read(&arena, 1);
         (0..5).for_each(|_| pending.add(&small));
-        let mut all: Vec<_> = (0..3).map(|_| Receiver::new(&arena).unwrap()).collect();
+        let mut all: Vec<_> = (0..3)
+            .map(|_| Receiver::new(arena.take(STAGING_BYTES).unwrap()))
+            .collect();
         let have = |all: &[Receiver]| all.iter().filter(|it| it.own.is_some()).count();
         let mut settle = |all: &mut [Receiver]| {
             for receiver in all {

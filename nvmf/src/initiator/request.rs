@@ -92,6 +92,7 @@ pub enum Failure {
 }
 
 impl Request {
+    /// Returns the kind of queue that the request needs. [`QueueId::Io`] means any IO queue.
     pub fn queue(&self) -> QueueId {
         match self {
             Self::Read { .. }

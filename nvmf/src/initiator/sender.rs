@@ -9,7 +9,7 @@ use super::limits::{HEADER_PAGE_BYTES, UNSENT_PDUS_MAX};
 use crate::proto::fabrics::{CONNECT_DATA_BYTES, ConnectData};
 use crate::proto::pdu::{DIGEST_BYTES, Framing, HEADER_BYTES_MAX, Header, digest};
 use reactor::driver::SEND_PARTS_MAX;
-use reactor::{Arena, Buf, BufMut};
+use reactor::{Buf, BufMut};
 use std::collections::VecDeque;
 use zerocopy::IntoBytes;
 
@@ -55,15 +55,15 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// Creates a sender. Returns `None` if the arena is exhausted.
-    pub(super) fn new(arena: &Arena) -> Option<Self> {
-        Some(Self {
+    /// Creates a sender with a header page of [`HEADER_PAGE_BYTES`].
+    pub(super) fn new(page: BufMut) -> Self {
+        Self {
             waiting: VecDeque::new(),
-            page: Some(arena.take(HEADER_PAGE_BYTES)?),
+            page: Some(page),
             sent_page: None,
             pieces: Vec::with_capacity(SEND_PARTS_MAX),
             parts: Vec::with_capacity(SEND_PARTS_MAX),
-        })
+        }
     }
 
     pub(super) fn push(&mut self, header: Header, body: Body) {

@@ -1,12 +1,12 @@
-//! The NVMe/TCP host state machine for one association, with an admin queue and one IO queue. It
-//! performs no IO.
+//! The NVMe/TCP host state machine for one association, with an admin queue and one to four IO
+//! queues. It performs no IO.
 //!
 //! [`Host`] tracks which command is in flight under each cid, what the controller may send next,
 //! and the timeouts. It holds no payload. The shell keeps the data, and [`Effect::Send`] and
 //! [`Effect::Receive`] tell it which bytes of which command to transfer.
 //!
 //! Every admitted command ends in exactly one [`Effect::Complete`], unless [`Effect::Lost`] comes
-//! first. In that case, the shell closes both connections and returns the outstanding commands. No
+//! first. In that case, the shell closes all connections and returns the outstanding commands. No
 //! effect follows `Lost`.
 //!
 //! ```text
@@ -25,6 +25,7 @@ use super::status::Status;
 
 mod commands;
 mod digests;
+mod extra_queues;
 mod receive;
 mod setup;
 mod slots;
@@ -35,7 +36,7 @@ use slots::{InFlight, Slots};
 
 /// The largest read or write, in bytes (MDTS 5). A target with a lower limit is rejected.
 pub const IO_BYTES_MAX: u32 = 128 * 1024;
-/// The maximum number of commands in flight on the IO queue. The cid has eight bits for the slot.
+/// The maximum number of commands in flight on an IO queue. The cid has eight bits for the slot.
 pub const QUEUE_DEPTH_MAX: u16 = 256;
 /// The SQSIZE requested for the admin queue, zero-based. It is the value that hosts conventionally
 /// use.
@@ -59,18 +60,32 @@ pub const EFFECTS_PER_EVENT_MAX: usize = (IO_BYTES_MAX / MAXH2CDATA_MIN) as usiz
 const _: () = assert!(ADMIN_SLOTS <= ADMIN_SQSIZE);
 const _: () = assert!(ADMIN_BYTES_MAX <= IO_BYTES_MAX);
 
-/// One of the two connections of an association.
+/// One of the connections of an association.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum QueueId {
     /// Queue 0.
     Admin,
     /// Queue 1.
     Io,
+    /// Queues 2 to 4 are the extra IO queues, which are open only under load.
+    Io2,
+    Io3,
+    Io4,
 }
 
 impl QueueId {
-    /// Both queues, in order of their IDs.
-    pub const ALL: [Self; 2] = [Self::Admin, Self::Io];
+    /// All queues, in order of their IDs.
+    pub const ALL: [Self; 5] = [Self::Admin, Self::Io, Self::Io2, Self::Io3, Self::Io4];
+    pub const IO: [Self; 4] = [Self::Io, Self::Io2, Self::Io3, Self::Io4];
+    const EXTRA: [Self; 3] = [Self::Io2, Self::Io3, Self::Io4];
+
+    pub const fn is_io(self) -> bool {
+        !matches!(self, Self::Admin)
+    }
+
+    pub const fn is_extra(self) -> bool {
+        !matches!(self, Self::Admin | Self::Io)
+    }
 
     pub const fn qid(self) -> u16 {
         self as u16
@@ -89,7 +104,7 @@ pub struct HostConfig {
     pub subsystem_nqn: String,
     /// Keep-alive timeout in milliseconds; zero for none.
     pub kato_ms: u32,
-    /// The maximum number of IO commands in flight, `2..=QUEUE_DEPTH_MAX`. The target may allow
+    /// The maximum number of commands on each IO queue, `2..=QUEUE_DEPTH_MAX`. The target may allow
     /// fewer.
     pub queue_depth: u16,
     /// Digests to ask for. The target must agree.
@@ -167,6 +182,8 @@ pub enum Event<'a> {
     Disconnected(LostReason),
     /// The caller is ready for the stop that [`Effect::Stopping`] has reported.
     AcknowledgeStop,
+    /// The caller has commands that wait for a slot. Opens [`Host::next_extra_queue`], if there is one.
+    AddQueue,
     /// The timer of the last [`Effect::Arm`] has fired.
     Timer,
 }
@@ -197,6 +214,12 @@ impl Payload {
 pub enum Effect {
     /// Connect a socket for this queue; answer with [`Event::Opened`] or [`Event::Disconnected`].
     Open { queue: QueueId },
+    /// Close the connection of an extra queue, and deliver no more PDUs from it. It has no commands of the caller.
+    Close {
+        queue: QueueId,
+        /// Why its setup failed, if it did.
+        failure: Option<LostReason>,
+    },
     /// Send a PDU, after all earlier ones of this queue.
     Send {
         queue: QueueId,
@@ -223,7 +246,7 @@ pub enum Effect {
     Stopping,
     /// Arm the timer, replacing the previous one.
     Arm { at_ns: u64 },
-    /// The association has ended. Send a terminate request if possible, close both connections, and
+    /// The association has ended. Send a terminate request if possible, close all connections, and
     /// return all outstanding commands. No effect follows.
     Lost {
         reason: LostReason,
@@ -245,7 +268,7 @@ pub struct Outcome {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AssociationInfo {
     pub cntlid: u16,
-    /// The maximum number of IO commands in flight.
+    /// The maximum number of commands in flight on each IO queue.
     pub queue_depth: u16,
     /// Writes up to this many bytes go in the capsule.
     pub in_capsule_bytes: u32,
@@ -370,9 +393,25 @@ pub enum Phase {
 
 pub type Outbox = Vec<Effect>;
 
+/// Whether a queue of a ready association is usable. The admin queue and the first IO queue are always open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum QueueState {
+    Closed,
+    Connecting,
+    /// Connect has succeeded, and a Keep Alive is in flight on the admin queue. A restarted server may have given the
+    /// controller ID to another association of this host, under whose sessions the queue would then write.
+    Confirming,
+    Open,
+    /// The queue accepts no commands, and closes when it is empty.
+    Draining,
+}
+
 /// The state of one queue.
 #[derive(Debug)]
 struct Queue {
+    state: QueueState,
+    /// When its setup began or ended, or when it was last given a command of the caller.
+    used_ns: u64,
     initialized: bool,
     slots: Slots,
     transmit: Framing,
@@ -394,6 +433,8 @@ struct Receiving {
 impl Queue {
     fn new(depth: u16, in_capsule_bytes: u32) -> Self {
         Self {
+            state: QueueState::Open,
+            used_ns: 0,
             initialized: false,
             slots: Slots::new(depth),
             transmit: Framing::default(),
@@ -403,13 +444,23 @@ impl Queue {
             receiving: None,
         }
     }
+
+    fn closed() -> Self {
+        Self {
+            state: QueueState::Closed,
+            ..Self::new(1, 0)
+        }
+    }
 }
 
 #[derive(Debug)]
 pub struct Host {
     config: HostConfig,
     phase: Phase,
-    queues: [Queue; 2],
+    queues: [Queue; QueueId::ALL.len()],
+    extra_queues_granted: usize,
+    /// The earliest time for opening an extra queue.
+    add_queue_at_ns: u64,
     info: AssociationInfo,
     /// Whether any command resets the controller's keep-alive timer (traffic-based keep-alive).
     traffic_keeps_alive: bool,
@@ -437,7 +488,12 @@ impl Host {
             queues: [
                 Queue::new(ADMIN_SLOTS, ADMIN_IN_CAPSULE_BYTES),
                 Queue::new(1, 0),
+                Queue::closed(),
+                Queue::closed(),
+                Queue::closed(),
             ],
+            extra_queues_granted: 0,
+            add_queue_at_ns: 0,
             info,
             traffic_keeps_alive: false,
             admin_commands: 0,
@@ -475,10 +531,13 @@ impl Host {
 
     /// Returns how many commands [`Host::admit`] would accept for this queue now.
     pub fn free_slots(&self, queue: QueueId) -> usize {
-        match queue {
-            _ if self.phase != Phase::Ready => 0,
-            QueueId::Admin => usize::from(ADMIN_COMMANDS_MAX - self.admin_commands),
-            QueueId::Io => self.queues[1].slots.free_slots(),
+        let this = &self.queues[queue.index()];
+        if self.phase != Phase::Ready || this.state != QueueState::Open {
+            0
+        } else if queue.is_io() {
+            this.slots.free_slots()
+        } else {
+            usize::from(ADMIN_COMMANDS_MAX - self.admin_commands)
         }
     }
 
@@ -530,7 +589,8 @@ impl Host {
                 self.on_data(now_ns, queue, intact, data, out);
             }
             Event::ProtocolViolation { queue, fatal } => self.violation(queue, fatal, out),
-            Event::Disconnected(reason) => self.end_association(reason, None, out),
+            Event::Disconnected(reason) => self.on_disconnected(now_ns, reason, out),
+            Event::AddQueue => self.add_queue(now_ns, out),
             Event::AcknowledgeStop => self.request_async_event(now_ns, out),
             Event::Timer => self.on_timer(now_ns, out),
         }

@@ -207,6 +207,15 @@ impl Client {
         association
     }
 
+    pub(super) fn add_io_queue(&self, world: &mut SimWorld, association: AssociationId) {
+        world.on(self.node, |io| {
+            self.app
+                .borrow_mut()
+                .initiator
+                .add_io_queue(io, association);
+        });
+    }
+
     /// Submits a request, unless the association has no capacity for it. Returns whether it did.
     pub(super) fn submit(
         &self,

@@ -5,17 +5,21 @@
 //! store must not block the others. So each store has its own queues, and may not have more commands in flight than the
 //! free slots that it leaves. A store that misses a deadline while others answer is isolated on an association of its
 //! own, so that it no longer breaks the shared one.
+//!
+//! A [`FairQueue`] divides a store's share among the volumes. If commands wait for slots while their store answers, the
+//! association gets another IO queue.
 
+use super::fair_queue::{Commands, FairQueue};
 use crate::core::renewal::{Offer, Protection};
 use crate::core::{Members, Position};
-use crate::limits::{HASHES_MAX, INSPECTS_MAX};
+use crate::limits::{ANSWERING_NS, HASHES_MAX, INSPECTS_MAX};
 use nvmf::initiator::{AssociationId, Initiator, Request};
 use nvmf::proto::host::{LostReason, QueueId};
 use reactor::{Driver, TimerId, Token};
 use shardmap::map::FREE_SLOT;
-use shardmap::units::{Nsid, ReplicaId, StoreId};
+use shardmap::units::{BLOCK_BYTES, Nsid, ReplicaId, StoreId};
 use slice::wire::opcode;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// The initial and the maximum backoff before a reconnect, in milliseconds.
@@ -71,7 +75,7 @@ impl CommandClass {
         let is =
             |opcode| matches!(request, Request::Vendor { frame, .. } if frame.opcode == opcode);
         match request.queue() {
-            QueueId::Io => Self::Io,
+            QueueId::Io | QueueId::Io2 | QueueId::Io3 | QueueId::Io4 => Self::Io,
             QueueId::Admin if is(opcode::HASH_RANGE) => Self::Hash,
             QueueId::Admin if is(opcode::INSPECT) => Self::Inspect,
             QueueId::Admin => Self::Admin,
@@ -87,6 +91,15 @@ impl CommandClass {
         }
     }
 
+    /// Returns the lane of the volume in this slot. Admin commands keep their order across volumes, so that no other
+    /// ticket is shown between a ticket and its command.
+    const fn lane(self, slot: u32) -> usize {
+        match self {
+            Self::Io => slot as usize,
+            Self::Admin | Self::Hash | Self::Inspect => 0,
+        }
+    }
+
     const fn queue(self) -> QueueId {
         match self {
             Self::Io => QueueId::Io,
@@ -95,48 +108,61 @@ impl CommandClass {
     }
 }
 
+const fn payload_bytes(request: &Request) -> u32 {
+    if let Request::Read { blocks, .. } | Request::Write { blocks, .. } = request {
+        *blocks * BLOCK_BYTES
+    } else {
+        0
+    }
+}
+
 /// The commands of all volumes to one store.
 #[derive(Debug)]
 struct StoreQueues {
     store: StoreId,
-    /// Per [`CommandClass`]: the number of commands submitted to the initiator (`in_flight`), and those still queued
-    /// (`waiting`).
-    in_flight: [usize; CommandClass::ALL.len()],
-    waiting: [VecDeque<(u64, Request)>; CommandClass::ALL.len()],
+    /// One queue per [`CommandClass`].
+    classes: [FairQueue<(u64, Request)>; CommandClass::ALL.len()],
     answered_ns: Option<u64>,
-    /// An upper bound on the cancelled reads that still occupy slots of the IO queue.
-    cancelled: usize,
+    /// The end of [`ANSWERING_NS`] after the last answer to an IO command.
+    answering_until_ns: u64,
+    /// An upper bound on the cancelled reads that still occupy slots of the IO queues.
+    cancelled: Commands,
 }
 
 impl StoreQueues {
     fn new(store: StoreId) -> Self {
         Self {
             store,
-            in_flight: Default::default(),
-            waiting: Default::default(),
+            classes: Default::default(),
             answered_ns: None,
-            cancelled: 0,
+            answering_until_ns: 0,
+            cancelled: Commands::default(),
         }
     }
 
     fn is_idle(&self) -> bool {
-        self.in_flight.iter().all(|count| *count == 0)
-            && self.waiting.iter().all(VecDeque::is_empty)
+        self.classes
+            .iter()
+            .all(|queue| queue.in_flight().all == 0 && !queue.has_waiting())
     }
 
-    /// Returns the number of commands in flight on an NVMe queue.
+    fn large_in_flight(&self) -> usize {
+        self.classes[CommandClass::Io as usize].in_flight().large + self.cancelled.large
+    }
+
+    /// Returns the number of commands in flight on the admin queue, or on all IO queues.
     fn on_queue(&self, queue: QueueId) -> usize {
         let classes = CommandClass::ALL
             .into_iter()
             .filter(|class| class.queue() == queue);
         let cancelled = if queue == QueueId::Io {
-            self.cancelled
+            self.cancelled.all
         } else {
             0
         };
         cancelled
             + classes
-                .map(|class| self.in_flight[class as usize])
+                .map(|class| self.classes[class as usize].in_flight().all)
                 .sum::<usize>()
     }
 }
@@ -162,9 +188,9 @@ pub(super) struct Server {
     pub(super) users: BTreeMap<(u32, Position), StoreId>,
     /// A live migration keeps the association open, even without users.
     pub(super) is_kept: bool,
-    /// One lane per store that is in use or still has outstanding commands. There are few.
+    /// One entry per store that is in use or still has outstanding commands. There are few.
     stores: Vec<StoreQueues>,
-    /// The number of queued commands in all lanes.
+    /// The number of queued commands of all stores.
     waiting: usize,
     /// The number of in-flight commands of detached volumes, by slice. If the slice were opened before they have ended,
     /// the store would admit them under the new session.
@@ -260,13 +286,14 @@ impl Server {
         self.link = Link::Waiting(timer);
     }
 
-    /// Sends a command, or queues it behind the store's earlier ones. The queue is bounded by the number of host
+    /// Sends a command, or queues it behind the volume's earlier ones. The queue is bounded by the number of host
     /// requests that the volumes accept.
     pub(super) fn submit(
         &mut self,
         io: &mut dyn Driver,
         initiator: &mut Initiator,
         store: StoreId,
+        slot: u32,
         user: u64,
         request: Request,
     ) {
@@ -277,10 +304,10 @@ impl Server {
         );
         let class = CommandClass::of(&request);
         let index = self.queues_of(store);
-        let waiting = &mut self.stores[index].waiting[class as usize];
-        waiting.push_back((user, request));
+        let (lane, len_bytes) = (class.lane(slot), payload_bytes(&request));
+        let queue = &mut self.stores[index].classes[class as usize];
         self.waiting += 1;
-        if waiting.len() == 1 {
+        if queue.push(io.now_ns(), lane, len_bytes, (user, request)) {
             self.feed(io, initiator, index, class);
         }
     }
@@ -313,33 +340,87 @@ impl Server {
         class: CommandClass,
     ) {
         let Link::Ready(id) = self.link else { return };
-        let shared = self.stores.len() > 1;
-        let queues = &mut self.stores[index];
-        if queues.cancelled > 0 {
-            queues.cancelled = queues.cancelled.min(initiator.cancelled_reads(id));
+        if !self.stores[index].classes[class as usize].has_waiting() {
+            return;
         }
-        while let Some((user, request)) = queues.waiting[class as usize].pop_front() {
-            let free_slots = initiator.free_slots(id, class.queue());
-            let too_many = shared && queues.on_queue(class.queue()) >= free_slots;
-            let is_full = queues.in_flight[class as usize] >= class.in_flight_max();
-            let refused = if free_slots == 0 || too_many || is_full {
-                Some(request)
-            } else {
-                initiator.submit(io, id, user, request).err()
-            };
-            if let Some(request) = refused {
-                return queues.waiting[class as usize].push_front((user, request));
+        let cancelled_max = initiator.cancelled_reads(id);
+        for StoreQueues { cancelled, .. } in &mut self.stores {
+            cancelled.all = cancelled.all.min(cancelled_max);
+            cancelled.large = cancelled.large.min(cancelled_max);
+        }
+        let now_ns = io.now_ns();
+        while self.stores[index].classes[class as usize].has_waiting() {
+            let free = self.free_share(now_ns, initiator, id, index, class);
+            let is_answering = now_ns < self.stores[index].answering_until_ns;
+            let queue = &mut self.stores[index].classes[class as usize];
+            let is_sent = queue.send_next(now_ns, free, |(user, request)| {
+                let refused = initiator.submit(io, id, user, request).err();
+                refused.map(|request| (user, request))
+            });
+            if !is_sent {
+                let with_more_slots = Commands {
+                    all: usize::MAX,
+                    ..free
+                };
+                if class == CommandClass::Io
+                    && is_answering
+                    && queue.can_send(now_ns, with_more_slots)
+                {
+                    initiator.add_io_queue(io, id);
+                }
+                return;
             }
             self.waiting -= 1;
-            queues.in_flight[class as usize] += 1;
+        }
+    }
+
+    /// Returns how many more commands of a class may be sent to the store at `index`.
+    fn free_share(
+        &self,
+        now_ns: u64,
+        initiator: &Initiator,
+        id: AssociationId,
+        index: usize,
+        class: CommandClass,
+    ) -> Commands {
+        let queues = &self.stores[index];
+        let share = |own: usize, free: usize| match self.stores.len() {
+            1 => free,
+            _ => free.saturating_sub(own).div_ceil(2),
+        };
+        let depth = initiator
+            .info(id)
+            .map_or(0, |info| usize::from(info.queue_depth));
+        let own = queues.on_queue(class.queue());
+        let mut free = initiator.free_slots(id, class.queue());
+        if class == CommandClass::Io && now_ns >= queues.answering_until_ns {
+            free = free.min(depth.saturating_sub(own));
+        }
+        let of_class = class.in_flight_max() - queues.classes[class as usize].in_flight().all;
+        // Extra queues add no large commands, because all hosts share the server's few large buffers.
+        let large: usize = self.stores.iter().map(StoreQueues::large_in_flight).sum();
+        Commands {
+            all: share(own, free).min(of_class),
+            large: share(queues.large_in_flight(), depth.saturating_sub(large)),
         }
     }
 
     /// Records the end of a command that was submitted to the initiator.
-    pub(super) fn on_done(&mut self, store: StoreId, request: &Request, answered_ns: Option<u64>) {
+    pub(super) fn on_done(
+        &mut self,
+        store: StoreId,
+        slot: u32,
+        request: &Request,
+        answered_ns: Option<u64>,
+    ) {
         let index = self.queues_of(store);
-        let queues = &mut self.stores[index];
-        queues.in_flight[CommandClass::of(request) as usize] -= 1;
+        let (queues, class) = (&mut self.stores[index], CommandClass::of(request));
+        queues.classes[class as usize].on_done(class.lane(slot), payload_bytes(request));
+        if class == CommandClass::Io
+            && let Some(at_ns) = answered_ns
+        {
+            queues.answering_until_ns = at_ns + ANSWERING_NS;
+        }
         queues.answered_ns = answered_ns.or(queues.answered_ns);
         if answered_ns.is_some() && matches!(request, Request::Write { .. }) {
             self.timeout = None;
@@ -347,9 +428,9 @@ impl Server {
     }
 
     /// Counts a cancelled read against the store's share of the association, because the read keeps its slot.
-    pub(super) fn on_cancelled(&mut self, store: StoreId) {
+    pub(super) fn on_cancelled(&mut self, store: StoreId, request: &Request) {
         let index = self.queues_of(store);
-        self.stores[index].cancelled += 1;
+        self.stores[index].cancelled.insert(payload_bytes(request));
     }
 
     /// Returns the positions of the stores that are used here, by the volume's slot.
@@ -370,15 +451,9 @@ impl Server {
         for queue in self
             .stores
             .iter_mut()
-            .flat_map(|queues| &mut queues.waiting)
+            .flat_map(|queues| &mut queues.classes)
         {
-            for (user, request) in std::mem::take(queue) {
-                if matches(user) {
-                    taken.push((user, request));
-                } else {
-                    queue.push_back((user, request));
-                }
-            }
+            queue.take_waiting(|(user, _)| matches(*user), &mut taken);
         }
         self.waiting -= taken.len();
         taken

@@ -265,10 +265,17 @@ impl Volumes {
     ) {
         let user = self.next_command;
         self.next_command += 1;
-        let path = pending.path;
+        let (slot, path) = (pending.slot, pending.path);
         self.commands.insert(user, pending);
         let server = &mut self.servers[path.server];
-        server.submit(io, &mut self.initiator, path.store.real_id(), user, request);
+        server.submit(
+            io,
+            &mut self.initiator,
+            path.store.real_id(),
+            slot,
+            user,
+            request,
+        );
     }
 
     /// Starts queued copy reads in order, as far as buffers are available. A volume without a copy buffer gets the one
@@ -332,9 +339,14 @@ impl Volumes {
                 let answered = !matches!(result, Err(Failure::ConnectionLost | CANCELLED));
                 let answered_ns = answered.then(|| io.now_ns());
                 let server = &mut self.servers[pending.path.server];
-                server.on_done(pending.path.store.real_id(), &request, answered_ns);
+                server.on_done(
+                    pending.path.store.real_id(),
+                    pending.slot,
+                    &request,
+                    answered_ns,
+                );
                 if matches!(result, Err(CANCELLED)) {
-                    server.on_cancelled(pending.path.store.real_id());
+                    server.on_cancelled(pending.path.store.real_id(), &request);
                 }
                 self.on_ended(io, pending, request, result);
             }

@@ -9,6 +9,7 @@ mod address_changes;
 mod associations;
 mod effects;
 mod failed_commands;
+mod fair_queue;
 mod interruption;
 mod late_reads;
 mod local_stores;

@@ -3,6 +3,7 @@
 
 mod address_changes;
 mod cluster;
+mod fairness;
 mod pauses;
 mod scale;
 mod security;

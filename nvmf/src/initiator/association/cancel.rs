@@ -16,30 +16,38 @@ impl Association {
         user: u64,
         events: &mut Vec<InitiatorEvent>,
     ) {
-        let connection = &mut self.connections[QueueId::Io.index()];
         let is_match = |pending: &Pending| {
             pending.user == user && matches!(pending.request, Request::Read { .. })
         };
-        let index = connection
-            .pending
-            .iter()
-            .position(|slot| slot.as_ref().is_some_and(is_match));
-        let Some(index) = index.filter(|_| self.ending.is_none()) else {
+        let found = QueueId::IO.into_iter().find_map(|queue| {
+            let mut slots = self.connections[queue.index()].pending.iter();
+            Some((
+                queue,
+                slots.position(|slot| slot.as_ref().is_some_and(is_match))?,
+            ))
+        });
+        let Some((queue, index)) = found.filter(|_| self.ending.is_none()) else {
             return;
         };
+        let connection = &mut self.connections[queue.index()];
         match connection.receive_into(index) {
             // The kernel may write to the buffer until this receive has completed.
             Some(receive) => {
                 connection.cancelling = Some(index);
                 io.cancel(receive);
             }
-            None => self.return_cancelled(index, events),
+            None => self.return_cancelled(queue, index, events),
         }
     }
 
     /// Returns a cancelled read to the caller. No receive may refer to its buffer.
-    pub(super) fn return_cancelled(&mut self, index: usize, events: &mut Vec<InitiatorEvent>) {
-        let connection = &mut self.connections[QueueId::Io.index()];
+    pub(super) fn return_cancelled(
+        &mut self,
+        queue: QueueId,
+        index: usize,
+        events: &mut Vec<InitiatorEvent>,
+    ) {
+        let connection = &mut self.connections[queue.index()];
         let Pending { user, request, .. } = connection.pending[index]
             .take()
             .expect("initiator: the read is in flight");

@@ -1,11 +1,13 @@
 //! Opens the connections of an association: the TCP connect, the TLS handshake, and the fallback to plaintext.
 
+use super::extra_queues::has_spare_buffers;
 use super::{Association, Context, Purpose};
 use crate::initiator::connection::Socket;
+use crate::initiator::limits::{HEADER_PAGE_BYTES, STAGING_BYTES};
 use crate::initiator::receiver::Receiver;
 use crate::initiator::sender::Sender;
 use crate::proto::host::{Event, LostReason, Protection, QueueId};
-use reactor::{Done, Driver, Errno, Handle, Op, PeerIdentity, Side};
+use reactor::{Arena, Done, Driver, Errno, Handle, Op, PeerIdentity, Side};
 
 /// Returns the UUID with which the subsystem NQN of a storaged ends.
 pub(super) fn server_of(subsystem_nqn: &str) -> Option<[u8; 16]> {
@@ -15,7 +17,25 @@ pub(super) fn server_of(subsystem_nqn: &str) -> Option<[u8; 16]> {
     Some(number.to_be_bytes())
 }
 
-/// Whether the connections of an association use TLS. The admin queue decides for both.
+/// Allocates the buffers of a connection. Those of an extra queue do not come from the reserve for reconnects.
+fn allocate_halves(arena: &Arena, queue: QueueId) -> Option<(Sender, Receiver)> {
+    if queue.is_extra() && !has_spare_buffers(arena) {
+        return None;
+    }
+    let take = |len_bytes: u32| {
+        if queue.is_extra() {
+            arena.take_unreserved(len_bytes)
+        } else {
+            arena.take(len_bytes)
+        }
+    };
+    Some((
+        Sender::new(take(HEADER_PAGE_BYTES)?),
+        Receiver::new(take(STAGING_BYTES)?),
+    ))
+}
+
+/// Whether the connections of an association use TLS. The admin queue decides for all.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Transport {
     Undecided,
@@ -50,7 +70,7 @@ impl Association {
                 );
             }
         };
-        if self.ending.is_some() {
+        if self.ending.is_some() || self.host.is_closed(queue) {
             return self.close(io, queue, handle, true);
         }
         if matches!(self.transport, Transport::Plaintext) || !io.secures() {
@@ -76,11 +96,15 @@ impl Association {
         context: &mut Context<'_>,
     ) {
         let Socket::Securing(handle) = self.connections[queue.index()].socket else {
-            // The association was lost during the handshake, and the socket is being closed.
+            // The association or the queue has ended during the handshake, and the socket is being closed.
             return;
         };
         let is_undecided = matches!(self.transport, Transport::Undecided);
         let Errno(errno) = match result {
+            // The caller has accepted the identity and the protection of the ready association, so they must not change.
+            Ok(Done::Secured(peer)) if queue.is_extra() && peer != self.peer() => {
+                Errno::ACCESS_DENIED
+            }
             Ok(Done::Secured(Some(mut peer))) => {
                 peer.encrypted &= self.peer().is_none_or(|admin| admin.encrypted);
                 self.transport = Transport::Secured(peer);
@@ -119,7 +143,7 @@ impl Association {
         context: &mut Context<'_>,
     ) {
         self.connections[queue.index()].socket = Socket::Open(handle);
-        let halves = Sender::new(io.arena()).zip(Receiver::new(io.arena()));
+        let halves = allocate_halves(io.arena(), queue);
         if halves.is_none() {
             return self.step(
                 io,

@@ -55,6 +55,8 @@ pub(super) struct Association {
     pub(super) queues: BTreeMap<u16, u32>,
     /// The number of IO queues that the host may connect. Set Features reports it.
     pub(super) queues_granted: u16,
+    /// Whether the host asked for only one of them, so that the target may refuse or evict the others.
+    pub(super) has_extra_grant: bool,
     /// The controller configuration (CC) and status (CSTS) properties.
     pub(super) cc: u32,
     pub(super) csts: u32,
@@ -89,6 +91,12 @@ impl Association {
         }
         let timeout_ms = u64::from(self.kato_ms) + KEEP_ALIVE_GRACE_MS;
         Some(self.last_command_ns.saturating_add(timeout_ms * 1_000_000))
+    }
+
+    /// Returns the connections of the extra IO queues.
+    pub(super) fn extra_queues(&self) -> impl Iterator<Item = u32> {
+        let extra = self.queues.range(2..).filter(move |_| self.has_extra_grant);
+        extra.map(|(_, connection)| *connection)
     }
 
     pub(super) fn is_ready(&self) -> bool {

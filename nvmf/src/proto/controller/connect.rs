@@ -196,6 +196,11 @@ impl Core {
         let queue_depth = request.command.sqsize.get() + 1;
         this.slots.grow(queue_depth * limits::SLOTS_PER_ENTRY);
         this.deadline_ns = None;
+        if !request.discovery
+            && let Some(extra) = self.extra_queue_to_evict()
+        {
+            self.detach_and_reset(extra, CloseReason::Evicted, out);
+        }
         Ok(())
     }
 
@@ -268,6 +273,9 @@ impl Core {
         if !association.is_ready() || association.queues.contains_key(&qid) {
             return Err((Status::COMMAND_SEQUENCE, 0));
         }
+        if association.has_extra_grant && qid > 1 && !self.admits_extra_queue() {
+            return Err(BUSY);
+        }
         Ok(index)
     }
 
@@ -299,6 +307,7 @@ impl Core {
             admin: connection,
             queues: BTreeMap::new(),
             queues_granted,
+            has_extra_grant: false,
             cc: 0,
             csts: 0,
             kato_ms: request.command.kato_ms.get(),

@@ -243,7 +243,7 @@ pub enum CloseReason {
     Disabled,
     /// The connection held buffers, and the host neither read its replies nor sent the data that it owed.
     Stalled,
-    /// The peer was not an admitted host, and a newer connection needed its resources.
+    /// A newer connection needed the resources of an unadmitted peer or of an extra IO queue.
     Evicted,
     /// The backend no longer admits the host.
     AccessEnded,

@@ -41,8 +41,16 @@ impl Core {
                     .unwrap_or(1);
                 let granted = (submission.min(completion) + 1).min(available.into());
                 let granted = u16::try_from(granted).expect("at most IO_QUEUES_MAX");
-                self.association_mut(association).queues_granted = granted;
-                Ok(queue_counts(granted))
+                let this = self.association_mut(association);
+                // Only the cluster's own programs get large capsules, and only while buffers are plentiful.
+                this.has_extra_grant =
+                    granted == 1 && this.in_capsule_bytes_max == limits::OWN_IN_CAPSULE_BYTES_MAX;
+                this.queues_granted = if this.has_extra_grant {
+                    limits::OWN_IO_QUEUES
+                } else {
+                    granted
+                };
+                Ok(queue_counts(this.queues_granted))
             }
             fid::EVENTS => {
                 this.event_config = value;

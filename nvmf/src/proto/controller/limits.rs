@@ -14,6 +14,12 @@ pub const DISCOVERY_ASSOCIATIONS_MAX: usize = 32;
 pub const CNTLID_MAX: u16 = 0xffef;
 /// The maximum number of IO queues per association. Hosts want one per CPU core, up to this cap.
 pub const IO_QUEUES_MAX: u16 = 16;
+/// The IO queues that the cluster's own programs are granted when they ask for one. Those after the first are *extra*.
+pub const OWN_IO_QUEUES: u16 = 4;
+/// An extra queue is refused while the associations have this many connections.
+pub const EXTRA_REFUSAL_CONNECTIONS: usize = CONNECTIONS_MAX / 2;
+/// While they have this many, each new queue evicts an extra one.
+pub const EXTRA_EVICTION_CONNECTIONS: usize = CONNECTIONS_MAX / 4 * 3;
 /// The maximum number of entries in a queue (MQES is one less).
 pub const QUEUE_DEPTH_MAX: u16 = 128;
 /// Command slots per queue entry. A host may reuse a cid before the send of its completion has

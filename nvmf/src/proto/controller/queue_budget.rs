@@ -1,5 +1,6 @@
 //! Shares the target's connections among the hosts. Each queue is a connection, and a standard host asks for one per
 //! CPU core, so later hosts get fewer queues, and some connections are reserved for the cluster's own programs.
+//! Their extra IO queues use only connections that no host needs.
 
 use super::association::Association;
 use super::{Core, limits};
@@ -19,7 +20,7 @@ impl Core {
         let (mut own, mut standard) = (0, 0);
         for other in self.associations.iter().flatten().filter(is_other) {
             if other.host_nqn.starts_with(OWN_NQN_PREFIX) {
-                own += 1 + other.queues.len().max(1);
+                own += 1 + (other.queues.len() - other.extra_queues().count()).max(1);
             } else {
                 // Granted queues count before they connect, because many hosts may be connecting at once.
                 standard += 1 + usize::from(other.queues_granted);
@@ -31,5 +32,26 @@ impl Core {
             .into_iter()
             .find(|(needed, _)| available >= *needed)?;
         Some(queues)
+    }
+
+    /// Returns whether both connections and buffers are plentiful.
+    pub(super) fn admits_extra_queue(&self) -> bool {
+        self.large_capsules && self.admitted_connections() < limits::EXTRA_REFUSAL_CONNECTIONS
+    }
+
+    /// Returns the connection of an extra queue, if connections have become scarce.
+    pub(super) fn extra_queue_to_evict(&self) -> Option<u32> {
+        if self.admitted_connections() < limits::EXTRA_EVICTION_CONNECTIONS {
+            return None;
+        }
+        self.associations
+            .iter()
+            .flatten()
+            .find_map(|a| a.extra_queues().next())
+    }
+
+    fn admitted_connections(&self) -> usize {
+        let admitted = self.associations.iter().flatten().filter(|a| !a.discovery);
+        admitted.map(|a| 1 + a.queues.len()).sum()
     }
 }

@@ -21,9 +21,11 @@ impl Host {
         if command.queue == QueueId::Admin {
             self.admin_commands += 1;
         }
-        let deadline_ns = now_ns.saturating_add(match command.queue {
-            QueueId::Admin => self.config.admin_deadline_ns,
-            QueueId::Io => self.config.io_deadline_ns,
+        self.queue(command.queue).used_ns = now_ns;
+        let deadline_ns = now_ns.saturating_add(if command.queue.is_io() {
+            self.config.io_deadline_ns
+        } else {
+            self.config.admin_deadline_ns
         });
         Some(self.issue(now_ns, Purpose::User, command, deadline_ns, out))
     }

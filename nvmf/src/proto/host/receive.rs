@@ -38,12 +38,13 @@ impl Host {
         };
         let sequence = FatalError::plain(Fes::SequenceError);
         let initialized = state.initialized;
+        let is_in_setup = queue.is_extra() || self.phase == Phase::Initializing(queue);
         match header {
             Header::C2hTermReq(term) => {
                 let (fes, fei) = (term.fes.get(), term.fei.get());
                 self.end_association(LostReason::PeerTerminated { fes, fei }, None, out);
             }
-            Header::IcResp(resp) if !initialized && self.phase == Phase::Initializing(queue) => {
+            Header::IcResp(resp) if !initialized && is_in_setup => {
                 self.on_icresp(now_ns, queue, &resp, out);
             }
             _ if !initialized => self.violation(queue, sequence, out),
@@ -189,11 +190,6 @@ impl Host {
         };
         match command.purpose {
             Purpose::User => {
-                if slot.queue == QueueId::Admin {
-                    self.admin_commands -= 1;
-                } else {
-                    self.on_io_completed(command.deadline_ns);
-                }
                 let received_bytes = match command.transfer {
                     Transfer::ToHost { .. } => command.transferred_bytes,
                     Transfer::Nothing | Transfer::ToController { .. } => 0,
@@ -204,6 +200,14 @@ impl Host {
                     received_bytes,
                 };
                 out.push(Effect::Complete { slot, outcome });
+                if slot.queue.is_io() {
+                    self.on_io_completed(now_ns, command.deadline_ns, out);
+                } else {
+                    self.admin_commands -= 1;
+                }
+            }
+            Purpose::Setup if self.phase == Phase::Ready => {
+                self.on_extra_setup_done(now_ns, status, out);
             }
             Purpose::Setup if status.is_success() => self.on_setup_done(now_ns, result, out),
             Purpose::Setup => {

@@ -54,12 +54,14 @@ impl Host {
     }
 
     pub(super) fn send_icreq(&mut self, queue: QueueId, out: &mut Outbox) {
-        assert_eq!(
-            self.phase,
-            Phase::Opening(queue),
-            "host: a socket was opened without a request"
-        );
-        self.phase = Phase::Initializing(queue);
+        if !queue.is_extra() {
+            assert_eq!(
+                self.phase,
+                Phase::Opening(queue),
+                "host: a socket was opened without a request"
+            );
+            self.phase = Phase::Initializing(queue);
+        }
         let header = Header::IcReq(IcReq::new(self.requested_digests()));
         out.push(Effect::Send {
             queue,
@@ -101,10 +103,17 @@ impl Host {
     }
 
     fn connect(&mut self, now_ns: u64, queue: QueueId, out: &mut Outbox) {
-        self.phase = Phase::Connecting(queue);
-        let (sqsize, kato_ms, cntlid) = match queue {
-            QueueId::Admin => (ADMIN_SQSIZE, self.config.kato_ms, CNTLID_DYNAMIC),
-            QueueId::Io => (self.info.queue_depth, 0, self.info.cntlid),
+        let deadline_ns = if queue.is_extra() {
+            // Its timeout closes only the queue. See `close_due_ns`.
+            u64::MAX
+        } else {
+            self.phase = Phase::Connecting(queue);
+            now_ns.saturating_add(self.config.admin_deadline_ns)
+        };
+        let (sqsize, kato_ms, cntlid) = if queue.is_io() {
+            (self.info.queue_depth, 0, self.info.cntlid)
+        } else {
+            (ADMIN_SQSIZE, self.config.kato_ms, CNTLID_DYNAMIC)
         };
         let config = &self.config;
         let data = ConnectData::new(
@@ -114,7 +123,6 @@ impl Host {
             &config.host_nqn,
         );
         let sqe = ConnectCommand::new(0, queue.qid(), sqsize, CATTR_NO_FLOW_CONTROL, kato_ms);
-        let deadline_ns = now_ns.saturating_add(config.admin_deadline_ns);
         // Fabrics commands may carry 8 KiB in the capsule on any queue, regardless of IOCCSZ.
         let state = self.queue(queue);
         let in_capsule_bytes = std::mem::replace(&mut state.in_capsule_bytes, CONNECT_DATA_BYTES);
@@ -138,6 +146,11 @@ impl Host {
     pub(super) fn on_setup_done(&mut self, now_ns: u64, result: u64, out: &mut Outbox) {
         let [r0, r1, r2, r3, ..] = result.to_le_bytes();
         let low = u32::from_le_bytes([r0, r1, r2, r3]);
+        if self.phase == Phase::SettingQueues {
+            let (submission, completion) =
+                (u16::from_le_bytes([r0, r1]), u16::from_le_bytes([r2, r3]));
+            self.extra_queues_granted = submission.min(completion).into();
+        }
         match self.phase {
             Phase::Connecting(QueueId::Admin) => {
                 self.info.cntlid = u16::from_le_bytes([r0, r1]);
@@ -145,7 +158,7 @@ impl Host {
                 let sqe = PropertyCommand::get(0, property::CAP, true).to_sqe();
                 self.issue_internal(now_ns, Purpose::Setup, sqe, 0, out);
             }
-            Phase::Connecting(QueueId::Io) => self.on_ready(now_ns, out),
+            Phase::Connecting(_) => self.on_ready(now_ns, out),
             Phase::ReadingCapabilities => self.on_capabilities(now_ns, result, out),
             Phase::Enabling => {
                 self.phase = Phase::AwaitingReady;
@@ -154,7 +167,7 @@ impl Host {
             Phase::AwaitingReady => self.on_status(now_ns, low, out),
             Phase::Identifying => {
                 self.phase = Phase::SettingQueues;
-                // NSQR and NCQR are zero-based: one of each.
+                // NSQR and NCQR are zero-based: one of each. A controller that can spare more grants more.
                 self.set_feature(now_ns, FEATURE_QUEUES, 0, out);
             }
             Phase::SettingQueues if self.info.namespace_change_events => {

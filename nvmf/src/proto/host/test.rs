@@ -9,6 +9,7 @@ use crate::proto::sqe::{Sgl, admin, io};
 use proptest::prelude::*;
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
+mod extra_queues;
 mod ready;
 mod setup;
 mod violations;

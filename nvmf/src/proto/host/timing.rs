@@ -28,10 +28,9 @@ impl Host {
     }
 
     fn next_due_ns(&self) -> u64 {
-        let due = self.queues[0]
-            .slots
-            .deadline_ns()
-            .min(self.queues[1].slots.deadline_ns());
+        let commands = self.queues.iter().map(|queue| queue.slots.deadline_ns());
+        let closes = QueueId::EXTRA.map(|queue| self.close_due_ns(queue));
+        let due = commands.chain(closes).fold(u64::MAX, u64::min);
         match self.phase {
             Phase::Ready => due.min(self.keep_alive_due_ns()),
             Phase::AwaitingReady => due.min(self.poll_at_ns).min(self.connect_due_ns()),
@@ -55,11 +54,12 @@ impl Host {
 
     /// Postpones the next Keep Alive, because the controller has received an IO command. Sending
     /// the command is not enough: it may be queued behind a capsule that waits for a buffer.
-    pub(super) fn on_io_completed(&mut self, deadline_ns: u64) {
+    pub(super) fn on_io_completed(&mut self, now_ns: u64, deadline_ns: u64, out: &mut Outbox) {
+        let sent_ns = deadline_ns.saturating_sub(self.config.io_deadline_ns);
         if self.traffic_keeps_alive {
-            let sent_ns = deadline_ns.saturating_sub(self.config.io_deadline_ns);
             self.last_alive_ns = self.last_alive_ns.max(sent_ns);
         }
+        self.shrink_after_io(now_ns, sent_ns, out);
     }
 
     fn keep_alive_due_ns(&self) -> u64 {
@@ -95,6 +95,7 @@ impl Host {
         } else if now_ns >= self.keep_alive_due_ns() {
             self.keep_alive(now_ns, out);
         }
+        self.close_due_queues(now_ns, out);
         self.rearm(out);
     }
 

@@ -250,7 +250,7 @@ fn digests_are_on_unless_the_data_is_encrypted_or_a_setting_says_otherwise() {
         rig.host.set_protection(protection);
         rig.run_setup();
         assert_eq!(rig.host.phase(), Phase::Ready);
-        for queue in QueueId::ALL {
+        for queue in [QueueId::Admin, QueueId::Io] {
             let used = rig.host.framing(queue).digests;
             assert_eq!((used.header, used.data), expected, "{protection:?}");
         }
