@@ -99,6 +99,19 @@ fn a_crowded_target_refuses_an_extra_queue_and_keeps_the_association() {
 }
 
 #[test]
+fn all_hosts_together_get_twelve_extra_queues() {
+    let mut fixture = Fixture::new(DEFAULT_SLOTS);
+    let world = &mut fixture.rig.world;
+    let client = Client::new(world, client::config(OWN_HOST));
+    let associations = [(); 5].map(|()| client.connect(world, fixture.rig.at));
+    for association in associations.repeat(3) {
+        client.add_io_queue(world, association);
+        world.run_for(100 * MS_NS);
+    }
+    assert_eq!(fixture.rig.connections(), 5 * 2 + 12);
+}
+
+#[test]
 fn extra_queues_yield_their_connections_to_new_associations() {
     let mut fixture = Fixture::new(DEFAULT_SLOTS);
     let (client, association) = connect_and_grow(&mut fixture);

@@ -34,9 +34,13 @@ impl Core {
         Some(queues)
     }
 
-    /// Returns whether both connections and buffers are plentiful.
+    /// Returns whether there are few extra queues, and connections and buffers are plentiful.
     pub(super) fn admits_extra_queue(&self) -> bool {
-        self.large_capsules && self.admitted_connections() < limits::EXTRA_REFUSAL_CONNECTIONS
+        let all = self.associations.iter().flatten();
+        let extra: usize = all.map(|a| a.extra_queues().count()).sum();
+        self.large_capsules
+            && extra < limits::EXTRA_QUEUES_MAX
+            && self.admitted_connections() < limits::EXTRA_REFUSAL_CONNECTIONS
     }
 
     /// Returns the connection of an extra queue, if connections have become scarce.
