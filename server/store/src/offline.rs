@@ -100,6 +100,20 @@ impl OfflineStore {
         self.core.guesses()
     }
 
+    /// Reads blocks of the data area as they will be after the next open, which writes the data that the journal holds.
+    fn read_data(&self, into: &mut [u8], offset_bytes: u64) -> std::io::Result<()> {
+        let result = self.file.read_exact_at(into, offset_bytes);
+        let offsets = (offset_bytes..).step_by(BLOCK_BYTES as usize);
+        for (block, offset) in into.chunks_mut(BLOCK_BYTES as usize).zip(offsets) {
+            match self.core.redo_at(offset) {
+                Some(data) => block.copy_from_slice(data),
+                None if result.is_err() => return result,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
     /// Reads a range of the slice's head into `into`, which must have the length of the range. Absent blocks read as
     /// zeroes. This needs no session and also works on an incomplete slice. On an S3 slice, it fails if a block of the
     /// range is in the bucket.
@@ -124,7 +138,7 @@ impl OfflineStore {
                 part.fill(0);
                 continue;
             };
-            let read = self.file.read_exact_at(part, offset_bytes);
+            let read = self.read_data(part, offset_bytes);
             read.map_err(|e| OpenFault::Device {
                 path: self.path.display().to_string(),
                 what: "reading data",

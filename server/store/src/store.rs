@@ -562,6 +562,9 @@ impl Store {
                 self.buffers.put(into);
             }
             (OpContext::Data, Op::Write { from, .. }) => {
+                if result.is_ok() && self.poisoned.is_none() {
+                    self.core.offer_written_data(id, from.bytes());
+                }
                 let sums = self.sums_of(result, from.bytes());
                 drop(from);
                 self.on_transfer_done(io, id, result, sums, out);

@@ -85,6 +85,12 @@ impl ChecksumLog {
         }
     }
 
+    /// Returns the number and the checksum of a block's newest change, unless that has been appended.
+    pub(super) fn newest_change(&self, block: u64) -> Option<(u64, u32)> {
+        let index = self.changes.iter().rposition(|it| it.block == block)?;
+        Some((self.appended + index as u64, self.changes[index].checksum))
+    }
+
     /// Records that the data of the changes before `end` is durable.
     pub(super) fn cover(&mut self, end: u64) {
         self.covered = self.covered.max(end);

@@ -1,10 +1,13 @@
 //! Executes flush commands. Each *flush run* flushes the device, and then journals the changes to the extent map whose
-//! data is now durable.
+//! data is now durable. A run with only a few first writes journals them with their data instead, and then flushes
+//! the device, which saves one durable step (see `journaled_data.rs`).
 //!
 //! Only one run is active at a time, and later flush commands wait together for the next one. A flush that arrives
 //! after the device flush was submitted joins the active run only if no write has completed in between.
 
+use super::checksum_cache::Span;
 use super::format::NO_EXTENT;
+use super::format::block_data::BlockData;
 use super::format::entry::{Entry, ExtentChange};
 use super::io::{CommandId, Effect, IoKind, Outbox, Response};
 use super::reclaim::Destination;
@@ -275,30 +278,70 @@ impl Core {
             },
             repaired: self.failed.now(),
         };
-        flusher.run = Some(run);
-        if flusher.completed > flusher.flushed && enabled(Mechanism::DeviceFlush) {
-            self.counts.flushes += 1;
-            let io = self.ios.start(IoKind::Flush);
-            out.push(Effect::Flush { io });
+        let needs_flush = flusher.completed > flusher.flushed && enabled(Mechanism::DeviceFlush);
+        let data = self.take_data_of(&run).filter(|_| needs_flush);
+        self.journaled_data.discard_copies();
+        self.flusher.run = Some(run);
+        if let Some(data) = data {
+            self.commit_with_data(data);
+        } else if needs_flush {
+            self.flush_device(out);
         } else {
-            flusher.flushed = flusher.completed;
+            self.flusher.flushed = self.flusher.completed;
             self.commit_run(out);
             // The run may now wait only for a shorter failed-block list. No IO is in flight whose end would write it.
             self.start_list(out);
         }
     }
 
+    /// Returns the data of all blocks that a run maps, if its record can hold them and that saves a command time.
+    fn take_data_of(&mut self, run: &Run) -> Option<Vec<BlockData>> {
+        // While another record is in flight, a separate flush overlaps with it.
+        let is_journal_free = self.journal.is_idle() && !self.journal.is_filling();
+        if !is_journal_free || run.waiters.is_empty() || run.changes.is_empty() {
+            return None;
+        }
+        let mut data = Vec::new();
+        for change in run.changes.values() {
+            if change.present == 0 || change.zero != 0 {
+                return None;
+            }
+            let first = Span::of_extent(change.physical).first;
+            for index in (0..EXTENT_BLOCKS).filter(|index| change.present >> index & 1 == 1) {
+                data.push(self.take_block_data(first + u64::from(index))?);
+            }
+        }
+        Some(data)
+    }
+
+    /// Journals the run's map changes with their data. The run's device flush follows the write of that record.
+    fn commit_with_data(&mut self, data: Vec<BlockData>) {
+        self.append_checksums();
+        let run = self.flusher.run.as_ref().expect("running");
+        let map = entries_of(&run.changes).collect();
+        let ticket = self.append_with_data(data, map);
+        self.wait_for(ticket, Waiter::Flushed);
+        self.pump_again = true;
+    }
+
+    pub(super) fn flush_device(&mut self, out: &mut Outbox) {
+        self.counts.flushes += 1;
+        let io = self.ios.start(IoKind::Flush);
+        out.push(Effect::Flush { io });
+    }
+
     pub(super) fn on_flushed(&mut self, out: &mut Outbox) {
         if matches!(self.phase, Phase::Poisoned(_)) {
             return;
         }
-        self.flusher.flushed = self
-            .flusher
-            .run
-            .as_ref()
-            .expect("the flush is in flight")
-            .covers;
-        self.commit_run(out);
+        let run = self.flusher.run.as_ref().expect("the flush is in flight");
+        self.flusher.flushed = run.covers;
+        if self.journal.awaits_flush() {
+            self.checksum_log.cover(run.checksums);
+            self.on_journal_part(out);
+        } else {
+            self.commit_run(out);
+        }
     }
 
     /// Journals the run's map changes, now that their data is durable.

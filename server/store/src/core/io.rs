@@ -288,6 +288,10 @@ pub(super) enum IoKind {
     /// A metadata read while the store opens, identified by its number.
     Open(u64),
     OpenFlush,
+    /// An open's write of a block whose data is in the journal.
+    Redo {
+        offset_bytes: u64,
+    },
     /// A metadata read of the scrub.
     MetadataScrub,
     Mirror(MirrorIo),
@@ -310,6 +314,10 @@ impl IoTable {
         let before = self.slots[index as usize].replace(kind);
         assert!(before.is_none(), "io slot {index} was in use");
         IoId(index)
+    }
+
+    pub(super) fn kind(&self, io: IoId) -> IoKind {
+        self.slots[io.0 as usize].expect("the io is in flight")
     }
 
     pub(super) fn end(&mut self, io: IoId) -> IoKind {

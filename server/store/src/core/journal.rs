@@ -12,17 +12,27 @@ use std::collections::VecDeque;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ticket(pub(super) u64);
 
+impl Ticket {
+    pub(super) const fn successor(self) -> Self {
+        Self(self.0 + 1)
+    }
+}
+
 #[derive(Debug, Default)]
 struct Draft {
     entries: Vec<u8>,
     last: Ticket,
+    /// The record becomes durable by a device flush, and takes no further entries.
+    needs_flush: bool,
 }
 
 #[derive(Debug)]
 struct Running {
     last: Ticket,
     sequence: u64,
+    /// The device operations that have not completed, including the flush.
     parts: u32,
+    needs_flush: bool,
 }
 
 /// Where replay begins: a record's sequence and its offset in the ring.
@@ -81,7 +91,8 @@ impl Journal {
         let mut bytes = Vec::with_capacity(32 * entries.len());
         entries.iter().for_each(|entry| entry.encode(&mut bytes));
         self.appended.0 += 1;
-        let fits = |d: &&mut Draft| d.entries.len() + bytes.len() <= RECORD_ENTRIES_MAX;
+        let fits =
+            |d: &&mut Draft| !d.needs_flush && d.entries.len() + bytes.len() <= RECORD_ENTRIES_MAX;
         if let Some(draft) = self.drafts.back_mut().filter(fits) {
             draft.entries.extend_from_slice(&bytes);
             draft.last = self.appended;
@@ -89,9 +100,37 @@ impl Journal {
             self.drafts.push_back(Draft {
                 entries: bytes,
                 last: self.appended,
+                needs_flush: false,
             });
         }
         self.appended
+    }
+
+    /// Like `append_in_one_record`, but the entries end their record, and a device flush makes it durable.
+    pub(super) fn append_with_flush(&mut self, entries: &[Entry]) -> Ticket {
+        let ticket = self.append_in_one_record(entries);
+        self.drafts.back_mut().expect("just appended").needs_flush = true;
+        ticket
+    }
+
+    /// Returns the ticket after `last`, which ends a record. Queues an empty record if nothing follows it yet.
+    pub(super) fn require_successor(&mut self, last: Ticket) -> Ticket {
+        if self.appended == last {
+            self.append_in_one_record(&[]);
+        }
+        last.successor()
+    }
+
+    /// Returns whether a device flush follows the record that is being written.
+    pub(super) fn needs_flush(&self) -> bool {
+        self.running.as_ref().is_some_and(|it| it.needs_flush)
+    }
+
+    /// Returns whether that flush is all that the record still needs.
+    pub(super) fn awaits_flush(&self) -> bool {
+        self.running
+            .as_ref()
+            .is_some_and(|it| it.needs_flush && it.parts == 1)
     }
 
     /// Returns the parts of the next record, if one can be written now. A record that wraps around the ring has two
@@ -134,7 +173,8 @@ impl Journal {
         self.running = Some(Running {
             last: draft.last,
             sequence: self.head.sequence,
-            parts: count,
+            parts: count + u32::from(draft.needs_flush),
+            needs_flush: draft.needs_flush,
         });
         self.head.offset = (self.head.offset + len) % self.ring_bytes;
         self.head.sequence += 1;
@@ -142,7 +182,8 @@ impl Journal {
         Some(parts)
     }
 
-    /// Records that a part of the record is durable. After the last part, returns the highest durable ticket.
+    /// Records that a write or the flush of the record has completed. After the last one, returns the highest
+    /// durable ticket.
     pub(super) fn part_done(&mut self) -> Option<Ticket> {
         let running = self.running.as_mut().expect("a record is being written");
         running.parts -= 1;

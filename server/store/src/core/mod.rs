@@ -1,10 +1,11 @@
 //! The core of a store: a state machine without IO, clock or payload. [`Core::step`] takes an [`Event`] and appends
-//! [`Effect`]s. The bytes of metadata (superblock, journal, pages) pass through the core, but data never does.
+//! [`Effect`]s. The bytes of metadata (superblock, journal, pages) pass through the core. Data does not, except for
+//! the few blocks that a journal record may hold.
 //!
 //! Crash consistency depends on this write ordering:
 //!
 //! 1. A region's write-intent bit is durable before the first data write to the region.
-//! 2. Data is durable before the journal record that refers to it.
+//! 2. Data is durable before the journal record that refers to it, unless that record holds the data.
 //! 3. An extent is trimmed or reused only after the journal record that frees it is durable and all IO that was in
 //!    flight on it has finished.
 //! 4. The checksums of the blocks written in a region are durable before its write-intent bit is cleared.
@@ -60,6 +61,7 @@ mod integrity_records;
 mod journal;
 mod journal_feature;
 mod journal_reader;
+mod journaled_data;
 mod leaf;
 mod merge;
 mod merge_backlog;
@@ -166,6 +168,7 @@ pub struct Core {
     unpacking: unpacking::Unpacking,
     pages: Pages,
     journal: Journal,
+    journaled_data: journaled_data::JournaledData,
     waiters: BTreeMap<(Ticket, u64), Waiter>,
     waiter_count: u64,
     flusher: Flusher,
@@ -348,7 +351,8 @@ impl Core {
             (IoKind::Open(what), Ok(())) => unreachable!("open read {what} without bytes"),
             (IoKind::Open(number), Err(errno)) => self.on_meta_read_failed(number, errno, out),
             (IoKind::OpenFlush, Err(errno)) => self.open_io_failed(errno, out),
-            (IoKind::OpenFlush, Ok(())) => self.on_open_flushed(out),
+            (IoKind::OpenFlush, Ok(())) => self.continue_redo(out),
+            (IoKind::Redo { offset_bytes }, _) => self.on_redone(offset_bytes, result, out),
         }
     }
 
@@ -592,18 +596,22 @@ impl Core {
                 io,
                 offset_bytes,
                 bytes,
-                durable: true,
+                durable: !self.journal.needs_flush(),
             });
         }
     }
 
     fn on_journal_part(&mut self, out: &mut Outbox) {
-        let Some(durable) = self.journal.part_done() else {
-            return;
-        };
+        let durable = self.journal.part_done();
         if matches!(self.phase, Phase::Poisoned(_)) {
             return;
         }
+        if self.journal.awaits_flush() {
+            return self.flush_device(out);
+        }
+        let Some(durable) = durable else {
+            return;
+        };
         let later = self.waiters.split_off(&(Ticket(durable.0 + 1), 0));
         let ready = std::mem::replace(&mut self.waiters, later);
         for (_, waiter) in ready {

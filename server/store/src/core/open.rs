@@ -1,9 +1,9 @@
 //! Opening a store, including crash recovery.
 //!
 //! The store reads the superblocks, the directory and the metadata pages, and replays the journal. After an unclean
-//! stop it then flushes the device, because what it read may only be in a cache. Finally it writes a new open ID and a
-//! superblock that marks the store as in use. Nothing is served or written until all metadata has been checked. `fsck`
-//! runs the same code without the flush and the writes.
+//! stop it then flushes the device, because what it read may only be in a cache. Finally it writes any data that the
+//! newest record holds, a new open ID, and a superblock that marks the store as in use. Nothing is served or written
+//! until all metadata has been checked. `fsck` runs the same code without the flush and the writes.
 
 use super::allocator::Allocator;
 use super::errors::OpenFault;
@@ -66,6 +66,7 @@ impl Core {
             unpacking: Default::default(),
             pages: Pages::new(nothing.pages()),
             journal: Journal::new(nothing.journal_bytes, tail, tail, 0),
+            journaled_data: Default::default(),
             waiters: BTreeMap::new(),
             waiter_count: 0,
             flusher: Flusher::default(),
@@ -584,6 +585,7 @@ impl Core {
                 Next::Record(record) => {
                     self.note_record_copies(&record);
                     self.opening().replayed += 1;
+                    self.journaled_data.cancel_redo();
                     self.replay_entries(&record.entries).map_err(|corrupt| {
                         self.corruption_fault("journal record", record.head.sequence, corrupt)
                     })?;
@@ -621,6 +623,9 @@ impl Core {
             offset: self.sb.tail_offset,
         };
         let ring_bytes = self.sb.geometry.journal_bytes;
+        if self.sb.proven == head.sequence - 1 {
+            self.journaled_data.cancel_redo();
+        }
         self.journal = Journal::new(ring_bytes, tail, head, head.sequence - 1);
         if let Some(page) = self.opening().orphans.values().flatten().next().copied() {
             return Err(self.corruption_fault("metadata page", page.into(), Corrupt::Value));
@@ -740,12 +745,8 @@ impl Core {
             let io = self.ios.start(IoKind::OpenFlush);
             out.push(Effect::Flush { io });
         } else {
-            self.write_open_history(out);
+            self.continue_redo(out);
         }
-    }
-
-    pub(super) fn on_open_flushed(&mut self, out: &mut Outbox) {
-        self.write_open_history(out);
     }
 
     pub(super) fn finish_open(&mut self, out: &mut Outbox) {
@@ -827,7 +828,7 @@ impl Core {
         self.fail_open(fault, out);
     }
 
-    fn fail_open(&mut self, fault: OpenFault, out: &mut Outbox) {
+    pub(super) fn fail_open(&mut self, fault: OpenFault, out: &mut Outbox) {
         self.phase = Phase::Over;
         out.push(Effect::OpenFailed(fault.into()));
     }

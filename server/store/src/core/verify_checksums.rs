@@ -126,7 +126,10 @@ impl Core {
             if let Some(sums) = sums {
                 self.retire_findings(span, sums);
             }
-        } else if sums.is_some() && self.marks_lost(id) {
+            return;
+        }
+        self.protect_from_redo(id, span);
+        if sums.is_some() && self.marks_lost(id) {
             // The filler of a lost block must never pass verification.
             self.end_write(nsid, span, Some(&[UNKNOWN]));
         } else {

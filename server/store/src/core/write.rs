@@ -414,8 +414,9 @@ impl Core {
         out: &mut Outbox,
     ) {
         let removal = self.integrity.findings.removal;
-        if fault.is_none() && !self.journal.is_durable(removal) {
-            return self.wait_for(removal, Waiter::Written(id));
+        let ticket = removal.max(self.journaled_data.take_overwrite(id).unwrap_or_default());
+        if fault.is_none() && !self.journal.is_durable(ticket) {
+            return self.wait_for(ticket, Waiter::Written(id));
         }
         if fault.is_none() && self.wait_for_filler_checksum(id) {
             return;

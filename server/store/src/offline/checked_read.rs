@@ -116,11 +116,11 @@ impl OfflineStore {
         let mut first = 0;
         for run in offsets.chunk_by(|a, b| a.map(|a| a + u64::from(BLOCK_BYTES)) == *b) {
             let bytes = &mut into[first * BLOCK..][..run.len() * BLOCK];
-            if run[0].is_some_and(|offset| self.file.read_exact_at(bytes, offset).is_err()) {
+            if run[0].is_some_and(|offset| self.read_data(bytes, offset).is_err()) {
                 // One bad sector must not cost the whole run.
                 let blocks = run.iter().flatten().zip(bytes.chunks_mut(BLOCK));
                 for ((offset, block), error) in blocks.zip(&mut errors[first..]) {
-                    let failure = self.file.read_exact_at(block, *offset).err();
+                    let failure = self.read_data(block, *offset).err();
                     let eio = rustix::io::Errno::IO.raw_os_error();
                     *error = failure.map(|e| e.raw_os_error().unwrap_or(eio));
                 }

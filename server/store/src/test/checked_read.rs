@@ -79,6 +79,27 @@ fn data_holes_and_each_kind_of_bad_block_are_told_apart() {
 }
 
 #[test]
+fn a_block_that_only_the_journal_has_is_read_offline_and_restored_by_the_next_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = prepared(dir.path());
+    let mut rig = opened(&path, 1);
+    write(&mut rig, 4, 0, 2, 1);
+    let crashed = dir.path().join("crashed");
+    std::fs::copy(&path, &crashed).unwrap();
+    flip_bit(&crashed, offset_of(&rig, 1));
+    rig.stop();
+    let written = [pattern(0, 1), pattern(1, 1)].concat();
+    let mut store = OfflineStore::open(&crashed).unwrap();
+    let (states, data) = read(&mut store, 4, HEAD, range(0, 2));
+    assert_eq!(states, [Verified, Verified]);
+    assert!(data == written);
+    drop(store);
+    let mut rig = opened(&crashed, 2);
+    assert!(rig.read(4, 0, 2).unwrap() == written);
+    rig.stop();
+}
+
+#[test]
 fn after_a_crash_flushed_data_is_returned_without_a_checksum() {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared(dir.path());

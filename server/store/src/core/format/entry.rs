@@ -1,6 +1,7 @@
 //! The format of journal entries. Each entry describes one state change, and several are packed into one record.
 
 use super::Corrupt;
+use super::block_data::BlockData;
 use super::checksum_changes::ChecksumChanges;
 use super::integrity_record::IntegrityRecord;
 use super::offload::{LeafFreed, Offload, RawOffloaded};
@@ -223,7 +224,7 @@ pub enum Entry {
     Stamp(Nsid, Stamp),
     /// The slice's `incomplete` flag was set or cleared.
     Incomplete(Nsid, bool),
-    /// An extent's map changed. The data that the entry refers to is already durable.
+    /// An extent's map changed. The data that the entry refers to is already durable, or is in the same record.
     Extent(ExtentChange),
     /// Whole extents became zero and have no physical extent.
     ZeroRun {
@@ -257,6 +258,8 @@ pub enum Entry {
     /// The store is stopping cleanly, and the chunks that follow are all recent and changed blocks of the slice.
     WrittenSaved(Nsid),
     WrittenChunk(Nsid, SavedChunk),
+    /// The content of a block that the same record maps.
+    Data(BlockData),
 }
 
 mod tag {
@@ -283,6 +286,7 @@ mod tag {
     pub(super) const PAGES_ADDED: u8 = 28;
     pub(super) const WRITTEN_SAVED: u8 = 30;
     pub(super) const WRITTEN_CHUNK: u8 = 31;
+    pub(super) const DATA: u8 = 32;
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -433,6 +437,7 @@ impl Entry {
             Self::LeafFreed(freed) => freed.encode(out),
             Self::PagesAdded(added) => added.encode(out),
             Self::Checksums(changes) => changes.encode(out),
+            Self::Data(data) => data.encode(out),
             Self::Integrity(_, record) => record.encode(out),
         }
         let len = u16::try_from(out.len() - at).expect("an entry is far below 64 KiB");
@@ -459,6 +464,7 @@ impl Entry {
             Self::Offloaded(nsid, _) => (tag::OFFLOADED, nsid.0),
             Self::LeafFreed(freed) => (tag::LEAF_FREED, freed.nsid),
             Self::Checksums(_) => (tag::CHECKSUMS, 0),
+            Self::Data(_) => (tag::DATA, 0),
             Self::Reserved(nsid, _) => (tag::RESERVED, nsid.0),
             Self::LeafDropped(nsid, _) => (tag::LEAF_DROPPED, nsid.0),
             Self::PagesAdded(_) => (tag::PAGES_ADDED, 0),
@@ -529,6 +535,7 @@ impl Entry {
             tag::OFFLOADED => Self::Offloaded(nsid, Offload::decode(body)?),
             tag::LEAF_FREED => Self::LeafFreed(LeafFreed::decode(nsid, body)?),
             tag::CHECKSUMS => Self::Checksums(ChecksumChanges::decode(body)?),
+            tag::DATA => Self::Data(BlockData::decode(body)?),
             tag::INTEGRITY => Self::Integrity(nsid, IntegrityRecord::decode(body)?),
             _ => return Err(Corrupt::Unknown),
         })

@@ -8,7 +8,7 @@ use shardmap::units::BLOCK_BYTES;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-const MAGIC: [u8; 4] = *b"UBSJ";
+pub(super) const MAGIC: [u8; 4] = *b"UBSJ";
 pub const RECORD_HEAD_BYTES: usize = 64;
 pub const RECORD_ENTRIES_MAX: usize = RECORD_BYTES_MAX as usize - RECORD_HEAD_BYTES;
 

@@ -17,6 +17,7 @@
 //! Every structure carries a CRC32C of all its bytes after the checksum field, the store's UUID and its own position. A
 //! misplaced block, or a block from another store, is therefore never accepted.
 
+pub mod block_data;
 pub mod checksum_changes;
 pub mod checksums;
 pub mod cursor;

@@ -55,6 +55,7 @@ fn op() -> impl Strategy<Value = Op> {
 }
 
 fn apply(world: &mut World, op: &Op) {
+    world.offers_data = true;
     match *op {
         Op::Submit(nsid, ref command) => world.submit_if_free(nsid, command.clone()),
         Op::Complete { nth, count } => {
@@ -134,6 +135,19 @@ proptest! {
         ops.iter().for_each(|op| apply(&mut world, op));
         world.crash(kill, seed);
         world.settle();
+    }
+
+    #[test]
+    fn flushed_data_survives_among_small_commits(
+        steps in prop::collection::vec((op(), 0u64..64, 1u32..4), 1..60), kill: bool, seed: u64
+    ) {
+        let mut world = World::new(32 << 20, BLOCKS);
+        for (op, start, blocks) in steps {
+            apply(&mut world, &Op::Submit(1, write(start, blocks, true)));
+            apply(&mut world, &Op::Complete { nth: 0, count: 3 });
+            apply(&mut world, &op);
+        }
+        world.crash(kill, seed);
     }
 
     #[test]

@@ -19,6 +19,7 @@ mod flatten;
 mod generations;
 mod grow;
 mod instant_restore;
+mod journaled_data;
 mod merge_backward;
 mod metadata_scrub;
 mod model;

@@ -3,11 +3,23 @@
 //! them in the order that a test chooses.
 
 use super::{Pending, World};
-use crate::core::io::{Command, CommandId, Effect, Event, IoId, Local};
+use crate::core::io::{Command, CommandId, Effect, Event, IoId, IoKind, Local};
 use crate::core::test::device::{BLOCK, Content};
 use crate::core::test::instant_restore;
 use crate::core::test::model::data;
 use crate::hash::block_checksum;
+
+/// The data blocks of the tests have this length. The core gets them padded to a whole block.
+const DATA_BYTES: usize = 20;
+const PADDING: u8 = 0xa5;
+
+fn padded(blocks: &[(u64, Content)]) -> Vec<u8> {
+    let mut bytes = vec![PADDING; blocks.len() * 4096];
+    for (block, (_, content)) in bytes.chunks_mut(4096).zip(blocks) {
+        block[..content.len()].copy_from_slice(content);
+    }
+    bytes
+}
 
 fn blocks_of(offset_bytes: u64, bytes: &[u8]) -> Vec<(u64, Content)> {
     assert!(bytes.len().is_multiple_of(4096) && !bytes.is_empty());
@@ -79,7 +91,10 @@ impl World {
                 bytes,
                 durable,
             } => {
-                let blocks = blocks_of(offset_bytes, &bytes);
+                let mut blocks = blocks_of(offset_bytes, &bytes);
+                if matches!(self.core.ios.kind(io), IoKind::Redo { .. }) {
+                    blocks[0].1.truncate(DATA_BYTES);
+                }
                 self.record_meta(io.0, offset_bytes);
                 let data = false;
                 let write = Pending::Write {
@@ -208,6 +223,9 @@ impl World {
                 data,
             } => {
                 let sums: Vec<u32> = blocks.iter().map(|(_, c)| block_checksum(c)).collect();
+                if self.offers_data && matches!(self.core.ios.kind(IoId(io)), IoKind::Data { .. }) {
+                    self.core.offer_written_data(IoId(io), &padded(&blocks));
+                }
                 self.write_to_device(blocks, durable);
                 if data {
                     self.transfer_done(io, &sums);
