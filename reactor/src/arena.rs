@@ -144,6 +144,7 @@ struct Inner {
     reserved: [Cell<u32>; SLOT_BYTES.len()],
     unreserved_in_use: [Cell<u32>; SLOT_BYTES.len()],
     is_unreserved: Box<[Cell<bool>]>,
+    allows_zero_copy: bool,
 }
 
 impl Inner {
@@ -218,16 +219,31 @@ impl fmt::Debug for Arena {
 
 impl Arena {
     pub fn new(config: &ArenaConfig) -> Result<Self, SetupError> {
-        Ok(Self::from_mapping(config, Mapping::new(config)?))
+        Ok(Self::from_mapping(config, Mapping::new(config)?, false))
     }
 
     /// Creates an arena whose pages are allocated on first access. It is not registered with a ring, so it suits only
     /// sockets and simulated processes.
     pub fn on_demand(config: &ArenaConfig) -> Result<Self, SetupError> {
-        Ok(Self::from_mapping(config, Mapping::on_demand(config)?))
+        Ok(Self::from_mapping(
+            config,
+            Mapping::on_demand(config)?,
+            false,
+        ))
     }
 
-    fn from_mapping(config: &ArenaConfig, mapping: Mapping) -> Self {
+    /// Creates an arena like [`Self::on_demand`], whose windows a driver may send without a copy. The driver then keeps
+    /// their slots after the send has completed, until the peer has acknowledged the bytes. The owner must not depend on
+    /// getting a slot back, and must not write to the arena after that driver is dropped.
+    pub fn for_zero_copy(config: &ArenaConfig) -> Result<Self, SetupError> {
+        Ok(Self::from_mapping(
+            config,
+            Mapping::on_demand(config)?,
+            true,
+        ))
+    }
+
+    fn from_mapping(config: &ArenaConfig, mapping: Mapping, allows_zero_copy: bool) -> Self {
         let mut classes = [Class {
             first_slot: 0,
             first_byte: 0,
@@ -260,6 +276,7 @@ impl Arena {
             reserved: Default::default(),
             unreserved_in_use: Default::default(),
             is_unreserved: (0..slot).map(|_| Cell::new(false)).collect(),
+            allows_zero_copy,
         }))
     }
 
@@ -503,6 +520,11 @@ impl Buf {
 
     pub fn bytes(&self) -> &[u8] {
         self.0.bytes()
+    }
+
+    /// Returns whether the window belongs to an arena from [`Arena::for_zero_copy`].
+    pub(crate) fn allows_zero_copy(&self) -> bool {
+        self.0.arena.allows_zero_copy
     }
 
     /// Returns a window over `[start, start + len_bytes)` of this one. Panics if the range is out of bounds.

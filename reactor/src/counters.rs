@@ -24,6 +24,12 @@ pub struct Counters {
     pub continued: u64,
     /// Times the submission queue was full and an extra submit was needed.
     pub queue_full: u64,
+    /// Sends that were submitted as zero-copy.
+    pub zero_copy_sends: u64,
+    /// Those of them that the kernel copied after all.
+    pub zero_copy_copied: u64,
+    /// Those of them that the kernel refused, and that were repeated as ordinary sends.
+    pub zero_copy_refused: u64,
 }
 
 /// Sums the counters of several reactors.
@@ -42,6 +48,9 @@ impl Add for Counters {
             ops: self.ops + other.ops,
             continued: self.continued + other.continued,
             queue_full: self.queue_full + other.queue_full,
+            zero_copy_sends: self.zero_copy_sends + other.zero_copy_sends,
+            zero_copy_copied: self.zero_copy_copied + other.zero_copy_copied,
+            zero_copy_refused: self.zero_copy_refused + other.zero_copy_refused,
         }
     }
 }

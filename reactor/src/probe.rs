@@ -30,6 +30,7 @@ pub(crate) const REGISTERED_RING: &str = "registered ring";
 /// Ops refer to files by registered slot instead of by descriptor. This needs a kernel that releases a registered file
 /// without waiting for the requests of other files.
 pub(crate) const FIXED_FILES: &str = "registered files";
+pub(crate) const ZERO_COPY_SEND: &str = "zero-copy send";
 
 impl Features {
     /// Returns whether the named feature is present. Panics if the name is not in the table.
@@ -199,7 +200,7 @@ const ROWS: [(&str, &str, &str); 11] = [
         "6.12",
         "batches cannot be gathered by waiting (not used yet)",
     ),
-    ("zero-copy send", "6.1", "sends copy (the default anyway)"),
+    (ZERO_COPY_SEND, "6.1", "the kernel copies every send"),
     ("vectored fixed IO", "6.15", "not used yet"),
 ];
 
@@ -220,7 +221,7 @@ pub(crate) fn features(ring: &IoUring) -> Features {
         "driver commands" => op(opcode::UringCmd16::CODE),
         "sleep is not iowait" => params.is_feature_no_iowait(),
         "minimum wait" => params.is_feature_min_timeout(),
-        "zero-copy send" => op(opcode::SendMsgZc::CODE),
+        ZERO_COPY_SEND => op(opcode::SendMsgZc::CODE),
         "vectored fixed IO" => op(opcode::ReadvFixed::CODE),
         _ => false,
     };

@@ -34,7 +34,7 @@ pub(crate) fn send(socket: Handle, parts: Vec<Buf>) -> Op {
 }
 
 /// Receives exactly `len` bytes through windows of odd sizes, one or two at a time.
-fn drain(bench: &mut Bench, socket: Handle, len: usize) -> Vec<u8> {
+pub(crate) fn drain(bench: &mut Bench, socket: Handle, len: usize) -> Vec<u8> {
     let mut got = Vec::new();
     let mut round = 0;
     while got.len() < len {

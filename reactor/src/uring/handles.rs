@@ -32,6 +32,8 @@ pub(super) struct Open {
     /// Whether a send is in flight. A socket allows only one, because two would interleave after a
     /// short send.
     pub(super) sending: bool,
+    /// How many more zero-copy sends may fail in a row. At zero, all sends are copied.
+    pub(super) zero_copy_attempts: u8,
     pub(super) closing: Option<Closing>,
 }
 

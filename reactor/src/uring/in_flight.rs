@@ -13,6 +13,9 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 /// `BLOCK_URING_CMD_DISCARD`, `_IO(0x12, 0)`.
 const BLOCK_DISCARD: u32 = 0x1200;
+/// `IORING_SEND_ZC_REPORT_USAGE`: the notification of a zero-copy send states whether the kernel has copied.
+const REPORT_USAGE: u16 = 1 << 3;
+const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OpState {
@@ -37,6 +40,8 @@ pub(super) struct InFlightOp {
     pub(super) direct: bool,
     /// The op is a discard that uses the block layer's discard command instead of fallocate.
     pub(super) discard_command: bool,
+    /// The op is a send whose current SQE is zero-copy.
+    pub(super) zero_copy: bool,
     pub(super) scratch: Option<ScratchLoan>,
     pub(super) connecting: Option<OwnedFd>,
 }
@@ -109,6 +114,9 @@ impl InFlightOp {
                 return opcode::Connect::new(types::Fd(socket), address, len).build();
             }
             Op::Recv { into, .. } => recv(fd, into, &mut self.scratch, scratch_pool),
+            Op::Send { parts, .. } if self.zero_copy => {
+                send_zero_copy(fd, parts, &mut self.scratch, scratch_pool)
+            }
             Op::Send { parts, .. } => send(fd, parts, transferred, &mut self.scratch, scratch_pool),
             Op::Read {
                 offset_bytes, into, ..
@@ -136,17 +144,10 @@ impl InFlightOp {
                     *offset_bytes + u64::from(transferred),
                     from.len_bytes() - transferred,
                 );
-                write(
-                    fd,
-                    (at, len),
-                    offset,
-                    *durable,
-                    target.buffer(arena_base, at, len),
-                )
+                let fixed = target.buffer(arena_base, at, len);
+                write(fd, (at, len), offset, *durable, fixed)
             }
-            Op::Flush { .. } => opcode::Fsync::new(fd)
-                .flags(types::FsyncFlags::DATASYNC)
-                .build(),
+            Op::Flush { .. } => flush(fd),
             Op::Discard {
                 offset_bytes,
                 len_bytes,
@@ -161,6 +162,10 @@ impl InFlightOp {
     }
 
     pub(super) fn on_cqe(&mut self, result: i32) -> NextStep {
+        // A repetition or a remainder is an ordinary send.
+        if std::mem::take(&mut self.zero_copy) && is_refusal(result) {
+            return self.again_unless_stopping();
+        }
         let Ok(count) = u32::try_from(result) else {
             return self.on_errno(Errno(-result));
         };
@@ -193,6 +198,10 @@ impl InFlightOp {
         if count == 0 {
             return NextStep::End(Err(Errno::IO));
         }
+        self.again_unless_stopping()
+    }
+
+    fn again_unless_stopping(&self) -> NextStep {
         if self.stopping {
             NextStep::End(Err(Errno::CANCELED))
         } else {
@@ -247,18 +256,46 @@ fn send(
     scratch: &mut Option<ScratchLoan>,
     scratch_pool: &mut ScratchPool,
 ) -> squeue::Entry {
-    let flags = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
     if let [part] = parts {
         let at = part.as_ptr().wrapping_add(transferred as usize);
         return opcode::Send::new(fd, at, part.len_bytes() - transferred)
-            .flags(flags)
+            .flags(SEND_FLAGS)
             .build();
     }
     let scratch = scratch.get_or_insert_with(|| scratch_pool.take());
     let vectors = parts.iter().map(|part| (part.as_ptr(), part.len_bytes()));
     let message = scratch.fill(vectors, transferred);
     opcode::SendMsg::new(fd, message)
-        .flags(flags.cast_unsigned())
+        .flags(SEND_FLAGS.cast_unsigned())
+        .build()
+}
+
+fn send_zero_copy(
+    fd: types::Fd,
+    parts: &[Buf],
+    scratch: &mut Option<ScratchLoan>,
+    scratch_pool: &mut ScratchPool,
+) -> squeue::Entry {
+    let scratch = scratch.get_or_insert_with(|| scratch_pool.take());
+    let vectors = parts.iter().map(|part| (part.as_ptr(), part.len_bytes()));
+    opcode::SendMsgZc::new(fd, scratch.fill(vectors, 0))
+        .ioprio(REPORT_USAGE)
+        .flags(SEND_FLAGS.cast_unsigned())
+        .build()
+}
+
+/// Returns whether a zero-copy send has sent nothing, for a reason that does not affect an ordinary send: a kernel or a
+/// socket without the feature, or the limit on locked memory.
+pub(super) fn is_refusal(result: i32) -> bool {
+    matches!(
+        -result,
+        libc::EINVAL | libc::EOPNOTSUPP | libc::ENOMEM | libc::ENOBUFS
+    )
+}
+
+fn flush(fd: types::Fd) -> squeue::Entry {
+    opcode::Fsync::new(fd)
+        .flags(types::FsyncFlags::DATASYNC)
         .build()
 }
 
@@ -328,6 +365,7 @@ mod test {
             transferred_bytes: 0,
             direct: false,
             discard_command: false,
+            zero_copy: false,
             scratch: None,
             connecting: None,
         }

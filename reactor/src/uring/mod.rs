@@ -3,6 +3,7 @@
 //! Each iteration of the event loop calls `io_uring_enter` once. That call submits what the previous
 //! iteration queued, sleeps until an op completes or the earliest timer is due, and runs the kernel's deferred work. An
 //! op stays in a slab from submission until its last CQE, and owns all memory that the kernel may access in that time.
+//! Only the buffers of a zero-copy send are needed for longer; see `zero_copy`.
 
 mod behaviour;
 mod handles;
@@ -15,6 +16,7 @@ mod sleep;
 mod spin;
 #[cfg(test)]
 mod test;
+mod zero_copy;
 
 use crate::app::App;
 use crate::arena::{Arena, ArenaConfig};
@@ -41,6 +43,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
+use zero_copy::Loans;
 
 /// The `user_data` of cancel requests, whose own results are ignored.
 const CANCEL_TAG: u64 = Key {
@@ -68,6 +71,8 @@ pub struct UringConfig {
     pub spin_us: u32,
     /// Use registered files if the kernel releases them promptly. If false, the driver behaves as on other kernels.
     pub registered_files: bool,
+    /// Send large buffers from [`Arena::for_zero_copy`] without a copy, where the kernel and the route allow it.
+    pub zero_copy_sends: bool,
     pub arena: ArenaConfig,
     /// How long to wait at shutdown for cancelled ops to complete, in milliseconds.
     pub drain_ms: u32,
@@ -83,6 +88,7 @@ impl Default for UringConfig {
             timers_max: 64 * 1024,
             spin_us: 0,
             registered_files: true,
+            zero_copy_sends: true,
             arena: ArenaConfig::default(),
             drain_ms: 5000,
         }
@@ -96,6 +102,7 @@ pub struct UringDriver {
     handles: Handles,
     ops: Slab<InFlightOp>,
     scratch_pool: ScratchPool,
+    loans: Loans,
     arena: Arena,
     arena_base: usize,
     timers: Timers,
@@ -148,8 +155,8 @@ fn create_doorbells() -> Result<(Doorbells, Arc<OwnedFd>), SetupError> {
 impl UringDriver {
     /// Probes the kernel, creates the ring, and maps and registers the arena.
     pub fn new(config: UringConfig) -> Result<Self, SetupError> {
-        // Each op has at most two CQEs outstanding, its own and its cancel's, so the queue cannot overflow. If it did,
-        // the kernel would keep the excess entries.
+        // Each op has at most two CQEs outstanding, its own and its cancel's. If the notifications of zero-copy sends
+        // overflow the queue, the kernel keeps the excess entries.
         let cq_entries = config.ops_max.saturating_mul(2).next_power_of_two();
         let mut ring = Ring::new(
             config.sq_entries,
@@ -172,6 +179,7 @@ impl UringDriver {
             handles: Handles(Slab::new(config.handles_max)),
             ops: Slab::new(config.ops_max),
             scratch_pool: ScratchPool::new(),
+            loans: Loans::default(),
             arena,
             arena_base,
             timers: Timers::new(config.timers_max),
@@ -297,6 +305,7 @@ impl Driver for UringDriver {
             transferred_bytes: 0,
             direct: false,
             discard_command: false,
+            zero_copy: false,
             scratch: None,
             connecting: None,
         };

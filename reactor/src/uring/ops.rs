@@ -4,9 +4,10 @@
 use super::handles::{self, Closing, Kind, Open, Target};
 use super::in_flight::{NextStep, OpState};
 use super::ring::Cqe;
-use super::{CANCEL_TAG, DOORBELL_TAG, UringDriver};
+use super::{CANCEL_TAG, DOORBELL_TAG, UringDriver, zero_copy};
 use crate::driver::{Completion, Done, Event, Handle, Op, SEND_PARTS_MAX, handle_of, total_bytes};
 use crate::error::Errno;
+use crate::probe::ZERO_COPY_SEND;
 use crate::slab::Key;
 use crate::socket;
 use io_uring::{opcode, types};
@@ -21,7 +22,11 @@ impl UringDriver {
                 self.wakeups += 1;
                 return None;
             }
-            _ => {}
+            _ if cqe.is_notification => {
+                self.on_notification(cqe);
+                return None;
+            }
+            _ => self.on_zero_copy_result(cqe),
         }
         let key = Key::from_u64(cqe.user_data);
         let Some(in_flight) = self.ops.get_mut(key).filter(|f| f.state == OpState::Kernel) else {
@@ -73,12 +78,21 @@ impl UringDriver {
 
     pub(super) fn adopt_as(&mut self, fd: OwnedFd, kind: Kind) -> Result<Handle, Errno> {
         let raw = fd.as_raw_fd();
+        let may_lend = kind == Kind::Socket
+            && self.config.zero_copy_sends
+            && self.ring.features.has(ZERO_COPY_SEND);
+        let zero_copy_attempts = if may_lend {
+            zero_copy::attempts(fd.as_fd())
+        } else {
+            0
+        };
         let open = Open {
             fd,
             kind,
             fixed: false,
             in_kernel: 0,
             sending: false,
+            zero_copy_attempts,
             closing: None,
         };
         let key = self
@@ -181,9 +195,12 @@ impl UringDriver {
                 return Err(Errno::BAD_HANDLE);
             }
             open.in_kernel += 1;
-            if matches!(in_flight.op, Op::Send { .. }) {
+            if let Op::Send { parts, .. } = &in_flight.op {
                 assert!(!open.sending, "reactor: two sends in flight on one socket");
                 open.sending = true;
+                in_flight.zero_copy =
+                    open.zero_copy_attempts > 0 && self.loans.begin(key, handle, parts);
+                self.ring.counters.zero_copy_sends += u64::from(in_flight.zero_copy);
             }
             in_flight.direct = matches!(open.kind, Kind::File { direct: true });
             in_flight.discard_command = matches!(in_flight.op, Op::Discard { .. })
@@ -218,7 +235,8 @@ impl UringDriver {
         // SAFETY: the entry points into windows and scratch memory that `in_flight` owns. The slab keeps
         // `in_flight` until its final CQE has been handled, or leaks it (see `shutdown`). Windows stay
         // at the same address in the mapping when the slab moves its entries. A `BufMut` is the
-        // only window over its bytes and a `Buf` is never written, so nothing aliases.
+        // only window over its bytes and a `Buf` is never written, so nothing aliases. After a zero-copy send, its
+        // loan keeps the windows.
         unsafe { self.ring.push(&entry) };
     }
 

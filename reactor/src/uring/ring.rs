@@ -60,6 +60,8 @@ pub(super) struct Cqe {
     pub(super) result: i32,
     /// More completions with the same `user_data` will follow.
     pub(super) more: bool,
+    /// The kernel has released the buffers of a zero-copy send.
+    pub(super) is_notification: bool,
 }
 
 pub(super) struct Ring {
@@ -291,6 +293,7 @@ impl Ring {
             user_data: cqe.user_data(),
             result: cqe.result(),
             more: cqueue::more(cqe.flags()),
+            is_notification: cqueue::notif(cqe.flags()),
         }));
         self.counters.cqes += (self.arrived.len() - before) as u64;
     }

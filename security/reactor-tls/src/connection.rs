@@ -174,7 +174,7 @@ impl Connection {
         let socket = self.socket;
         let next = if !output.is_empty() {
             let len_bytes = u32::try_from(output.len()).expect("a flight is short");
-            shared.pool.take(len_bytes).map(|mut buffer| {
+            shared.pool.take_for_output(len_bytes).map(|mut buffer| {
                 buffer.bytes_mut().copy_from_slice(&output);
                 let parts = vec![buffer.freeze()];
                 Op::Send { socket, parts }
@@ -442,7 +442,7 @@ fn seal(
 ) -> Result<(), Errno> {
     while cursor.left_bytes > 0 && sealed.len() < SEND_BUFFERS_MAX {
         let wanted = u32::try_from(sealed_bytes(cursor.left_bytes)).expect("a send is short");
-        let mut buffer = shared.pool.take(wanted.min(LARGE_BYTES))?;
+        let mut buffer = shared.pool.take_for_output(wanted.min(LARGE_BYTES))?;
         let left_bytes = cursor.left_bytes;
         let next = |len_max| cursor.take(plaintext, len_max);
         let written = cipher.seal(left_bytes, next, buffer.bytes_mut());

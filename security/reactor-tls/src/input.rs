@@ -106,7 +106,7 @@ impl Input {
             }
             buffer
         } else {
-            let mut buffer = pool.take(capacity_bytes)?;
+            let mut buffer = pool.take_for_input(capacity_bytes)?;
             buffer.bytes_mut()[..len].copy_from_slice(self.raw());
             buffer
         };

@@ -18,7 +18,7 @@ pub const SMALL_INPUT_BYTES: u32 = SLOT_BYTES[1];
 pub const LARGE_BYTES: u32 = SLOT_BYTES[2];
 /// A connection keeps its large receive buffer until this many consecutive receives would have fitted the small one.
 pub const QUIET_RECEIVES: u8 = 8;
-/// While a reactor uses this many large buffers, a connection keeps one only if more bytes are known to be waiting.
+/// While a reactor uses this many large receive buffers, a connection keeps one only if more bytes are waiting.
 /// This bounds the memory of connections that become idle right after a burst.
 pub const LARGE_BUFFERS_KEPT_MAX: u64 = 64;
 /// The maximum number of buffers in one send of ciphertext. A longer send is encrypted and sent in several rounds.
