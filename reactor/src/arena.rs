@@ -233,7 +233,7 @@ impl Arena {
     }
 
     /// Creates an arena like [`Self::on_demand`], whose windows a driver may send without a copy. The driver then keeps
-    /// their slots after the send has completed, until the peer has acknowledged the bytes. The owner must not depend on
+    /// their slots after the send has completed, until the peer has acknowledged them. The owner must not depend on
     /// getting a slot back, and must not write to the arena after that driver is dropped.
     pub fn for_zero_copy(config: &ArenaConfig) -> Result<Self, SetupError> {
         Ok(Self::from_mapping(

@@ -2,7 +2,7 @@
 //! unsafe code.
 //!
 //! The cipher and the authentication are separate passes. A sender can therefore encrypt a message from many buffers,
-//! and a receiver can verify a message before it decrypts any part of it. `reactor-tls` has the tests, which compare the
+//! and a receiver can verify a message before it decrypts any of it. `reactor-tls` has the tests, which compare the
 //! results with those of ring.
 
 #[cfg(target_arch = "x86_64")]

@@ -1,6 +1,6 @@
 //! AES-128-GCM on x86-64 processors with VAES and VPCLMULQDQ. A vector holds two blocks.
 //!
-//! Branches and addresses depend only on lengths and offsets, never on the key or the data. GHASH is computed as POLYVAL
+//! Branches and addresses depend only on lengths and offsets, never on keys or data. GHASH is computed as POLYVAL
 //! of the byte-reversed blocks (RFC 8452, appendix A), which needs no reversal of bits.
 
 use super::{Nonce, Tag};
