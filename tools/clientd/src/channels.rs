@@ -9,6 +9,7 @@ use host::{Notice, Request, VolumeEvent};
 use prometheus_client::registry::Registry;
 use reactor::Mailbox;
 use reactor_tls::Credentials;
+use shardmap::level::Level;
 use shardmap::units::VolumeId;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -72,6 +73,10 @@ impl Reactors {
 
     pub(crate) async fn send(&self, reactor: usize, message: ToReactor) {
         send(&self.mailboxes[reactor], message).await;
+    }
+
+    pub(crate) fn set_level(&self, level: Level) {
+        self.front_ends.set_level(level);
     }
 
     /// Tells all reactors which volumes are wanted on this host, and deletes the NBD records of the others.

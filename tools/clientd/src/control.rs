@@ -154,6 +154,7 @@ impl Control {
                 update = &mut watch => {
                     let update = update.context("metad ended the watch")?;
                     watch.set(client.watch_attachments(id, update.index));
+                    self.reactors.set_level(update.level);
                     self.step(id, Event::Policy(update.policy)).await;
                     self.desired = update.volumes;
                     self.keep_used_leftovers().await?;
