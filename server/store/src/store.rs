@@ -562,7 +562,7 @@ impl Store {
                 self.buffers.put(into);
             }
             (OpContext::Data, Op::Write { from, .. }) => {
-                if result.is_ok() && self.poisoned.is_none() {
+                if result.is_ok() {
                     self.core.offer_written_data(id, from.bytes());
                 }
                 let sums = self.sums_of(result, from.bytes());
