@@ -64,6 +64,9 @@ pub(crate) struct ClientdConfig {
     /// How long to poll for completions before sleeping while there is IO, at most 1000. 0 disables polling.
     #[serde(default)]
     pub(crate) spin_us: u32,
+    /// Whether large sends on encrypted connections are zero-copy, where io_uring and the network card allow it.
+    #[serde(default = "daemon::config::zero_copy_sends_default")]
+    pub(crate) zero_copy_sends: bool,
     /// The pool of IO buffers of each reactor, as for storaged. Requests wait when all buffers are in use. Each
     /// attached volume reserves one buffer of 128 KiB, and an attach that would leave none free is refused.
     #[serde(default)]

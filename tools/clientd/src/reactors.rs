@@ -88,6 +88,7 @@ impl ReactorSetup {
             UringConfig {
                 ops_max: clientd_front_ends::OPS_MAX + OTHER_OPS_MAX,
                 spin_us: config.spin_us,
+                zero_copy_sends: config.zero_copy_sends,
                 arena: config.arena.to_reactor(),
                 ..UringConfig::default()
             },

@@ -247,6 +247,10 @@ pub fn check_metrics_listen(
     Ok(())
 }
 
+pub const fn zero_copy_sends_default() -> bool {
+    true
+}
+
 /// The maximum `spin_us`. Waking a sleeping thread takes less time than this on any machine.
 const SPIN_US_MAX: u32 = 1000;
 

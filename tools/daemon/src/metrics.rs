@@ -125,6 +125,9 @@ pub fn register_reactor(registry: &mut Registry, c: reactor::Counters) {
         ("ops", c.ops),
         ("continued", c.continued),
         ("queue_full", c.queue_full),
+        ("zero_copy_sends", c.zero_copy_sends),
+        ("zero_copy_copied", c.zero_copy_copied),
+        ("zero_copy_refused", c.zero_copy_refused),
     ] {
         events.get_or_create(&[("kind", kind)]).inc_by(value);
     }

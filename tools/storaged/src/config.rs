@@ -71,6 +71,9 @@ pub(crate) struct StoragedConfig {
     /// How long to poll for completions before sleeping while there is IO, at most 1000. 0 disables polling.
     #[serde(default)]
     pub(crate) spin_us: u32,
+    /// Whether large sends on encrypted connections are zero-copy, where io_uring and the network card allow it.
+    #[serde(default = "daemon::config::zero_copy_sends_default")]
+    pub(crate) zero_copy_sends: bool,
     /// Whether [stores on files](../operating/servers.md#stores-on-files) return freed space to their file system.
     #[serde(default = "trim_files_default")]
     pub(crate) trim_files: bool,

@@ -236,6 +236,7 @@ fn ring_for(config: &StoragedConfig, reactor: usize) -> Result<UringConfig> {
         arena,
         ops_max: usual.ops_max.max(of_stores + SOCKET_OPS_MAX),
         spin_us: config.spin_us,
+        zero_copy_sends: config.zero_copy_sends,
         ..usual
     })
 }
