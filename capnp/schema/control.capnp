@@ -691,6 +691,7 @@ struct Answer {
       token @46 :UInt64; changes @47 :Bool; gone @48 :List(Uuid);
       policy @60 :Security.DataPathPolicy; samePolicy @61 :Bool;
       level @66 :UInt16;     # the cluster's level; 0: metad is too old to send it
+      hostCount @67 :UInt32; # the hosts of the cluster; sent with the level
     }
     reported @27 :Bool;        # false: send the contents, this leader does not have them
     snapshots :group { version @29 :UInt64; list @30 :List(SnapshotView); next @40 :Text; }

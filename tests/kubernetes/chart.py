@@ -337,12 +337,6 @@ class ChartTest(unittest.TestCase):
         overlapping = {"autoSize": True, "port": 9701, "nodes": {"a": nodes["a"]}}
         self.assertIn("the same port", helm_template(with_value(CLUSTER, "storaged", overlapping)).stderr)
 
-    def test_clientd_keeps_the_reactors_of_its_extra_configuration(self) -> None:
-        for auto, extra, reactors in [(None, "", None), (True, "# reactors", "auto"), (True, "reactors = 2", None)]:
-            objects = render(with_value(CLUSTER, "clientd", {"autoSize": auto, "extraConfig": extra}))
-            found = variables(pod(objects, "DaemonSet/clientd")["containers"][0])
-            self.assertEqual(found.get("UBS_CLIENTD__REACTORS"), reactors)
-
     def test_each_store_has_its_own_pool(self) -> None:
         stores = [store for server in config(self.everything, "storaged")["server"] for store in server["store"]]
         self.assertEqual([store.get("pool") for store in stores], [None, "hdd", None, "files"])

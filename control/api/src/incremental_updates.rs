@@ -93,6 +93,7 @@ impl Incremental for HostDesiredState {
                 false => self.policy,
             },
             level: self.level,
+            host_count: self.host_count,
             ..Self::default()
         })
     }

@@ -106,6 +106,8 @@ pub struct HostDesiredState {
     pub same_policy: bool,
     /// The cluster's level. 0 means that metad is too old to send it. A new level alone does not end a watch.
     pub level: Level,
+    /// The number of hosts in the cluster. It is sent with the level, and does not end a watch either.
+    pub host_count: u32,
 }
 
 /// Resilvers, running and past.
@@ -265,7 +267,7 @@ questions! {
         /// The [`HostDesiredState::token`] of the list that the client has, or 0 if it has none.
         known: u64,
     } -> Attachments(
-        #[wire(flat(index, volumes = list, token, changes, gone, policy, same_policy, level))]
+        #[wire(flat(index, volumes = list, token, changes, gone, policy, same_policy, level, host_count))]
         HostDesiredState
     );
     /// A report or a heartbeat. The answer is false if this leader lacks the contents, and the daemon must send them.

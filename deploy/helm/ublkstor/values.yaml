@@ -93,7 +93,7 @@ storaged:
   enabled: true
   # Whether the reactors and the checksum caches follow the node's cores and memory, within `resources.limits`: true,
   # false or null. With null, a new installation has true, an installed one keeps its setting, and `helm template` has
-  # false. With true, a node uses one port for each store, at most 16, and up to a quarter of its memory for caches.
+  # false. With true, a node uses one port for each store, at most 8, and up to a quarter of its memory for caches.
   autoSize: null
   # The nodes that run storaged, by node name. The chart touches no device that is not listed here.
   #   node1:
@@ -125,8 +125,6 @@ storaged:
 clientd:
   # Disable this if the nodes run clientd under systemd.
   enabled: true
-  # Whether clientd has up to four reactors, by the node's cores, with 64 MiB each. The values are as for storaged.
-  autoSize: null
   # With false, the module ublk_drv is not loaded and clientd does not use it.
   ublk: true
   # Whether nodes without ublk use the kernel's NBD client: true, false, or auto for the same value as ublk. Without

@@ -7,11 +7,13 @@ use control_state::check_name;
 use daemon::config::{
     ArenaConfig, Config, InvalidValue, IoDriver, check_metrics_listen, check_spin,
 };
-use daemon::machine::Machine;
+use daemon::machine::{Machine, may_lock_all_memory};
 use daemon::reactor_count::ReactorCount;
 use input::Address;
 use serde::{Deserialize, Serialize};
+use shardmap::level::Level;
 use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use volume::VolumeOptions;
 
@@ -21,8 +23,12 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 /// The maximum number of reactors of one clientd. Each uses a core when it is busy, and memory at all times.
 const REACTORS_MAX: u64 = 64;
 
-/// The maximum with `reactors = "auto"`. Each reactor may take one of the 256 associations of a server's reactor.
+/// The maximum with `reactors = "auto"`.
 const AUTO_REACTORS_MAX: usize = 4;
+
+/// With `reactors = "auto"`, the hosts divide this many associations with each target among themselves. That is half of
+/// those that standard hosts must leave free, and a store accepts full queues from all of them.
+const AUTO_ASSOCIATIONS_MAX: u32 = 32;
 
 /// `reactors = "auto"` leaves most cores to the programs that use the volumes.
 const CORES_PER_REACTOR: usize = 4;
@@ -54,8 +60,8 @@ pub(crate) struct ClientdConfig {
     #[serde(default = "report_interval_ms_default")]
     pub(crate) report_interval_ms: u64,
     /// The number of IO threads, called *reactors*, 1 to 64. Each attached volume is served by one of them. `"auto"`
-    /// chooses one for every four cores, but at most 4.
-    #[serde(default)]
+    /// chooses one for every four cores, but at most 4, and uses fewer in a cluster of more than 8 hosts.
+    #[serde(default = "reactors_default")]
     pub(crate) reactors: ReactorCount,
     /// `"uring"`, or `"poll"` for a [host without io_uring](../install.md#hosts-without-io_uring), which is slower and
     /// ignores `spin_us`. With `"poll"`, clientd does not use ublk.
@@ -86,9 +92,28 @@ pub(crate) struct ClientdConfig {
 }
 
 impl ClientdConfig {
-    fn resolve_reactors(&mut self, machine: Machine) {
-        let wanted = AUTO_REACTORS_MAX.min(machine.cores / CORES_PER_REACTOR);
+    /// Under a limit on locked memory, a further reactor could keep clientd from starting and taking over its devices.
+    fn resolve_reactors(&mut self, machine: Machine, may_lock_all: bool) {
+        let most = if may_lock_all { AUTO_REACTORS_MAX } else { 1 };
+        let wanted = most.min(machine.cores / CORES_PER_REACTOR);
         self.reactors.resolve(wanted, machine, &self.arena);
+    }
+
+    /// Returns how many reactors take new attachments, for a cluster with this many hosts and a host with this many
+    /// volumes. A reactor without volumes has no associations.
+    pub(crate) fn usable_reactors(&self, level: Level, hosts: u32, volumes: usize) -> NonZeroUsize {
+        let count = match self.reactors {
+            ReactorCount::Fixed(count) => count,
+            ReactorCount::Chosen(count) if level >= Level(14) => {
+                let share = (AUTO_ASSOCIATIONS_MAX / hosts.max(1)) as usize;
+                // After the cluster has grown, a restart must still find up to two large buffers for each volume.
+                let needed = 2 * volumes / self.arena.slots_128k as usize + 1;
+                share.max(needed).min(count)
+            }
+            // Until the upgrade is finished, the one reactor of release 0.3 must be able to take over all volumes.
+            ReactorCount::Chosen(_) | ReactorCount::Auto => 1,
+        };
+        NonZeroUsize::new(count).expect("the configuration was checked")
     }
 
     fn check_paths_and_ports(&self) -> Result<(), InvalidValue> {
@@ -152,6 +177,10 @@ impl ClientdConfig {
 
 fn runtime_dir_default() -> PathBuf {
     PathBuf::from("/run/ublkstor/clientd")
+}
+
+const fn reactors_default() -> ReactorCount {
+    ReactorCount::Auto
 }
 
 const fn report_interval_ms_default() -> u64 {
@@ -346,7 +375,7 @@ impl Config for ClientdConfig {
     const PROGRAM: &'static str = "clientd";
 
     fn resolve(&mut self) -> Result<(), InvalidValue> {
-        self.resolve_reactors(Machine::detect());
+        self.resolve_reactors(Machine::detect(), may_lock_all_memory());
         Ok(())
     }
 
@@ -515,14 +544,7 @@ mod test {
     }
 
     #[test]
-    fn there_is_one_reactor_by_default_and_at_most_64() {
-        assert_eq!(
-            toml::from_str::<ClientdConfig>(GOOD)
-                .unwrap()
-                .reactors
-                .get(),
-            1
-        );
+    fn there_are_at_most_64_reactors() {
         let reactors = |count: u32| refused(&format!("reactors = {count}\n{GOOD}"));
         assert!(reactors(64).is_none());
         for count in [0, 65] {
@@ -534,20 +556,44 @@ mod test {
         }
     }
 
+    fn resolved(key: &str, cores: usize, may_lock_all: bool) -> ClientdConfig {
+        let mut config: ClientdConfig = toml::from_str(&format!("{key}\n{GOOD}")).unwrap();
+        let machine = Machine {
+            cores,
+            memory_bytes: 64 << 30,
+            available_bytes: 0,
+        };
+        config.resolve_reactors(machine, may_lock_all);
+        config
+    }
+
     #[test]
-    fn automatic_reactors_follow_the_cores() {
-        let mut auto: ClientdConfig =
-            toml::from_str(&format!("reactors = \"auto\"\n{GOOD}")).unwrap();
-        for (cores, expected) in [(2, 1), (8, 2), (128, 4)] {
-            let mut config = auto.clone();
-            config.resolve_reactors(Machine {
-                cores,
-                memory_bytes: 64 << 30,
-                available_bytes: 0,
-            });
-            assert_eq!(config.reactors.get(), expected);
+    fn by_default_the_reactors_follow_the_cores_unless_locked_memory_is_limited() {
+        let counts = [2, 8, 128].map(|cores| resolved("", cores, true).reactors.get());
+        assert_eq!(counts, [1, 2, 4]);
+        assert_eq!(resolved("", 128, false).reactors.get(), 1);
+    }
+
+    #[test]
+    fn a_larger_cluster_uses_fewer_automatic_reactors_unless_the_volumes_need_them() {
+        let config = resolved("", 128, true);
+        let usable = |hosts, volumes| config.usable_reactors(Level(14), hosts, volumes).get();
+        assert_eq!(
+            [1, 8, 9, 16, 17, 256].map(|hosts| usable(hosts, 10)),
+            [4, 4, 3, 2, 1, 1]
+        );
+        assert_eq!(
+            [0, 127, 128, 999].map(|volumes| usable(256, volumes)),
+            [1, 1, 2, 4]
+        );
+    }
+
+    #[test]
+    fn only_configured_reactors_are_used_until_the_upgrade_is_finished() {
+        for (key, expected) in [("", 1), ("reactors = 3", 3)] {
+            let config = resolved(key, 128, true);
+            assert_eq!(config.usable_reactors(Level(13), 1, 10).get(), expected);
         }
-        auto.resolve().and_then(|()| auto.check()).unwrap();
     }
 
     #[test]

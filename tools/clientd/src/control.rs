@@ -96,8 +96,6 @@ impl Control {
         });
         let (answers, answers_in) = mpsc::channel(ANSWERS_MAX);
         let number_writer = NumberWriter::start(config.data_dir.clone())?;
-        let count =
-            NonZeroUsize::new(config.reactors.get()).expect("the configuration was checked");
         Ok(Self {
             security: Security::new(reactors.credentials().clone()),
             client,
@@ -106,7 +104,8 @@ impl Control {
             reactors,
             from_reactors,
             unchecked: Some(leftover.clone()),
-            host: Host::new(count, leftover),
+            // Each desired state sets the number of reactors.
+            host: Host::new(NonZeroUsize::MIN, leftover),
             leftovers,
             started: Instant::now(),
             resilvers: ResilverLog::default(),
@@ -155,6 +154,8 @@ impl Control {
                     let update = update.context("metad ended the watch")?;
                     watch.set(client.watch_attachments(id, update.index));
                     self.reactors.set_level(update.level);
+                    let usable = self.config.usable_reactors(update.level, update.host_count, update.volumes.len());
+                    self.host.use_reactors(usable);
                     self.step(id, Event::Policy(update.policy)).await;
                     self.desired = update.volumes;
                     self.keep_used_leftovers().await?;

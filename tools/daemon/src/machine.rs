@@ -3,6 +3,9 @@
 use std::fs;
 use std::path::Path;
 
+/// The bit of `CAP_IPC_LOCK` in a set of capabilities.
+const CAP_IPC_LOCK: u64 = 1 << 14;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Machine {
     /// The cores that the CPU affinity and the control group's quota allow.
@@ -33,9 +36,28 @@ impl Machine {
     }
 }
 
+/// Returns whether this process may lock any amount of memory.
+pub fn may_lock_all_memory() -> bool {
+    let text = |file: &str| fs::read_to_string(format!("/proc/self/{file}")).unwrap_or_default();
+    is_locking_unlimited(&text("limits"), &text("status"), &text("uid_map"))
+}
+
+fn is_locking_unlimited(limits: &str, status: &str, uid_map: &str) -> bool {
+    let capabilities =
+        word_after(status, "CapEff:").and_then(|hex| u64::from_str_radix(hex, 16).ok());
+    // The capability counts only in the initial user namespace, which maps all user IDs to themselves.
+    let is_exempt = capabilities.is_some_and(|set| set & CAP_IPC_LOCK != 0)
+        && uid_map.split_whitespace().eq(["0", "0", "4294967295"]);
+    is_exempt || word_after(limits, "Max locked memory") == Some("unlimited")
+}
+
+fn word_after<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+    let rest = text.lines().find_map(|line| line.strip_prefix(key))?;
+    rest.split_whitespace().next()
+}
+
 fn meminfo_bytes(meminfo: &str, key: &str) -> Option<u64> {
-    let value = meminfo.lines().find_map(|line| line.strip_prefix(key))?;
-    let kib: u64 = value.split_whitespace().next()?.parse().ok()?;
+    let kib: u64 = word_after(meminfo, key)?.parse().ok()?;
     kib.checked_mul(1024)
 }
 
@@ -99,6 +121,20 @@ mod test {
         let version_1 = |limit| memory_kib(groups, &[("memory/memory.limit_in_bytes", limit)]);
         assert_eq!(version_1("8192"), (8, 8));
         assert_eq!(version_1("9223372036854771712"), (64, 32));
+    }
+
+    #[test]
+    fn locking_is_unlimited_by_the_soft_limit_or_by_a_capability_of_the_machine() {
+        for (soft, capabilities, users, expected) in [
+            ("unlimited", "0000", "0 1000 1", true),
+            ("8388608", "4000", " 0  0 4294967295\n", true),
+            ("8388608", "bfff", " 0  0 4294967295\n", false),
+            ("8388608", "4000", "0 1000 1", false),
+        ] {
+            let limits = format!("Max locked memory  {soft}  unlimited  bytes");
+            let status = format!("CapPrm:\tffff\nCapEff:\t{capabilities}");
+            assert_eq!(is_locking_unlimited(&limits, &status, users), expected);
+        }
     }
 
     #[test]

@@ -13,14 +13,9 @@ const ARENAS_DIVISOR: u64 = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReactorCount {
     Auto,
+    /// The number to which `"auto"` was resolved.
+    Chosen(usize),
     Fixed(usize),
-}
-
-/// Further reactors need ports and associations, so an upgrade must not add any.
-impl Default for ReactorCount {
-    fn default() -> Self {
-        Self::Fixed(1)
-    }
 }
 
 impl ReactorCount {
@@ -31,15 +26,15 @@ impl ReactorCount {
             let arena_bytes = arena.to_reactor().len_bytes().max(1);
             let arenas = machine.memory_bytes / ARENAS_DIVISOR / arena_bytes;
             let arenas = usize::try_from(arenas).unwrap_or(usize::MAX);
-            *self = Self::Fixed(wanted.min(arenas).max(1));
+            *self = Self::Chosen(wanted.min(arenas).max(1));
         }
     }
 
-    /// Returns the number of reactors of a loaded configuration.
-    pub fn get(self) -> usize {
+    /// Returns the number of reactors. `"auto"` counts as one until it is resolved.
+    pub const fn get(self) -> usize {
         match self {
-            Self::Fixed(count) => count,
-            Self::Auto => unreachable!("loading a configuration resolves \"auto\""),
+            Self::Auto => 1,
+            Self::Chosen(count) | Self::Fixed(count) => count,
         }
     }
 }
@@ -48,7 +43,7 @@ impl Serialize for ReactorCount {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Auto => serializer.serialize_str(AUTO),
-            Self::Fixed(count) => count.serialize(serializer),
+            Self::Chosen(count) | Self::Fixed(count) => count.serialize(serializer),
         }
     }
 }

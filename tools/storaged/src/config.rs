@@ -31,8 +31,8 @@ pub(crate) struct StoragedConfig {
     /// The `ip:port` of the NVMe/TCP target.
     pub(crate) listen: SocketAddr,
     /// The number of IO threads, called *reactors*: at most 64, and at most the number of stores. `"auto"` chooses one
-    /// for each store, but at most 16, and at most one for every two cores.
-    #[serde(default)]
+    /// for each store, but at most 8, and at most one for every two cores.
+    #[serde(default = "reactors_default")]
     pub(crate) reactors: ReactorCount,
     /// The `ip:port` that hosts connect to; required if `listen` is `0.0.0.0` or `[::]`. An address without a port, or
     /// with port 0, means the port in use. Default: `listen`.
@@ -113,6 +113,11 @@ struct ServerEntry {
 /// With this alias, the reference does not list the keys of a store a second time.
 type StoreList = Vec<StoreConfig>;
 
+/// Each further reactor needs a port, so an upgrade must not add any.
+const fn reactors_default() -> ReactorCount {
+    ReactorCount::Fixed(1)
+}
+
 const fn checksum_cache_memory_percent_default() -> u8 {
     25
 }
@@ -146,8 +151,9 @@ const STORES_MAX: usize = 100;
 /// The maximum number of reactors of one storaged. Each uses a core when it is busy, and memory at all times.
 const REACTORS_MAX: usize = 64;
 
-/// The maximum with `reactors = "auto"`, which bounds the range of ports that a firewall must allow.
-const AUTO_REACTORS_MAX: usize = 16;
+/// The maximum with `reactors = "auto"`, which bounds the ports that a firewall must allow, and the associations for
+/// which a host needs buffers.
+const AUTO_REACTORS_MAX: usize = 8;
 
 /// `reactors = "auto"` leaves every second core to the kernel's network processing and to other programs.
 const CORES_PER_REACTOR: usize = 2;
@@ -569,7 +575,7 @@ mod test {
             config.listens().count()
         };
         assert_eq!(ports("", 24, 64), 1);
-        for (stores, cores, expected) in [(4, 1, 1), (4, 6, 3), (4, 64, 4), (24, 64, 16)] {
+        for (stores, cores, expected) in [(4, 1, 1), (4, 6, 3), (4, 64, 4), (24, 64, 8)] {
             assert_eq!(ports("reactors = \"auto\"", stores, cores), expected);
         }
     }

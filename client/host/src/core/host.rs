@@ -64,6 +64,11 @@ impl Host {
         }
     }
 
+    /// Assigns new attachments only to the first `count` reactors, which must exist. Attached volumes do not move.
+    pub const fn use_reactors(&mut self, count: NonZeroUsize) {
+        self.reactors = count;
+    }
+
     /// Names the leftovers that a program may use. The host takes them over even if their detach is pending. Call it
     /// before the first desired state.
     pub fn keep_in_use(&mut self, volumes: BTreeSet<VolumeId>) {

@@ -7,10 +7,11 @@
 use std::num::NonZeroUsize;
 
 /// Returns the reactor with the fewest volumes, and the first of those if several are equal. `in_use` yields the
-/// reactor of each attached volume.
+/// reactor of each attached volume, including those that take no new volumes.
 pub(crate) fn least_loaded(reactors: NonZeroUsize, in_use: impl Iterator<Item = usize>) -> usize {
     let mut volumes = vec![0_usize; reactors.get()];
-    in_use.for_each(|reactor| volumes[reactor] += 1);
+    let candidates = in_use.filter(|reactor| *reactor < reactors.get());
+    candidates.for_each(|reactor| volumes[reactor] += 1);
     let least = (0..reactors.get()).min_by_key(|reactor| volumes[*reactor]);
     least.expect("a host has a reactor")
 }

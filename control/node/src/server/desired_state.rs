@@ -343,6 +343,7 @@ impl SentStates {
         let answer = HostDesiredState {
             volumes: attachments_of_host(state, host),
             level: state.level(),
+            host_count: u32::try_from(state.hosts.len()).expect("at most HOSTS_MAX"),
             ..HostDesiredState::default()
         };
         let list = SentToHost {

@@ -1,22 +1,19 @@
 {{/*
-Returns "true" if a daemon sizes itself by its node, and nothing otherwise. Takes the context and the daemon's name.
-Unless its autoSize says which, a new installation does, and an installed one keeps its setting. Without a cluster,
-`lookup` finds nothing, and the daemon may be installed already. The result is cached, because `lookup` is slow.
+Returns "true" if storaged sizes itself by its node, and nothing otherwise. Unless storaged.autoSize says which, a new
+installation does, and an installed one keeps its setting. Without a cluster, `lookup` finds nothing, and storaged may
+be installed already. The result is cached, because `lookup` is slow.
 */}}
 {{- define "ublkstor.autoSize" -}}
-{{- $root := index . 0 }}
-{{- $daemon := index . 1 }}
-{{- $key := printf "cachedAutoSize-%s" $daemon }}
-{{- if not (hasKey $root.Values $key) }}
-  {{- $enabled := get (get $root.Values $daemon) "autoSize" }}
+{{- if not (hasKey .Values "cachedAutoSize") }}
+  {{- $enabled := get .Values.storaged "autoSize" }}
   {{- if not (kindIs "bool" $enabled) }}
-    {{- with lookup "v1" "ConfigMap" $root.Release.Namespace $daemon }}
+    {{- with lookup "v1" "ConfigMap" .Release.Namespace "storaged" }}
       {{- $enabled = eq (dig "metadata" "annotations" "ublkstor.io/auto-size" "" .) "enabled" }}
     {{- else }}
       {{- $enabled = not (empty (lookup "v1" "Namespace" "" "kube-system")) }}
     {{- end }}
   {{- end }}
-  {{- $_ := set $root.Values $key $enabled }}
+  {{- $_ := set .Values "cachedAutoSize" $enabled }}
 {{- end }}
-{{- ternary "true" "" (get $root.Values $key) }}
+{{- ternary "true" "" .Values.cachedAutoSize }}
 {{- end }}

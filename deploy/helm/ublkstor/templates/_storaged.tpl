@@ -1,5 +1,5 @@
 {{- define "ublkstor.storaged.config" -}}
-{{- $autoSize := include "ublkstor.autoSize" (list . "storaged") -}}
+{{- $autoSize := include "ublkstor.autoSize" . -}}
 {{- $storaged := .Values.storaged -}}
 data_dir = "/var/lib/ublkstor/storaged"
 listen = "0.0.0.0:{{ int $storaged.port }}"
@@ -52,7 +52,7 @@ env:
   {{- include "ublkstor.fieldVariable" (list "UBS_STORAGED__NAME" "spec.nodeName") | nindent 2 }}
   {{- include "ublkstor.fieldVariable" (list "UBS_STORAGED__ADVERTISE" "status.hostIP") | nindent 2 }}
   {{- include "ublkstor.metadVariable" . | nindent 2 }}
-  {{- if not (or (include "ublkstor.autoSize" (list . "storaged")) (regexMatch "(?m)^[^#]*checksum_cache_memory_percent" .Values.storaged.extraConfig)) }}
+  {{- if not (or (include "ublkstor.autoSize" .) (regexMatch "(?m)^[^#]*checksum_cache_memory_percent" .Values.storaged.extraConfig)) }}
   - name: UBS_STORAGED__CHECKSUM_CACHE_MEMORY_PERCENT
     value: "0"
   {{- end }}

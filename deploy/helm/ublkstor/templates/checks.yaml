@@ -155,8 +155,8 @@
     {{- $_ := set $advertised . true }}
   {{- end }}
   {{- $most := 1 }}
-  {{- if include "ublkstor.autoSize" (list $ "storaged") }}
-    {{- $most = min 16 (len $server.stores) }}
+  {{- if include "ublkstor.autoSize" $ }}
+    {{- $most = min 8 (len $server.stores) }}
   {{- end }}
   {{- $reactors := int ($server.reactors | default $most) }}
   {{- if gt $reactors (len $server.stores) }}

@@ -14,11 +14,6 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   {{- include "ublkstor.metadata" (list . "clientd") | nindent 2 }}
-  {{- if include "ublkstor.autoSize" (list . "clientd") }}
-  annotations:
-    # A later upgrade finds the setting here if clientd.autoSize is not set.
-    ublkstor.io/auto-size: enabled
-  {{- end }}
 data:
   clientd.toml: |
     {{- include "ublkstor.clientd.config" . | nindent 4 }}
@@ -97,10 +92,6 @@ spec:
               value: {{ $clientd.replaceOfflineHost | quote }}
             {{- if eq $clientd.hostName "nodeName" }}
             {{- include "ublkstor.fieldVariable" (list "UBS_CLIENTD__NAME" "spec.nodeName") | nindent 12 }}
-            {{- end }}
-            {{- if and (include "ublkstor.autoSize" (list . "clientd")) (not (regexMatch "(?m)^[^#]*reactors" $clientd.extraConfig)) }}
-            - name: UBS_CLIENTD__REACTORS
-              value: auto
             {{- end }}
             {{- if not $clientd.ublk }}
             - name: UBS_CLIENTD__UBLK__ENABLED

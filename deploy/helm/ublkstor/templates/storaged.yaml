@@ -4,7 +4,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   {{- include "ublkstor.metadata" (list . "storaged") | nindent 2 }}
-  {{- if include "ublkstor.autoSize" (list . "storaged") }}
+  {{- if include "ublkstor.autoSize" . }}
   annotations:
     # A later upgrade finds the setting here if storaged.autoSize is not set.
     ublkstor.io/auto-size: enabled

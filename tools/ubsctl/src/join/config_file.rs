@@ -65,7 +65,10 @@ impl NewConfig {
                 .map(|at| format!("metrics_listen = \"{at}\"\n")),
         );
         // Another port suggests that the machine has several servers, which may use the following ports.
-        if self.listen.is_none_or(|at| at.port() == network::NVME_PORT) {
+        if self
+            .listen
+            .is_some_and(|at| at.port() == network::NVME_PORT)
+        {
             text += "reactors = \"auto\"\n";
         }
         text.extend(self.uses_poll.then_some("io = \"poll\"\n"));
@@ -153,8 +156,8 @@ mod test {
     use super::*;
 
     #[test]
-    fn reactors_are_automatic_unless_the_operator_chose_the_port() {
-        for (port, is_auto) in [(None, true), (Some(4420), true), (Some(4421), false)] {
+    fn storaged_gets_automatic_reactors_unless_the_operator_chose_the_port() {
+        for (port, is_auto) in [(None, false), (Some(4420), true), (Some(4421), false)] {
             let config = NewConfig {
                 listen: port.map(|port| SocketAddr::from(([192, 0, 2, 1], port))),
                 ..NewConfig::default()

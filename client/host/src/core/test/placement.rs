@@ -52,6 +52,15 @@ fn each_volume_goes_to_the_reactor_with_the_fewest() {
 }
 
 #[test]
+fn fewer_reactors_apply_only_to_new_attachments() {
+    let mut host = host_with(3);
+    assert_eq!([0, 1].map(|nth| grant(&mut host, nth)), [0, 1]);
+    host.use_reactors(NonZeroUsize::MIN);
+    assert_eq!([2, 3].map(|nth| grant(&mut host, nth)), [0, 0]);
+    assert_eq!(host.reactor_of(id(1)), Some(1));
+}
+
+#[test]
 fn a_failed_attach_leaves_its_reactor_free_for_the_next_volume() {
     let mut host = host_with(2);
     assert_eq!([0, 1].map(|nth| grant(&mut host, nth)), [0, 1]);

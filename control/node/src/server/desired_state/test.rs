@@ -109,6 +109,7 @@ impl World {
                     SentStates::default().attachments(state, *host, 0, self.versions(ServerId(0)));
                 assert_eq!(self.hosts[host], whole);
                 assert_eq!(whole.level, state.level());
+                assert_eq!(whole.host_count as usize, state.hosts.len());
             }
         }
     }
