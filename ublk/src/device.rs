@@ -17,13 +17,13 @@ use crate::error::{ControlError, DeviceError};
 use crate::lifecycle::{Lifecycle, LifecycleEffect, LifecycleEvent, Origin, Phase, Report};
 use crate::limits::{
     BLOCK_BYTES, BLOCK_SECTORS, IO_BYTES_MAX, PIECE_BYTES_MAX, QUEUE_DEPTH_MAX, QUEUES_MAX,
-    SECTOR_BYTES,
+    SECTOR_BYTES, SPARE_BUFFERS_DIVISOR,
 };
 use crate::request_path::{self, Piece, TagEffect, TagEvent, TagIndex, Tags};
 use crate::status::Fault;
 use crate::sys::Descriptors;
 use reactor::driver::Doorbell;
-use reactor::{Buf, BufMut, Completion, Done, Driver, Errno, Event, Op, Token};
+use reactor::{Arena, Buf, BufMut, Completion, Done, Driver, Errno, Event, Op, Token};
 use request_io::{Payload, Purpose, Serving};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
@@ -311,7 +311,7 @@ impl Device {
     pub fn start_piece(&mut self, io: &mut dyn Driver, out: &mut Vec<UblkEvent>) -> bool {
         if let Some(serving) = &self.serving
             && let Some((_, len_bytes)) = serving.tags.next_waiting()
-            && let Some(buffer) = io.arena().take_unreserved(len_bytes)
+            && let Some(buffer) = take_buffer(io.arena(), len_bytes, &serving.tags)
         {
             self.step_tags(io, TagEvent::BufferTaken, Payload::Empty(buffer), out);
             return true;
@@ -490,6 +490,19 @@ impl Device {
     fn known_id(&self) -> u32 {
         self.id().expect("prepared before anything else")
     }
+}
+
+/// Takes a buffer for a piece. The last large buffers are left to NBD and to devices that have no buffer, so that a few
+/// busy or hung devices do not stop the other volumes of the reactor.
+fn take_buffer(arena: &Arena, len_bytes: u32, tags: &Tags) -> Option<BufMut> {
+    let free = arena.free_slot_count(PIECE_BYTES_MAX);
+    let unreserved = arena.unreserved_slot_count(PIECE_BYTES_MAX);
+    let reserved = arena.slot_count(PIECE_BYTES_MAX) - unreserved;
+    let is_scarce = free <= reserved + unreserved / SPARE_BUFFERS_DIVISOR;
+    let buffer = arena.take_unreserved(len_bytes)?;
+    // A small piece gets a large buffer too, if the smaller ones are used up.
+    let is_large = arena.free_slot_count(PIECE_BYTES_MAX) < free;
+    (!(is_large && is_scarce && tags.has_started_pieces())).then_some(buffer)
 }
 
 /// The largest device size, in blocks. The limit comes from signed 64-bit byte offsets.

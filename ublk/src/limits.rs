@@ -19,6 +19,9 @@ pub const PIECE_BYTES_MAX: u32 = 128 * 1024;
 /// The maximum number of pieces of one request. A request that begins inside a block may need an extra one.
 pub const PIECES_MAX: usize = (IO_BYTES_MAX / PIECE_BYTES_MAX) as usize + 1;
 
+/// A device that already has a buffer leaves one in this many of the unreserved large buffers free.
+pub const SPARE_BUFFERS_DIVISOR: u32 = 8;
+
 /// The largest discard or write-zeroes request, in bytes. It is 64 MiB (16 384 blocks), the most
 /// that a volume accepts in one operation; clientd asserts that the two agree. The kernel splits
 /// larger requests.

@@ -294,6 +294,11 @@ impl Tags {
         Some((piece, request.piece(piece.nth).payload_bytes()))
     }
 
+    /// Returns whether any piece has been given a buffer and is not done.
+    pub const fn has_started_pieces(&self) -> bool {
+        self.started_count > 0
+    }
+
     fn next_queue(&self) -> Option<usize> {
         if self.started_count == self.states.len() {
             return None;

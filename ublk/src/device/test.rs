@@ -617,6 +617,19 @@ fn an_arriving_request_takes_no_buffer_ahead_of_other_devices() {
 }
 
 #[test]
+fn hung_devices_leave_a_large_buffer_to_another_device() {
+    let arena = Arena::new(&ArenaConfig::of([0, 0, 10])).unwrap();
+    arena.reserve([0, 0, 2]).unwrap();
+    let rigs: [Rig; 3] = std::array::from_fn(|_| {
+        let mut rig = Rig::live(1, &[desc(uapi::OP_READ, 0, 256)]);
+        rig.io.arena = arena.clone();
+        rig.offer(0);
+        rig
+    });
+    assert_eq!(rigs.map(|rig| rig.out.len()), [4, 3, 1]);
+}
+
+#[test]
 fn one_buffer_serves_a_write_of_1_mib_with_eight_copies_and_one_commit() {
     let mut rig = Rig::live(1, &[desc(uapi::OP_WRITE | uapi::IO_F_FUA, 5, 256)]);
     rig.offer(0);
