@@ -29,7 +29,6 @@ mod doorbell;
 pub mod driver;
 pub mod error;
 mod file;
-pub mod gcm;
 pub mod mailbox;
 #[cfg(test)]
 mod parity;

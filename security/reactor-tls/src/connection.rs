@@ -7,7 +7,7 @@ use crate::credentials::Credentials;
 use crate::failure::{Failure, FailureLog};
 use crate::handshake::{Handshake, Outcome, Progress};
 use crate::input::Input;
-use crate::limits::{LARGE_BYTES, SEND_BUFFERS_MAX};
+use crate::limits::{COPY_BYTES_MAX, LARGE_BYTES, SEND_BUFFERS_MAX};
 use crate::pool::Pool;
 use crate::record::{Cipher, Content, sealed_bytes};
 use crate::token;
@@ -73,16 +73,18 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// Returns the next bytes of the current part, at most `len_max`, and advances.
-    fn take<'a>(&mut self, parts: &'a [Buf], len_max: usize) -> &'a [u8] {
-        let bytes = &parts[self.part].bytes()[self.offset..];
-        let len = bytes.len().min(len_max);
-        self.left_bytes -= len;
-        self.offset += len;
-        if len == bytes.len() {
-            (self.part, self.offset) = (self.part + 1, 0);
+    fn read(&mut self, parts: &[Buf], mut into: &mut [u8]) {
+        self.left_bytes -= into.len();
+        while !into.is_empty() {
+            let bytes = &parts[self.part].bytes()[self.offset..];
+            let len = bytes.len().min(into.len()).min(COPY_BYTES_MAX);
+            into[..len].copy_from_slice(&bytes[..len]);
+            into = &mut into[len..];
+            self.offset += len;
+            if len == bytes.len() {
+                (self.part, self.offset) = (self.part + 1, 0);
+            }
         }
-        &bytes[..len]
     }
 }
 
@@ -363,23 +365,15 @@ impl Connection {
 
     /// Fills `into` with plaintext, as far as complete records are buffered. Returns the number of bytes.
     fn read(&mut self, io: &dyn Driver, shared: &mut Shared, into: &mut [u8]) -> usize {
-        if self.is_unencrypted() {
-            return self.input.read_plain(None, into);
-        }
-        let mut len = 0;
+        let mut len = self.input.read_plain(into);
         while len < into.len()
             && !self.ended
             && let State::Encrypted(cipher) = &mut self.state
         {
-            if self.input.has_plain() {
-                len += self
-                    .input
-                    .read_plain(Some(cipher.as_mut()), &mut into[len..]);
-                continue;
-            }
             match self.input.open_record(cipher) {
                 Ok(None) => break,
-                Ok(Some(Content::Data(_) | Content::KeyUpdate)) => {}
+                Ok(Some(Content::Data(_))) => len += self.input.read_plain(&mut into[len..]),
+                Ok(Some(Content::KeyUpdate)) => {}
                 Ok(Some(Content::End)) => self.ended = true,
                 Err(error) => {
                     let errno = self.report(io, shared, &Failure::CorruptRecord(error));
@@ -444,8 +438,8 @@ fn seal(
         let wanted = u32::try_from(sealed_bytes(cursor.left_bytes)).expect("a send is short");
         let mut buffer = shared.pool.take_for_output(wanted.min(LARGE_BYTES))?;
         let left_bytes = cursor.left_bytes;
-        let next = |len_max| cursor.take(plaintext, len_max);
-        let written = cipher.seal(left_bytes, next, buffer.bytes_mut());
+        let read = |into: &mut [u8]| cursor.read(plaintext, into);
+        let written = cipher.seal(left_bytes, read, buffer.bytes_mut());
         let written = u32::try_from(written).expect("within the buffer");
         sealed.push(buffer.split_to(written).freeze());
     }

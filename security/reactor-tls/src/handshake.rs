@@ -310,8 +310,7 @@ impl Handshake {
     fn send_offer(&mut self, cipher: &mut Cipher, offer: u8) {
         let start = self.output.len();
         self.output.resize(start + sealed_bytes(1), 0);
-        let data: &[u8] = &[offer];
-        let written = cipher.seal(1, |_| data, &mut self.output[start..]);
+        let written = cipher.seal(1, |data| data[0] = offer, &mut self.output[start..]);
         self.output.truncate(start + written);
     }
 
@@ -333,7 +332,7 @@ impl Handshake {
             ));
         };
         let mut theirs = [0];
-        input.read_plain(Some(cipher.as_mut()), &mut theirs);
+        input.read_plain(&mut theirs);
         if self.side == Side::Server {
             if credentials.is_revoked(&peer) {
                 self.send_offer(&mut cipher, REVOKED);

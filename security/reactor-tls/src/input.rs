@@ -1,4 +1,4 @@
-//! The receive buffer of a connection. A record is verified here, and then read into the app's buffers.
+//! The receive buffer of a connection. Records are decrypted in place, and their plaintext is copied to the app.
 
 use crate::limits::{HANDSHAKE_BYTES, LARGE_BYTES, QUIET_RECEIVES, SMALL_INPUT_BYTES};
 use crate::pool::Pool;
@@ -10,7 +10,7 @@ use std::ops::Range;
 pub(crate) struct Input {
     /// The whole buffer, or only the part up to the end of `raw` while a receive is in flight.
     buffer: Option<BufMut>,
-    /// The bytes from which [`Self::read_plain`] reads. They precede `raw`, and may still be encrypted.
+    /// The bytes that are ready for the app. They precede `raw`.
     plain: Range<usize>,
     /// The bytes that were received and not yet processed.
     raw: Range<usize>,
@@ -41,21 +41,16 @@ impl Input {
         !self.plain.is_empty()
     }
 
-    /// Moves plaintext to `into` and returns the number of bytes. `cipher` is the one that has opened the record, or
-    /// `None` after [`Self::raw_is_plain`].
-    pub(crate) fn read_plain(&mut self, cipher: Option<&mut Cipher>, into: &mut [u8]) -> usize {
+    /// Moves plaintext to `into` and returns the number of bytes.
+    pub(crate) fn read_plain(&mut self, into: &mut [u8]) -> usize {
         let Some(buffer) = &self.buffer else { return 0 };
         let len = into.len().min(self.plain.len());
-        let (from, into) = (&buffer.bytes()[self.plain.start..][..len], &mut into[..len]);
-        match cipher {
-            Some(cipher) => cipher.read(from, into),
-            None => into.copy_from_slice(from),
-        }
+        into[..len].copy_from_slice(&buffer.bytes()[self.plain.start..][..len]);
         self.plain.start += len;
         len
     }
 
-    /// Verifies the next record, or returns `None` if it is incomplete. All earlier plaintext must have been read.
+    /// Decrypts the next record, or returns `None` if it is incomplete. All earlier plaintext must have been read.
     pub(crate) fn open_record(
         &mut self,
         cipher: &mut Cipher,

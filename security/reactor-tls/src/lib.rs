@@ -5,7 +5,7 @@
 //!
 //! | mode | the peer | sends and receives |
 //! |---|---|---|
-//! | encrypted | has proved its identity | are encrypted and decrypted by the wrapper |
+//! | encrypted | has proved its identity | are encrypted and decrypted by the wrapper, with one copy each |
 //! | clear | has proved its identity | go directly to the driver |
 //! | plaintext | has not used TLS | go directly to the driver |
 //!
@@ -19,7 +19,6 @@
 //! The wrapper takes no buffer from the app's arena. It needs one op and one timer in addition to those of the app, and
 //! it reserves the token owner [`OWNER`]. It has no timer unless a handshake is in progress.
 
-mod aead;
 mod budget;
 mod connection;
 mod credentials;

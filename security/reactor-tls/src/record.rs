@@ -1,19 +1,20 @@
 //! The record layer of TLS 1.3 (RFC 8446, section 5) after the handshake.
 //!
 //! The connection types of rustls allocate and copy each record, in both directions. This module therefore uses
-//! `rustls::kernel`, the interface for record layers outside of rustls. rustls derives every key and nonce. This
-//! module frames the records and counts them.
+//! `rustls::kernel`, the interface for record layers outside of rustls. rustls derives every key and nonce, and decrypts
+//! records in place. ring encrypts them in place. This module frames the records and counts them.
 
-use crate::aead::Aead;
 use crate::limits::SMALL_INPUT_BYTES;
-use reactor::gcm;
+use ring::aead::{self, AES_128_GCM, Aad, LessSafeKey, UnboundKey};
 use rustls::client::ClientConnectionData;
-use rustls::crypto::cipher::{Iv, Nonce, make_tls13_aad};
+use rustls::crypto::cipher::{
+    AeadKey, InboundOpaqueMessage, Iv, MessageDecrypter, Nonce, make_tls13_aad,
+};
 use rustls::kernel::KernelConnection;
 use rustls::server::ServerConnectionData;
 use rustls::{
     AlertDescription, ConnectionTrafficSecrets, ContentType, Error, ExtractedSecrets,
-    InvalidMessage, PeerMisbehaved, Tls13CipherSuite,
+    InvalidMessage, ProtocolVersion, Tls13CipherSuite,
 };
 
 pub(crate) const HEADER_BYTES: usize = 5;
@@ -22,10 +23,6 @@ const TAG_BYTES: usize = 16;
 const OVERHEAD_BYTES: usize = HEADER_BYTES + 1 + TAG_BYTES;
 /// The longest record that the standard allows.
 pub(crate) const RECORD_BYTES_MAX: usize = HEADER_BYTES + (1 << 14) + 256;
-/// The longest content that the standard allows, with its type and its padding.
-const INNER_BYTES_MAX: usize = (1 << 14) + 1;
-/// How many bytes are decrypted at a time to find the start of the padding.
-const PADDING_STEP_BYTES: usize = 32;
 /// The most data that this end puts into a record, so that the record fits the peer's small receive buffer.
 const DATA_BYTES_MAX: usize = SMALL_INPUT_BYTES as usize - OVERHEAD_BYTES;
 
@@ -45,10 +42,10 @@ pub(crate) fn sealed_bytes(len: usize) -> usize {
     len + len.div_ceil(DATA_BYTES_MAX) * OVERHEAD_BYTES + KEY_UPDATE_RECORD_BYTES
 }
 
-/// The content of a verified record.
+/// The content of a decrypted record.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Content {
-    /// This many bytes of data, which follow the record's header. [`Cipher::read`] yields their plaintext.
+    /// This many bytes of data, which follow the record's header.
     Data(usize),
     /// The peer has changed its key.
     KeyUpdate,
@@ -88,96 +85,66 @@ impl KeySchedule {
     }
 }
 
-/// The key of one direction, and the position in its current record.
-struct Direction {
-    aead: Aead,
-    iv: Iv,
-    /// The number of the next record.
-    sequence: u64,
-    nonce: gcm::Nonce,
-    offset: usize,
+fn key_and_iv(secrets: ConnectionTrafficSecrets) -> (AeadKey, Iv) {
+    let ConnectionTrafficSecrets::Aes128Gcm { key, iv } = secrets else {
+        unreachable!("only AES-128-GCM is enabled")
+    };
+    (key, iv)
 }
 
-impl Direction {
+struct Sealer {
+    key: LessSafeKey,
+    iv: Iv,
+    sequence: u64,
+}
+
+impl Sealer {
     fn new((sequence, secrets): (u64, ConnectionTrafficSecrets)) -> Self {
-        let ConnectionTrafficSecrets::Aes128Gcm { key, iv } = secrets else {
-            unreachable!("only AES-128-GCM is enabled")
-        };
-        let key: &[u8] = key.as_ref();
+        let (key, iv) = key_and_iv(secrets);
+        let key = UnboundKey::new(&AES_128_GCM, key.as_ref()).expect("the key is for this cipher");
         Self {
-            aead: Aead::new(key.try_into().expect("the key is for this cipher")),
+            key: LessSafeKey::new(key),
             iv,
             sequence,
-            nonce: gcm::Nonce::default(),
-            offset: 0,
         }
     }
 
-    fn begin_record(&mut self) {
-        (self.nonce, self.offset) = (Nonce::new(&self.iv, self.sequence).0, 0);
+    /// Encrypts a record in place. Its content follows the header, and [`OVERHEAD_BYTES`] are reserved around it.
+    fn seal(&mut self, record: &mut [u8], content_type: ContentType) {
+        let (header, payload) = record.split_at_mut(HEADER_BYTES);
+        let aad = make_tls13_aad(payload.len());
+        header.copy_from_slice(&aad);
+        let (inner, tag) = payload.split_at_mut(payload.len() - TAG_BYTES);
+        *inner.last_mut().expect("reserved") = content_type.into();
+        let nonce = aead::Nonce::assume_unique_for_key(Nonce::new(&self.iv, self.sequence).0);
         self.sequence += 1;
+        let sealed = self
+            .key
+            .seal_in_place_separate_tag(nonce, Aad::from(aad), inner);
+        tag.copy_from_slice(sealed.expect("a record is short enough").as_ref());
     }
+}
 
-    /// Moves the next bytes into or out of the current record.
-    fn transfer(&mut self, from: &[u8], into: &mut [u8]) {
-        self.aead.transfer(&self.nonce, self.offset, from, into);
-        self.offset += from.len();
-    }
+struct Opener {
+    decrypter: Box<dyn MessageDecrypter>,
+    sequence: u64,
+}
 
-    /// Fills a record, which is [`OVERHEAD_BYTES`] longer than its content. See [`Cipher::seal`] for `next`.
-    fn seal<'a>(
-        &mut self,
-        record: &mut [u8],
-        content_type: ContentType,
-        mut next: impl FnMut(usize) -> &'a [u8],
-    ) {
-        let content_len = record.len() - OVERHEAD_BYTES;
-        let (header, payload) = record.split_at_mut(HEADER_BYTES);
-        header.copy_from_slice(&make_tls13_aad(payload.len()));
-        let (inner, tag) = payload.split_at_mut(content_len + 1);
-        self.begin_record();
-        while self.offset < content_len {
-            let space = &mut inner[self.offset..content_len];
-            let part = next(space.len());
-            self.transfer(part, &mut space[..part.len()]);
+impl Opener {
+    fn new(suite: &Tls13CipherSuite, (sequence, secrets): (u64, ConnectionTrafficSecrets)) -> Self {
+        let (key, iv) = key_and_iv(secrets);
+        Self {
+            decrypter: suite.aead_alg.decrypter(key, iv),
+            sequence,
         }
-        self.transfer(&[u8::from(content_type)], &mut inner[content_len..]);
-        tag.copy_from_slice(&self.aead.seal(&self.nonce, header, inner));
-    }
-
-    /// Verifies a record, and returns the type and the length of its content, which [`Self::transfer`] can then read.
-    fn open(&mut self, record: &mut [u8]) -> Result<(ContentType, usize), Error> {
-        let (header, payload) = record.split_at_mut(HEADER_BYTES);
-        if *header != make_tls13_aad(payload.len()) {
-            return Err(InvalidMessage::InvalidContentType.into());
-        }
-        let parts = payload.split_last_chunk_mut::<TAG_BYTES>();
-        let (inner, tag) = parts.ok_or(Error::DecryptError)?;
-        self.begin_record();
-        if !self.aead.open(&self.nonce, header, inner, tag) {
-            return Err(Error::DecryptError);
-        }
-        if inner.len() > INNER_BYTES_MAX {
-            return Err(Error::PeerSentOversizedRecord);
-        }
-        // The content type is the last byte that is not zero.
-        for (index, chunk) in inner.chunks(PADDING_STEP_BYTES).enumerate().rev() {
-            let (offset, mut plain) = (index * PADDING_STEP_BYTES, [0; PADDING_STEP_BYTES]);
-            let plain = &mut plain[..chunk.len()];
-            self.aead.transfer(&self.nonce, offset, chunk, plain);
-            if let Some(at) = plain.iter().rposition(|byte| *byte != 0) {
-                return Ok((ContentType::from(plain[at]), offset + at));
-            }
-        }
-        Err(PeerMisbehaved::IllegalTlsInnerPlaintext.into())
     }
 }
 
 /// The keys of both directions of a connection.
 pub(crate) struct Cipher {
     schedule: KeySchedule,
-    sealer: Direction,
-    opener: Direction,
+    sealer: Sealer,
+    opener: Opener,
     /// The number of data records after which the key for sending changes.
     records_per_key: u64,
     /// Whether the peer has asked for a change of that key.
@@ -195,8 +162,8 @@ impl Cipher {
         let suite = schedule.suite();
         Self {
             schedule,
-            sealer: Direction::new(secrets.tx),
-            opener: Direction::new(secrets.rx),
+            sealer: Sealer::new(secrets.tx),
+            opener: Opener::new(suite, secrets.rx),
             // The key update itself is the last record under a key.
             records_per_key: records_per_key.clamp(1, suite.common.confidentiality_limit - 1),
             update_requested: false,
@@ -204,12 +171,12 @@ impl Cipher {
         }
     }
 
-    /// Encrypts up to `len` bytes into `out`, in records that are as long as possible. `next` returns the next bytes
-    /// of data, at most as many as its argument. Returns the number of bytes written.
-    pub(crate) fn seal<'a>(
+    /// Encrypts up to `len` bytes into `out`, in records that are as long as possible. `read` fills its argument with
+    /// the next bytes of data. Returns the number of bytes written.
+    pub(crate) fn seal(
         &mut self,
         len: usize,
-        mut next: impl FnMut(usize) -> &'a [u8],
+        mut read: impl FnMut(&mut [u8]),
         out: &mut [u8],
     ) -> usize {
         let (mut taken, mut written) = (0, 0);
@@ -221,8 +188,8 @@ impl Cipher {
             let space = out.len() - written - OVERHEAD_BYTES;
             let data_len = (len - taken).min(DATA_BYTES_MAX).min(space);
             let record = &mut out[written..][..data_len + OVERHEAD_BYTES];
-            self.sealer
-                .seal(record, ContentType::ApplicationData, &mut next);
+            read(&mut record[HEADER_BYTES..][..data_len]);
+            self.sealer.seal(record, ContentType::ApplicationData);
             taken += data_len;
             written += record.len();
         }
@@ -230,32 +197,33 @@ impl Cipher {
     }
 
     fn update_key(&mut self, record: &mut [u8]) {
-        self.sealer
-            .seal(record, ContentType::Handshake, |_| &KEY_UPDATE);
-        self.sealer = Direction::new(self.schedule.next_for_sending());
+        record[HEADER_BYTES..][..KEY_UPDATE.len()].copy_from_slice(&KEY_UPDATE);
+        self.sealer.seal(record, ContentType::Handshake);
+        self.sealer = Sealer::new(self.schedule.next_for_sending());
         self.update_requested = false;
         self.key_updates += 1;
     }
 
-    /// Reads the next data of the record that [`Self::open`] has last verified. `from` is that part of the record.
-    pub(crate) fn read(&mut self, from: &[u8], into: &mut [u8]) {
-        self.opener.transfer(from, into);
-    }
-
-    /// Verifies a complete record. After an error, the connection must not be used.
+    /// Verifies and decrypts a complete record in place. After an error, the connection must not be used.
     pub(crate) fn open(&mut self, record: &mut [u8]) -> Result<Content, Error> {
-        let (content_type, len) = self.opener.open(record)?;
-        if content_type == ContentType::ApplicationData {
-            return Ok(Content::Data(len));
+        let (header, payload) = record.split_at_mut(HEADER_BYTES);
+        // The decrypter authenticates the header that it expects, so the one that was received is compared here.
+        if *header != make_tls13_aad(payload.len()) {
+            return Err(InvalidMessage::InvalidContentType.into());
         }
-        let mut message = vec![0; len];
-        self.read(&record[HEADER_BYTES..][..len], &mut message);
-        match (content_type, message.as_slice()) {
+        let (outer_type, version) = (ContentType::ApplicationData, ProtocolVersion::TLSv1_2);
+        let message = InboundOpaqueMessage::new(outer_type, version, payload);
+        let opener = &mut self.opener;
+        let message = opener.decrypter.decrypt(message, opener.sequence)?;
+        opener.sequence += 1;
+        match (message.typ, message.payload) {
+            (ContentType::ApplicationData, data) => Ok(Content::Data(data.len())),
             (ContentType::Handshake, update)
                 if update == KEY_UPDATE || update == KEY_UPDATE_REQUEST =>
             {
                 self.update_requested |= update == KEY_UPDATE_REQUEST;
-                self.opener = Direction::new(self.schedule.next_for_receiving());
+                let next = self.schedule.next_for_receiving();
+                self.opener = Opener::new(self.schedule.suite(), next);
                 Ok(Content::KeyUpdate)
             }
             (ContentType::Alert, &[_, code]) if code == u8::from(AlertDescription::CloseNotify) => {
@@ -267,69 +235,5 @@ impl Cipher {
                 got_type,
             }),
         }
-    }
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    fn direction() -> Direction {
-        Direction {
-            aead: Aead::new(&[1; 16]),
-            iv: Iv::from([2; 12]),
-            sequence: 0,
-            nonce: gcm::Nonce::default(),
-            offset: 0,
-        }
-    }
-
-    /// Returns a record whose content, content type and padding are `inner`.
-    fn sealed(inner: &[u8]) -> Vec<u8> {
-        let (last, content) = inner.split_last().unwrap();
-        let mut record = vec![0; content.len() + OVERHEAD_BYTES];
-        direction().seal(&mut record, ContentType::from(*last), |_| content);
-        record
-    }
-
-    #[test]
-    fn padding_is_removed_and_zeroes_in_the_content_are_not() {
-        for len in 0..70 {
-            for padding in (0..70).chain([INNER_BYTES_MAX - len - 1]) {
-                let mut inner = vec![0; len + 1 + padding];
-                inner[len] = u8::from(ContentType::ApplicationData);
-                let (mut opener, mut record) = (direction(), sealed(&inner));
-                assert_eq!(
-                    opener.open(&mut record),
-                    Ok((ContentType::ApplicationData, len))
-                );
-                let mut content = vec![1; len];
-                opener.transfer(&record[HEADER_BYTES..][..len], &mut content);
-                assert_eq!(content, inner[..len]);
-            }
-        }
-    }
-
-    #[test]
-    fn a_record_that_is_too_long_or_too_short_or_has_no_type_is_refused() {
-        let error = |mut record: Vec<u8>| direction().open(&mut record).unwrap_err();
-        assert_eq!(
-            error(sealed(&[23; INNER_BYTES_MAX + 1])),
-            Error::PeerSentOversizedRecord
-        );
-        let no_type = Error::from(PeerMisbehaved::IllegalTlsInnerPlaintext);
-        assert_eq!(error(sealed(&[0; 100])), no_type);
-        for len in 0..=TAG_BYTES {
-            let mut record = make_tls13_aad(len).to_vec();
-            record.resize(HEADER_BYTES + len, 0);
-            assert_eq!(error(record), Error::DecryptError);
-        }
-    }
-
-    #[test]
-    fn a_repeated_record_is_refused() {
-        let mut opener = direction();
-        opener.open(&mut sealed(&[1, 23])).unwrap();
-        assert_eq!(opener.open(&mut sealed(&[1, 23])), Err(Error::DecryptError));
     }
 }
