@@ -78,21 +78,14 @@ impl UringDriver {
 
     pub(super) fn adopt_as(&mut self, fd: OwnedFd, kind: Kind) -> Result<Handle, Errno> {
         let raw = fd.as_raw_fd();
-        let may_lend = kind == Kind::Socket
-            && self.config.zero_copy_sends
-            && self.ring.features.has(ZERO_COPY_SEND);
-        let zero_copy_attempts = if may_lend {
-            zero_copy::attempts(fd.as_fd())
-        } else {
-            0
-        };
+        let may_lend = self.config.zero_copy_sends && self.ring.features.has(ZERO_COPY_SEND);
         let open = Open {
             fd,
             kind,
             fixed: false,
             in_kernel: 0,
             sending: false,
-            zero_copy_attempts,
+            zero_copy_attempts: if may_lend { zero_copy::ATTEMPTS } else { 0 },
             closing: None,
         };
         let key = self

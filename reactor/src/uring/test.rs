@@ -11,7 +11,7 @@ use crate::{AnyDriver, DriverKind};
 
 const URING: DriverKind = DriverKind::Uring;
 
-pub(super) fn uring(bench: &mut Bench) -> &mut UringDriver {
+fn uring(bench: &mut Bench) -> &mut UringDriver {
     match &mut bench.io {
         AnyDriver::Uring(driver) => driver,
         AnyDriver::Poll(_) => panic!("not a uring driver"),

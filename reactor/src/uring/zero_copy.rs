@@ -12,27 +12,18 @@ use super::ring::Cqe;
 use crate::arena::Buf;
 use crate::driver::{Handle, Op};
 use crate::slab::Key;
-use crate::socket;
 use std::collections::BTreeMap;
-use std::os::fd::BorrowedFd;
 
 /// A shorter send is copied, which saves pinning its pages and a notification.
 const SEND_BYTES_MIN: u32 = 64 * 1024;
 /// The maximum number of windows in all loans of a driver, which hold at most 32 MiB. Further sends are copied.
 const LENT_WINDOWS_MAX: usize = 256;
-/// A socket stops trying after the kernel has copied or refused this many sends in a row.
-const ATTEMPTS: u8 = 4;
+/// A socket stops trying after the kernel has copied or refused this many sends in a row. It copies all sends within
+/// a machine.
+pub(super) const ATTEMPTS: u8 = 4;
 
 /// `IORING_NOTIF_USAGE_ZC_COPIED`, in the result of a notification.
 const COPIED: u32 = 1 << 31;
-
-/// Returns the attempts of a new socket. The kernel always copies what it sends to a loopback address.
-pub(super) fn attempts(socket: BorrowedFd<'_>) -> u8 {
-    match socket::peer_addr(socket) {
-        Some(peer) if !peer.ip().to_canonical().is_loopback() => ATTEMPTS,
-        _ => 0,
-    }
-}
 
 /// The loans, by the `user_data` of their sends. Only the first SQE of an op is zero-copy, so an op has at most one.
 #[derive(Default)]
@@ -103,10 +94,9 @@ impl UringDriver {
 
 #[cfg(test)]
 mod test {
-    use super::super::test::uring;
     use super::*;
     use crate::test::sockets::{drain, send};
-    use crate::test::{Bench, pattern, token};
+    use crate::test::{Bench, config, pattern, token};
     use crate::{Arena, ArenaConfig, Done, Driver, DriverKind, Errno};
     use std::os::unix::net::UnixStream;
 
@@ -123,12 +113,6 @@ mod test {
             window.freeze()
         };
         bytes.chunks(PART_BYTES as usize).map(part).collect()
-    }
-
-    /// Makes the driver treat a local socket like one to another machine.
-    fn enable(bench: &mut Bench, socket: Handle) {
-        let open = uring(bench).handles.get_mut(socket).unwrap();
-        assert_eq!(std::mem::replace(&mut open.zero_copy_attempts, ATTEMPTS), 0);
     }
 
     fn wait_for_loans(bench: &mut Bench, arena: &Arena) {
@@ -172,7 +156,6 @@ mod test {
     fn unacknowledged_bytes_survive_the_send_the_close_and_the_reuse_of_the_arena() {
         let (mut bench, arena) = (Bench::new(DriverKind::Uring), lending_arena());
         let (near, far) = bench.pair();
-        enable(&mut bench, near);
         // This exceeds the peer's receive window, and fits the send buffer.
         let data = pattern(3 * PART_BYTES as usize, 1);
         let result = bench.run(send(near, parts(&arena, &data))).1;
@@ -191,7 +174,6 @@ mod test {
     fn a_reset_ends_a_blocked_send_and_its_loan() {
         let (mut bench, arena) = (Bench::new(DriverKind::Uring), lending_arena());
         let (near, _far) = bench.pair();
-        enable(&mut bench, near);
         let fd = bench.io.duplicate(near).unwrap();
         rustix::net::sockopt::set_socket_send_buffer_size(fd, 4096).unwrap();
         let data = pattern(8 * PART_BYTES as usize, 1);
@@ -199,6 +181,18 @@ mod test {
         bench.run(Op::reset(near)).1.unwrap();
         assert_eq!(bench.result(1).1, Err(Errno::CANCELED));
         wait_for_loans(&mut bench, &arena);
+    }
+
+    #[test]
+    fn zero_copy_sends_can_be_disabled() {
+        let mut config = config();
+        config.zero_copy_sends = false;
+        let (mut bench, arena) = (Bench::with(DriverKind::Uring, config), lending_arena());
+        let (near, far) = bench.pair();
+        let data = pattern(PART_BYTES as usize, 1);
+        bench.io.submit(token(1), send(near, parts(&arena, &data)));
+        assert!(drain(&mut bench, far, data.len()) == data);
+        assert_eq!(bench.io.counters().zero_copy_sends, 0);
     }
 
     #[test]
@@ -212,7 +206,6 @@ mod test {
                 let mut adopt = |end: UnixStream| bench.io.adopt(end.into()).unwrap();
                 (adopt(near), adopt(far))
             };
-            enable(&mut bench, near);
             for seed in 0..2 * usize::from(ATTEMPTS) {
                 let data = pattern(PART_BYTES as usize, seed);
                 bench.io.submit(token(1), send(near, parts(&arena, &data)));

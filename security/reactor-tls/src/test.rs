@@ -81,8 +81,13 @@ fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
 }
 
 fn driver(kind: DriverKind, slot_counts: [u32; 3]) -> AnyDriver {
+    driver_with(kind, slot_counts, true)
+}
+
+fn driver_with(kind: DriverKind, slot_counts: [u32; 3], zero_copy_sends: bool) -> AnyDriver {
     let config = UringConfig {
         ops_max: 4096,
+        zero_copy_sends,
         arena: ArenaConfig::of(slot_counts),
         ..UringConfig::default()
     };
@@ -127,9 +132,10 @@ struct End {
 }
 
 impl End {
+    /// Creates a reactor without zero-copy sends, so that no buffer may outlive its socket.
     fn new(kind: DriverKind, credentials: &Credentials) -> Self {
         Self {
-            driver: driver(kind, [80, 4, 72]),
+            driver: driver_with(kind, [80, 4, 72], false),
             secured: Secured::new(Inbox::default(), credentials.clone()),
         }
     }

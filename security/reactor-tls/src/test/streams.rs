@@ -179,3 +179,32 @@ fn a_connection_returns_its_large_buffer_when_its_traffic_is_light() {
         assert_eq!(end.secured.sockets.connections_and_timer(), (2, false));
     }
 }
+
+#[test]
+fn the_buffers_of_zero_copy_sends_are_reused_only_after_the_peer_has_their_records() {
+    let mut end = End {
+        driver: driver(DriverKind::Uring, [80, 4, 72]),
+        secured: Secured::new(Inbox::default(), credentials(SERVER, true)),
+    };
+    let [receiver, sender] = end.socket_pair();
+    let (socket, side) = (receiver, Side::Server);
+    end.submit(1, Op::Secure { socket, side });
+    assert_eq!(end.secure(sender, TO_SERVER), Ok(proved(SERVER, true)));
+    end.wait(1).1.unwrap();
+
+    // The peer does not read yet, so later records are encrypted while earlier ones wait in the socket.
+    let data = random_bytes(1, 8 << 20);
+    end.submit(1, end.send_op(sender, &data, 128 * 1024));
+    (0..16).for_each(|_| end.iterate());
+    assert!(end.receive_all(receiver, data.len(), 128 * 1024) == data);
+    assert_eq!(end.wait(1).1, Ok(Done::Bytes(8 << 20)));
+    assert!(end.driver.counters().zero_copy_sends > 1);
+
+    for socket in [sender, receiver] {
+        end.run(Op::close(socket)).unwrap();
+    }
+    while end.secured.sockets.shared.pool.in_use_bytes() > 0 {
+        end.iterate();
+    }
+    end.assert_empty();
+}
