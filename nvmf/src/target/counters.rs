@@ -8,7 +8,7 @@ pub struct TargetCounters {
     /// Connections that were closed immediately because no buffers were available, and hosts that were refused
     /// because too many are connected.
     pub connections_refused: u64,
-    /// Connections of peers that were not admitted hosts, closed in favour of a newer connection.
+    /// Connections of peers that were not admitted hosts, and extra IO queues, closed in favour of a newer connection.
     pub connections_evicted: u64,
     /// Connections that were closed because they held buffers and made no progress.
     pub connections_stalled: u64,

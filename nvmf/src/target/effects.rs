@@ -6,7 +6,7 @@ use super::command::kind_of;
 use super::limits::FULL_REMEDY;
 use super::link::Link;
 use super::sender::Payload;
-use super::shares::SlotCounts;
+use super::shares::{SlotCounts, extra_depth_max};
 use super::{Command, CommandId, Namespaces, Target};
 use crate::proto::chap::ChapFailure;
 use crate::proto::controller::{
@@ -368,6 +368,7 @@ impl Target {
             .map_or(Admission::Refuse, |host| namespaces.admission(host, peer));
         let large_capsules = self.config.large_capsules && !large_slots_are_scarce(io.arena());
         self.core.set_large_capsules(large_capsules);
+        self.core.set_extra_depth_max(extra_depth_max(io.arena()));
         let event = Event::ConnectData {
             slot,
             data: buffer.bytes(),

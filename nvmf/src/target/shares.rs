@@ -43,6 +43,12 @@ fn size_class(len_bytes: u32) -> usize {
     class.expect("a transfer fits the largest slot")
 }
 
+/// Returns the total depth of an association with extra queues. A host gives one of several stores at most half of its
+/// commands, so the reads of a hung disk then cannot exceed the share of the smallest buffers.
+pub(super) fn extra_depth_max(arena: &Arena) -> u32 {
+    arena.slot_count(SLOT_BYTES[0]) / ASSOCIATION_SHARE * 2
+}
+
 /// Identifies the share of an association.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ShareId(usize);

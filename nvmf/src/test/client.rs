@@ -216,6 +216,18 @@ impl Client {
         });
     }
 
+    pub(super) fn cancel_reads(&self, world: &mut SimWorld, association: AssociationId) {
+        world.on(self.node, |io| {
+            let app = &mut *self.app.borrow_mut();
+            let mut events = Vec::new();
+            for user in &app.histories[&association].pending {
+                app.initiator
+                    .cancel_read(io, association, *user, &mut events);
+            }
+            events.into_iter().for_each(|event| app.record(event));
+        });
+    }
+
     /// Submits a request, unless the association has no capacity for it. Returns whether it did.
     pub(super) fn submit(
         &self,

@@ -80,6 +80,31 @@ fn slow_commands_complete_and_then_close_the_extra_queues() {
 }
 
 #[test]
+fn extra_queues_stay_open_until_their_cancelled_reads_are_answered() {
+    let mut fixture = Fixture::new(DEFAULT_SLOTS);
+    let (client, association) = connect_and_grow(&mut fixture);
+    fixture
+        .rig
+        .on_server(|server, _| server.backend.is_hung = true);
+    let world = &mut fixture.rig.world;
+    for slba in 0..4 * 127 {
+        assert!(client.submit(world, association, |arena| client::read(arena, slba, 1)));
+    }
+    client.cancel_reads(world, association);
+    assert_eq!(client.history(association).failures, 4 * 127);
+    fixture.sleep(6 * SECOND_NS);
+    assert_eq!(fixture.rig.connections(), 5);
+    fixture
+        .rig
+        .on_server(|server, _| server.backend.is_hung = false);
+    fixture.sleep(SECOND_NS);
+    assert_eq!(fixture.rig.connections(), 2);
+    assert_eq!(client.history(association).lost, None);
+    client.disconnect(&mut fixture.rig.world);
+    fixture.finish();
+}
+
+#[test]
 fn an_abort_returns_the_requests_of_all_queues() {
     let mut fixture = Fixture::new(DEFAULT_SLOTS);
     let (client, association) = connect_and_grow(&mut fixture);
@@ -96,6 +121,19 @@ fn a_crowded_target_refuses_an_extra_queue_and_keeps_the_association() {
     assert_eq!(fixture.rig.counters().connections_accepted, 257);
     assert_eq!(saturate(&mut fixture, &client, association), 127);
     complete(&mut fixture, &client, association);
+}
+
+#[test]
+fn a_target_with_few_small_buffers_admits_fewer_extra_queues() {
+    for (slots_4k, io_queues) in [(256, 1), (512, 2), (1024, 4)] {
+        let mut fixture = Fixture::new([slots_4k, 1024, 256]);
+        let (client, association) = connect_and_grow(&mut fixture);
+        assert_eq!(
+            saturate(&mut fixture, &client, association),
+            io_queues * 127
+        );
+        complete(&mut fixture, &client, association);
+    }
 }
 
 #[test]

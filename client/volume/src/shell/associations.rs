@@ -397,7 +397,7 @@ impl Server {
             free = free.min(depth.saturating_sub(own));
         }
         let of_class = class.in_flight_max() - queues.classes[class as usize].in_flight().all;
-        // Extra queues add no large commands, because all hosts share the server's few large buffers.
+        // Extra queues add no large commands, or a hung disk could hold the buffers that the other stores need.
         let large: usize = self.stores.iter().map(StoreQueues::large_in_flight).sum();
         Commands {
             all: share(own, free).min(of_class),

@@ -5,19 +5,19 @@
 //! to the others, and has a limit on its bytes in flight. Neither limit stops a volume that has nothing in flight.
 
 use crate::limits::{COMPETITION_NS, FREE_SLOTS_FACTOR, VOLUME_IN_FLIGHT_BYTES_MAX};
-use nvmf::target::limits::SMALL_PAYLOAD_BYTES_MAX;
+use reactor::arena::SLOT_BYTES;
 use std::collections::VecDeque;
 
 /// A number of commands.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Commands {
     pub(super) all: usize,
-    /// Those whose payload needs one of the server's large buffers.
+    /// Those whose payload does not fit the server's smallest buffers, which are the only plentiful ones.
     pub(super) large: usize,
 }
 
 const fn is_large(payload_bytes: u32) -> bool {
-    payload_bytes > SMALL_PAYLOAD_BYTES_MAX
+    payload_bytes > SLOT_BYTES[0]
 }
 
 impl Commands {
@@ -237,7 +237,7 @@ mod test {
     #[test]
     fn a_large_command_without_a_buffer_keeps_its_turn_and_delays_no_other_volume() {
         let mut queue = FairQueue::default();
-        push(&mut queue, 1, LARGE_BYTES, 1);
+        push(&mut queue, 1, 8192, 1);
         push(&mut queue, 2, 4096, 2);
         assert!(queue.send_next(0, Commands { all: 9, large: 0 }, |_| None));
         assert_eq!(send(&mut queue, 0), [1000, 2001]);

@@ -238,9 +238,10 @@ impl Volumes {
             return None;
         };
         let config = &self.config.initiator;
-        let deadline_ms = match queue {
-            QueueId::Admin => config.admin_deadline_ms,
-            QueueId::Io => config.command_deadline_ms,
+        let deadline_ms = if *queue == QueueId::Admin {
+            config.admin_deadline_ms
+        } else {
+            config.command_deadline_ms
         };
         let server = &self.servers[index];
         let is_match = |(slot, at): &(u32, Position)| {

@@ -35,6 +35,13 @@ fn allocate_halves(arena: &Arena, queue: QueueId) -> Option<(Sender, Receiver)> 
     ))
 }
 
+/// Returns whether two handshakes differ at most by a newer certificate. A revocation covers all lower serials, so the
+/// caller need only watch the first.
+fn is_same_or_renewed(first: PeerIdentity, later: PeerIdentity) -> bool {
+    let serial = first.serial.max(later.serial);
+    later == PeerIdentity { serial, ..first }
+}
+
 /// Whether the connections of an association use TLS. The admin queue decides for all.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Transport {
@@ -102,7 +109,13 @@ impl Association {
         let is_undecided = matches!(self.transport, Transport::Undecided);
         let Errno(errno) = match result {
             // The caller has accepted the identity and the protection of the ready association, so they must not change.
-            Ok(Done::Secured(peer)) if queue.is_extra() && peer != self.peer() => {
+            Ok(Done::Secured(Some(peer))) if queue.is_extra() => {
+                if self
+                    .peer()
+                    .is_some_and(|first| is_same_or_renewed(first, peer))
+                {
+                    return self.begin(io, queue, handle, context);
+                }
                 Errno::ACCESS_DENIED
             }
             Ok(Done::Secured(Some(mut peer))) => {

@@ -273,7 +273,8 @@ impl Core {
         if !association.is_ready() || association.queues.contains_key(&qid) {
             return Err((Status::COMMAND_SEQUENCE, 0));
         }
-        if association.has_extra_grant && qid > 1 && !self.admits_extra_queue() {
+        let depth = request.command.sqsize.get();
+        if association.has_extra_grant && qid > 1 && !self.admits_extra_queue(qid, depth) {
             return Err(BUSY);
         }
         Ok(index)

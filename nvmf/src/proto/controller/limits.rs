@@ -16,8 +16,8 @@ pub const CNTLID_MAX: u16 = 0xffef;
 pub const IO_QUEUES_MAX: u16 = 16;
 /// The IO queues that the cluster's own programs are granted when they ask for one. Those after the first are *extra*.
 pub const OWN_IO_QUEUES: u16 = 4;
-/// The maximum number of extra queues of all hosts. A store fails the commands beyond 32 full queues, so most of those
-/// are left to first queues.
+/// The maximum number of extra queues of all hosts. Their commands count against the limit of each store, and can
+/// hold three eighths of the default number of 4 KiB buffers.
 pub const EXTRA_QUEUES_MAX: usize = 12;
 /// An extra queue is refused while the associations have this many connections.
 pub const EXTRA_REFUSAL_CONNECTIONS: usize = CONNECTIONS_MAX / 2;

@@ -112,6 +112,8 @@ pub struct Core {
     cntlid_next: u16,
     other_ports: Vec<u16>,
     large_capsules: bool,
+    /// The number of commands that the IO queues of an association may hold together, if some of them are extra.
+    extra_depth_max: u32,
     associations_begun: u64,
     /// The sequence number of the most recent challenge, or zero.
     challenge_sequence: u32,
@@ -145,6 +147,7 @@ impl Core {
             cntlids,
             other_ports: Vec::new(),
             large_capsules: false,
+            extra_depth_max: 0,
             associations_begun: 0,
             challenge_sequence: 0,
             now_ns: 0,

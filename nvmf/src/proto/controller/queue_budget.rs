@@ -34,11 +34,18 @@ impl Core {
         Some(queues)
     }
 
-    /// Returns whether there are few extra queues, and connections and buffers are plentiful.
-    pub(super) fn admits_extra_queue(&self) -> bool {
+    /// Limits the total depth of an association with extra queues. It applies to later Connect commands.
+    pub const fn set_extra_depth_max(&mut self, commands: u32) {
+        self.extra_depth_max = commands;
+    }
+
+    /// Returns whether there are few extra queues, and connections and buffers are plentiful. The queues with lower IDs
+    /// count as open, and as equally deep.
+    pub(super) fn admits_extra_queue(&self, qid: u16, depth: u16) -> bool {
         let all = self.associations.iter().flatten();
         let extra: usize = all.map(|a| a.extra_queues().count()).sum();
         self.large_capsules
+            && u32::from(qid) * u32::from(depth) <= self.extra_depth_max
             && extra < limits::EXTRA_QUEUES_MAX
             && self.admitted_connections() < limits::EXTRA_REFUSAL_CONNECTIONS
     }

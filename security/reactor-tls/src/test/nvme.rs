@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::thread::JoinHandle;
 
 const STOP: Token = Token::of(2);
+const POLL: Token = Token::of(3);
 
 fn subsystem(server: Name) -> String {
     format!("nqn.2026-01.io.ublkstor:storaged:{}", server.uuid)
@@ -140,7 +141,9 @@ struct ClientApp(Initiator, Vec<InitiatorEvent>);
 impl App for ClientApp {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         assert_ne!(completion.token, WATCHDOG, "the test hangs");
-        self.0.on_completion(io, completion, &mut self.1);
+        if completion.token != POLL {
+            self.0.on_completion(io, completion, &mut self.1);
+        }
     }
 
     fn on_iteration_end(&mut self, io: &mut dyn Driver) {
@@ -156,7 +159,11 @@ struct Client(AnyDriver, Secured<ClientApp>);
 
 impl Client {
     fn new(kind: DriverKind, credentials: &Credentials) -> Self {
-        let app = ClientApp(Initiator::new(config()), Vec::new());
+        Self::with(kind, credentials, config())
+    }
+
+    fn with(kind: DriverKind, credentials: &Credentials, config: Config) -> Self {
+        let app = ClientApp(Initiator::new(config), Vec::new());
         Self(
             driver(kind, [512, 1100, 64]),
             Secured::new(app, credentials.clone()),
@@ -188,11 +195,27 @@ impl Client {
         }
     }
 
+    /// Asks for extra IO queues until the condition holds. No event reports their setup, so this polls.
+    fn add_queues_until(&mut self, association: AssociationId, is_done: impl Fn(&Self) -> bool) {
+        while !is_done(self) {
+            self.call(|it, io| it.add_io_queue(io, association));
+            let at_ns = self.0.now_ns() + 10_000_000;
+            let timer = self.0.arm(POLL, at_ns);
+            self.0.run_once(&mut self.1);
+            self.0.disarm(timer);
+        }
+    }
+
+    fn free_slots(&self, association: AssociationId) -> usize {
+        self.1.app().0.free_slots(association, QueueId::Io)
+    }
+
     /// Writes 32 buffers of mixed sizes at once, then reads and verifies them at once.
     fn write_and_verify(&mut self, association: AssociationId, seed: u64) {
         let blocks_of = |n: u64| [1, 1, 3, 32][usize::try_from(n % 4).unwrap()];
         let content = |n| random_bytes(seed * 32 + n, blocks_of(n) as usize * 4096);
         for is_write in [true, false] {
+            self.add_queues_until(association, |it| it.free_slots(association) >= 32);
             for n in 0..32 {
                 let (nsid, slba, blocks, tag, fua) = (1, n * 32, blocks_of(n), 0, false);
                 let mut into = self.0.arena().take(blocks * 4096).unwrap();
@@ -257,6 +280,51 @@ fn two_reactors_change_their_keys_under_io() {
             assert!(counters.key_updates >= 2 * 10, "{counters:?}");
             assert_eq!((counters.encrypted, counters.corrupt_records), (4, 0));
         }
+    }
+}
+
+#[test]
+fn extra_queues_are_encrypted_even_after_the_server_has_renewed_its_certificate() {
+    for (kind, serial) in DRIVERS.into_iter().zip([SERIAL + 1, SERIAL]) {
+        let (server, host) = (credentials(SERVER, true), credentials(HOST, true));
+        let reactor = Server::start(kind, &server);
+        // The 32 commands of `write_and_verify` need all four queues.
+        let short_queues = Config {
+            queue_depth: 8,
+            ..config()
+        };
+        let mut client = Client::with(kind, &host, short_queues);
+        let (association, _) = client.connect(reactor.at).unwrap();
+        let key = PrivateKey::generate();
+        let issued = ring(&[1]).issue(&key.request(), SERVER, serial);
+        server.set_identity(&Identity::new(key, &issued).unwrap());
+        client.write_and_verify(association, 1);
+        assert!(host.counters().encrypted >= 5);
+        // A revocation of the old certificate must still end the association.
+        assert_eq!(client.1.app().0.peer(association), proved(SERVER, true));
+        assert_eq!(
+            client.0.counters().zero_copy_sends > 0,
+            kind == DriverKind::Uring
+        );
+        reactor.stop();
+    }
+}
+
+#[test]
+fn an_encrypted_association_continues_without_an_extra_queue_that_is_clear() {
+    for kind in DRIVERS {
+        let (server, host) = (credentials(SERVER, true), credentials(HOST, false));
+        let (reactor, mut client) = (Server::start(kind, &server), Client::new(kind, &host));
+        let (association, _) = client.connect(reactor.at).unwrap();
+        server.set_policy(Policy {
+            required: true,
+            encrypt: false,
+        });
+        client.add_queues_until(association, |_| host.counters().clear > 0);
+        client.write_and_verify(association, 1);
+        assert_eq!(client.free_slots(association), 127);
+        assert_eq!(client.1.app().0.peer(association), proved(SERVER, true));
+        reactor.stop();
     }
 }
 

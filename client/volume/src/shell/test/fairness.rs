@@ -1,7 +1,8 @@
 //! Tests how busy and quiet volumes share the connections to distant servers.
 
-use super::cluster::{Cluster, SECOND_NS, VOLUME, range};
+use super::cluster::{Cluster, SECOND_NS, STORES, VOLUME, range};
 use crate::api::{HostOp, VolumeEvent};
+use reactor::ArenaConfig;
 
 const ROUND_TRIP_NS: u64 = 40_000_000;
 
@@ -39,7 +40,16 @@ fn connections(cluster: &Cluster) -> usize {
 
 #[test]
 fn a_quiet_volume_keeps_its_speed_while_busy_ones_get_more_connections() {
-    let mut cluster = Cluster::with_volumes(1, 5);
+    let mut cluster = Cluster::new(1, STORES, 5);
+    // A server admits four IO queues only if it has the buffers for them.
+    for (server, node) in cluster.servers.clone().into_iter().enumerate() {
+        cluster.world.crash(node);
+        cluster
+            .world
+            .set_arena(node, ArenaConfig::of([1024, 128, 48]));
+        cluster.boot_server(server);
+    }
+    cluster.attach_all();
     cluster
         .world
         .set_net_delay((ROUND_TRIP_NS / 2, ROUND_TRIP_NS / 2 + 1000));
