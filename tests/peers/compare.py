@@ -308,7 +308,7 @@ class Ours(Side):
                 "--volume", volume, "--seed", random.getrandbits(30), *options]
 
     def command(self, volume: str, load: Load, seconds: float | None) -> Words:
-        parts = max(1, load.kib // 128)  # the kernel splits requests for ublk in the same way
+        parts = max(1, load.kib // 128)  # clientd splits large requests in the same way
         return self.bench(volume, "--rw", load.rw, "--bs", f"{load.kib // parts}k", "--iodepth", load.depth * parts,
                           "--fsync", int(load.flush), *(["--no-repeat"] if "rand" in load.rw else []),
                           *(["--runtime", seconds, "--ramp-time", RAMP_S] if seconds else ["--once"]))

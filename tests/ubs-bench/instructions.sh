@@ -20,7 +20,7 @@ trap finish EXIT
 ubsctl dev up --dir "$dir" --metads 1 --storageds 3 --store-bytes 128MiB > /dev/null
 UBS_METAD=$(sed -n 's/^address = "\(.*\)"/\1/p' "$dir/metad1.toml")
 ubsctl dev stop clientd --dir "$dir" > /dev/null
-sed -i '/^io = /d; /^reactors = /d; 1i io = "poll"' "$dir/clientd.toml"
+sed -i '/^io = /d; /^reactors = /d; 1i io = "poll"\nreactors = 1' "$dir/clientd.toml"
 valgrind --tool=callgrind --callgrind-out-file="$work/out" clientd --config "$dir/clientd.toml" > "$work/clientd.log" 2>&1 &
 pid=$!
 ubsctl volume create v --size 8MiB ${LIMIT:+--iops-max "$LIMIT"} --wait > /dev/null
