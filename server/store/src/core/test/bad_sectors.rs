@@ -28,6 +28,8 @@ use std::ops::Range;
 /// Reads of a block with this content fail. As on a drive, a write repairs it.
 const UNREADABLE: &[u8] = b"unreadable";
 const RING: Range<u64> = JOURNAL_OFFSET / BLOCK..JOURNAL_OFFSET / BLOCK + 256;
+/// The size of both copies of a record with one block of data, such as the newest record of [`upgraded_store`].
+const DATA_RECORD_BLOCKS: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Damage {
@@ -154,7 +156,12 @@ fn blocks_in_use(world: &World) -> Vec<u64> {
 fn survives_every_bad_sector(world: &World) {
     let used = blocks_in_use(world);
     assert!(used.len() >= 40, "{used:?}");
-    let proven = Vec::from_iter(live_records(world).into_iter().rev().skip(2));
+    let proven = Vec::from_iter(
+        live_records(world)
+            .into_iter()
+            .rev()
+            .skip(DATA_RECORD_BLOCKS),
+    );
     for block in used
         .iter()
         .copied()
@@ -285,7 +292,7 @@ fn survives_one_bad_sector(crashed: &World, coin: &mut Coin) {
     );
     let is_written = |block: &u64| !crashed.device.read(*block).is_empty();
     blocks.extend((0..RING.start).step_by(8).filter(is_written));
-    blocks.extend(RING.rev().filter(is_written).take(2));
+    blocks.extend(RING.rev().filter(is_written).take(DATA_RECORD_BLOCKS));
     for block in blocks {
         let (mut copy, how) = (crashed.fork(), DAMAGES[(coin.next() >> 62) as usize]);
         damage(&mut copy, block, how);
@@ -433,7 +440,8 @@ fn a_crash_at_any_step_of_the_activation_loses_nothing() {
         }
         assert!(world.core.has_redundant_metadata());
         for block in live_records(&world) {
-            assert_ne!(world.device.read(block)[18], RecordCopy::Only as u8);
+            let bytes = world.device.read(block);
+            assert!(bytes[4..8] != *b"UBSJ" || bytes[18] != RecordCopy::Only as u8);
         }
     }
 }
@@ -456,8 +464,8 @@ fn an_empty_store_gains_the_feature_before_its_first_slice() {
 
 #[test]
 fn a_newest_record_without_a_readable_copy_does_not_pass_as_torn() {
-    for (world, copies) in [(old_store(), 1), (upgraded_store(), 2)] {
-        let bad = Vec::from_iter(live_records(&world).into_iter().rev().take(copies));
+    for (world, blocks) in [(old_store(), 1), (upgraded_store(), DATA_RECORD_BLOCKS)] {
+        let bad = Vec::from_iter(live_records(&world).into_iter().rev().take(blocks));
         let mut copy = after_power_cut(&world, || false);
         for block in &bad {
             damage(&mut copy, *block, Damage::Unreadable);

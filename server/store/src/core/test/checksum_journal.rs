@@ -34,6 +34,7 @@ fn the_timer_makes_writes_durable_on_every_store_and_then_stops() {
     let old = World::without_journal(32 << 20, 64, Some(2));
     for mut world in [world(), World::plain(32 << 20, 64), old] {
         world.ok(1, write(0, 2, true));
+        world.run_timers();
         for command in [write(0, 1, false), write(16, 1, false), zero(1, 1, false)] {
             assert_eq!(world.core.deadline(), None);
             world.ok(1, command);

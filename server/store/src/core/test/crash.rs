@@ -55,7 +55,6 @@ fn op() -> impl Strategy<Value = Op> {
 }
 
 fn apply(world: &mut World, op: &Op) {
-    world.offers_data = true;
     match *op {
         Op::Submit(nsid, ref command) => world.submit_if_free(nsid, command.clone()),
         Op::Complete { nth, count } => {

@@ -139,7 +139,6 @@ fn history(Workload { script, read_all }: Workload, seed: u64, totals: &Totals, 
     if seed.is_multiple_of(2) {
         fill_journal_almost_to_checkpoint(&mut world);
     }
-    world.offers_data = true;
     let mut point = 0;
     let mut changed = u64::MAX;
     script(&mut world, seed, STEPS, &mut |world| {

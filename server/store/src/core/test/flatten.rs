@@ -249,11 +249,11 @@ fn a_flatten_with_too_many_bad_blocks_records_none_and_resumes_when_they_are_dis
     );
 }
 
-/// Returns a clone whose parent has a corrupt and an intact block at the start of each extent.
+/// Returns a clone whose parent has a corrupt block and four intact ones at the start of each extent.
 fn with_bad_extents(extents: u64) -> World {
     let mut world = World::with(256 << 20, extents * 16, Some(64));
     for extent in 0..extents {
-        world.ok(1, write(extent * 16, 2, true));
+        world.ok(1, write(extent * 16, 5, true));
     }
     let generation = snapshot(&mut world, 1);
     (0..extents).for_each(|extent| corrupt_block(&mut world, extent * 16));

@@ -475,7 +475,8 @@ fn short_of_a_split_and_a_checkpoint(cells: u64) -> World {
     }
     begin(&mut world, 20);
     while world.has_journal_for(4) {
-        world.ok(2, super::world::write(40, 1, true));
+        // The write is too large for its record to hold the data, so the loop stops before the checkpoint.
+        world.ok(2, super::world::write(40, 5, true));
         world.ok(2, zero(32, 16, true));
     }
     assert_eq!(world.core.counts().checkpoints, 0);
@@ -511,7 +512,7 @@ fn split_in_a_checkpoint(cells: u64, crash: bool) -> bool {
 
 #[test]
 fn a_crash_while_a_cells_page_is_split_in_a_checkpoint_loses_nothing() {
-    let hits: Vec<u64> = (488..500)
+    let hits: Vec<u64> = (488..510)
         .filter(|cells| split_in_a_checkpoint(*cells, false))
         .collect();
     assert!(hits.len() > 2, "{hits:?}");

@@ -147,7 +147,8 @@ fn with_data(checkpoint_is_near: bool) -> World {
         world.ok(1, write(extent * 16, 16, false));
     });
     while checkpoint_is_near && world.has_journal_for(3) {
-        world.ok(1, write(2040, 1, true));
+        // The write is too large for its record to hold the data, so the loop stops before the checkpoint.
+        world.ok(1, write(2040, 5, true));
         world.ok(1, zero(2032, 16, true));
     }
     world

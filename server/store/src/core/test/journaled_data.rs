@@ -11,7 +11,6 @@ use slice::recovery::BlockState::{Lost, Proven};
 
 /// Puts 32 blocks into a snapshot. A block that is mapped without its data then differs from its old value.
 fn after_snapshot(mut world: World) -> World {
-    world.offers_data = true;
     world.ok(1, write(0, 32, true));
     snapshot(&mut world, 2);
     world
@@ -204,6 +203,23 @@ fn a_failed_flush_fails_the_commit_although_its_record_is_written() {
         assert!(world.complete(0));
     }
     assert!(world.take_response(id).is_err() && world.poisoned.is_some());
+}
+
+#[test]
+fn a_checkpoint_that_overtakes_the_flush_of_a_record_loses_nothing() {
+    let mut world = world();
+    until_flush(&mut world, 3);
+    let flush = std::mem::take(&mut world.order);
+    world.submit(1, write(3, 1, true));
+    world.core.checksum_log.request_checkpoint();
+    while world.complete(0) {
+        world.fork().cut(|| false);
+        world.fork().cut(|| true);
+    }
+    assert_eq!(world.core.counts().checkpoints, 1);
+    world.order = flush;
+    world.settle();
+    world.cut(|| false);
 }
 
 #[test]

@@ -115,8 +115,6 @@ pub(super) struct World {
     pub(super) can_trim: bool,
     pub(super) trim_blocks_io: bool,
     pub(super) volatile_cache: bool,
-    /// The core sees the data of writes. Otherwise every commit takes the path of a large one.
-    pub(super) offers_data: bool,
     /// The maximum number of cached checksum blocks.
     pub(super) checksum_limit: usize,
     /// Blocks that were hit by a failed write, indexed by slice and block.
@@ -228,7 +226,6 @@ impl World {
             can_trim: true,
             trim_blocks_io: false,
             volatile_cache: true,
-            offers_data: false,
             checksum_limit: checksums.unwrap_or(0),
             torn: BTreeMap::new(),
             offered: None,

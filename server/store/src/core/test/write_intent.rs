@@ -18,6 +18,7 @@ fn fully_marked() -> World {
     }
     world.ok(1, write(0, 1, true));
     world.ok(1, write(LAST_REGION_START, 1, true));
+    world.run_timers();
     world
 }
 

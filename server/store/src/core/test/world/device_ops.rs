@@ -223,7 +223,7 @@ impl World {
                 data,
             } => {
                 let sums: Vec<u32> = blocks.iter().map(|(_, c)| block_checksum(c)).collect();
-                if self.offers_data && matches!(self.core.ios.kind(IoId(io)), IoKind::Data { .. }) {
+                if matches!(self.core.ios.kind(IoId(io)), IoKind::Data { .. }) {
                     self.core.offer_written_data(IoId(io), &padded(&blocks));
                 }
                 self.write_to_device(blocks, durable);
