@@ -51,7 +51,8 @@ ubsctl snapshot create unreadable first --timeout 60 || lose "snapshot"
 for number in 1 2 3; do
     image=$dir/storaged$number/store.img
     ubsctl dev stop --dir $dir storaged$number > /dev/null
-    at=$(LC_ALL=C grep -abo -m 1 -F UNREADABLE-MARK $image | head -n 1 | cut -d: -f1)
+    # The journal precedes the data, and can hold the block too.
+    at=$(LC_ALL=C grep -abo -F UNREADABLE-MARK $image | tail -n 1 | cut -d: -f1)
     [ -z "$at" ] || printf X | dd of=$image bs=1 seek=$((at + 100)) conv=notrunc,fsync 2> /dev/null
     ubsctl dev start --dir $dir storaged$number > /dev/null
 done

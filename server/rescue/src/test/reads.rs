@@ -104,7 +104,8 @@ fn a_mismatch_after_a_crash_is_a_reported_guess_unless_another_replica_decides()
     let dir = tempfile::tempdir().unwrap();
     let disks = [0, 1].map(|slot| {
         let writer = Writer::new(dir.path(), spec(slot, 2, 2), (1, 0b11));
-        writer.upgrade().write(&[(5, 1), (6, 2)]).crash()
+        // The journal still holds the last write, which would hide its corruption.
+        writer.upgrade().write(&[(5, 1), (6, 2), (7, 3)]).crash()
     });
     corrupt(&disks[0], |block| block == [1; 4096]);
     corrupt(&disks[1], |block| block == [2; 4096]);
