@@ -3,7 +3,7 @@
 //! while the arena has plenty, and work without them otherwise.
 
 use crate::limits::{
-    CHECKPOINT_WRITES_MAX, CHECKSUM_READS_MAX, CHECKSUM_WRITES_MAX, META_READ_BYTES_MAX,
+    CHECKPOINT_WRITES_MAX, CHECKSUM_READS_MAX, CHECKSUM_WRITES_MAX, COPIES_MAX, META_READ_BYTES_MAX,
 };
 use reactor::arena::SLOT_BYTES;
 use reactor::{Arena, Buf, BufMut};
@@ -25,9 +25,6 @@ pub const SLOTS: [usize; 3] = [
     CHECKPOINT_WRITES_MAX + 1 + INSPECT_BUFFERS,
     LARGE_BUFFERS + INSPECT_BUFFERS,
 ];
-
-/// The maximum number of copies in flight. This leaves half of a SATA drive's queue to the hosts.
-pub(crate) const COPIES_MAX: usize = 16;
 
 /// Borrows a slot of at least `len_bytes` for work that can do without it. It leaves half of the slots of each size
 /// free for requests.

@@ -2,14 +2,23 @@
 
 use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES};
 
-/// The maximum number of active commands in one store: 32 associations with a queue depth of 128. Further commands fail
-/// with [`StoreFault::Busy`](crate::StoreFault::Busy), and initiators retry them.
-pub const COMMANDS_MAX: usize = 4096;
+/// The maximum number of active commands in one store: 32 associations and a target's 12 extra IO queues, each with a
+/// queue depth of 128. Further commands fail with [`StoreFault::Busy`](crate::StoreFault::Busy).
+pub const COMMANDS_MAX: usize = (32 + 12) * 128;
 /// The maximum number of device operations in flight. Further operations wait in order. This is deep enough for the
 /// queue of an NVMe drive, and shallow enough that a flush does not wait behind thousands of writes.
 pub const DEVICE_OPS_MAX: usize = 256;
 /// The maximum number of blocks in one read or write, which is the arena's largest window.
 pub const IO_BLOCKS_MAX: u32 = 32;
+/// The longest gap that a combined read discards (16 KiB). Longer gaps save few operations for their bandwidth.
+pub const GAP_BLOCKS_MAX: u32 = 4;
+/// The maximum number of combined reads in flight. It bounds the scratch buffers that a hung disk can hold.
+pub const COMBINED_READS_MAX: usize = 64;
+/// How long a store combines no reads after one has failed. A drive can take seconds to fail a read, and nothing
+/// repairs a bad sector that holds no data.
+pub const COMBINING_PAUSE_MINUTES: u64 = 10;
+/// The maximum number of copies in flight. This leaves half of a SATA drive's queue to the hosts.
+pub const COPIES_MAX: usize = 16;
 /// The maximum number of blocks in one zero or discard (1 GiB). It bounds the work of one step.
 pub const ZERO_BLOCKS_MAX: u32 = 1 << 18;
 /// The maximum number of blocks in one hash request (4 MiB, or one region).
@@ -33,6 +42,9 @@ pub const PARENTS_MAX: usize = 8;
 /// The maximum size of a journal record. It is large enough for a group commit of hundreds of changes, and small enough
 /// that both of its copies fit into one arena window.
 pub const RECORD_BYTES_MAX: u32 = 64 * 1024;
+/// The maximum number of blocks of data in a record, which is one page of most databases. Each is written three times,
+/// so a larger commit takes two durable steps instead.
+pub const JOURNALED_BLOCKS_MAX: usize = 4;
 /// The number of extents with unflushed map changes at which the store starts a flush by itself. It bounds memory use
 /// and the size of the next commit.
 pub const CHANGES_UNFLUSHED_MAX: usize = 16_384;

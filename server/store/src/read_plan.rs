@@ -11,13 +11,10 @@
 //! ```
 
 use crate::core::io::IoId;
-use crate::limits::IO_BLOCKS_MAX;
+use crate::limits::{GAP_BLOCKS_MAX, IO_BLOCKS_MAX};
 use shardmap::units::BLOCK_BYTES;
 use std::cmp::Reverse;
 use std::ops::Range;
-
-/// The longest gap that a transfer reads and discards (16 KiB). Longer gaps save few operations for their bandwidth.
-const GAP_BLOCKS_MAX: u32 = 4;
 
 /// A part of a command's buffer, as the core has requested it.
 #[derive(Clone, Copy, Debug)]

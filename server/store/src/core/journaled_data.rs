@@ -18,13 +18,11 @@ use super::format::superblock::FAILED_EXTENTS_MAX;
 use super::io::{CommandId, Effect, IoId, IoKind, Outbox};
 use super::journal::Ticket;
 use super::phase::Phase;
+use crate::limits::JOURNALED_BLOCKS_MAX;
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS};
 use std::collections::BTreeMap;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
-/// The maximum number of blocks of data in a record, which is one page of most databases. Each is written three times,
-/// so a larger commit takes two durable steps instead.
-const JOURNALED_BLOCKS_MAX: usize = 4;
 
 /// Blocks are identified by their number in the data area.
 #[derive(Debug, Default)]

@@ -10,18 +10,13 @@ use super::slots::{Body, rejoin};
 use crate::api::StoreEvent;
 use crate::buffers::borrow;
 use crate::core::io::{CommandId, Effect};
+use crate::limits::{COMBINED_READS_MAX, COMBINING_PAUSE_MINUTES};
 use crate::read_plan::{Part, Transfer, plan, scratch_blocks};
 use reactor::{BufMut, Driver, Op};
 use shardmap::units::BLOCK_BYTES;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::vec::Drain;
-
-/// The maximum number of combined reads in flight. It bounds the scratch buffers that a hung disk can hold.
-const COMBINED_READS_MAX: usize = 64;
-/// How long a store combines no reads after one has failed. A drive can take seconds to fail a read, and nothing
-/// repairs a bad sector that holds no data.
-const PAUSE_MINUTES: u64 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct CombinedReads {
@@ -222,13 +217,13 @@ impl Store {
         if now_ns < self.combined_reads.paused_until_ns {
             return;
         }
-        self.combined_reads.paused_until_ns = now_ns + PAUSE_MINUTES * 60 * 1_000_000_000;
+        self.combined_reads.paused_until_ns = now_ns + COMBINING_PAUSE_MINUTES * 60 * 1_000_000_000;
         let error = std::io::Error::from_raw_os_error(errno);
         tracing::warn!(
             store = self.core.path(),
             %error,
             "a read of fragmented data failed, so the store retries it and reads fragments separately for \
-             {PAUSE_MINUTES} minutes; check the disk for bad sectors"
+             {COMBINING_PAUSE_MINUTES} minutes; check the disk for bad sectors"
         );
     }
 

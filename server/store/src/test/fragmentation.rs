@@ -1,7 +1,7 @@
 //! Counts the device operations for reading and merging extents that snapshots have fragmented.
 
 use super::*;
-use crate::buffers::COPIES_MAX;
+use crate::limits::COPIES_MAX;
 use reactor::sim::Prng;
 use reactor::{Errno, Event, Op};
 use std::os::unix::fs::FileExt;
