@@ -43,6 +43,9 @@ pub struct Counters {
     pub faults: u64,
     /// Device operations that were queued because the limit on operations in flight was reached.
     pub device_ops_queued: u64,
+    /// Reads whose fragments shared device reads, and those of them that failed and were repeated separately.
+    pub combined_reads: u64,
+    pub combined_reads_failed: u64,
     pub device: DeviceCounters,
     /// The latency of reads, from submission to response.
     pub read_latency: Latency,

@@ -218,6 +218,10 @@ rare! {
     Merged = "extents of deleted snapshots merged", true;
     /// The blocks of a newer generation were copied into the extent of a deleted snapshot.
     MergedBackward = "extents of deleted snapshots merged backward", true;
+    CommitWithData = "journal records with the data of first writes", true;
+    BlockRedone = "blocks that an open wrote from the journal", false;
+    CombinedRead = "combined reads of fragmented data", true;
+    CombinedReadFailed = "combined reads that were repeated separately", false;
     /// A storaged was granted a detached volume for an offline resilver.
     OfflineBegan = "offline resilver started", true;
     OfflineReconciled = "offline resilver reconciled a volume", true;

@@ -3,6 +3,10 @@
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CoreCounts {
     pub journal_commits: u64,
+    /// Journal records that hold the data of first writes.
+    pub commits_with_data: u64,
+    /// Blocks that the open has written from such a record.
+    pub blocks_redone: u64,
     pub marks: u64,
     pub unmarked: u64,
     /// Device flushes on behalf of FLUSH and FUA.

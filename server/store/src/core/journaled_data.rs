@@ -91,6 +91,7 @@ impl Core {
         let blocks: Vec<u64> = data.iter().map(|data| data.block).collect();
         let entries: Vec<Entry> = data.into_iter().map(Entry::Data).chain(map).collect();
         let ticket = self.journal.append_with_flush(&entries);
+        self.counts.commits_with_data += 1;
         let held = &mut self.journaled_data.held;
         held.retain(|_, last| !self.journal.is_durable(last.successor()));
         held.extend(blocks.into_iter().map(|block| (block, ticket)));
@@ -145,6 +146,7 @@ impl Core {
         if !matches!(self.phase, Phase::Opening(_)) {
             return;
         }
+        self.counts.blocks_redone += u64::from(result.is_ok());
         if let Err(errno) = result {
             self.failed.fail(self.sb.geometry.data_block(offset_bytes));
             self.unlist_unmapped();

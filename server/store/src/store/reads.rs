@@ -133,6 +133,7 @@ impl Store {
             result: Ok(()),
         };
         self.combined_reads.active.insert(command, read);
+        self.counters.combined_reads += 1;
         let mut cut_blocks = 0;
         for transfer in transfers {
             let (into, context) = if transfer.in_place {
@@ -180,6 +181,7 @@ impl Store {
         match read.result {
             Ok(()) => self.finish_combined(io, command, read, buffer, out),
             Err(errno) => {
+                self.counters.combined_reads_failed += 1;
                 self.pause_combining(io.now_ns(), errno);
                 *self.body(command) = Body::read(buffer);
                 self.read_separately(io, command, &read.parts);

@@ -276,12 +276,19 @@ impl Sim {
         Some(inspect(store))
     }
 
-    /// Counts what a store has merged. On a disk that has damaged nothing, a checksum mismatch is a false alarm and
+    /// Counts a store's rare paths. On a disk that has damaged nothing, a checksum mismatch is a false alarm and
     /// is reported as a finding.
     pub(crate) fn note_counts(&mut self, bay: Bay) {
         let store = self.disk(bay).store;
-        let counts = store.and_then(|store| self.with_store(store, |it| it.counters().core));
-        if let Some(counts) = counts {
+        let counters = store.and_then(|store| self.with_store(store, |it| it.counters()));
+        if let Some(counters) = counters {
+            let counts = counters.core;
+            self.rare
+                .add(Rare::CommitWithData, counts.commits_with_data);
+            self.rare.add(Rare::BlockRedone, counts.blocks_redone);
+            self.rare.add(Rare::CombinedRead, counters.combined_reads);
+            self.rare
+                .add(Rare::CombinedReadFailed, counters.combined_reads_failed);
             let merged = counts.cells_moved + counts.cells_copied;
             self.rare.add(Rare::Merged, merged);
             self.rare.add(Rare::CellsPacked, counts.cells_relocated);

@@ -5,6 +5,8 @@ use crate::sim::bay::Bay;
 use shardmap::units::BLOCK_BYTES;
 use std::cell::RefCell;
 use std::rc::Rc;
+use store::core::format::journal::claimed_bytes;
+use store::core::format::superblock::Superblock;
 use ubs_verify::Content;
 
 /// The time at which each copied block reached the disk.
@@ -27,7 +29,13 @@ impl Sim {
     pub(super) fn boot_and_log_copies(&mut self, bay: Bay) -> CopyLog {
         let log = CopyLog::default();
         let (times_ns, next_write) = (Rc::clone(&log.0), self.next_op);
+        let (uuid, mut is_open) = (self.disk(bay).uuid.into_bytes(), false);
         self.medium_mut(bay).observe_writes(move |now_ns, bytes| {
+            // A journal record can hold data too, and an open writes that data again before its superblock.
+            is_open = is_open || Superblock::decode(bytes).is_ok();
+            if !is_open || claimed_bytes(bytes, uuid).is_some() {
+                return;
+            }
             for block in bytes.chunks_exact(BLOCK_BYTES as usize) {
                 if matches!(Content::of(block), Content::Stamped(stamp) if stamp.seq < next_write) {
                     times_ns.borrow_mut().push(now_ns);
