@@ -174,8 +174,8 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                 self.volumes_mut().set_ticket(io, volume, ticket);
             }
             Request::FenceIfStalled { timeout_ms } => {
-                self.volumes_mut().fence_if_stalled(io, volume, timeout_ms);
                 self.fail_stalled_release(io, volume, timeout_ms);
+                self.volumes_mut().fence_if_stalled(io, volume, timeout_ms);
             }
             Request::Limits(limits) => {
                 if self.has_attachment(volume) {

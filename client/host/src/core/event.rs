@@ -209,7 +209,7 @@ pub enum Request {
     KeepSlowReplicas(bool),
     /// The limits on IOPS and bandwidth. A new attachment has none.
     Limits(RateLimits),
-    /// Fail the device if an IO request has waited this long. metad has ended the attachment.
+    /// Fail the device if an IO request or the detach has waited this long. metad has ended the attachment.
     FenceIfStalled {
         timeout_ms: u64,
     },

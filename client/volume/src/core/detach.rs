@@ -25,6 +25,7 @@ enum DetachStage {
 #[derive(Debug, Default)]
 pub(super) struct Detach {
     stage: DetachStage,
+    began: Moment,
     closing: Members,
     /// This client has recorded a block as lost on some store.
     has_lost_blocks: bool,
@@ -66,6 +67,7 @@ impl Replicator {
             Phase::Serving => {
                 self.cancel_planned_stop(step);
                 self.phase = Phase::Detaching;
+                self.detach.began = step.now;
                 step.wake_waiting = true;
                 self.abort_clearing(step);
                 // Regions that no request waits for keep their write-intent bits. The next attach reconciles them.
@@ -94,6 +96,11 @@ impl Replicator {
     /// Returns whether the attach has succeeded, and the attachment has neither failed nor ended.
     pub fn is_established(&self) -> bool {
         self.phase.serves()
+    }
+
+    /// Returns when the running detach or release began.
+    pub fn detaching_since(&self) -> Option<Moment> {
+        (self.phase == Phase::Detaching).then_some(self.detach.began)
     }
 
     /// Returns whether host requests still make progress. A detaching client finishes its outstanding requests

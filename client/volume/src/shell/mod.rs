@@ -497,19 +497,21 @@ impl Volumes {
         true
     }
 
-    /// Fails a volume whose attachment has ended, if a request has waited for `timeout_ms`. The result is then
-    /// [`VolumeEvent::Failed`]. Does nothing for an unknown volume or a view.
+    /// Fails a volume whose attachment has ended, if a request or the detach has waited for `timeout_ms`. The result is
+    /// then [`VolumeEvent::Failed`], which also ends the detach. Does nothing for an unknown volume or a view.
     pub fn fence_if_stalled(&mut self, io: &mut dyn Driver, volume: VolumeId, timeout_ms: u64) {
-        let Some((entry, _)) = self.replicator(volume) else {
+        let Some((entry, core)) = self.replicator(volume) else {
             return;
         };
         let now = Moment(io.now_ns());
         let is_stalled = entry
             .calls
             .values()
-            .any(|call| call.submitted.plus_ms(timeout_ms) <= now);
+            .map(|call| call.submitted)
+            .chain(core.detaching_since())
+            .any(|since| since.plus_ms(timeout_ms) <= now);
         if is_stalled {
-            tracing::error!(%volume, timeout_ms, "a request has timed out, and metad has ended the attachment");
+            tracing::error!(%volume, timeout_ms, "a request or the detach has timed out, and metad has ended the attachment");
             let slot = self.by_id[&volume];
             self.close_space_queue(io, slot);
             self.step(io, slot, Event::Fence);

@@ -229,3 +229,31 @@ fn an_ended_attachment_fails_only_when_a_request_has_stalled() {
         )
     });
 }
+
+#[test]
+fn the_detach_of_an_ended_attachment_times_out_if_its_flush_stalls() {
+    let mut cluster = Cluster::attached(1);
+    let (app, client) = (cluster.app.clone(), cluster.client);
+    cluster.world.run_for(11 * SECOND_NS); // the time before the detach does not count
+    cluster.write(0, 1, 1);
+    for node in cluster.servers.clone() {
+        cluster.world.crash(node);
+    }
+    cluster.world.on(client, |io| {
+        assert!(app.borrow_mut().volumes.detach(io, VOLUME));
+    });
+    for _ in 0..2 {
+        cluster.world.run_for(6 * SECOND_NS);
+        assert!(
+            app.borrow().volumes.status(VOLUME).is_some(),
+            "the flush still waits"
+        );
+        cluster.world.on(client, |io| {
+            app.borrow_mut()
+                .volumes
+                .fence_if_stalled(io, VOLUME, 10_000);
+        });
+    }
+    cluster.wait(|e| matches!(e, VolumeEvent::Failed { .. }));
+    cluster.wait(|e| matches!(e, VolumeEvent::Detached { .. }));
+}
