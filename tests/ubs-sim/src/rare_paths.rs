@@ -152,7 +152,7 @@ rare! {
     /// A volume was force-detached and requested on the same host again before that host was notified.
     EndedAndWanted = "volume force-detached and immediately requested again", false;
     /// Requests of an attachment that metad had ended waited for a change that only metad could make.
-    StuckWhenEnded = "clientd restarted because its force-detached volume was stuck", false;
+    DetachTimedOut = "detach of an ended attachment timed out", false;
     /// A clientd was killed while it served the volume.
     ClientKilled = "client killed", true;
     /// A clientd that was asked to stop left no write-intent bits for its successor.

@@ -767,15 +767,8 @@ impl Sim {
         self.operate();
     }
 
-    /// Detaches and reattaches a failed device. A clientd that cannot finish a detach is restarted, and its successor
-    /// takes over the device.
+    /// Detaches and reattaches a failed device.
     pub(crate) fn on_reattach(&mut self, host: usize) {
-        if self.is_stuck(host) {
-            self.log(format_args!("operator: restarts host {host}'s clientd"));
-            self.rare.note(Rare::StuckWhenEnded);
-            self.crash_host(host, false);
-            return self.schedule(SECOND_NS, Task::Boot(Party::Host(host)));
-        }
         let it = &self.hosts[host];
         if !it.failed || it.attached().is_none() || it.detaching_since_ns.is_some() {
             return;

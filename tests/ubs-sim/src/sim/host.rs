@@ -719,10 +719,13 @@ impl Sim {
         match reason {
             FailReason::Fenced => {
                 self.rare.note(Rare::Fenced);
+                let has_timed_out = self.has_detach_timed_out(index);
+                self.rare.add(Rare::DetachTimedOut, has_timed_out.into());
                 // With security, the servers also fence a host whose attachment has ended.
                 let volume = self.main_volume();
                 let is_secure = !self.metad.state.security().keys.is_empty();
-                if volume.epoch == epoch && (volume.attachment.is_some() || !is_secure) {
+                let may_be_fenced = volume.attachment.is_none() && (is_secure || has_timed_out);
+                if volume.epoch == epoch && !may_be_fenced {
                     self.fail(format!(
                         "host {index}: fenced although no newer epoch was granted"
                     ));

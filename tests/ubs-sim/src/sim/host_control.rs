@@ -10,11 +10,13 @@ use control_state::desired_state::{attachments_of_host, policy_of_host};
 use control_state::{Command, Reply, VolumeChange};
 use host::{Effect, Event, PairCall, Request, VolumeEvent};
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Epoch, Incarnation, Moment, ReplicaId, VolumeId};
+use shardmap::units::{Incarnation, Moment, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
 
-/// How long the operator waits for a detach before restarting clientd.
-pub(crate) const STUCK_NS: u64 = 60_000_000_000;
+/// How long a host must try to detach an ended attachment before it may fail the device (rule E3).
+const STALL_NS: u64 = 120_000_000_000;
+/// The virtual seconds within which it must have detached. That timeout can apply to a request and then to the detach.
+const DETACHED_S: u64 = 300;
 
 /// An attach within this time after a detach finds the stores still processing the detach.
 pub(crate) const SOON_NS: u64 = 100_000_000;
@@ -256,9 +258,7 @@ impl Sim {
         let host = &mut self.hosts[index];
         if host.detaching_since_ns.is_none() {
             host.detaching_since_ns = Some(now_ns);
-            let reattach = Task::Reattach(Party::Host(index), host.boot_id);
             self.log(format_args!("host {index}: detach requested"));
-            self.schedule(STUCK_NS, reattach);
         }
     }
 
@@ -272,12 +272,26 @@ impl Sim {
         }
     }
 
-    /// Returns whether a detach has been stuck for too long. Requests that wait for a store to rejoin can wait forever
-    /// once metad has ended the attachment, because metad no longer changes its membership.
-    pub(crate) fn is_stuck(&self, index: usize) -> bool {
+    /// Returns whether a host has tried for long enough to detach the main volume.
+    pub(crate) fn has_detach_timed_out(&self, index: usize) -> bool {
+        let since_ns = self.hosts[index].detaching_since_ns;
+        since_ns.is_some_and(|since_ns| self.world.now_ns() >= since_ns + STALL_NS)
+    }
+
+    /// Checks that the hosts leave all attachments that metad has ended, even if their stores never answer.
+    pub(crate) fn check_ended_attachments_detach(&mut self) {
+        self.wait_for(DETACHED_S, "no host has an ended attachment", |sim| {
+            !(0..sim.hosts.len()).any(|index| sim.has_ended_attachment(index))
+        });
+    }
+
+    fn has_ended_attachment(&self, index: usize) -> bool {
         let host = &self.hosts[index];
-        let late = |since_ns| self.world.now_ns() >= since_ns + STUCK_NS;
-        let ended = |epoch: Epoch| host.has_ended(epoch);
-        host.detaching_since_ns.is_some_and(late) && host.attached().is_some_and(ended)
+        let has_ended = |id: VolumeId| {
+            let record = self.metad.state.volumes.get(&id);
+            let epoch = host.control.attached(id);
+            epoch.is_some_and(|epoch| record.is_none_or(|it| !it.is_held_under(epoch)))
+        };
+        host.is_up() && host.control.reports().iter().any(|it| has_ended(it.volume))
     }
 }

@@ -287,6 +287,7 @@ impl Sim {
         self.run_for(DETECTION_S);
         self.check_throttling_ends();
         self.check_guest_stops();
+        self.check_ended_attachments_detach();
         // storaged's backoff after a failure is up to 300 s.
         self.check_rollback_ends(
             2 * RECOVERY_S + self.plan.resilver_s() * (1 + self.snapshot_count()),

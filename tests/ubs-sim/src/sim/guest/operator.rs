@@ -8,7 +8,6 @@ use super::state::Process;
 use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
-use crate::sim::host_control::STUCK_NS;
 use crate::sim::task::Task;
 use control_state::{Command, HostId, NewVolume, Reply, VmRequest, VolumeChange};
 use host::VolumeEvent;
@@ -70,7 +69,6 @@ impl Sim {
             }
             self.converge_assignment(host);
             self.converge_process(host);
-            self.restart_if_detach_is_stuck(host);
             self.send_guest_requests(host);
             if self.guest_chance(4) {
                 // A target mostly probes the disk.
@@ -302,24 +300,6 @@ impl Sim {
         let is_running = self.hosts[host].is_up() && !self.is_host_suspended(host);
         if is_running && self.hosts[host].control.keeps_leftover(GUEST_DISK) {
             self.step_host_volume(host, GUEST_DISK, VolumeEvent::InUse(false));
-        }
-    }
-
-    /// Restarts a clientd that cannot detach an attachment which metad has ended, as for the main volume.
-    fn restart_if_detach_is_stuck(&mut self, host: usize) {
-        let (it, now_ns) = (&self.hosts[host], self.world.now_ns());
-        let epoch = it
-            .control
-            .attached(GUEST_DISK)
-            .filter(|_| it.is_up() && !it.guest_device.borrow().exists);
-        let has_ended = epoch.is_some_and(|epoch| !self.guest_disk().is_held_under(epoch));
-        let since_ns = &mut self.guest_mut().hosts[host].ended_since_ns;
-        *since_ns = has_ended.then_some(since_ns.unwrap_or(now_ns));
-        if since_ns.is_some_and(|since_ns| now_ns >= since_ns + STUCK_NS) {
-            self.log(format_args!(
-                "operator: restarts host {host}'s clientd, which cannot detach the guest's disk"
-            ));
-            self.restart_hypervisor(host, false);
         }
     }
 }

@@ -51,8 +51,6 @@ pub(super) struct Hypervisor {
     pub(super) assignment: Option<u64>,
     /// When the host began the attach since which it may have unflushed writes.
     pub(super) granted_ns: u64,
-    /// Since when the host has had an unused attachment that metad has ended.
-    pub(super) ended_since_ns: Option<u64>,
 }
 
 /// The start of the newest attachment that has served the disk.
