@@ -19,10 +19,6 @@ impl Addresses {
         let change = ADDRESS_SEEDS.contains(&(seed % 16));
         Self(change.then(|| Prng::new(seed ^ ADDRESS_SALT)))
     }
-
-    pub(crate) fn may_change(&self) -> bool {
-        self.0.is_some()
-    }
 }
 
 impl Sim {

@@ -7,9 +7,8 @@ use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::metad::VOLUME;
-use crate::sim::task::{Party, Task};
+use crate::sim::task::Task;
 use crate::sim::trash::RETENTION_S_MAX;
-use control_api::{VolumeHealth, VolumeReport};
 use control_state::{Change, Command, Phase, Reply, State, Volume, VolumeChange};
 use shardmap::generations::SnapshotState;
 use shardmap::units::VolumeId;
@@ -20,8 +19,6 @@ const CHECK_NS: u64 = 2 * SECOND_NS;
 const TRASH_CHECK_AFTER_MS: u64 = 2 * RETENTION_S_MAX * 1000;
 /// The time in which all volumes are verified. A storaged pauses for up to 300 s after a failure.
 const VERIFIED_S: u64 = 700;
-/// The time in which a host that can reach its servers ends an attachment.
-const DETACH_S: u64 = 120;
 /// The names of the group snapshots that are begun just before a backup start with this. They are never deleted.
 const GROUP_PREFIX: &str = "before-backup-";
 /// No such snapshot is begun once a volume has this many snapshots, because the stores are small.
@@ -232,30 +229,8 @@ impl Sim {
         }
     }
 
-    /// Restarts each clientd that cannot end an attachment from before the restore, as docs/known-gaps.md prescribes if
-    /// servers have changed their addresses. metad sends a host no addresses for a volume that it no longer holds.
-    fn restart_hosts_without_addresses(&mut self) {
-        if !self.addresses.may_change() || self.run_to(DETACH_S, Self::restore_is_complete) {
-            return;
-        }
-        for index in 0..self.hosts.len() {
-            let host = &self.hosts[index];
-            let is_stranded = |report: VolumeReport| {
-                let volume = self.metad.state.volumes.get(&report.volume);
-                let is_unlisted = volume.is_some_and(|v| !v.verified && v.user() != host.id);
-                report.health == VolumeHealth::Detaching && is_unlisted
-            };
-            if host.is_up() && host.control.reports().into_iter().any(is_stranded) {
-                self.log(format_args!("operator: restarts clientd on host {index}"));
-                self.crash_host(index, false);
-                self.schedule(SECOND_NS, Task::Boot(Party::Host(index)));
-            }
-        }
-    }
-
     pub(crate) fn check_restore_is_complete(&mut self) {
         if self.backups.is_some() {
-            self.restart_hosts_without_addresses();
             let what = "all volumes are verified after the restore";
             self.wait_for(VERIFIED_S, what, Self::restore_is_complete);
         }
