@@ -140,7 +140,7 @@ impl Sim {
         }
     }
 
-    pub(super) fn restart_hypervisor(&mut self, host: usize, loses_power: bool) {
+    fn restart_hypervisor(&mut self, host: usize, loses_power: bool) {
         self.crash_host(host, loses_power);
         self.schedule_within_any(&OUTAGES_NS, Task::Boot(Party::Host(host)));
     }

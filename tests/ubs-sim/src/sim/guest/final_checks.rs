@@ -68,7 +68,6 @@ impl Sim {
         {
             for host in 0..self.hosts.len() {
                 self.force_guest_from(host);
-                self.restart_hypervisor(host, true);
             }
         }
         self.wait_for(RECOVERY_S, what, done)

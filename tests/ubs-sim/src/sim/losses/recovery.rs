@@ -13,7 +13,7 @@ use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::failure_domains::domain_of;
 use crate::sim::metad::VOLUME;
-use crate::sim::task::{FaultEnd, Party, Task};
+use crate::sim::task::FaultEnd;
 use control_health::assessment::Health;
 use control_state::{Command, Phase, Reply, Volume, fsck};
 use shardmap::units::{StoreId, VolumeId};
@@ -185,30 +185,20 @@ impl Sim {
         }
     }
 
-    /// Runs `ubsctl volume force-detach`, and reboots the hosts on which volumes cannot continue.
+    /// Runs `ubsctl volume force-detach` for the volumes that cannot continue on their hosts.
     fn release_blocked_volumes(&mut self) {
-        let mut reboots = BTreeSet::new();
         for id in self.live_volume_ids() {
             let on_lost_host = self.is_on_lost_host(&self.metad.state.volumes[&id]);
-            let blocking = self.blocking_host(id);
             self.rare
                 .add(Rare::DetachedFromLostHost, on_lost_host.into());
-            reboots.extend(blocking);
-            if on_lost_host || blocking.is_some() {
+            if on_lost_host || self.blocking_host(id).is_some() {
                 self.execute_prescribed(Command::ForceDetach { volume: id });
             }
         }
-        reboots.into_iter().for_each(|host| self.reboot_host(host));
+        self.check_ended_attachments_detach();
     }
 
-    fn reboot_host(&mut self, host: usize) {
-        self.log(format_args!("operator: reboots host {host}"));
-        self.crash_host(host, true);
-        self.hosts[host].id = None; // until it has registered again
-        self.schedule(super::SECOND_NS, Task::Boot(Party::Host(host)));
-    }
-
-    /// Deletes the volumes that have lost data. Requests to them never finish, so their hosts are rebooted.
+    /// Deletes the volumes that have lost data.
     fn delete_destroyed_volumes(&mut self) {
         let mut destroyed = self.live_volume_ids();
         destroyed.retain(|id| self.is_destroyed(*id));
@@ -221,14 +211,7 @@ impl Sim {
             });
             self.forget_neighbour(volume);
         }
-        for host in 0..self.hosts.len() {
-            let volumes = &self.metad.state.volumes;
-            let is_deleted = |id| volumes.get(&id).is_none_or(Volume::is_deleted);
-            let mut reports = self.hosts[host].control.reports().into_iter();
-            if self.hosts[host].is_up() && reports.any(|report| is_deleted(report.volume)) {
-                self.reboot_host(host);
-            }
-        }
+        self.check_ended_attachments_detach();
     }
 
     /// Runs `ubsctl store rm`, `server rm` and `host rm` for the lost machines.
