@@ -120,9 +120,6 @@ impl Sim {
     /// Requests the other pool, or sometimes the current one, which moves replicas off disks that have left it.
     fn change_pool(&mut self, volume: VolumeId) {
         let record = &self.metad.state.volumes[&volume];
-        if !record.verified {
-            return; // an adoption may still replace the recorded pool
-        }
         let (is_default, was_changing) = (record.pool.is_default(), record.changing_pool);
         let stays = self.pools().prng.chance(1, 6);
         let target = pool(is_default != stays);

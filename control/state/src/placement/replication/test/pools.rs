@@ -453,3 +453,18 @@ fn most_stores_determine_the_pool_of_a_recovered_volume() {
     assert_eq!(state.pool_of_most([1, 3, 4].map(StoreId)), pool("hdd"));
     assert_eq!(state.pool_of_most([3, 1].map(StoreId)), pool("default"));
 }
+
+#[test]
+fn a_restored_metad_confirms_no_pool_before_the_verification() {
+    let mut it = cluster(3, &[1, 2, 3]);
+    create(&mut it, in_hdd());
+    it.restore(2);
+    for name in ["hdd", "default"] {
+        assert_refused(
+            &mut it,
+            set_pool(VOL, name),
+            RefusalCode::NotReady,
+            "not verified",
+        );
+    }
+}
