@@ -1,6 +1,7 @@
 //! Lists and removes the block devices that an earlier clientd left in the kernel, whichever driver they use, and
 //! finds the devices and exports that a program still uses.
 
+use crate::device_users;
 use crate::error::Error;
 use crate::last_grants::LastGrants;
 use crate::nbd_devices::Registry;
@@ -54,7 +55,7 @@ impl Leftovers {
         Ok(volumes)
     }
 
-    /// Returns whether a program, such as a virtual machine, still uses a volume's device or export. If the check fails,
+    /// Returns whether a program or a file system still uses a volume's device or export. If the check fails,
     /// the volume counts as in use. Blocks while it searches `/proc`.
     pub fn is_in_use(&self, volume: VolumeId) -> bool {
         self.has_user(volume).unwrap_or_else(|error| {
@@ -75,12 +76,7 @@ impl Leftovers {
             paths.extend(ublk_leftovers::paths(owner_tag_of(self.host, volume))?);
         }
         for path in paths {
-            // The guest of an encrypted volume has the mapping open, and not the device.
-            let holders = Path::new("/sys/block")
-                .join(path.strip_prefix("/dev")?)
-                .join("holders");
-            let is_mapped = holders.try_exists()? && holders.read_dir()?.next().is_some();
-            if is_mapped || ublk::find_opener(&path)?.is_some() {
+            if device_users::has_user(Path::new("/"), path.strip_prefix("/dev")?)? {
                 return Ok(true);
             }
         }

@@ -6,6 +6,7 @@
 
 mod device_numbers;
 mod device_table;
+mod device_users;
 mod error;
 mod front_ends;
 mod last_grants;

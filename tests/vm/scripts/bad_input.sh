@@ -48,9 +48,13 @@ same 'the file' kept "$(cat /mnt/v1/file)"
 served() { ubsctl doctor --host-only --config-dir $dir > /tmp/doctor && ! grep -q 'no daemon' /tmp/doctor; }
 wait_for 60 'the device to be served again' served
 
-say "a detach is refused while the device is mounted, and completes when it is closed"
+say "a detach is refused while the device is mounted, also after a restart, and completes when it is closed"
 told 4 'still attached' ubsctl volume detach v1 --wait --timeout 3
 told 0 'was asked to detach it, but has not done so yet' ubsctl volume explain v1
+ubsctl dev kill --dir $dir clientd
+ubsctl dev start --dir $dir clientd
+# A direct read would make the device count as open, so the file system does the IO.
+dd if=/dev/zero of=/mnt/v1/late bs=4k count=1 conv=fsync || fail "the restart has removed the mounted device"
 same 'the file' kept "$(cat /mnt/v1/file)"
 umount /mnt/v1
 detached() { [ ! -e "$dev" ] && ubsctl volume ls | grep -q 'v1 .*detached'; }
