@@ -57,8 +57,8 @@ pub(super) struct Operations {
     host: PathBuf,
     /// The volumes for which a call is in progress.
     busy: RefCell<BTreeSet<String>>,
-    /// The mount that a step of a trim holds open. No step begins while a call for its volume is in progress.
-    pub(super) trimming: watch::Sender<Option<PathBuf>>,
+    /// The mounts that the steps of trims hold open. No step begins while a call for its volume is in progress.
+    pub(super) trimming: watch::Sender<BTreeSet<PathBuf>>,
     pub(super) trim_list: TrimList,
 }
 
@@ -114,7 +114,7 @@ impl Operations {
         Self {
             host,
             busy: RefCell::new(BTreeSet::new()),
-            trimming: watch::Sender::new(None),
+            trimming: watch::Sender::new(BTreeSet::new()),
             trim_list: TrimList(trim_list),
         }
     }
@@ -225,7 +225,7 @@ impl Operations {
             let Some(mount) = mounts()?.at(path).cloned() else {
                 return Ok(());
             };
-            let step_ended = trimming.wait_for(|open| open.as_ref() != Some(&mount.path));
+            let step_ended = trimming.wait_for(|open| !open.contains(&mount.path));
             if timeout(TRIM_STEP_TIMEOUT, step_ended).await.is_err() {
                 return Err(Status::aborted(format!(
                     "a trim of {} is still running; if this persists, see `ubsctl volume explain`",

@@ -14,10 +14,48 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::task::{JoinHandle, spawn_local};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// How long one trim delays the next. Its volume may be stalled, and a step cannot be cancelled.
+const WAIT_MAX: Duration = Duration::from_secs(3600);
+
+#[derive(Debug, PartialEq, Eq)]
+enum Outcome {
+    Trimmed,
+    /// The next round tries again.
+    Postponed,
+    /// The trim has failed or is still running. The next one is due after the interval.
+    Unfinished,
+}
+
+/// The trims that have outlasted their wait, at most one for each volume.
+#[derive(Default)]
+struct Tasks(BTreeMap<VolumeId, JoinHandle<Outcome>>);
+
+impl Tasks {
+    /// Runs a trim, which continues in the background after `wait`.
+    async fn run(
+        &mut self,
+        volume: VolumeId,
+        wait: Duration,
+        work: impl Future<Output = Outcome> + 'static,
+    ) -> Outcome {
+        self.0.retain(|_, task| !task.is_finished());
+        if self.0.contains_key(&volume) {
+            return Outcome::Postponed;
+        }
+        let mut task = spawn_local(work);
+        if let Ok(ended) = timeout(wait, &mut task).await {
+            return ended.expect("a trim neither panics nor is aborted");
+        }
+        tracing::warn!(%volume, "the trim is still running; continuing with the other volumes");
+        self.0.insert(volume, task);
+        Outcome::Unfinished
+    }
+}
 
 /// A file system that can be trimmed now.
 #[derive(PartialEq, Eq)]
@@ -32,6 +70,7 @@ struct Trimmer {
     interval: Duration,
     started: Instant,
     schedules: BTreeMap<VolumeId, Schedule>,
+    tasks: Tasks,
 }
 
 /// Never returns.
@@ -41,6 +80,7 @@ pub(super) async fn run(operations: Rc<Operations>, interval: Duration) {
         interval,
         started: Instant::now(),
         schedules: BTreeMap::new(),
+        tasks: Tasks::default(),
     };
     loop {
         sleep(interval.min(POLL_INTERVAL)).await;
@@ -55,27 +95,37 @@ impl Trimmer {
         let volumes = self.operations.host().await?.volumes;
         self.schedules
             .retain(|id, _| volumes.iter().any(|held| held.report.volume == *id));
-        for held in &volumes {
+        for held in volumes {
             let (volume, now) = (held.report.volume, self.started.elapsed());
             let new = Schedule::new(volume, now, self.interval);
             let schedule = self.schedules.entry(volume).or_insert(new);
-            let written = device_of(held).and_then(|device| device.written_sectors());
+            let written = device_of(&held).and_then(|device| device.written_sectors());
             if !schedule.is_due(now, written) {
                 continue;
             }
-            match trim(&self.operations, held).await {
-                Ok(false) => {}
-                Ok(true) => {
-                    tracing::info!(%volume, "trimmed the file system");
-                    schedule.on_end(now, written);
-                }
-                Err(error) => {
-                    tracing::warn!(%volume, "cannot trim the file system: {}", error.message());
-                    schedule.on_end(now, None);
-                }
+            let work = trim_and_log(Rc::clone(&self.operations), held);
+            match self.tasks.run(volume, WAIT_MAX, work).await {
+                Outcome::Trimmed => schedule.on_end(now, written),
+                Outcome::Postponed => {}
+                Outcome::Unfinished => schedule.on_end(now, None),
             }
         }
         Ok(())
+    }
+}
+
+async fn trim_and_log(operations: Rc<Operations>, held: HeldVolume) -> Outcome {
+    let volume = held.report.volume;
+    match trim(&operations, &held).await {
+        Ok(false) => Outcome::Postponed,
+        Ok(true) => {
+            tracing::info!(%volume, "trimmed the file system");
+            Outcome::Trimmed
+        }
+        Err(error) => {
+            tracing::warn!(%volume, "cannot trim the file system: {}", error.message());
+            Outcome::Unfinished
+        }
     }
 }
 
@@ -117,12 +167,39 @@ async fn trim(operations: &Operations, held: &HeldVolume) -> Result<bool, Status
             return Ok(false);
         }
         let began = Instant::now();
-        operations.trimming.send_replace(Some(path.clone()));
+        operations
+            .trimming
+            .send_if_modified(|open| open.insert(path.clone()));
         let trimmed = programs::trim(path, offset, length).await;
-        operations.trimming.send_replace(None);
+        operations
+            .trimming
+            .send_if_modified(|open| open.remove(path));
         trimmed?;
         // The application has the volume to itself for half of the time.
         sleep(began.elapsed().min(POLL_INTERVAL)).await;
     }
     Ok(true)
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use std::future::{pending, ready};
+
+    #[tokio::test]
+    async fn a_stalled_trim_blocks_only_its_own_volume() {
+        let (stalled, other) = (VolumeId([1; 16]), VolumeId([2; 16]));
+        let mut tasks = Tasks::default();
+        let trims = async {
+            [
+                tasks.run(stalled, Duration::ZERO, pending()).await,
+                tasks.run(other, WAIT_MAX, ready(Outcome::Trimmed)).await,
+                tasks.run(stalled, WAIT_MAX, ready(Outcome::Trimmed)).await,
+            ]
+        };
+        assert_eq!(
+            tokio::task::LocalSet::new().run_until(trims).await,
+            [Outcome::Unfinished, Outcome::Trimmed, Outcome::Postponed]
+        );
+    }
 }
