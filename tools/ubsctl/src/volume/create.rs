@@ -178,6 +178,7 @@ impl Create {
 
     /// A difference that release 0.3 accepted causes only a warning, because scripts rely on the exit code.
     fn compare_settings(&self, v: &VolumeView) -> Result<(), Failure> {
+        existing::check_finished(v)?;
         let given = self.options.overrides(None);
         existing::check_pool_and_limits(v, &given)?;
         let action = self
@@ -435,4 +436,23 @@ pub(crate) fn print_plan(context: &Context, name: &str, plan: &PlanView, changed
         "a full replacement store is resilvered in about {} s",
         plan.resilver_seconds
     ));
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use clap::{Args as _, FromArgMatches as _};
+    use shardmap::unfinished::Unfinished;
+
+    #[test]
+    fn an_existing_volume_with_partial_contents_is_refused() {
+        let command = Create::augment_args(clap::Command::new("create"));
+        let matches = command.try_get_matches_from(["create", "v", "--size", "1GiB"]);
+        let create = Create::from_arg_matches(&matches.unwrap()).unwrap();
+        let mut v = control_health::fixtures::volume([true; 3]);
+        assert_eq!(create.accept(&v, v.map.size_bytes()), Ok(()));
+        v.unfinished = Unfinished::Import;
+        let failure = create.accept(&v, v.map.size_bytes()).unwrap_err();
+        assert!(failure.to_string().contains("import has not finished"));
+    }
 }

@@ -11,14 +11,25 @@ use shardmap::units::BLOCK_BYTES;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+fn not_finished(name: &str, operation: &str) -> Failure {
+    Failure::error(format!(
+        "volume {name} already exists, but its {operation} has not finished; see `ubsctl volume explain {name}`"
+    ))
+}
+
+/// Fails if an interrupted import, restore or rollback has left the volume with partial contents.
+pub(super) fn check_finished(v: &VolumeView) -> Result<(), Failure> {
+    v.unfinished
+        .operation()
+        .map_or(Ok(()), |operation| Err(not_finished(&v.name, operation)))
+}
+
 /// Fails if the volume is incomplete or a view. `may_be_restoring` accepts a running instant restore.
 pub(crate) fn check_complete(v: &VolumeView, may_be_restoring: bool) -> Result<(), Failure> {
+    check_finished(v)?;
     let name = &v.name;
-    let restoring = (!v.restores_from.is_empty() && !may_be_restoring).then_some("restore");
-    if let Some(operation) = v.unfinished.operation().or(restoring) {
-        return Err(Failure::error(format!(
-            "volume {name} already exists, but its {operation} has not finished; see `ubsctl volume explain {name}`"
-        )));
+    if !v.restores_from.is_empty() && !may_be_restoring {
+        return Err(not_finished(name, "restore"));
     }
     if !v.shows.is_empty() {
         return Err(Failure::error(format!(
