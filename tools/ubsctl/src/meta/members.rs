@@ -102,11 +102,14 @@ pub(crate) async fn add(context: &Context, args: &Add) -> Result<(), Failure> {
             other.address
         )));
     }
+    let is_leaving = existing.as_ref().is_some_and(is_being_removed);
     // For an existing member, this only cancels a pending removal.
     context.client.set_member(id, address.clone()).await?;
     let message = if args.wait {
         wait_for_members(context, |members| has_joined(members, id, &address)).await?;
         format!("member {id} has joined")
+    } else if is_leaving {
+        format!("the removal of member {id} was cancelled")
     } else if existing.is_some() {
         format!("member {id} already exists")
     } else {
@@ -119,10 +122,15 @@ pub(crate) async fn add(context: &Context, args: &Add) -> Result<(), Failure> {
     if args.if_not_exists && context.format == Format::Json {
         document(
             "MetadMember",
-            json!({ "id": id, "address": address, "changed": existing.is_none() }),
+            json!({ "id": id, "address": address, "changed": existing.is_none() || is_leaving }),
         );
     }
     Ok(())
+}
+
+/// The leader reports a pending removal only in the note.
+fn is_being_removed(member: &MemberView) -> bool {
+    member.note.contains("is being removed")
 }
 
 pub(crate) async fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
@@ -238,5 +246,20 @@ mod test {
         assert_eq!(has_left(&[], 2), Ok(true));
         assert_eq!(left("follower", "is to leave"), Ok(false));
         assert!(left("follower", "").is_err() && left("waiting", "is to take part").is_err());
+    }
+
+    #[test]
+    fn a_pending_removal_is_recognized_by_its_note() {
+        let is_leaving = |note: &str| {
+            is_being_removed(&MemberView {
+                id: 2,
+                address: "node2:7700".into(),
+                incarnation: 0,
+                role: "follower".into(),
+                note: note.into(),
+            })
+        };
+        assert!(is_leaving("is being removed, but is needed for the quorum"));
+        assert!(!is_leaving("") && !is_leaving("does not answer"));
     }
 }
