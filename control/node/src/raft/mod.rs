@@ -7,7 +7,7 @@
 //!   entries, so that a commit costs one `fdatasync` and not two.
 //! * `history`: the state outside Raft, for metadata backups and new lineages.
 //! * `watchers`: the watch channels that wake daemons after an entry is applied.
-//! * `network`: Raft messages to other members, over Cap'n Proto.
+//! * `network` and `links`: Raft messages to other members over Cap'n Proto, and their connections.
 //! * `acknowledgements`: the votes and entries that members have acknowledged to each other.
 
 pub(crate) mod acknowledgements;
@@ -18,6 +18,7 @@ mod env;
 pub(crate) mod history;
 #[cfg(test)]
 pub(crate) mod link_cuts;
+pub(crate) mod links;
 pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod network;

@@ -2,7 +2,7 @@
 
 use super::acknowledgements::{Acknowledgements, Progress};
 use super::clock::Clock;
-use super::dialer::Dialer;
+use super::links::Links;
 use super::machine::Machine;
 use super::record::{decode, encode};
 use super::{LogId, Raft, TypeConfig, level_of};
@@ -23,7 +23,6 @@ use serde::de::DeserializeOwned;
 use shardmap::level::Level;
 use shardmap::units::Moment;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
 use std::ops::RangeInclusive;
@@ -41,8 +40,6 @@ pub(crate) struct Network {
     pub(crate) machine: Machine,
     /// The levels that this member supports.
     pub(crate) levels: RangeInclusive<Level>,
-    pub(crate) dialer: Dialer,
-    /// The open connections, by Raft id.
     pub(crate) links: Links,
     /// What the other members have acknowledged to this one.
     pub(crate) acknowledgements: Acknowledgements,
@@ -52,10 +49,6 @@ pub(crate) struct Network {
     #[cfg(test)]
     pub(crate) cuts: super::link_cuts::Cuts,
 }
-
-/// The connections to other members. They are shared, because openraft creates a new [`Peer`] for each leadership
-/// check.
-pub(crate) type Links = Rc<RefCell<BTreeMap<u64, Rc<Link>>>>;
 
 /// The Raft client for one other member.
 #[derive(Debug)]
@@ -113,19 +106,19 @@ impl Peer {
             return Err(RPCError::Unreachable(Unreachable::new(&reason)));
         }
         let message = encode(level, ask).map_err(|e| network(&e))?;
-        let exchange = self.exchange(kind, level, &message, timeout);
+        let exchange = self.exchange(kind, level, &message);
         let answer = match tokio::time::timeout(timeout, exchange).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(failure)) => {
-                self.network.links.borrow_mut().remove(&self.id);
+                self.network.links.on_failure(self.id);
                 return Err(failure);
             }
             Err(_) => {
-                self.network.links.borrow_mut().remove(&self.id);
                 let late = io::Error::new(io::ErrorKind::TimedOut, format!("after {timeout:?}"));
                 return Err(network(&late));
             }
         };
+        self.network.links.on_answer(self.id);
         let answer: Result<A, RaftError<u64, E>> =
             decode(level, &answer).map_err(|e| network(&e))?;
         answer.map_err(|e| RPCError::RemoteError(RemoteError::new(self.id, e)))
@@ -137,7 +130,7 @@ impl Peer {
     }
 
     /// Returns the current connection, or opens a new one.
-    async fn link(&self, timeout: Duration) -> io::Result<Rc<Link>> {
+    async fn link(&self) -> io::Result<Rc<Link>> {
         #[cfg(test)]
         self.network.cuts.pass(self.id).await?;
         let address = self
@@ -145,14 +138,9 @@ impl Peer {
             .election
             .borrow()
             .address_of(self.id, &self.address);
-        let links = &self.network.links;
-        let there = links.borrow().get(&self.id).cloned();
-        if let Some(link) = there.filter(|l| l.is_open() && l.address == address) {
-            return Ok(link);
-        }
-        let link = Rc::new(self.network.dialer.connect(&address, timeout).await?);
-        links.borrow_mut().insert(self.id, Rc::clone(&link));
-        Ok(link)
+        let now = self.network.clock.now();
+        let attempt = self.network.links.for_request(now, self.id, &address);
+        attempt.await.map_err(io::Error::other)
     }
 
     async fn exchange<E: std::error::Error>(
@@ -160,9 +148,8 @@ impl Peer {
         kind: Kind,
         level: Level,
         message: &[u8],
-        timeout: Duration,
     ) -> Result<Vec<u8>, Failed<E>> {
-        let link = self.link(timeout).await;
+        let link = self.link().await;
         let link = link.map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))?;
         let member = member_interface(&link, level, *self.network.levels.end());
         let MemberIdentity {

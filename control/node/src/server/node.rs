@@ -16,6 +16,7 @@ use super::removal::Removal;
 use crate::raft::Raft;
 use crate::raft::acknowledgements::{Acknowledgements, Progress};
 use crate::raft::clock::Clock;
+use crate::raft::links::Links;
 use crate::raft::log::LogStore;
 use crate::raft::machine::Machine;
 use crate::raft::network::Network;
@@ -129,8 +130,7 @@ impl Node {
             identity: Rc::clone(&self.identity),
             machine: self.machine.clone(),
             levels: c.levels.clone(),
-            dialer: self.keys.dialer.clone(),
-            links: Rc::default(),
+            links: Links::new(self.keys.dialer.clone(), c.election_min_ms),
             acknowledgements: self.acknowledgements.clone(),
             election: Rc::clone(&self.elections.core),
             clock: self.clock,
