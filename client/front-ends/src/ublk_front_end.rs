@@ -8,6 +8,7 @@ use crate::ublk_leftovers;
 use crate::udev::Udev;
 use host::{Cost, DeviceDescription, DeviceEvent, DeviceOp, FrontEnd, Gate};
 use reactor::{Completion, Driver};
+use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
 use shardmap::level::Level;
 use shardmap::units::{BLOCK_BYTES, Incarnation, ReplicaId, VolumeId};
@@ -86,6 +87,17 @@ struct Reserved {
     device: DeviceDescription,
     /// The number of the device that an earlier clientd left, if any.
     leftover: Option<u32>,
+}
+
+impl Reserved {
+    /// A guest's device outlives a restore of metad, which may forget the sector size that the device was created with.
+    const fn request_unit(&self) -> SectorSize {
+        if self.leftover.is_some() && self.device.is_vm() {
+            SectorSize::Bytes512
+        } else {
+            self.device.sector_size
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -355,6 +367,10 @@ impl FrontEnd for UblkFrontEnd {
         self.takeover.set_released(volume, assignment)
     }
 
+    fn request_unit(&self, device: &DeviceDescription) -> SectorSize {
+        self.reserved[&device.volume].request_unit()
+    }
+
     fn open(
         &mut self,
         io: &mut dyn Driver,
@@ -566,6 +582,8 @@ fn fault_of(fault: HostFault) -> Fault {
 mod test {
     use super::*;
     use crate::device_numbers::DeviceNumbers;
+    use shardmap::device::Via;
+    use shardmap::units::Epoch;
 
     #[test]
     fn device_and_piece_survive_the_request_id() {
@@ -620,5 +638,25 @@ mod test {
     fn only_a_full_store_is_reported_as_no_space() {
         assert_eq!(fault_of(HostFault::NoSpace), Fault::NoSpace);
         assert_eq!(fault_of(HostFault::Medium), Fault::Io);
+    }
+
+    #[test]
+    fn a_guests_leftover_device_may_have_smaller_sectors_than_its_volume() {
+        let unit = |assignment, leftover| {
+            let device = DeviceDescription {
+                volume: VolumeId([1; 16]),
+                name: "v".into(),
+                size_blocks: 1,
+                via: Via::Auto,
+                sector_size: SectorSize::Bytes4096,
+                read_only: false,
+                assignment,
+                epoch: Epoch(1),
+                held_since: Epoch(0),
+            };
+            Reserved { device, leftover }.request_unit().bytes()
+        };
+        assert_eq!(unit(Some(1), Some(0)), 512);
+        assert_eq!([unit(Some(1), None), unit(None, Some(0))], [4096; 2]);
     }
 }
