@@ -8,6 +8,7 @@ use super::journal::Tail;
 use crate::limits::RECORD_BYTES_MAX;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::BLOCK_BYTES;
+use std::borrow::Cow;
 use std::ops::Range;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -38,7 +39,7 @@ struct NeedsMore;
 /// A valid copy of a record.
 struct ValidCopy<'a> {
     head: RecordHead,
-    entries: &'a [u8],
+    entries: Cow<'a, [u8]>,
     len: usize,
 }
 
@@ -143,10 +144,11 @@ impl JournalReader {
     fn expected_record(&self) -> Result<Option<(Record, usize)>, NeedsMore> {
         let found = |copy: ValidCopy<'_>, bad_at: Option<usize>| {
             let bad_at = bad_at.map(|ahead| self.at + ahead as u64);
+            let bad_copy = bad_at.map(|at| at..at + copy.len as u64);
             let record = Record {
                 head: copy.head,
-                entries: copy.entries.to_vec(),
-                bad_copy: bad_at.map(|at| at..at + copy.len as u64),
+                entries: copy.entries.into_owned(),
+                bad_copy,
             };
             let copies = if copy.head.copy == RecordCopy::Only {
                 1
@@ -195,8 +197,9 @@ impl JournalReader {
     /// Searches the rest of the ring for a record that was written after the missing one was durable.
     fn find_proof(&mut self) -> Next {
         while self.unread().len() >= BLOCK {
-            match self.copy_at(0) {
-                Ok(Some(ValidCopy { head, len, .. })) => {
+            let found = self.copy_at(0).map(|copy| copy.map(|it| (it.head, it.len)));
+            match found {
+                Ok(Some((head, len))) => {
                     let (sequence, proof) = (self.expected, head.sequence);
                     if proof > sequence && head.proven >= sequence {
                         return Next::Corrupt { sequence, proof };

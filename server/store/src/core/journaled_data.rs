@@ -72,7 +72,7 @@ impl Core {
         }
     }
 
-    /// Takes the copy of a block, if it is still the block's content and may be journaled.
+    /// Takes the copy of a block, if it is still the block's content and has a checksum.
     pub(super) fn take_block_data(&mut self, block: u64) -> Option<BlockData> {
         let (change_number, bytes) = self.journaled_data.copies.remove(&block)?;
         // Every later write or copy to the block has logged a newer change, even if the checksum is the same.
@@ -83,7 +83,7 @@ impl Core {
             checksum,
             bytes,
         };
-        (newest == change_number && checksum != UNKNOWN && !data.resembles_record()).then_some(data)
+        (newest == change_number && checksum != UNKNOWN).then_some(data)
     }
 
     /// Queues one record with the data and the entries that map it, and returns its ticket.

@@ -1,7 +1,6 @@
 //! The format of the journal entry that holds the data of a first write (ADR 0078).
 
 use super::Corrupt;
-use super::journal::MAGIC;
 use shardmap::units::BLOCK_BYTES;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -26,14 +25,6 @@ struct RawHead {
 }
 
 impl BlockData {
-    /// Returns whether a part of the entry could be mistaken for the header of a record. The host chooses the content,
-    /// and an open searches the whole ring for headers, so such an entry must never be written.
-    pub fn resembles_record(&self) -> bool {
-        let mut body = Vec::new();
-        self.encode(&mut body);
-        body.windows(MAGIC.len()).any(|bytes| bytes == MAGIC)
-    }
-
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         assert_eq!(self.bytes.len(), BLOCK_BYTES as usize);
         let head = RawHead {
@@ -82,14 +73,5 @@ mod test {
         assert_eq!(body.len(), 20 + 4096);
         assert_eq!(BlockData::decode(&body), Ok(data()));
         assert_eq!(BlockData::decode(&body[..4096]), Err(Corrupt::Length));
-    }
-
-    #[test]
-    fn the_magic_of_a_record_is_found_in_the_data_and_in_the_checksum() {
-        assert!(!data().resembles_record());
-        let (mut in_data, mut in_checksum) = (data(), data());
-        in_data.bytes[4001..4005].copy_from_slice(&MAGIC);
-        in_checksum.checksum = u32::from_le_bytes(MAGIC);
-        assert!(in_data.resembles_record() && in_checksum.resembles_record());
     }
 }
