@@ -1,6 +1,6 @@
 //! Decides whether the file or device of an open store was truncated, deleted or replaced.
 //!
-//! The store keeps its descriptor and notices none of this while it is idle. A truncated store is reported as faulted.
+//! The store keeps its descriptor and notices none of this while it is idle. A truncated store is faulted and closed.
 //! A store whose file was deleted stays online with a warning, because its descriptor may hold the last copy of some
 //! data, and only an online store can be evacuated.
 

@@ -41,7 +41,7 @@ pub enum ReactorRequest {
     BackupRead(BackupReadAnswer),
     /// The write-through device of the store with this index now reports a volatile write cache.
     CacheEnabled(usize),
-    /// Take the store with this index out of service if its device was removed.
+    /// Take the store with this index out of service if its device was removed or truncated.
     CheckDevice(usize),
     /// Run a callback that inspects the reactor's state.
     Inspect(Inspect),

@@ -510,7 +510,7 @@ impl Store {
         let result = full_length(&op, result);
         if result.is_err() {
             // The errors of a removed device must not count as corrupt blocks.
-            self.check_device(io, out);
+            self.check_removal(io, out);
         }
         if self.poisoned.is_some() {
             return; // dropping the operation releases its buffers

@@ -46,7 +46,7 @@ impl DeviceMonitor {
         &self.integrity
     }
 
-    /// Examines the file or device. Returns true if the device was removed, which the store itself must handle.
+    /// Examines the file or device. Returns true if it was removed or truncated, which the store itself must handle.
     pub(crate) fn check(&mut self) -> bool {
         let observation = self.observe();
         let is_removed = matches!(
@@ -56,7 +56,7 @@ impl DeviceMonitor {
         if !is_removed && self.integrity.fault().is_none() && self.integrity.observe(observation) {
             self.on_size_decreased();
         }
-        is_removed
+        is_removed || self.integrity.fault().is_some()
     }
 
     fn on_size_decreased(&mut self) {

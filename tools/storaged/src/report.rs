@@ -106,7 +106,7 @@ impl Reports {
     }
 
     /// Checks that the devices of the open stores are still complete, and lists the bucket files. Called with each
-    /// periodic report. Returns the indexes of the stores whose devices were removed.
+    /// periodic report. Returns the indexes of the stores whose devices were removed or truncated.
     pub(crate) fn refresh(&mut self) -> Vec<usize> {
         self.buckets = bucket_names(&self.bucket_dir);
         let devices = self.devices.iter_mut().enumerate();

@@ -196,7 +196,7 @@ impl Slices {
         self.queue_events(index, events);
     }
 
-    /// Takes a store out of service if its device was removed.
+    /// Takes a store out of service if its device was removed or truncated.
     pub(crate) fn check_device(&mut self, io: &mut dyn Driver, index: usize) {
         let mut events = std::mem::take(&mut self.scratch);
         if let Some(store) = &mut self.stores[index] {

@@ -112,8 +112,9 @@ pub enum Event<'a> {
     CacheEnabled,
     /// The store may start to use the checksum journal. It may still be opening.
     EnableChecksumJournal,
-    /// The kernel has removed the device. Requests fail with this error number.
-    DeviceRemoved {
+    /// The device was removed or truncated. Requests fail with this description and error number.
+    DeviceLost {
+        what: &'static str,
         errno: i32,
     },
     Stop,

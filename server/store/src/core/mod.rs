@@ -237,9 +237,7 @@ impl Core {
             Event::Timer => {}
             Event::CacheEnabled => self.on_cache_enabled(),
             Event::EnableChecksumJournal => self.journal_feature = JournalFeature::Wanted,
-            Event::DeviceRemoved { errno } => {
-                self.poison("access to the removed device", errno, out)
-            }
+            Event::DeviceLost { what, errno } => self.poison(what, errno, out),
             Event::Stop => self.begin_stop(out),
         }
         self.pump(out);

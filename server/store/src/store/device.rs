@@ -88,11 +88,25 @@ impl MetaJob {
 }
 
 impl Store {
-    /// Takes the store out of service if the kernel has removed its device. [`StoreEvent::Poisoned`] then follows.
+    /// Takes the store out of service if its device was removed or truncated. [`StoreEvent::Poisoned`] then follows.
     pub fn check_device(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
+        self.check_removal(io, out);
+        if self.is_serving()
+            && io
+                .size_bytes(self.file)
+                .is_ok_and(|bytes| bytes < self.geometry().device_bytes)
+        {
+            let what = "access to the truncated device";
+            self.step(io, CoreEvent::DeviceLost { what, errno: EIO }, out);
+        }
+    }
+
+    /// Takes the store out of service if the kernel has removed its device.
+    pub(super) fn check_removal(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
         if self.is_serving() && self.sysfs_entry.as_ref().and_then(SysfsEntry::bytes) == Some(0) {
             let errno = rustix::io::Errno::NODEV.raw_os_error();
-            self.step(io, CoreEvent::DeviceRemoved { errno }, out);
+            let what = "access to the removed device";
+            self.step(io, CoreEvent::DeviceLost { what, errno }, out);
         }
     }
 

@@ -315,3 +315,19 @@ fn a_failed_read_is_a_medium_error_only_while_the_device_exists() {
 fn a_device_that_sysfs_never_listed_does_not_count_as_removed() {
     assert!(crate::SysfsEntry::of(u64::MAX).is_none());
 }
+
+#[test]
+fn a_truncated_store_acknowledges_no_more_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = prepared(dir.path());
+    let mut rig = opened(&path, 1);
+    rig.store.check_device(&mut rig.io, &mut rig.events);
+    assert!(rig.store.is_serving());
+    let file = std::fs::File::options().write(true).open(&path).unwrap();
+    file.set_len(63 << 20).unwrap();
+    rig.store.check_device(&mut rig.io, &mut rig.events);
+    let write = rig.write_op(0, 1, 5, true);
+    let fault = rig.run(4, write).unwrap_err();
+    assert!(fault.to_string().contains("truncated device"), "{fault}");
+    rig.until(|e| matches!(e, StoreEvent::Released));
+}

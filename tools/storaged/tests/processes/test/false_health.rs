@@ -32,12 +32,13 @@ fn is_reported_after(damage: fn(&Path), health: StoreHealth, expected: &str) {
 }
 
 #[test]
-fn a_store_whose_file_is_truncated_is_faulted() {
+fn a_store_whose_file_is_truncated_is_faulted_and_closed() {
     let truncate = |path: &Path| {
         let file = std::fs::File::options().write(true).open(path).unwrap();
         file.set_len(63 << 20).unwrap();
     };
-    is_reported_after(truncate, StoreHealth::Faulted, "was truncated");
+    // Only the attempt to open the store again gives this reason.
+    is_reported_after(truncate, StoreHealth::Faulted, "it shrank");
 }
 
 #[test]
