@@ -143,6 +143,9 @@ struct Finding {
     has_no_source: bool,
     /// No in-sync or online replica could supply the block, and none has shown since that it may have it.
     is_lost: bool,
+    /// A block of this window whose checksum is lost. It counts as corrupt until the first repair ends, which adds a
+    /// finding for a block that it could not repair.
+    lost_checksum: Option<Lba>,
 }
 
 impl Finding {
@@ -202,6 +205,12 @@ const fn location_of(store_index: usize, block: &BadBlock) -> BlockLocation {
     }
 }
 
+fn window_of(store_index: usize, block: &BadBlock) -> Key {
+    let mut window = location_of(store_index, block);
+    window.lba.0 -= window.lba.0 % u64::from(INSPECT_BLOCKS_MAX);
+    (Scope::Window, window)
+}
+
 impl Healing {
     /// Records a corrupt block. Returns true if it was added, and false if it was known or the limit is reached.
     pub fn on_found(
@@ -225,9 +234,16 @@ impl Healing {
 
     /// Records a block without a checksum. It is repaired together with the others of its window.
     pub fn on_no_checksum(&mut self, now: Moment, store_index: usize, block: &BadBlock) {
-        let mut window = location_of(store_index, block);
-        window.lba.0 -= window.lba.0 % u64::from(INSPECT_BLOCKS_MAX);
-        self.add(now, (Scope::Window, window), block.volume, 0);
+        self.add(now, window_of(store_index, block), block.volume, 0);
+    }
+
+    /// Like [`Self::on_no_checksum`], for a store that refuses to read such a block.
+    pub fn on_lost_checksum(&mut self, now: Moment, store_index: usize, block: &BadBlock) {
+        let key = window_of(store_index, block);
+        if self.add(now, key, block.volume, 0) {
+            let finding = self.findings.get_mut(&key).expect("just added");
+            finding.lost_checksum = Some(block.lba);
+        }
     }
 
     fn add(&mut self, now: Moment, key: Key, volume: VolumeId, wait_ms: u64) -> bool {
@@ -258,6 +274,7 @@ impl Healing {
             reason: "",
             has_no_source: false,
             is_lost: false,
+            lost_checksum: None,
         };
         finding.schedule(now, scope);
         self.findings.insert(key, finding);
@@ -320,9 +337,12 @@ impl Healing {
         let here = self
             .findings
             .iter()
-            .filter(|((scope, at), _)| (*scope, at.store_index) == (Scope::Block, store_index));
+            .filter(|((_, at), _)| at.store_index == store_index);
         let blocks: BTreeSet<_> = here
-            .map(|((_, at), finding)| (at.nsid, at.lba, finding.is_lost))
+            .filter_map(|((scope, at), finding)| match scope {
+                Scope::Block => Some((at.nsid, at.lba, finding.is_lost)),
+                Scope::Window => finding.lost_checksum.map(|lba| (at.nsid, lba, false)),
+            })
             .collect();
         let mut slices = BTreeMap::new();
         for (nsid, _, is_lost) in blocks {
@@ -587,6 +607,7 @@ impl Healing {
             };
         };
         let finding = self.findings.get_mut(&key).expect("a repair has a finding");
+        finding.lost_checksum = None;
         finding.has_no_source = results.has_no_source;
         let has_waited =
             !results.has_offline_member && now >= finding.found_at.plus_ms(STALE_WAIT_MS);

@@ -130,7 +130,14 @@ impl Healer {
             self.on_found(io, &found);
         }
         for (store_index, block) in slices.take_blocks_without_checksum() {
-            self.healing.on_no_checksum(now(io), store_index, &block);
+            let is_lost = slices
+                .stores()
+                .any(|(index, store)| index == store_index && store.all_checksummed());
+            if is_lost {
+                self.healing.on_lost_checksum(now(io), store_index, &block);
+            } else {
+                self.healing.on_no_checksum(now(io), store_index, &block);
+            }
         }
         while let Some(answer) = slices.take_heal_answer() {
             let step = match answer {

@@ -109,7 +109,9 @@ struct Rig {
 impl Rig {
     fn new(blocks: [(BlockState, u32); 3]) -> Self {
         let mut healing = Healing::default();
-        if matches!(blocks[0].0, Unverified | ChecksumLost) {
+        if blocks[0].0 == ChecksumLost {
+            healing.on_lost_checksum(ms(0), 0, &rot(5));
+        } else if blocks[0].0 == Unverified {
             healing.on_no_checksum(ms(0), 0, &rot(5));
         } else {
             healing.on_found(ms(0), 0, &rot(5), FoundBy::Scrub);
@@ -763,5 +765,21 @@ fn only_an_in_sync_replica_that_is_offline_keeps_a_block_from_being_reported_as_
         }
         assert_eq!(rig.healing.damage_of(0)[0].lost_blocks, lost);
         assert_eq!(rig.healing.irreparable_blocks(ms(STALE_WAIT_MS), 0), []);
+    }
+}
+
+#[test]
+fn a_lost_checksum_counts_as_corrupt_from_its_discovery_until_its_repair() {
+    let corrupt = |it: &Rig| it.healing.damage_of(0).first().map(|it| it.corrupt_blocks);
+    assert_eq!(corrupt(&Rig::new([(Unverified, 10); 3])), None);
+    for (is_offline, afterwards) in [(false, None), (true, Some(1))] {
+        let mut it = Rig::new([(ChecksumLost, 10), (Proven, 10), (Proven, 10)]);
+        if is_offline {
+            it.answers
+                .extend([1, 2].map(|at| (at, PeerAnswer::Offline)));
+        }
+        assert_eq!(corrupt(&it), Some(1));
+        it.run(0);
+        assert_eq!(corrupt(&it), afterwards);
     }
 }
