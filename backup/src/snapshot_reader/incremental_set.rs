@@ -67,6 +67,30 @@ where
     try_unfold(from.0 - from.0 % WINDOW_BLOCKS, batch).try_flatten()
 }
 
+/// Returns the end of the last block that may hold data. Zeroed blocks do not count, because a store may list them
+/// beyond the size that the volume had at the snapshot.
+pub(super) async fn find_data_end<E, F>(
+    size: Lba,
+    request_window: impl Fn(RegionIndex) -> F + Copy,
+) -> Result<Lba, E>
+where
+    F: Future<Output = Result<PresentBlocks, E>>,
+{
+    let request_data = move |region: RegionIndex| async move {
+        let mut found = request_window(region).await?;
+        found.blocks = found.data();
+        Ok::<_, E>(found)
+    };
+    let mut windows = std::pin::pin!(list_changed_blocks(Lba(0), size, request_data));
+    let mut end = Lba(0);
+    while let Some(window) = windows.try_next().await? {
+        if let Some((start, count)) = runs(&window.blocks).pop() {
+            end = Lba(start.0 + u64::from(count));
+        }
+    }
+    Ok(end)
+}
+
 fn region_of(block: u64) -> RegionIndex {
     let region = u32::try_from(block / u64::from(REGION_BLOCKS));
     RegionIndex(region.expect("a volume has at most 16 PiB"))
@@ -138,6 +162,28 @@ mod test {
             let changed = vec![7, size / 2 + 5_000, size - 1];
             let expected = (changed.clone(), 2 * REQUESTS_MAX + 1);
             assert_eq!(scan_of(&changed, 0, size).await, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_data_ends_before_later_zeroes() {
+        for (windows_with_data, expected) in [(0, 0), (1, 7), (2, WINDOW_BLOCKS + 7)] {
+            let request_window = |region| {
+                let start = first_block_of(region);
+                let mut zeroed = BlockSet::new();
+                zeroed.insert(BlockRange::new(Lba(start + 7), Blocks(9)).unwrap());
+                let mut blocks = zeroed.clone();
+                if start < windows_with_data * WINDOW_BLOCKS {
+                    blocks.insert(BlockRange::new(Lba(start + 5), Blocks(2)).unwrap());
+                }
+                std::future::ready(Ok::<_, Infallible>(PresentBlocks {
+                    blocks,
+                    zeroed,
+                    next: None,
+                }))
+            };
+            let end = find_data_end(Lba(4 * WINDOW_BLOCKS), request_window).await;
+            assert_eq!(end, Ok(Lba(expected)));
         }
     }
 

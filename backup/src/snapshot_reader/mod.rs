@@ -20,15 +20,15 @@ use futures::stream::Stream;
 use location::Location;
 use session::{OpenError, Reply, Request, Session};
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Lba, VolumeId};
+use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Lba, RegionIndex, VolumeId};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use volume::HostFault;
 use volume::limits::VIEW_TIMEOUT_MS;
+use volume::{HostFault, PresentBlocks};
 
 /// The maximum number of reads that a caller may have outstanding.
 pub const READS_MAX: usize = 16;
@@ -114,13 +114,27 @@ impl SnapshotReader {
         from: Lba,
     ) -> impl Stream<Item = Result<ChangedBlocks, Fault>> {
         let ask = move |from| async move {
-            let answer = self.request(after, move |reply| Request::Changes(from, after, reply));
-            let unreadable = || Fault::StorageServers(HostFault::Medium.to_string());
-            let found = answer.await?.ok_or_else(unreadable)?;
+            let found = self.request_window(after, from).await?;
             self.zeroed.borrow_mut().merge(&found.zeroed);
             Ok(found)
         };
         incremental_set::list_changed_blocks(from, Lba(self.size_blocks), ask)
+    }
+
+    /// Returns a block from which the snapshot has only zeroes. This reads the stores' extent maps, but no data.
+    pub async fn data_end(&self) -> Result<Lba, Fault> {
+        let ask = move |from| self.request_window(Generation(0), from);
+        incremental_set::find_data_end(Lba(self.size_blocks), ask).await
+    }
+
+    async fn request_window(
+        &self,
+        after: Generation,
+        from: RegionIndex,
+    ) -> Result<PresentBlocks, Fault> {
+        let answer = self.request(after, move |reply| Request::Changes(from, after, reply));
+        let unreadable = || Fault::StorageServers(HostFault::Medium.to_string());
+        answer.await?.ok_or_else(unreadable)
     }
 
     /// Reads at most 32 blocks.

@@ -142,6 +142,22 @@ impl Write for Out {
     }
 }
 
+/// Returns a number of blocks that every export of the base has covered, and beyond which the base has only zeroes. A
+/// snapshot without a recorded size was exported with the size that its volume had at that time.
+async fn base_blocks(
+    cluster: Cluster<'_>,
+    volume: &VolumeView,
+    base: &SnapshotView,
+) -> Result<u64, JobError> {
+    if base.size_blocks != 0 {
+        return Ok(base.size_blocks);
+    }
+    let reader = SnapshotReader::open(cluster.client, cluster.timeout, volume, base).await?;
+    let end = reader.data_end().await?;
+    cluster.check_still_exists(base).await?;
+    Ok(end.0)
+}
+
 /// Writes the changes as a stream.
 pub async fn run(
     cluster: Cluster<'_>,
@@ -166,7 +182,7 @@ pub async fn run(
     let broken = |e: std::io::Error| cannot("write", to, e);
     let mut sink = StreamWriter::new(BufWriter::new(out), &begin).map_err(broken)?;
     if let Some(since) = &pair.since {
-        sink.set_base_size(since.blocks(&pair.volume));
+        sink.set_base_size(base_blocks(cluster, &pair.volume, since).await?);
     }
     let bar = cluster
         .observer
