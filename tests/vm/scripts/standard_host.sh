@@ -17,6 +17,7 @@ ubsctl cluster limits --overcommit-percent 2000
 ubsctl volume create plain --size 3GiB --replicas 1 --stride 1 --open-access --wait
 ubsctl volume show plain
 how=$(ubsctl volume show plain | grep '^nvme connect')
+echo "$how" | grep -q -e ' -g -G ' || fail "no digests: $how"
 sub=${how##* }
 uuid=$(cat /proc/sys/kernel/random/uuid)
 nqn=nqn.2014-08.org.nvmexpress:uuid:$uuid

@@ -43,7 +43,7 @@ read_secrets() {
 }
 
 ubsctl volume create plain --size 128MiB --replicas 1 --stride 1 --open-access --wait
-read -r _ _ _ _ _ ADDRESS _ PORT _ NQN << END
+read -r _ _ _ _ _ ADDRESS _ PORT _ _ _ NQN << END
 $(ubsctl volume show plain | grep '^nvme connect')
 END
 ubsctl host add web1 --nqn "$(cat /etc/nvme/hostnqn)"

@@ -162,7 +162,9 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
                 "\nto connect, run this as root on a host that was added with `ubsctl host add` (if security is \
                  enabled, add the options from `ubsctl host secret`):",
             );
-            print_line(&format!("nvme connect -t tcp -a {ip} -s {port} -n {nqn}"));
+            print_line(&format!(
+                "nvme connect -t tcp -a {ip} -s {port} -g -G -n {nqn}"
+            ));
         }
     }
     Ok(())
