@@ -27,8 +27,6 @@ pub(super) struct Detach {
     stage: DetachStage,
     began: Moment,
     closing: Members,
-    /// This client has recorded a block as lost on some store.
-    has_lost_blocks: bool,
     is_release: bool,
     /// A pending snapshot delays the flush until this time.
     snapshot_deadline: Moment,
@@ -43,13 +41,9 @@ impl Detach {
         self.stage == DetachStage::Closing
     }
 
-    pub(super) fn on_block_lost(&mut self) {
-        self.has_lost_blocks = true;
-    }
-
     /// Returns whether the detach is waiting for its last Settles. A release leaves them to the next holder.
     pub(super) fn is_settling(&self) -> bool {
-        self.has_lost_blocks && !self.is_release && self.stage == DetachStage::Flushed
+        !self.is_release && self.stage == DetachStage::Flushed
     }
 
     pub(super) fn on_flushed(&mut self, step: &mut Step) {

@@ -437,7 +437,6 @@ impl Replicator {
             }
         }
         if copy.content == Content::Lost {
-            self.detach.on_block_lost();
             for at in done.iter() {
                 step.trace(TraceEvent::Lost {
                     store: self.replicas[at].store,

@@ -1,9 +1,9 @@
 //! Tests of Settles (rules P2 and P3), and of what a recovery reads, copies and delays.
 
 use super::cluster::{Cluster, NEW, NEWER, OLD, REGIONS};
-use super::script::{grant, is_inspect, is_write, members, range, write};
+use super::script::{Script, grant, is_inspect, is_write, members, range, write};
 use super::store::{FakeStore, Release};
-use crate::core::{Command, HostFault};
+use crate::core::{Command, Effect, Event, HostFault};
 
 fn is_settle(what: &Command) -> bool {
     matches!(what, Command::Settle { .. })
@@ -38,6 +38,18 @@ fn two_settles_follow_the_last_write_and_then_the_client_sleeps() {
         );
     }
     assert!(cluster.client.armed.is_empty());
+}
+
+#[test]
+fn a_degraded_detach_settles_the_last_writes() {
+    let mut script = Script::attached(2);
+    script.lose(1, (0, 1), &[0]);
+    script.run(1, write(5, false));
+    script.sent.clear();
+    let leaving = script.step(Event::Detach);
+    assert_eq!(script.serve(leaving), [Effect::Detached]);
+    let settle = (0, Command::Settle { all_in_sync: false });
+    assert_eq!(script.sent.iter().filter(|it| **it == settle).count(), 2);
 }
 
 #[test]
