@@ -467,6 +467,10 @@ fn attachment(v: &VolumeView, admission: &Admission) -> Option<Problem> {
     }
     match (v.desired_on.as_str(), v.held_by.as_str()) {
         ("", "") => None,
+        (wanted, "") if v.vm && !is_online => Some(Problem::new(
+            format!("{wanted} was asked to attach it, but is not reporting to metad"),
+            vm::restart_or_remove(&v.name, wanted),
+        )),
         (wanted, "") => Some(Problem::new(
             format!("{wanted} was asked to attach it, but has not done so yet"),
             format!(

@@ -32,18 +32,20 @@ pub(crate) fn summary(v: &VolumeView) -> Vec<String> {
     lines
 }
 
+/// Returns the remedy for a host that keeps the volume `name` from the other hosts.
+pub(crate) fn restart_or_remove(name: &str, host: &str) -> String {
+    format!(
+        "make sure that clientd is running on {host}; if {host} is lost or does not run the guest, run `ubsctl \
+         volume force-detach {name} --from {host} --yes`"
+    )
+}
+
 /// Returns the most urgent problem of a pair. A holder without an epoch is none, because every switchover has that step.
 pub(crate) fn problem(v: &VolumeView, pair: &PairView) -> Option<Problem> {
     let (name, holder, standby) = (&v.name, &v.desired_on, &pair.standby);
-    let restart_or_remove = |host: &str| {
-        format!(
-            "make sure that clientd is running on {host}; if {host} is lost or does not run the guest, run `ubsctl \
-             volume force-detach {name} --from {host} --yes`"
-        )
-    };
     if standby_health(v) == Some(VolumeHealth::Stalled) {
         let what = format!("IO on {standby} waits, because {holder} has not released the volume");
-        return Some(Problem::new(what, restart_or_remove(holder)));
+        return Some(Problem::new(what, restart_or_remove(name, holder)));
     }
     for (host, liveness) in [
         (holder, v.holder_liveness),
@@ -52,7 +54,7 @@ pub(crate) fn problem(v: &VolumeView, pair: &PairView) -> Option<Problem> {
         if liveness != Liveness::Online {
             let what =
                 format!("{host} takes part in its live migration, but is not reporting to metad");
-            return Some(Problem::new(what, restart_or_remove(host)));
+            return Some(Problem::new(what, restart_or_remove(name, host)));
         }
         if v.report_of(host)
             .is_some_and(|r| r.health == VolumeHealth::Failed)

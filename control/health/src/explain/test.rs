@@ -39,6 +39,15 @@ fn an_unreachable_bucket_is_reported_with_the_time_and_the_remedy() {
 }
 
 #[test]
+fn a_guests_host_that_died_before_its_attach_can_be_detached_by_force() {
+    let mut v = volume([true; 3]);
+    v.held_by.clear();
+    (v.vm, v.holder_liveness) = (true, Liveness::Offline);
+    let text = lines(&v, EMPTY_CLUSTER).join("\n");
+    assert!(text.contains("force-detach v --from h "), "{text}");
+}
+
+#[test]
 fn a_lost_server_is_named_and_the_last_replica_is_not_safe_to_stop() {
     let text = lines(&volume([true, false, false]), EMPTY_CLUSTER).join("\n");
     assert!(
