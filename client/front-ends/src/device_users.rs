@@ -40,7 +40,7 @@ pub(crate) fn has_user(root: &Path, disk: &Path) -> io::Result<bool> {
 
 /// Returns `MAJOR:MINOR` of every mount that some process sees.
 fn mounted_numbers(proc: &Path) -> io::Result<BTreeSet<String>> {
-    let (mut numbers, mut namespaces) = (BTreeSet::new(), BTreeSet::new());
+    let (mut numbers, mut namespaces) = (BTreeSet::new(), BTreeSet::<PathBuf>::new());
     for process in entries(proc)? {
         // Reading the link needs a privilege that the table does not need.
         let namespace = fs::read_link(process.join("ns/mnt")).ok();
