@@ -4,7 +4,7 @@
 //! treats the stores of other pools as draining for these volumes.
 
 use super::Step;
-use super::checks::until_verified;
+use super::checks::not_verified;
 use crate::command::{Change, Reply, Subject, VolumeEvent};
 use crate::indexes::VolumeKey;
 use crate::model::{Phase, State, Volume};
@@ -22,7 +22,10 @@ impl Step<'_> {
         let volume = volume.ok_or_else(|| Refusal::not_found("volume", id))?;
         check_has_own_pool(self.state, volume)?;
         self.state.check_pool(&pool)?;
-        check_stores_are_known(self.state, volume)?;
+        // The volume may have moved since the metadata backup, and its adoption then replaces the recorded pool.
+        if volume.awaits_verification() {
+            return Err(not_verified(self.state, volume));
+        }
         let must_move = !is_family_in(self.state, id, &pool);
         if volume.pool == pool && volume.changing_pool == must_move {
             return Ok(Reply::Done);
@@ -116,21 +119,6 @@ fn check_has_own_pool(state: &State, volume: &Volume) -> Result<(), Refusal> {
         RefusalCode::StillUsed,
         format!("volume {name} is a {kind}, and follows the pool of {first}"),
         format!("change the pool of {first}{alternative}"),
-    ))
-}
-
-/// The volume may have moved since the metadata backup, and its adoption then replaces the recorded pool.
-fn check_stores_are_known(state: &State, volume: &Volume) -> Result<(), Refusal> {
-    if !volume.awaits_verification() {
-        return Ok(());
-    }
-    Err(Refusal::new(
-        RefusalCode::NotReady,
-        format!(
-            "volume {} is not verified since the restore of metad, so its pool is unknown",
-            volume.name
-        ),
-        until_verified(state),
     ))
 }
 
