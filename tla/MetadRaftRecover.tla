@@ -152,22 +152,20 @@ Gets(h, all, to) ==
 Elect(h, x) ==
   LET had == dir[x].has IN
   /\ x \in up /\ dir[x].h = h /\ had > 0
-  /\ LET c == hist[h].log[had] IN
+  /\ \E c \in {hist[h].log[had]} :
      /\ Id(x) \in Voters(c)
      /\ \E Q \in SUBSET {i \in There(h, c) \cap Voters(c) : dir[c.n[i]].has <= had} :
-          LET all == {c.n[i] : i \in Q} \cup {x} IN
-          /\ Enough(Q \cup {Id(x)}, c)
+          Enough(Q \cup {Id(x)}, c) /\ \E all \in {{c.n[i] : i \in Q} \cup {x}} :
           /\ Gets(h, all, had)
           /\ hist' = [hist EXCEPT ![h].lead = x, ![h].old = (@ \cup ({hist[h].lead} \ {Nobody})) \ all]
   /\ UNCHANGED <<away, up, img, sto>>
 
 \* The leader's next entry, which a majority gets.
-Enter(h, c) ==
-  LET x == hist[h].lead IN
-  /\ x # Nobody /\ Top(h) < MaxLog
+MayEnter(h) == hist[h].lead # Nobody /\ Top(h) < MaxLog
+Enter(h, entry) ==
+  MayEnter(h) /\ \E x \in {hist[h].lead}, c \in {entry} :
   /\ \E Q \in SUBSET (There(h, c) \cap Voters(c)) :
-       LET all == {c.n[i] : i \in Q} \cup {x} IN
-       /\ Enough(Q, c)
+       Enough(Q, c) /\ \E all \in {{c.n[i] : i \in Q} \cup {x}} :
        /\ Gets(h, all, Top(h) + 1)
        /\ hist' = [hist EXCEPT ![h].log = Append(@, c), ![h].old = @ \ all,
                                ![h].lead = IF Id(x) \in Voters(c) THEN x ELSE Nobody]
@@ -175,9 +173,10 @@ Enter(h, c) ==
 
 \* A member receives existing entries.
 Learn(h, i, to) ==
-  /\ hist[h].lead # Nobody /\ i \in There(h, Now(h))
-  /\ LET x == Now(h).n[i] IN
+  /\ hist[h].lead # Nobody /\ i \in DOMAIN Now(h).n
+  /\ \E x \in {Now(h).n[i]} :
      /\ dir[x].h = h => dir[x].has < to
+     /\ Answers(x, i, h)
      /\ Gets(h, {x}, to)
      /\ hist' = [hist EXCEPT ![h].old = @ \ {x}]
   /\ UNCHANGED <<away, up, img, sto>>
@@ -189,25 +188,22 @@ Learn(h, i, to) ==
 \* leader.
 Adopt(h, x, m) ==
   /\ x \in {hist[h].lead} \cup hist[h].old /\ x \in up
-  /\ LET c == hist[h].log[dir[x].has]
-         y == Wanted(c, m) IN
+  /\ \E c \in {hist[h].log[dir[x].has]} : \E y \in {Wanted(c, m)} :
      /\ y \in up /\ dir[y] = Blank
      /\ dir' = [dir EXCEPT ![y].h = h, ![y].life = IF FLife THEN NewestLife(c, x) + 1 ELSE LastLife(c, m)]
   /\ UNCHANGED <<away, up, hist, img, sto, g>>
 
 \* The machine that answers at the member's desired location.
-Here(h, m, y) == y = Wanted(Now(h), m) /\ y \in up /\ dir[y].h = h
+Here(h, m, y) == y \in up /\ dir[y].h = h /\ y = Wanted(Now(h), m)
 
 Teach(h, m) ==
-  LET c == Now(h) IN
-  \E y \in Machines :
-    /\ Here(h, m, y) /\ Id(y) \notin DOMAIN c.n /\ dir[y].life > LastLife(c, m)
+  \E c \in {Now(h)}, y \in Machines :
+    /\ y[1] = m /\ Id(y) \notin DOMAIN c.n /\ Here(h, m, y) /\ dir[y].life > LastLife(c, m)
     /\ Enter(h, [c EXCEPT !.n = (Id(y) :> y) @@ @])
 
 Redirect(h, m) ==
-  LET c == Now(h) IN
-  \E y \in Machines :
-    /\ Here(h, m, y) /\ Id(y) \in DOMAIN c.n /\ c.n[Id(y)] # y /\ dir[y].has > 0
+  \E c \in {Now(h)}, y \in Machines :
+    /\ y[1] = m /\ Id(y) \in DOMAIN c.n /\ c.n[Id(y)] # y /\ Here(h, m, y) /\ dir[y].has > 0
     /\ Enter(h, [c EXCEPT !.n[Id(y)] = y])
 
 \* The possible next sets of voters, with respect to one member.
@@ -223,7 +219,7 @@ Electorates(h, m) ==
 
 \* First both sets of voters decide, then the new one alone, and the former voters are forgotten.
 Change(h, V) ==
-  LET c == Now(h) IN
+  \E c \in {Now(h)} :
   /\ hist[h].lead # Nobody /\ Len(c.v) = 1 /\ V # c.v[1] /\ (\E m \in Members : V \in Electorates(h, m))
   /\ CanGoOn(h, V) /\ Id(hist[h].lead) \in V
   /\ Enter(h, [c EXCEPT !.v = Append(@, V)])
@@ -237,8 +233,7 @@ Settle(h) ==
 \* Forgets the non-voting incarnations of a member that leaves, or that votes under another
 \* incarnation.
 Forget(h, m) ==
-  LET c   == Now(h)
-      ids == IdsOf(c, m) \ Voters(c) IN
+  \E c \in {Now(h)} : \E ids \in {IdsOf(c, m) \ Voters(c)} :
   /\ ids # {} /\ (Wanted(c, m) = Out \/ \E i \in IdsOf(c, m) \cap Last(c.v) : Here(h, m, c.n[i]) /\ Id(c.n[i]) = i)
   /\ Enter(h, [c EXCEPT !.n = [i \in DOMAIN @ \ ids |-> @[i]]])
 
@@ -365,27 +360,33 @@ Some(what, max) == n[what] < max /\ n' = [n EXCEPT ![what] = @ + 1]
 Member(h, m) == Teach(h, m) \/ Redirect(h, m) \/ Forget(h, m)
 Vote(h)      == Settle(h) \/ \E m \in Members : \E V \in Electorates(h, m) : Change(h, V)
 Spends ==
-  \/ \E x \in Machines : \/ dir[x] # Blank /\ Lose({x}) /\ Some("lose", MaxLose)
-                         \/ dir[x] = Blank /\ away[x] # Blank /\ PutBack({x}) /\ Some("back", MaxBack)
-                         \/ x \in up /\ Down({x}) /\ Some("down", MaxDown)
-  \/ \E m \in Movable : Move(m) /\ Some("move", MaxMove)
-  \/ \E h \in Histories : \/ Ship(h) /\ Some("image", MaxImage)
-                          \/ \E m \in Members, at \in Machines \cup {Out} :
-                               at[1] \in {0, m} /\ Wish(h, m, at) /\ Some("wish", MaxWish)
+  \/ Some("lose", MaxLose) /\ \E x \in Machines : dir[x] # Blank /\ Lose({x})
+  \/ Some("back", MaxBack) /\ \E x \in Machines : dir[x] = Blank /\ away[x] # Blank /\ PutBack({x})
+  \/ Some("down", MaxDown) /\ \E x \in up : Down({x})
+  \/ Some("move", MaxMove) /\ \E m \in Movable : Move(m)
+  \/ Some("image", MaxImage) /\ \E h \in Histories : Ship(h)
+  \/ Some("wish", MaxWish) /\ \E h \in Histories, m \in Members, at \in Machines \cup {Out} :
+                                at[1] \in {0, m} /\ Wish(h, m, at)
 
+\* The conditions before the actions repeat what those require, so that TLC skips them early.
 Next ==
   \/ Spends /\ UNCHANGED data
   \/ Some("command", MaxCommand) /\ (Grow \/ Trash \/ Untrash)
   \/ (Verify \/ Expire) /\ UNCHANGED n
   \/ /\ UNCHANGED <<n, data>>
      /\ \/ \E h \in Histories :
-             \/ Vote(h) \/ Enter(h, Now(h)) \/ Serve(h)
-             \/ \E m \in Members : Member(h, m) \/ \E x \in Machines : Adopt(h, x, m)
-             \/ \E i \in DOMAIN Now(h).n : Learn(h, i, Top(h))
-             \/ \E x \in Machines : Elect(h, x)
-        \/ \E x \in Machines : (x \notin up /\ Up({x})) \/ Recover(x) \/ Restore(x)
+             \/ MayEnter(h) /\ (Vote(h) \/ Enter(h, Now(h)) \/ \E m \in Members : Member(h, m))
+             \/ Serve(h)
+             \/ Blank \in Range(dir) /\ \E x \in {hist[h].lead} \cup hist[h].old, m \in Members : Adopt(h, x, m)
+             \/ hist[h].lead # Nobody /\ \E i \in DOMAIN Now(h).n : Learn(h, i, Top(h))
+             \/ \E x \in up : Elect(h, x)
+        \/ \E x \in Machines \ up : Up({x})
+        \/ Len(hist) < MaxHist /\ \E x \in Machines : Recover(x) \/ Restore(x)
 
 Spec == Init /\ [][Next]_vars
+
+\* TLC need not distinguish states by directories that can no longer be restored.
+View == <<dir, IF n.back < MaxBack THEN away ELSE <<>>, up, hist, img, sto, g, n, data>>
 
 -----------------------------------------------------------------------------
 Committed     == \A h \in Histories : hist[h].lead # Nobody => dir[hist[h].lead].has = Top(h)

@@ -78,12 +78,13 @@ Init ==
 
 -----------------------------------------------------------------------------
 Seats(S, v)      == {n \in DOMAIN S : S[n].v = v /\ S[n].st = "seat"}
+HasSeat(v, n)    == n \in DOMAIN sl /\ sl[n].v = v /\ sl[n].st = "seat"
 Beside(S, n, m)  == m # n /\ S[m].p = S[n].p
 \* The slices of a clone on the same store as the parent's slice.
 ClonesOn(S, v, s) == IF v = "v" /\ "c" \in Vols THEN {n \in Seats(S, "c") : S[n].s = s} ELSE {}
 
 \* The slices that replace n, or will replace it.
-Heirs(v, n) == {m \in Seats(sl, v) \ lv[v] : Beside(sl, n, m)}
+Heirs(v, n) == {m \in DOMAIN sl \ lv[v] : Beside(sl, n, m) /\ HasSeat(v, m)}
 
 \* Replica slots that are free once I is in sync and L is to leave.
 Free(S, v, I, L) ==
@@ -96,9 +97,8 @@ Drop(S, N) == [n \in DOMAIN S |-> IF n \in N THEN [S[n] EXCEPT !.st = "drop"] EL
 \* metad's record of a volume after the slices that left have lost their slots. The parent of a
 \* clone may have been waiting for that.
 Ended(S, v, I, L) ==
-  LET free  == Free(S, v, I, L)
-      left  == Drop(S, free)
-      below == IF v = "c" THEN Free(left, "v", isr["v"], lv["v"]) ELSE {} IN
+  \E free \in {Free(S, v, I, L)} : \E left \in {Drop(S, free)} :
+  \E below \in {IF v = "c" THEN Free(left, "v", isr["v"], lv["v"]) ELSE {}} :
   /\ sl'  = Drop(left, below)
   /\ isr' = [isr EXCEPT ![v] = I]
   /\ lv'  = [o \in Vols |-> IF o = v THEN L \ free ELSE lv[o] \ below]
@@ -125,12 +125,12 @@ Place(v, n, t) ==
       last  == {h \in heirs : \A o \in heirs : o <= h}
       with  == UNION {ClonesOn(sl, v, sl[h].s) : h \in last}
       gone  == IF \A c \in with : c \notin isr["c"] /\ Heirs("c", c) # {} THEN last \cup with ELSE {} IN
-  /\ n \in Seats(sl, v) \ lv[v] /\ heirs \cap isr[v] = {}
+  /\ t \notin want /\ HasSeat(v, n) /\ n \notin lv[v]
   /\ sl[n].s \in want \/ Deserted(v, n)
+  /\ \A m \in Seats(sl, v) \ lv[v] : sl[m].s # t
+  /\ heirs \cap isr[v] = {}
   /\ ~b.new /\ Cardinality({o \in Vols \ {v} : HasSlot(o)}) < Slots
   /\ \A h \in last : sl[h].s \in want
-  /\ t \notin want
-  /\ \A m \in Seats(sl, v) \ lv[v] : sl[m].s # t
   /\ v = "c" /\ FFamily => \E m \in isr["v"] \ lv["v"] : sl[m].s = t /\ sl[m].p = sl[n].p
   /\ Len(sl) < MaxSlices
   /\ sl' = Append(Drop(sl, gone), [v |-> v, s |-> t, p |-> sl[n].p, st |-> "seat"])
@@ -141,7 +141,7 @@ Place(v, n, t) ==
 \* A slice whose replacement is in sync is ordered to leave.
 Tell(v, n) ==
   LET heirs == IF FNeeded THEN Heirs(v, n) \cap isr[v] ELSE Heirs(v, n) IN
-  /\ n \in Seats(sl, v) \ lv[v] /\ heirs # {}
+  /\ HasSeat(v, n) /\ n \notin lv[v] /\ heirs # {}
   /\ sl[n].s \in want \/ \E h \in heirs : sl[h].s \notin want
   /\ FFamily => ClonesOn(sl, v, sl[n].s) = {}
   /\ Ended(sl, v, isr[v], lv[v] \cup {n})
@@ -186,7 +186,7 @@ Die(s) ==
 Works(v) == ~b.new /\ v \notin Stalled
 
 \* A slice that is out of sync, as seen by a holder that identifies slices by name.
-Out(v, n) == n \in Seats(sl, v) /\ \A m \in hold[v] : IF FNamed THEN m # n ELSE sl[m].s # sl[n].s
+Out(v, n) == HasSeat(v, n) /\ \A m \in hold[v] : IF FNamed THEN m # n ELSE sl[m].s # sl[n].s
 
 \* A slice is resilvered. Reads of a clone's slice fall through to the parent's slice on the same
 \* store.
@@ -199,9 +199,9 @@ Fill(v, n) ==
 Spared(v) == {sl[m].p : m \in {m \in hold[v] \ lv[v] : md[m] = "whole"}} = Pos
 
 MayAsk(v, new) ==
-  \/ \E n \in DOMAIN sl : Out(v, n) /\ new = hold[v] \cup {n} /\ md[n] \in {"whole", "blank"}
-  \/ \E n \in hold[v] : /\ new = hold[v] \ {n} /\ \E m \in new : md[m] = "whole"
-                        /\ md[n] # "whole" \/ (n \in lv[v] /\ (FNeeded => Spared(v)))
+  \/ \E n \in (new \ hold[v]) \cap DOMAIN sl : new = hold[v] \cup {n} /\ md[n] \in {"whole", "blank"} /\ Out(v, n)
+  \/ \E n \in hold[v] \ new : /\ new = hold[v] \ {n} /\ \E m \in new : md[m] = "whole"
+                              /\ md[n] # "whole" \/ (n \in lv[v] /\ (FNeeded => Spared(v)))
 Ask(v, new) ==
   /\ Works(v) /\ rq[v] = {} /\ MayAsk(v, new)
   /\ rq' = [rq EXCEPT ![v] = new]
@@ -213,8 +213,7 @@ Seated(v) == Cardinality(Meant(v)) = Cardinality(rq[v])
 
 \* metad records the request. Removed slices miss writes from now on.
 Commit(v) ==
-  LET new == Meant(v) IN
-  /\ rq[v] # {} /\ Seated(v)
+  rq[v] # {} /\ Seated(v) /\ \E new \in {Meant(v)} :
   /\ Ended(sl, v, new, lv[v])
   /\ md' = [n \in DOMAIN md |-> IF n \in isr[v] \ new /\ md[n] = "whole" THEN "stale" ELSE md[n]]
   /\ hold' = [hold EXCEPT ![v] = rq[v]] /\ rq' = [rq EXCEPT ![v] = {}]
@@ -266,10 +265,15 @@ Undrain(s) ==
   /\ want' = want \ {s} /\ b' = [b EXCEPT !.back = @ + 1]
   /\ UNCHANGED <<sl, isr, lv, md, rq, hold>>
 
+\* The conditions before the actions repeat what those require, so that TLC skips them early.
 GoesOn ==
-  \/ \E v \in Vols : \/ \E n \in DOMAIN sl : Fill(v, n) \/ Tell(v, n) \/ \E t \in Stores : Place(v, n, t)
-                     \/ \E n \in DOMAIN sl : Ask(v, hold[v] \cup {n}) \/ Ask(v, hold[v] \ {n})
-                     \/ Commit(v) \/ GiveUp(v)
+  \/ \E v \in Vols :
+       \/ \E n \in Seats(sl, v) :
+            \/ n \notin hold[v] /\ (Fill(v, n) \/ Ask(v, hold[v] \cup {n}))
+            \/ Tell(v, n)
+            \/ Len(sl) < MaxSlices /\ want # {} /\ \E t \in Stores : Place(v, n, t)
+       \/ rq[v] = {} /\ \E n \in hold[v] : Ask(v, hold[v] \ {n})
+       \/ rq[v] # {} /\ (Commit(v) \/ GiveUp(v))
   \/ \E n \in DOMAIN sl : Make(n) \/ Gone(n)
   \/ b.new /\ (Ready \/ \E n \in DOMAIN sl : StartWithout(n) \/ \E t \in Stores : PlaceAgain(n, t))
 
