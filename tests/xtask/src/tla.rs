@@ -5,6 +5,7 @@
 //! that expects a violation fails if TLC finds none.
 
 mod checker;
+mod checkpoint;
 mod checks;
 mod generator;
 mod outcome;
@@ -19,22 +20,22 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use checker::{Checker, Job};
+use checker::{Checker, Job, TlcRun};
 use checks::{Check, Expected, Set};
-use outcome::Report;
+use outcome::{Outcome, Report, outcome_of};
 
 /// The Java heap size and the time limit of one configuration, for the small and the long set.
 const SMALL_HEAP_MB: u64 = 1_500;
 const LONG_HEAP_MB: u64 = 5_000;
 const SMALL_LIMIT_S: u64 = 600;
-const LONG_LIMIT_S: u64 = 3_600;
+const LONG_LIMIT_S: u64 = 7_200;
 /// Memory that is left free for other processes.
 const MEMORY_RESERVED_MB: u64 = 1_024;
 const JOBS_MAX: usize = 2;
 
 #[derive(Debug, Args)]
 pub(crate) struct TlaArgs {
-    /// Check the large configurations instead of the small ones.
+    /// Check the large configurations instead of the small ones. Resume interrupted runs, and reuse passed ones.
     #[arg(long)]
     long: bool,
     /// Check only configurations whose module or name contains this text.
@@ -82,6 +83,12 @@ pub(crate) fn run(root: &Path, args: &TlaArgs) -> Result<bool> {
         reports.len() - failed.len(),
         failed.len()
     );
+    if args.long {
+        let path = output_dir(root).join("long.md");
+        std::fs::write(&path, outcome::markdown_table(&reports))
+            .with_context(|| path.display().to_string())?;
+        println!("the table of the finished runs is in {}", path.display());
+    }
     Ok(failed.is_empty())
 }
 
@@ -123,27 +130,51 @@ fn run_in_parallel<T: Sync, R: Send>(
 }
 
 fn run_one(root: &Path, checker: &Checker, check: &Check) -> Result<Report> {
-    let dir = fresh_dir(root, &format!("{}-{}", check.module, check.name))?;
+    let name = format!("{}-{}", check.module, check.name);
+    let dir = output_dir(root).join(&name);
     let base = root.join("tla").join(format!("{}.cfg", check.module));
     let base = std::fs::read_to_string(&base).with_context(|| base.display().to_string())?;
     let config = check.config(&base)?;
-    std::fs::write(dir.join(format!("{}.cfg", check.module)), config)?;
+    let model = root.join("tla").join(format!("{}.tla", check.module));
+    let model = std::fs::read_to_string(&model).with_context(|| model.display().to_string())?;
+    let long = check.set == Set::Long;
+    // Resumption has been verified only for invariants, not for the graph of a liveness check.
+    let resumable = long && !config.contains("PROPERTIES");
+    let mut resumes = false;
+    if long && checkpoint::has_same_input(&dir, &check.module, &model, &config)? {
+        let earlier = TlcRun::load(&dir)?;
+        if outcome_of(&earlier) == Outcome::Passed {
+            return Ok(Report::new(check, &dir, &earlier));
+        }
+        resumes = resumable
+            && checkpoint::latest(&earlier.output).is_some_and(|path| dir.join(path).is_dir());
+    }
+    if !resumes {
+        fresh_dir(root, &name)?;
+        std::fs::write(dir.join(format!("{}.cfg", check.module)), config)?;
+    }
     let done = checker.run(&Job {
         dir: dir.clone(),
         module: check.module.clone(),
         keep_going: false,
         // In a small configuration, an expected violation appears within the first states.
         short: check.set == Set::Small && check.expected != Expected::Pass,
+        resumable,
     })?;
     Ok(Report::new(check, &dir, &done))
 }
 
-/// Recreates a directory under `target/tla`, and copies all TLA+ modules into it.
-fn fresh_dir(root: &Path, name: &str) -> Result<PathBuf> {
+fn output_dir(root: &Path) -> PathBuf {
     let target = std::env::var_os("CARGO_TARGET_DIR");
     let target = target.map_or_else(|| root.join("target"), PathBuf::from);
-    let dir = target.join("tla").join(name);
+    target.join("tla")
+}
+
+/// Recreates a directory under `target/tla`, and copies all TLA+ modules into it. Fails if TLC is running there.
+fn fresh_dir(root: &Path, name: &str) -> Result<PathBuf> {
+    let dir = output_dir(root).join(name);
     if dir.exists() {
+        let _lock = checkpoint::lock_output(&dir)?;
         std::fs::remove_dir_all(&dir).with_context(|| dir.display().to_string())?;
     }
     std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use super::checker::TlcRun;
+use super::checkpoint::CHECKPOINT_COMPLETED;
 use super::checks::{Check, Expected};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,8 +57,8 @@ pub(super) struct Report {
     name: String,
     expected: Expected,
     outcome: Outcome,
-    states: String,
-    distinct: String,
+    states: u64,
+    distinct: u64,
     depth: String,
     seconds: f64,
     dir: PathBuf,
@@ -125,26 +126,70 @@ impl fmt::Display for Report {
     }
 }
 
-/// Returns N and M from the last "N states generated, M distinct states found".
-fn counts(output: &str) -> (String, String) {
-    let last = output
-        .lines()
-        .rfind(|l| l.contains("states generated") && l.contains("distinct states found"));
-    let Some(line) = last else {
-        return ("-".to_owned(), "-".to_owned());
-    };
-    let number_before = |word: &str| {
-        let before = line
-            .split(word)
-            .next()
-            .expect("split returns at least one part");
-        let number = before.split_whitespace().next_back().unwrap_or("-");
-        number.replace(',', "")
-    };
-    (
-        number_before(" states generated"),
-        number_before(" distinct states found"),
-    )
+/// Formats the runs that explored all their states, and their total, as a table for the manual.
+pub(super) fn markdown_table(reports: &[Report]) -> String {
+    let mut finished: Vec<_> = reports
+        .iter()
+        .filter(|r| r.outcome == Outcome::Passed)
+        .collect();
+    finished.sort_by_key(|r| (r.module.clone(), r.states));
+    let mut table =
+        String::from("| model | configuration | states | distinct states | depth | seconds |\n");
+    table.push_str("|---|---|---|---|---|---|\n");
+    for run in &finished {
+        table.push_str(&format!(
+            "| `{}` | `{}` | {} | {} | {} | {:.0} |\n",
+            run.module,
+            run.name,
+            grouped(run.states),
+            grouped(run.distinct),
+            run.depth,
+            run.seconds
+        ));
+    }
+    table.push_str(&format!(
+        "| total | | {} | {} | | {:.0} |\n",
+        grouped(finished.iter().map(|r| r.states).sum()),
+        grouped(finished.iter().map(|r| r.distinct).sum()),
+        finished.iter().map(|r| r.seconds).sum::<f64>()
+    ));
+    table
+}
+
+/// Formats a number in groups of three digits.
+fn grouped(number: u64) -> String {
+    match number / 1_000 {
+        0 => number.to_string(),
+        thousands => format!("{} {:03}", grouped(thousands), number % 1_000),
+    }
+}
+
+/// Returns the numbers of generated and of distinct states.
+///
+/// A resumed TLC restarts its count of generated states at the number of states that it has recovered. Each earlier
+/// attempt contributes what it had reported before its last checkpoint, so repeated work never counts twice.
+fn counts(output: &str) -> (u64, u64) {
+    let (mut generated, mut distinct) = (0, 0);
+    let (mut checkpointed, mut earlier, mut recovered) = (0, 0, 0);
+    for line in output.lines() {
+        if line.starts_with(CHECKPOINT_COMPLETED) {
+            checkpointed = generated;
+        } else if let Some(states) = number_before(line, " states examined") {
+            (generated, earlier, recovered) = (checkpointed, checkpointed, states);
+        } else if let Some(states) = number_before(line, " states generated")
+            && let Some(found) = number_before(line, " distinct states found")
+        {
+            generated = earlier + states.saturating_sub(recovered);
+            distinct = found;
+        }
+    }
+    (generated, distinct)
+}
+
+fn number_before(line: &str, words: &str) -> Option<u64> {
+    let (before, _) = line.split_once(words)?;
+    let number = before.split_whitespace().next_back()?;
+    number.replace(',', "").parse().ok()
 }
 
 fn depth(output: &str) -> String {
@@ -202,11 +247,40 @@ mod test {
     }
 
     #[test]
+    fn work_that_a_resumed_run_repeats_counts_once() {
+        let text = "Progress(3): 1,000 states generated, 100 distinct states found\n\
+                    Checkpointing completed at (noon)\n\
+                    Progress(4): 2,000 states generated, 210 distinct states found\n\
+                    Recovery completed. 200 states examined. 9 states on queue.\n\
+                    Progress(5): 400 states generated, 250 distinct states found\n\
+                    Recovery completed. 200 states examined. 9 states on queue.\n\
+                    700 states generated, 300 distinct states found, 0 states left on queue.\n";
+        assert_eq!(counts(text), (1_500, 300));
+    }
+
+    #[test]
+    fn the_table_counts_only_finished_runs() {
+        let checks = crate::tla::checks::parse("M long pass one").unwrap();
+        let progress = "1002003 states generated, 40 distinct states found";
+        let passed = format!("Model checking completed. No error has been found.\n{progress}");
+        let runs = [
+            done(&passed, false),
+            done(progress, true),
+            done(&passed, false),
+        ];
+        let table = markdown_table(&runs.map(|run| Report::new(&checks[0], Path::new(""), &run)));
+        assert!(
+            table.ends_with("| total | | 2 004 006 | 80 | | 0 |\n"),
+            "{table}"
+        );
+    }
+
+    #[test]
     fn state_counts_and_depth_are_parsed() {
         let text = "Progress(3): 9 states generated\n\
                     1,047,937 states generated, 229917 distinct states found, 0 states left on queue.\n\
                     The depth of the complete state graph search is 52.\n";
-        assert_eq!(counts(text), ("1047937".into(), "229917".into()));
+        assert_eq!(counts(text), (1_047_937, 229_917));
         assert_eq!(depth(text), "52");
         assert_eq!(
             depth("State 1: <Initial predicate>\nState 12: <Open>\n"),

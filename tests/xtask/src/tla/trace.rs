@@ -584,6 +584,7 @@ fn validate(
         module: module.to_owned(),
         keep_going: true,
         short: false,
+        resumable: false,
     })?;
     let out = dir.join("tlc.out");
     ensure!(
