@@ -1,5 +1,5 @@
 # shellcheck shell=sh
-# Sourced by scenario.sh: a block device for an NBD export, on a kernel without the ublk and nbd drivers.
+# A block device for an NBD export, on a kernel without the ublk and nbd drivers.
 #   loop device -> nbdfuse -> qemu-storage-daemon -> clientd
 # qemu-storage-daemon reconnects after a restart of clientd, which nbdfuse cannot do. Its own FUSE export is not used,
 # because that of QEMU 7.2 corrupts a new ext4.
@@ -13,10 +13,10 @@ open_device() { # open_device URI: sets $device
         --blockdev "driver=nbd,node-name=disk,server.type=unix,server.path=${1#*socket=},export=${export_name%%\?*},reconnect-delay=${limit_s:?},discard=unmap" \
         --export type=nbd,id=disk,node-name=disk,name=disk,writable=on >> qemu.log 2>&1 &
     qemu=$!
-    wait_for "qemu-storage-daemon" has_started $qemu test -s qemu.pid
+    await "qemu-storage-daemon" has_started $qemu test -s qemu.pid
     nbdfuse --connections 1 --pidfile nbdfuse.pid fuse/disk 'nbd+unix:///disk?socket=qemu.sock' >> nbdfuse.log 2>&1 &
     nbdfuse=$!
-    wait_for "nbdfuse" has_started $nbdfuse test -s nbdfuse.pid
+    await "nbdfuse" has_started $nbdfuse test -s nbdfuse.pid
     device=$(losetup --find --show --sector-size 4096 fuse/disk)
 }
 close_device() {
