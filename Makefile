@@ -53,6 +53,10 @@ test-kernels: deps ## Attach, use and detach a volume in a VM on Linux 6.1, 6.12
 test-postgres: deps ## Run PostgreSQL on a volume while daemons are killed (root; ON=native or ON=vm for one)
 	@$(if $(ON),tests/postgres/run.sh $(ON),tests/postgres/run.sh native && tests/postgres/run.sh vm)
 
+.PHONY: soak
+soak: deps ## Run PostgreSQL and fio under faults for an hour, and check for leaks (root; SOAK_SECONDS=)
+	@PROFILE=$(PROFILE) tests/soak/run.sh
+
 .PHONY: test-libvirt
 test-libvirt: ## Migrate an emulated guest between two libvirt daemons (root; SCENARIO="NAME..." for some)
 	@tests/ci/deps.sh --for libvirt

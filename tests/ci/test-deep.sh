@@ -60,6 +60,7 @@ run_part() {
         install) tests/install/run.sh ;;
         postgres) tests/postgres/run.sh native ;;
         long-postgres) tests/postgres/run.sh vm ;;
+        soak) tests/soak/run.sh ;;
         drills) tests/drills/run.sh ;;
         drills-s3) tests/drills/s3_replicas/run.sh ;;
         drills-shared) tests/drills/shared_cluster/run.sh ;;
