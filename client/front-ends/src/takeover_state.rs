@@ -10,6 +10,7 @@
 
 use host::TakeoverState;
 use serde::{Deserialize, Serialize};
+use shardmap::grant::AttachGrant;
 use shardmap::units::{Epoch, Incarnation, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -91,6 +92,17 @@ impl TakeoverStore {
             None => delete(&path),
         };
         done.map_err(|error| format!("clientd cannot update {}: {error}", path.display()))
+    }
+
+    /// Implements [`host::FrontEnd::trusted_stores`] for a block device.
+    pub(crate) fn trusted_stores(
+        &self,
+        granted: &AttachGrant,
+        is_orphaned: bool,
+    ) -> Option<BTreeMap<ReplicaId, Incarnation>> {
+        // A view is immutable and identical on every store, so it needs no takeover state.
+        let is_takeover = is_orphaned && granted.view.is_none();
+        is_takeover.then(|| self.load(granted.volume, granted.held_since))
     }
 
     /// Returns the trusted stores of a volume that this host has held without interruption since `held_since`. The

@@ -354,9 +354,8 @@ impl FrontEnd for UblkFrontEnd {
         &mut self,
         granted: &AttachGrant,
     ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
-        // A view is immutable and identical on every store, so it needs no takeover state.
-        let is_takeover = self.is_orphaned(granted.volume) && granted.view.is_none();
-        Ok(is_takeover.then(|| self.takeover.load(granted.volume, granted.held_since)))
+        let is_orphaned = self.is_orphaned(granted.volume);
+        Ok(self.takeover.trusted_stores(granted, is_orphaned))
     }
 
     fn released(&self, volume: VolumeId) -> Option<u64> {
