@@ -49,8 +49,8 @@ start_cluster() { # start_cluster STORE_SIZE
     export UBS_METAD
 }
 explains() { grep -F -- "$2" <<< "$(ubsctl volume explain "$1")"; }
-attach() { # attach VOLUME [FRONT_END]: prints the URI
-    must ubsctl volume attach "$1" --on dev --via "${2:-nbd}" --wait --timeout $limit_s
+attach() { # attach VOLUME [FRONT_END [OPTION...]]: prints the URI
+    must ubsctl volume attach "$1" --on dev --via "${2:-nbd}" "${@:3}" --wait --timeout $limit_s
     grep -o 'nbd[+:][^ ]*' "$work/out" | tail -n 1
 }
 detach() { must ubsctl volume detach "$1" --wait --timeout $limit_s; }

@@ -52,6 +52,8 @@ enum Usage {
 
 #[derive(Debug)]
 struct Export {
+    /// The volume's name when it was attached.
+    volume_name: String,
     spec: ExportSpec,
     uri: String,
     /// Set while the server offers the export.
@@ -61,10 +63,38 @@ struct Export {
     has_failed: bool,
     /// False once the operator has asked for a detach, or has forced one.
     is_wanted: bool,
-    /// The disk of a virtual machine has only one writing process.
+    /// The disk of a virtual machine has only one writing process, and no client of an earlier attachment.
     is_vm: bool,
     /// The clients that were last reported.
     clients: Vec<ExportClient>,
+}
+
+impl Export {
+    fn new(volume_name: String, spec: ExportSpec, uri: String, is_vm: bool) -> Self {
+        Self {
+            volume_name,
+            spec,
+            uri,
+            id: None,
+            usage: Usage::Unused,
+            has_flush_in_flight: false,
+            has_failed: false,
+            is_wanted: true,
+            is_vm,
+            clients: Vec::new(),
+        }
+    }
+}
+
+/// Describes the export of a device. clientd cannot recognize a client on TCP, so both names of a guest's disk there
+/// end in the assignment number. A client of an earlier attachment then asks for an export that does not exist.
+fn spec_of(device: &DeviceDescription, name: &str, transport: Transport) -> ExportSpec {
+    let mut spec = nbd_pieces::export_spec(device, name.to_owned(), transport);
+    if let (Transport::Tcp, Some(assignment)) = (transport, device.assignment) {
+        spec.name = format!("{name}@{assignment}");
+        spec.alias = format!("{}@{assignment}", spec.alias);
+    }
+    spec
 }
 
 /// The records of all exports of the host, which the reactors share.
@@ -207,6 +237,48 @@ impl Table {
         self.exports.get_mut(&volume).expect("it was reserved")
     }
 
+    /// Records a new client of an export, or refuses it.
+    fn admit(&mut self, id: ExportId, pid: Option<u32>) -> Result<(), String> {
+        let volume = self.volumes[&id];
+        let export = self.exports.get_mut(&volume).expect("it is offered");
+        let mut records = self.records.lock();
+        let name = &export.volume_name;
+        let is_new = pid.is_none_or(|pid| !records.clients(volume).contains(&pid));
+        if is_new && !export.is_wanted {
+            return Err(format!(
+                "volume {name} is being detached from this host, and accepts no new clients"
+            ));
+        }
+        if export.has_failed {
+            return Err(format!(
+                "volume {name} has failed on this host; `ubsctl volume explain {name}` says why; detach it and \
+                 attach it again"
+            ));
+        }
+        let process = pid.map_or(Ok(None), Process::find);
+        let process = process
+            .map_err(|error| format!("clientd cannot identify the client in /proc: {error}"))?;
+        if let Some(process) = process {
+            let added = records.add_client(volume, process);
+            added.inspect_err(
+                |reason| tracing::warn!(%volume, why = %reason, "refusing an NBD client"),
+            )?;
+        } else if export.is_vm && export.spec.transport == Transport::Unix {
+            tracing::warn!(%volume, "refusing an NBD client whose process is not visible in /proc");
+            return Err(format!(
+                "volume {name} is attached with --vm, and clientd cannot see the client's process in /proc; run \
+                 clientd in the host's PID namespace, or attach the volume with --via nbd-tcp"
+            ));
+        }
+        self.changed.insert(id);
+        // Writes over TCP are durable before they are acknowledged, and a view has none.
+        if export.spec.transport == Transport::Unix && !export.spec.read_only {
+            records.set_in_use(volume, true)?;
+            export.usage = Usage::Used;
+        }
+        Ok(())
+    }
+
     /// Flushes the exports whose last client has left.
     fn flush_unused(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
         for (volume, export) in &mut self.exports {
@@ -276,38 +348,7 @@ impl nbd::Backend for Backend<'_> {
     }
 
     fn admit(&mut self, id: ExportId, pid: Option<u32>) -> Result<(), String> {
-        let volume = self.table.volumes[&id];
-        let export = self.table.exports.get_mut(&volume).expect("it is offered");
-        let mut records = self.table.records.lock();
-        let name = &export.spec.name;
-        let is_new = pid.is_none_or(|pid| !records.clients(volume).contains(&pid));
-        if is_new && !export.is_wanted {
-            return Err(format!(
-                "volume {name} is being detached from this host, and accepts no new clients"
-            ));
-        }
-        if export.has_failed {
-            return Err(format!(
-                "volume {name} has failed on this host; `ubsctl volume explain {name}` says why; detach it and \
-                 attach it again"
-            ));
-        }
-        let process = pid.map_or(Ok(None), Process::find);
-        let process = process
-            .map_err(|error| format!("clientd cannot identify the client in /proc: {error}"))?;
-        if let Some(process) = process {
-            let added = records.add_client(volume, process);
-            added.inspect_err(
-                |reason| tracing::warn!(%volume, why = %reason, "refusing an NBD client"),
-            )?;
-        }
-        self.table.changed.insert(id);
-        // Writes over TCP are durable before they are acknowledged, and a view has none.
-        if export.spec.transport == Transport::Unix && !export.spec.read_only {
-            records.set_in_use(volume, true)?;
-            export.usage = Usage::Used;
-        }
-        Ok(())
+        self.table.admit(id, pid)
     }
 
     fn owners(&self, export: ExportId, pid: Option<u32>) -> Vec<u32> {
@@ -348,17 +389,9 @@ impl FrontEnd for NbdFrontEnd {
         };
         let mut records = self.table.records.lock();
         let name = records.claim_name(device.volume, &device.name)?;
-        let export = Export {
-            uri: self.addresses.uri(transport, &name)?,
-            spec: nbd_pieces::export_spec(device, name, transport),
-            id: None,
-            usage: Usage::Unused,
-            has_flush_in_flight: false,
-            has_failed: false,
-            is_wanted: true,
-            is_vm: device.is_vm(),
-            clients: Vec::new(),
-        };
+        let spec = spec_of(device, &name, transport);
+        let uri = self.addresses.uri(transport, &spec.name)?;
+        let export = Export::new(name, spec, uri, device.is_vm());
         records.hold(device.volume);
         self.table.exports.insert(device.volume, export);
         Ok(())
@@ -528,4 +561,70 @@ fn boot_id() -> Result<String, Error> {
     const PATH: &str = "/proc/sys/kernel/random/boot_id";
     let id = std::fs::read_to_string(PATH).map_err(cannot("read", PATH))?;
     Ok(id.trim().to_owned())
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use shardmap::units::Epoch;
+
+    const VOLUME: VolumeId = VolumeId([1; 16]);
+
+    fn spec(transport: Transport, assignment: Option<u64>) -> ExportSpec {
+        let device = DeviceDescription {
+            volume: VOLUME,
+            name: "a".to_owned(),
+            size_blocks: 1024,
+            via: Via::Auto,
+            sector_size: SectorSize::Bytes512,
+            read_only: false,
+            assignment,
+            epoch: Epoch(1),
+            held_since: Epoch(0),
+        };
+        spec_of(&device, "a", transport)
+    }
+
+    #[test]
+    fn only_the_names_of_a_guests_disk_on_tcp_depend_on_the_attachment() {
+        for (transport, assignment, suffix) in [
+            (Transport::Tcp, Some(7), "@7"),
+            (Transport::Tcp, None, ""),
+            (Transport::Unix, Some(7), ""),
+        ] {
+            let spec = spec(transport, assignment);
+            assert_eq!(spec.name, format!("a{suffix}"));
+            assert_eq!(spec.alias, format!("{VOLUME}{suffix}"));
+        }
+    }
+
+    fn admit(
+        transport: Transport,
+        assignment: Option<u64>,
+        pid: Option<u32>,
+    ) -> Result<(), String> {
+        let dir = tempfile::tempdir().unwrap();
+        let records = load_records(dir.path()).unwrap();
+        let spec = spec(transport, assignment);
+        let id = Server::new(OWNER_NBD).add_export(spec.clone());
+        let export = Export::new("a".to_owned(), spec, String::new(), assignment.is_some());
+        let mut table = Table {
+            exports: [(VOLUME, export)].into(),
+            volumes: [(id, VOLUME)].into(),
+            changed: BTreeSet::new(),
+            records: SharedRecords(Arc::new(Mutex::new(records))),
+        };
+        table.admit(id, pid)
+    }
+
+    #[test]
+    fn only_a_guests_disk_on_the_unix_socket_refuses_an_invisible_process() {
+        for pid in [None, Some(u32::MAX)] {
+            let refusal = admit(Transport::Unix, Some(7), pid).unwrap_err();
+            assert!(refusal.contains("PID namespace"), "{refusal}");
+            admit(Transport::Unix, None, pid).unwrap();
+        }
+        admit(Transport::Unix, Some(7), Some(std::process::id())).unwrap();
+        admit(Transport::Tcp, Some(7), None).unwrap();
+    }
 }
