@@ -498,13 +498,15 @@ impl Host {
     /// an ended attachment, so its requests could wait forever, and would keep the device open.
     fn check_stalls(&mut self, now: Moment, out: &mut Vec<Effect>) {
         for (volume, state) in &mut self.volumes {
+            // A disk can fail while its attachment works, and its detach then still waits for a flush.
+            let may_wait = !state.has_failed() || state.disk.is_some();
             let Some(attachment) = state.attachment() else {
                 continue;
             };
             let epoch = attachment.epoch;
             let has_ended = self.desired.get(volume).is_none_or(|d| d.has_ended(epoch));
             attachment.stall_check = match attachment.stall_check {
-                _ if !has_ended || attachment.failed => None,
+                _ if !has_ended || !may_wait => None,
                 None => Some(now.plus_ms(STALL_TIMEOUT_MS)),
                 Some(due) if now < due => Some(due),
                 Some(_) => {

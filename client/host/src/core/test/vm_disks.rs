@@ -379,3 +379,18 @@ fn an_interrupted_holder_attaches_again_instead_of_giving_its_unflushed_writes_a
     assert!(!fixture.report().standby);
     assert_eq!(fixture.pause(1_000), [ATTACH]);
 }
+
+#[test]
+fn the_detach_of_a_failed_disk_times_out_after_a_forced_detach() {
+    let mut fixture = Fixture::holder(PairRole::Sole);
+    fixture.on(VolumeEvent::Failed("cannot delete the record".into()));
+    assert_eq!(fixture.host.next_due(), None);
+    fixture.step(Event::Desired(Vec::new()));
+    let timeout_ms = 120_000;
+    assert_eq!(
+        requests(fixture.pause(timeout_ms)),
+        [Request::FenceIfStalled { timeout_ms }]
+    );
+    fixture.on(VolumeEvent::Detached);
+    assert_eq!(fixture.host.next_due(), None);
+}
