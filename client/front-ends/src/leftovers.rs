@@ -55,6 +55,12 @@ impl Leftovers {
         Ok(volumes)
     }
 
+    /// Returns whether a volume's device or export has a released record.
+    pub fn is_released(&self, volume: VolumeId) -> bool {
+        let stores = [&self.ublk, &self.nbd.takeover, &self.exports];
+        stores.iter().any(|store| store.released(volume).is_some())
+    }
+
     /// Returns whether a program or a file system still uses a volume's device or export. If the check fails,
     /// the volume counts as in use. Blocks while it searches `/proc`.
     pub fn is_in_use(&self, volume: VolumeId) -> bool {

@@ -94,6 +94,9 @@ impl Control {
             );
             Vec::new()
         });
+        // Each desired state sets the number of reactors.
+        let mut host = Host::new(NonZeroUsize::MIN, leftover.clone());
+        host.find_released(|volume| leftovers.is_released(*volume));
         let (answers, answers_in) = mpsc::channel(ANSWERS_MAX);
         let number_writer = NumberWriter::start(config.data_dir.clone())?;
         Ok(Self {
@@ -103,9 +106,8 @@ impl Control {
             identity,
             reactors,
             from_reactors,
-            unchecked: Some(leftover.clone()),
-            // Each desired state sets the number of reactors.
-            host: Host::new(NonZeroUsize::MIN, leftover),
+            unchecked: Some(leftover),
+            host,
             leftovers,
             started: Instant::now(),
             resilvers: ResilverLog::default(),

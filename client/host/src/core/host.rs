@@ -37,6 +37,8 @@ pub struct Host {
     in_use: BTreeSet<VolumeId>,
     /// The grants of the leftovers that are disks of virtual machines, until metad has sent the desired state.
     last_grants: BTreeMap<VolumeId, LastGrant>,
+    /// The leftovers with a "released" record, until a reactor has them or they are gone.
+    released: BTreeSet<VolumeId>,
     stop: Option<PlannedStop>,
     security: Security,
 }
@@ -59,6 +61,7 @@ impl Host {
             leftovers,
             in_use: BTreeSet::new(),
             last_grants: BTreeMap::new(),
+            released: BTreeSet::new(),
             stop: None,
             security: Security::default(),
         }
@@ -73,6 +76,11 @@ impl Host {
     /// before the first desired state.
     pub fn keep_in_use(&mut self, volumes: BTreeSet<VolumeId>) {
         self.in_use = volumes;
+    }
+
+    /// Finds the leftovers with a "released" record, which are reported as standbys. Call it before the first report.
+    pub fn find_released(&mut self, has_record: impl Fn(&VolumeId) -> bool) {
+        self.released = self.leftovers.iter().copied().filter(has_record).collect();
     }
 
     /// Returns whether a detach would wait for the takeover of a leftover. [`VolumeEvent::InUse`] can end that.
@@ -107,6 +115,11 @@ impl Host {
             }
         }
         self.advance_disks(now, out);
+        self.released
+            .retain(|volume| match self.volumes.get(volume) {
+                Some(state) => !matches!(state.stage, Stage::Attached(_) | Stage::Standby),
+                None => self.leftovers.contains(volume),
+            });
         let mut security = std::mem::take(&mut self.security);
         out.extend(security.advance(|| self.have_tickets()).map(Effect::Secure));
         self.security = security;
@@ -151,8 +164,9 @@ impl Host {
             note: state.note(),
             full_stores: state.full_stores(),
             rates: self.attachment_of(*volume).and_then(|a| a.rates),
-            standby: matches!(state.stage, Stage::Standby)
-                && !state.disk.as_ref().is_some_and(|disk| disk.is_interrupted),
+            standby: self.released.contains(volume)
+                || matches!(state.stage, Stage::Standby)
+                    && !state.disk.as_ref().is_some_and(|disk| disk.is_interrupted),
             clients: state
                 .clients
                 .iter()

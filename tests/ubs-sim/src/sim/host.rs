@@ -278,6 +278,7 @@ impl Host {
             .map(|_| VOLUME)
             .chain(guest.is_leftover().then_some(GUEST_DISK));
         let mut control = host::Host::new(reactors, leftovers.collect());
+        control.find_released(|volume| *volume == GUEST_DISK && guest.released.is_some());
         control.keep_in_use(guest.is_open.then_some(GUEST_DISK).into_iter().collect());
         if let Some(last) = guest.last_grant.clone().filter(|_| guest.is_open) {
             control.set_last_grant(GUEST_DISK, last);

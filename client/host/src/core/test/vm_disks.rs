@@ -394,3 +394,29 @@ fn the_detach_of_a_failed_disk_times_out_after_a_forced_detach() {
     fixture.on(VolumeEvent::Detached);
     assert_eq!(fixture.host.next_due(), None);
 }
+
+#[test]
+fn a_released_leftover_is_reported_as_a_standby_until_it_attaches() {
+    for is_released in [false, true] {
+        let mut fixture = Fixture::new(true);
+        fixture.host = Host::new(NonZeroUsize::MIN, vec![VOLUME]);
+        fixture.host.find_released(|_| is_released);
+        fixture.step(Event::Due);
+        assert_eq!(fixture.report().standby, is_released);
+        fixture.host.keep_in_use([VOLUME].into());
+        let last = LastGrant {
+            epoch: EPOCH,
+            via: Via::Nbd,
+            ticket: Vec::new(),
+        };
+        fixture.host.set_last_grant(VOLUME, last);
+        let reclaim = fixture.step(Event::Desired(Vec::new()));
+        assert!(matches!(reclaim[..], [Effect::Reclaim { .. }]));
+        assert_eq!(fixture.report().standby, is_released);
+        fixture.on(VolumeEvent::Granted(grant(9)));
+        assert_eq!(fixture.send_role(PairRole::Sole, Some(9)), [ATTACH]);
+        fixture.on(VolumeEvent::Granted(grant(10)));
+        fixture.send_role(PairRole::Sole, Some(10));
+        assert!(!fixture.report().standby);
+    }
+}
