@@ -160,6 +160,8 @@ impl Step<'_> {
             true => volume.equal.take(),
             false => volume.equal.clone(),
         };
+        let is_unlogged =
+            volume.released && volume.pair.as_ref().is_some_and(|pair| !pair.logs_attach());
         volume.released = false;
         let epoch = volume.next_epoch(lineage);
         let since = volume.attachment.map_or(epoch, |held| held.since);
@@ -171,7 +173,9 @@ impl Step<'_> {
             self.begin_read(id);
             self.end_reads_of_lost_lineages(id);
         }
-        self.emit(Change::Attached(id, host, epoch));
+        if !is_unlogged {
+            self.emit(Change::Attached(id, host, epoch));
+        }
         self.on_new_holder(id, epoch);
         self.cancel_needed_removals(id);
         self.wake_host(host);
@@ -227,6 +231,7 @@ impl Step<'_> {
             });
         }
         if let Some(held) = volume.attachment.take() {
+            self.emit(Change::Detached(id, held.host));
             self.on_detached(id, held.host);
             self.on_holder_device_removed(id)?;
         } else if let Some(ours) = &mut volume.offline_resilver
@@ -246,7 +251,6 @@ impl Step<'_> {
     }
 
     pub(super) fn on_detached(&mut self, id: VolumeId, host: HostId) {
-        self.emit(Change::Detached(id, host));
         self.wake_host(host);
         self.on_holder_lost(id);
         self.end_ticket(id);

@@ -69,6 +69,9 @@ impl Step<'_> {
             let returns_to_source = pair.standby.host == pair.source && !pair.standby.leaving;
             std::mem::take(&mut pair.requested) || returns_to_source
         });
+        if volume.pair.as_ref().is_none_or(Pair::logs_release) {
+            self.emit(Change::Detached(id, held.host));
+        }
         self.on_detached(id, held.host);
         if is_wanted && !stay {
             self.exchange_roles(id);

@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 use shardmap::units::StoreId;
 use std::collections::BTreeSet;
 
+/// Later switchovers of a pair produce no events, because they would displace all others from the event log.
+const LOGGED_SWITCHOVERS_MAX: u64 = 10;
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pair {
     /// The host that has the epoch or is about to get it. It is the volume's desired host, even while it is leaving.
@@ -42,6 +45,16 @@ impl Pair {
     pub(crate) fn member_mut(&mut self, host: HostId) -> Option<&mut PairHost> {
         let mut members = [&mut self.holder, &mut self.standby].into_iter();
         members.find(|member| member.host == host)
+    }
+
+    /// Returns whether the release that begins the next switchover produces an event.
+    pub(crate) const fn logs_release(&self) -> bool {
+        self.switchovers < LOGGED_SWITCHOVERS_MAX
+    }
+
+    /// Returns whether the attach that completes the last switchover produces an event.
+    pub(crate) const fn logs_attach(&self) -> bool {
+        self.switchovers <= LOGGED_SWITCHOVERS_MAX
     }
 
     pub fn target(&self) -> HostId {

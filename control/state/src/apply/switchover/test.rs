@@ -381,3 +381,19 @@ fn a_refusal_suggests_a_command_that_a_pair_accepts() {
         assert!(refusal.remedy.contains(expected), "{refusal}");
     }
 }
+
+#[test]
+fn only_the_first_ten_switchovers_of_a_pair_are_logged() {
+    let mut it = paired();
+    let before = it.state.events.len();
+    for host in [2, 1].repeat(15) {
+        request(&mut it, host);
+        switch(&mut it, false);
+        it.granted(attach(VOL, host));
+    }
+    assert_eq!(it.state.events.len(), before + 20);
+    it.granted(attach(VOL, 1));
+    assert_eq!(it.state.events.len(), before + 21, "a takeover is logged");
+    detach(&mut it);
+    assert_eq!(it.state.events[before + 21].kind, "Detached");
+}
