@@ -60,6 +60,7 @@ pub enum Cause {
     BlocksLost,
     BlocksCorrupt,
     StoreFull,
+    FailedOnTarget,
     Restoring,
     Unverified,
     NotReported,
@@ -87,6 +88,7 @@ impl Cause {
             | Self::BlocksLost
             | Self::BlocksCorrupt
             | Self::StoreFull
+            | Self::FailedOnTarget
             | Self::Restoring
             | Self::Unverified
             | Self::NotReported
@@ -120,6 +122,7 @@ impl fmt::Display for Cause {
             Self::BlocksCorrupt => "a replica has corrupt blocks that are not repaired yet",
             Self::S3ReplicaMissing => "its S3 replica is not placed yet, offline or out of sync",
             Self::StoreFull => "a replica is on a full store, where writes that need space will wait",
+            Self::FailedOnTarget => "it has failed on the target of its live migration",
             Self::Restoring => "it is being restored, and some data is still only in the bucket",
             Self::Unverified => "its replicas have not been verified since metad was restored, so an attach may wait or fail",
             Self::NotReported => "a server has not reported its store to the leader of metad yet",
@@ -189,6 +192,12 @@ fn unavailable_cause(volume: &VolumeView, replicas: u8) -> Option<Cause> {
         .as_ref()
         .filter(|_| is_current)
         .map(|r| r.health);
+    // Until the first switchover, only the source has served the guest.
+    let has_switched = volume
+        .pair
+        .as_ref()
+        .is_some_and(|pair| pair.switchovers > 0);
+    let on_standby = standby_health(volume).filter(|_| has_switched);
     if replicas == 0 {
         Some(Cause::NoReplica)
     } else if replicas < volume.min_in_sync && !is_view {
@@ -204,7 +213,7 @@ fn unavailable_cause(volume: &VolumeView, replicas: u8) -> Option<Cause> {
         Some(Cause::VerificationFailed)
     } else if !volume.unfinished.is_nothing() {
         Some(Cause::Unfinished)
-    } else if [on_host, standby_health(volume)].contains(&Some(VolumeHealth::Failed)) {
+    } else if [on_host, on_standby].contains(&Some(VolumeHealth::Failed)) {
         Some(Cause::FailedOnHost)
     } else if volume.slices.iter().any(|s| refuses_writes(volume, s)) {
         Some(Cause::OutOfSpace)
@@ -300,6 +309,8 @@ fn degraded_cause(volume: &VolumeView, available: u8, possible: u8) -> Option<Ca
         Some(Cause::BlocksCorrupt)
     } else if is_writable && volume.slices.iter().any(|s| s.in_sync && s.full) {
         Some(Cause::StoreFull)
+    } else if standby_health(volume) == Some(VolumeHealth::Failed) {
+        Some(Cause::FailedOnTarget)
     } else if !volume.restores_from.is_empty() || has(Defect::RestoreBlocked) {
         Some(Cause::Restoring)
     } else if volume.unverified.is_some() {

@@ -77,7 +77,7 @@ pub(crate) fn problem(v: &VolumeView, pair: &PairView) -> Option<Problem> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::assessment::{Cause, assess};
+    use crate::assessment::{Cause, Health, assess};
     use crate::fixtures::volume;
     use control_api::{ExportClient, VolumeReport};
 
@@ -110,6 +110,22 @@ mod test {
         let (cause, found) = paired(VolumeHealth::Stalled, Liveness::Offline);
         assert_eq!(cause, None);
         assert!(found.unwrap().remedy.contains("force-detach v --from t "));
+    }
+
+    #[test]
+    fn a_failed_standby_makes_the_volume_unavailable_only_after_a_switchover() {
+        for (switchovers, expected) in [(0, Health::Degraded), (1, Health::Unavailable)] {
+            let mut v = volume([true; 3]);
+            let mut report = v.report.clone().unwrap();
+            report.health = VolumeHealth::Failed;
+            v.pair = Some(PairView {
+                switchovers,
+                standby_liveness: Liveness::Online,
+                standby_report: Some(report),
+                ..PairView::default()
+            });
+            assert_eq!(assess(&v).unwrap().health(), expected);
+        }
     }
 
     #[test]
