@@ -241,10 +241,21 @@ impl Sim {
         }
     }
 
+    /// Returns whether a request has waited long enough to fail the device. The flush of a release is no request of the
+    /// guest, so only the start of the attachment bounds its wait.
+    fn may_guest_time_out(&self, host: usize, reason: &str) -> bool {
+        let is_overdue = |since_ns: u64| self.world.now_ns() >= since_ns + RECLAIM_TIMEOUT_NS;
+        if reason.starts_with("a flush has timed out") {
+            return is_overdue(self.guest().newest.at_ns);
+        }
+        let process = self.guest().process(host);
+        process.is_some_and(|it| it.ops.values().any(|op| is_overdue(op.issued_ns)))
+    }
+
     /// Checks that a device in use fails only if it had unflushed writes while a member lost its cache, or if its
     /// "released" record cannot be deleted.
     fn on_guest_device_failed(&mut self, host: usize, reason: &str) {
-        let may_time_out = self.world.now_ns() >= self.guest().newest.at_ns + RECLAIM_TIMEOUT_NS;
+        let may_time_out = self.may_guest_time_out(host, reason);
         let is_needed =
             self.relies_on_device(host) || self.must_not_be_fenced(host) && !may_time_out;
         let was_holder = self.guest_mut().end_hold(host)
