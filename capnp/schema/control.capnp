@@ -289,6 +289,16 @@ struct Equal {               # the previous holder has left the in-sync stores i
   seq @0 :UInt64;
   stores @1 :List(UInt32);
   openIds @2 :List(UInt64);  # one for each of `stores`
+  resumePoint @3 :ResumePoint;  # absent unless the release has interrupted a resilver
+}
+
+struct ResumePoint {         # how far the target of a resilver equals the in-sync stores
+  store @0 :UInt32;
+  openId @1 :UInt64;
+  incomplete @2 :Bool;
+  after @3 :UInt32;          # the newest snapshot that is correct on the target
+  snapshot @4 :UInt32;       # the one that was being copied; 0 for the head
+  next @5 :UInt64;           # the first block that may differ
 }
 
 struct S3Backup {            # a backup that the slices of an S3 replica can read from

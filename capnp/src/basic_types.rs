@@ -7,13 +7,13 @@ use capnp::traits::{FromPointerBuilder as _, SetterInput};
 use capnp::{primitive_list, struct_list, text, text_list};
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::{Rollback, SnapshotState, VolumeGenerations};
-use shardmap::grant::{AttachGrant, Equal, SliceAddress};
+use shardmap::grant::{AttachGrant, Equal, ResumePoint, SliceAddress};
 use shardmap::level::Level;
 use shardmap::map::{Layout, SLOTS_MAX, Shape, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
 use shardmap::unfinished::Unfinished;
 use shardmap::units::{
-    Epoch, Generation, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, StoreId, VolumeId,
+    Epoch, Generation, Lba, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, StoreId, VolumeId,
 };
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -75,7 +75,7 @@ numbers! {
     u8: ReplicaSet;
     u16: Level;
     u32: StoreId ReplicaId ServerId Nsid Generation;
-    u64: Epoch MembershipSeq OpenId;
+    u64: Epoch Lba MembershipSeq OpenId;
     f64: ;
 }
 
@@ -226,6 +226,9 @@ impl Message for Equal {
         to.set_seq(self.seq.0);
         to.set_stores(stores.put()).done();
         to.set_open_ids(open_ids.put()).done();
+        if let Some(point) = &self.resume_point {
+            point.write(to.init_resume_point());
+        }
     }
 
     fn read(from: wire::equal::Reader<'_>) -> Decoded<Self> {
@@ -237,6 +240,10 @@ impl Message for Equal {
         Ok(Self {
             seq: MembershipSeq(from.get_seq()),
             open_ids: stores.iter().map(ReplicaId).zip(open_ids).collect(),
+            resume_point: match from.has_resume_point() {
+                true => Some(ResumePoint::read(from.get_resume_point()?)?),
+                false => None,
+            },
         })
     }
 }
@@ -307,6 +314,15 @@ foreign! {
         replica_set: _,
         replicas: _,
         min_in_sync: _,
+    }
+
+    struct ResumePoint {
+        store: _,
+        open_id: _,
+        incomplete: _,
+        after: _,
+        snapshot: _,
+        next: _,
     }
 
     struct AttachGrant {

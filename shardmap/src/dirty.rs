@@ -36,6 +36,16 @@ impl BlockSet {
         self.0 |= &other.0;
     }
 
+    pub fn remove_before(&mut self, end: Lba) {
+        if end > Lba(0) {
+            self.0.remove_range(0..end.0);
+        }
+    }
+
+    pub fn first(&self) -> Option<Lba> {
+        self.0.min().map(Lba)
+    }
+
     pub fn subtract(&mut self, other: &Self) {
         self.0 -= &other.0;
     }

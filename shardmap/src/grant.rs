@@ -8,7 +8,9 @@ use crate::level::Since;
 use crate::map::VolumeMap;
 use crate::replica_set::ReplicaSet;
 use crate::unfinished::Unfinished;
-use crate::units::{Epoch, Generation, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, VolumeId};
+use crate::units::{
+    Epoch, Generation, Lba, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, VolumeId,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -97,6 +99,23 @@ pub struct Equal {
     pub seq: MembershipSeq,
     /// The open ID of each in-sync store. They are only compared, and never presented to a store.
     pub open_ids: BTreeMap<ReplicaId, OpenId>,
+    pub resume_point: Option<ResumePoint>,
+}
+
+/// How far the target of an interrupted resilver equals the in-sync stores (rule S11).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResumePoint {
+    pub store: ReplicaId,
+    /// The target was not flushed, so the point is valid only while it has this open ID.
+    pub open_id: OpenId,
+    /// Whether its slice was incomplete.
+    pub incomplete: bool,
+    /// The snapshots up to this one are correct on the target. Zero if there is none.
+    pub after: Generation,
+    /// The snapshot that was being copied, or `None` for the head.
+    pub snapshot: Option<Generation>,
+    /// All blocks before this one are correct in that generation.
+    pub next: Lba,
 }
 
 /// metad's response to a request to change the in-sync set.

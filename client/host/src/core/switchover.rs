@@ -19,6 +19,9 @@ const UNUSED_MS: u64 = 200;
 const INTERRUPTIONS_MAX: u32 = 8;
 /// It then keeps the volume for this time, which is less than the wait at which the standby reports a stall.
 const REPAIR_MS: u64 = 8_000;
+/// It waits this long for that repair to start again. A resilver's target may open later than the members, and a release
+/// before it has received the first writes would set the resilver back (rule S11).
+const REPAIR_START_MS: u64 = 1_000;
 
 /// When the holder releases the volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,6 +75,8 @@ pub(crate) struct Switchover {
     pub(crate) is_repairing: bool,
     /// The repairs that releases have interrupted since the other host last left the volume here for long.
     interruptions: u32,
+    /// The last release has interrupted a repair, and none has run here since.
+    expects_repair: bool,
     phase: Phase,
     /// When the disk last began or ceased to admit requests.
     since: Moment,
@@ -145,6 +150,9 @@ impl Switchover {
             GiveWay::Soon if self.is_repairing && self.interruptions >= INTERRUPTIONS_MAX => {
                 Some(self.since.plus_ms(REPAIR_MS))
             }
+            GiveWay::Soon if self.expects_repair && self.interruptions >= INTERRUPTIONS_MAX => {
+                Some(self.since.plus_ms(REPAIR_START_MS))
+            }
             GiveWay::Soon => {
                 let served = self.since.plus_ms(SERVE_MS);
                 Some(idle_for(IDLE_MS).map_or(served, |idle| idle.min(served)))
@@ -166,7 +174,11 @@ impl Switchover {
             self.totals.waited_ns += began.map_or(0, |began| now.since_ns(began));
             return Some(Action::Report(is_needed));
         }
+        if self.phase == Phase::Serving && self.is_repairing {
+            self.expects_repair = false;
+        }
         if self.next_due().is_some_and(|due| due <= now) {
+            self.expects_repair = self.is_repairing;
             if self.since.plus_ms(2 * REPAIR_MS) <= now {
                 self.interruptions = 0;
             }

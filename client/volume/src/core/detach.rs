@@ -10,6 +10,7 @@ use super::{
 };
 use crate::limits::RELEASE_SNAPSHOT_WAIT_MS;
 use shardmap::canary::{Mechanism, enabled};
+use shardmap::grant::ResumePoint;
 use shardmap::units::Moment;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,6 +31,8 @@ pub(super) struct Detach {
     is_release: bool,
     /// A pending snapshot delays the flush until this time.
     snapshot_deadline: Moment,
+    /// The progress of the resilver when the last flush began.
+    pub(super) resume_point: Option<ResumePoint>,
 }
 
 impl Detach {
@@ -145,6 +148,7 @@ impl Replicator {
     }
 
     fn start_last_flush(&mut self, step: &mut Step) {
+        self.detach.resume_point = self.current_resume_point();
         if !self.is_joining() {
             self.abort_resilver(step);
         }

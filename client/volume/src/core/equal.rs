@@ -5,19 +5,18 @@
 
 use super::replicas::Replica;
 use super::{Grant, Position, Replicator};
-use shardmap::grant::Equal;
-use shardmap::units::{OpenId, ReplicaId};
-use std::collections::BTreeMap;
+use shardmap::grant::{Equal, ResumePoint};
+use shardmap::units::{MembershipSeq, OpenId};
 
 /// The stores that the previous holder has left equal, each with its open ID at that time.
 #[derive(Debug, Default)]
-pub(super) struct EqualStores(BTreeMap<ReplicaId, OpenId>);
+pub(super) struct EqualStores(Equal);
 
 impl EqualStores {
     /// Takes the report from a grant, if it describes the granted membership.
     pub(super) fn of(grant: &Grant) -> Self {
         match &grant.equal {
-            Some(equal) if grant.verified && equal.seq == grant.seq => Self(equal.open_ids.clone()),
+            Some(equal) if grant.verified && equal.seq == grant.seq => Self(equal.clone()),
             Some(_) | None => Self::default(),
         }
     }
@@ -25,7 +24,12 @@ impl EqualStores {
     /// Returns whether a store is in the report and has not restarted since. Its recent blocks then need no vote.
     pub(super) fn contains(&self, replica: &Replica) -> bool {
         let open_id = replica.status().open_id;
-        open_id != OpenId(0) && self.0.get(&replica.store) == Some(&open_id)
+        open_id != OpenId(0) && self.0.open_ids.get(&replica.store) == Some(&open_id)
+    }
+
+    /// Returns the reported resume point, if the report describes this membership.
+    pub(super) fn resume_point(&self, seq: MembershipSeq) -> Option<ResumePoint> {
+        self.0.resume_point.filter(|_| self.0.seq == seq)
     }
 }
 
@@ -43,6 +47,7 @@ impl Replicator {
         are_equal.then(|| Equal {
             seq: self.membership.seq(),
             open_ids: isr.iter().map(entry).collect(),
+            resume_point: self.report_resume_point(),
         })
     }
 }

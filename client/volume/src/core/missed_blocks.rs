@@ -3,7 +3,7 @@
 use super::layout::Layout;
 use super::members::Position;
 use shardmap::dirty::{BlockSet, RegionSet};
-use shardmap::units::{BlockRange, Generation, Incarnation};
+use shardmap::units::{BlockRange, Generation, Incarnation, Lba};
 
 /// The blocks that a target may still need.
 #[derive(Debug, Default)]
@@ -41,6 +41,11 @@ impl Todo {
 
     pub(super) fn is_empty(&self) -> bool {
         self.blocks.is_empty() && self.to_compare.is_empty()
+    }
+
+    pub(super) fn first(&self) -> Option<Lba> {
+        let firsts = [self.blocks.first(), self.to_compare.first()];
+        firsts.into_iter().flatten().min()
     }
 
     pub(super) fn len_blocks(&self) -> u64 {

@@ -20,6 +20,7 @@ mod progress;
 mod read_errors;
 pub(super) mod reconcile;
 pub(super) mod resilver;
+mod resume_point;
 mod throttle;
 pub(super) mod transfer;
 mod unreadable_blocks;

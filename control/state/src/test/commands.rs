@@ -5,12 +5,12 @@ use control_state::*;
 use proptest::prelude::*;
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
-use shardmap::grant::{Equal, StoreFindings};
+use shardmap::grant::{Equal, ResumePoint, StoreFindings};
 use shardmap::map::{Layout, Shape, ShardGroup, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
 use shardmap::unfinished::Unfinished;
 use shardmap::units::{
-    Epoch, Generation, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, StoreId, VolumeId,
+    Epoch, Generation, Lba, MembershipSeq, Nsid, OpenId, ReplicaId, ServerId, StoreId, VolumeId,
 };
 use std::collections::BTreeSet;
 
@@ -443,6 +443,14 @@ pub(crate) fn any_vm_change() -> impl Strategy<Value = VolumeChange> {
     let equal = proptest::option::of(any_isr().prop_map(|stores| {
         Equal {
             seq: MembershipSeq(1),
+            resume_point: (stores.len() < 3).then_some(ResumePoint {
+                store: ReplicaId(7),
+                open_id: OpenId(8),
+                incomplete: true,
+                after: Generation(2),
+                snapshot: (stores.len() == 1).then_some(Generation(3)),
+                next: Lba(1 << 33),
+            }),
             open_ids: stores
                 .into_iter()
                 .map(|s| (s, OpenId(u64::from(s.0) + 9)))

@@ -89,3 +89,21 @@ fn a_holder_keeps_the_volume_for_a_repair_that_switchovers_keep_interrupting() {
     disk.is_repairing = true;
     assert_eq!(switch(&mut disk, 60_000), at(60_020), "a later migration");
 }
+
+#[test]
+fn a_holder_waits_once_for_an_interrupted_repair_to_start_again() {
+    let mut disk = holder(GiveWay::Soon, true);
+    disk.on_done();
+    for turn in 1..=9 {
+        let now = at(turn * 1_000);
+        disk.is_repairing = turn < 9;
+        assert_eq!(disk.poll(now, false), Some(Action::Pause));
+        assert_eq!(disk.poll(now, false), Some(Action::Release));
+        disk.on_released();
+        disk.serve(now);
+        disk.is_repairing = false;
+        assert_eq!(disk.poll(now, false), None);
+        let wait_ms = if turn == 8 { 1_000 } else { 20 };
+        assert_eq!(disk.next_due(), Some(now.plus_ms(wait_ms)));
+    }
+}

@@ -90,6 +90,20 @@ impl CatchUp {
         self.plan.snapshots[0].snapshot
     }
 
+    /// Returns the snapshot before the one that is being copied. `None` if the plan has no snapshot, or a pending one.
+    pub(super) fn correct_up_to(&self) -> Option<Generation> {
+        let missing = self.plan.snapshots.front()?;
+        self.plan.pending.is_none().then_some(missing.after)
+    }
+
+    /// Returns whether `todo` has all that the target lacks of the current snapshot.
+    pub(super) fn is_planned(&self) -> bool {
+        matches!(
+            self.phase,
+            CatchUpPhase::Copying | CatchUpPhase::Flushing | CatchUpPhase::Sealing
+        )
+    }
+
     /// Removes a deleted snapshot from the plan; its blocks now belong to the next one. Returns false if the work in
     /// progress depends on it.
     fn remove_deleted(&mut self, deleted: Generation) -> bool {
@@ -120,6 +134,8 @@ impl Replicator {
         };
         // The offloaded snapshots of an S3 slice are backups, which are correct on any slice (rule X6).
         let valid_up_to = valid_up_to.max(replica.status().offloaded);
+        let inherited = self.resume_point_of(at).map(|point| point.after);
+        let valid_up_to = valid_up_to.max(inherited.unwrap_or_default());
         let has = |s: &Generation| {
             *s <= valid_up_to && slice.snapshots.get(s) == Some(&SnapshotState::Complete)
         };
@@ -386,12 +402,15 @@ impl Replicator {
             return;
         }
         self.copies.note_window();
-        let target = &self.replicas[catch_up.target];
-        let present = std::mem::take(&mut catch_up.present);
+        let (target, snapshot) = (catch_up.target, catch_up.snapshot());
+        let mut present = std::mem::take(&mut catch_up.present);
+        present.remove_before(self.resume_from(target, Some(snapshot)));
+        let catch_up = self.catch_up.as_mut().expect("a catch-up is running");
+        let target = &self.replicas[target];
         let mut held = std::mem::take(&mut catch_up.held);
         // Do not compare digests if the snapshot is pending, and so still changes, or if the slice has a history of
         // its own.
-        let changes = catch_up.plan.pending == Some(catch_up.snapshot());
+        let changes = catch_up.plan.pending == Some(snapshot);
         if changes || target.predates_restore(self.membership.seq()) {
             held.clear();
         }

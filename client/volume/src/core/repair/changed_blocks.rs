@@ -51,9 +51,14 @@ impl Replicator {
         &mut self,
         number: u64,
         at: Position,
-        found: PresentBlocks,
+        mut found: PresentBlocks,
         step: &mut Step,
     ) {
+        if let Some(query) = self.transfer.changed {
+            found
+                .blocks
+                .remove_before(self.resume_from(query.target, None));
+        }
         let is_running = self.is_resilvering();
         let query = self.transfer.changed.as_mut();
         let Some(query) = query.filter(|query| is_running && query.number == number) else {

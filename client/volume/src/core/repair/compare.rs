@@ -190,7 +190,8 @@ impl Replicator {
         if !self.layout.s3().and(stores).is_empty() {
             // An S3 slice has no digests of offloaded blocks, and a backup may replace the older data that it shows.
             // Copy the whole window, so that the reads are sequential.
-            if !self.todo().blocks.is_empty() {
+            let first = self.todo().blocks.first();
+            if first.is_some_and(|block| !self.awaits_comparison(block)) {
                 return false;
             }
             let from = range.regions().next().expect("never empty");

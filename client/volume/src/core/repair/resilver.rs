@@ -1,4 +1,4 @@
-//! Resilver (rules S1 to S10): copies the missed blocks to an out-of-sync store while the host continues its IO, and
+//! Resilver (rules S1 to S11): copies the missed blocks to an out-of-sync store while the host continues its IO, and
 //! then adds the store to the in-sync set.
 //!
 //! ```text
@@ -388,20 +388,23 @@ impl Replicator {
             return;
         }
         self.copies.note_window();
-        let (target, now) = (&mut self.replicas[rs.target], self.membership.seq());
+        rs.presence_next = window.next();
         let held = std::mem::take(&mut rs.held);
-        let present = std::mem::take(&mut rs.present);
+        let mut present = std::mem::take(&mut rs.present);
+        let (target, data) = (rs.target, std::mem::take(&mut rs.data));
+        let resume_from = self.resume_from(target, None);
+        let (target, now) = (&mut self.replicas[target], self.membership.seq());
         let mut planned = if !target.is_blank(now) {
             std::mem::take(&mut target.missed.undecided).restricted_to(present, &held)
         } else if target.predates_restore(now) {
             target.missed.unmarked.merge(&window.regions_with(&present));
             Todo::of_blank(present, &[])
         } else {
+            present.remove_before(resume_from);
             Todo::of_blank(present, &held)
         };
-        planned.find_discards(window.range, &std::mem::take(&mut rs.data));
+        planned.find_discards(window.range, &data);
         target.missed.todo.merge(&planned);
-        rs.presence_next = window.next();
         step.wake_waiting = true;
     }
 

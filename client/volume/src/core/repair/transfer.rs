@@ -144,9 +144,13 @@ impl Replicator {
             false => self
                 .transfer
                 .unreadable
-                .first_run(self.now, &todo.blocks, from),
+                .first_run(self.now, &todo.blocks, from)
+                .filter(|run| !self.awaits_comparison(run.start())),
         };
-        let run = match first_run(self.transfer.cursor) {
+        let cursor = self.transfer.cursor;
+        let is_skipped = |run: BlockRange| run.start() < cursor && !self.copies.overlap(run);
+        let must_rewind = self.transfers_in_order() && first_run(Lba(0)).is_some_and(is_skipped);
+        let run = match first_run(cursor).filter(|_| !must_rewind) {
             None if copies.count == 0 => first_run(Lba(0)),
             run => run,
         }?;

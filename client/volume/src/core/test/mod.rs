@@ -31,6 +31,7 @@ mod recovery;
 mod repair_cost;
 mod replica_moves;
 mod resilvering;
+mod resume_point;
 mod s3_reads;
 mod s3_recovery;
 mod script;
