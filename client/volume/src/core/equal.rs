@@ -6,7 +6,7 @@
 use super::replicas::Replica;
 use super::{Grant, Position, Replicator};
 use shardmap::grant::{Equal, ResumePoint};
-use shardmap::units::{MembershipSeq, OpenId};
+use shardmap::units::{Lba, MembershipSeq, OpenId, ReplicaId};
 
 /// The stores that the previous holder has left equal, each with its open ID at that time.
 #[derive(Debug, Default)]
@@ -30,6 +30,14 @@ impl EqualStores {
     /// Returns the reported resume point, if the report describes this membership.
     pub(super) fn resume_point(&self, seq: MembershipSeq) -> Option<ResumePoint> {
         self.0.resume_point.filter(|_| self.0.seq == seq)
+    }
+
+    /// Moves a store's resume point in the head back to the first block.
+    pub(super) fn rewind_head_of(&mut self, store: ReplicaId) {
+        let point = self.0.resume_point.as_mut();
+        if let Some(point) = point.filter(|it| it.store == store && it.snapshot.is_none()) {
+            point.next = Lba(0);
+        }
     }
 }
 

@@ -209,6 +209,12 @@ impl Replicator {
         let untracked = replica.is_untracked(self.membership.seq());
         let known = replica.missed.is_known || untracked;
         let store = replica.store;
+        if untracked && snapshots > 0 {
+            // The catch-up may overwrite correct blocks. If such a write fails and the snapshot is deleted, the head
+            // inherits the damage.
+            self.attach.equal.rewind_head_of(store);
+            self.replicas[target].missed.planned_for = None;
+        }
         self.catch_up = Some(CatchUp {
             target,
             phase: CatchUpPhase::Changed,

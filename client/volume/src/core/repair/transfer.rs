@@ -20,7 +20,7 @@ pub(in crate::core) struct Transfer {
     suspended: UnreadableBlocks,
     pub(super) meter: Meter,
     pub(super) changed: Option<ChangedQuery>,
-    /// All copies in flight lie before this block.
+    /// The end of the copy that was started last.
     cursor: Lba,
 }
 
@@ -148,9 +148,13 @@ impl Replicator {
                 .filter(|run| !self.awaits_comparison(run.start())),
         };
         let cursor = self.transfer.cursor;
-        let is_skipped = |run: BlockRange| run.start() < cursor && !self.copies.overlap(run);
+        // A second copy of a block would still be in flight, and could fail, after the block has left `todo`.
+        let is_free = |run: &BlockRange| !self.copies.to_target().any(|copy| copy.overlaps(*run));
+        let is_skipped = |run: BlockRange| run.start() < cursor && is_free(&run);
         let must_rewind = self.transfers_in_order() && first_run(Lba(0)).is_some_and(is_skipped);
-        let run = match first_run(cursor).filter(|_| !must_rewind) {
+        let from = if must_rewind { Lba(0) } else { cursor };
+        let run = std::iter::successors(first_run(from), |run| first_run(run.end())).find(is_free);
+        let run = match run {
             None if copies.count == 0 => first_run(Lba(0)),
             run => run,
         }?;

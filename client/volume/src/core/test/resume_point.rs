@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, NEW, NEWER};
 use super::script::{grant, members};
 use super::store::FakeStore;
-use crate::core::{Command, Event};
+use crate::core::{Command, Event, Fault};
 
 const REGIONS: u64 = 48;
 /// The first holder copies the blocks before this one.
@@ -107,4 +107,38 @@ fn a_resumed_resilver_copies_nothing_beyond_an_unfinished_comparison() {
     cluster.pass_ms(1_000);
     assert!(!cluster.held.is_empty() && cluster.copied(1).is_empty());
     cluster.assert_recovers(LATE, NEWER);
+}
+
+#[test]
+fn a_resumed_catch_up_repeats_only_the_copy_that_has_ended() {
+    let mut cluster = interrupted((true, true));
+    cluster.hold(|_, what| matches!(what, Command::Read { .. }));
+    cluster.attach();
+    cluster.pass_ms(100);
+    assert!(cluster.held.len() > 2);
+    // The first copy is halved, so the transfer returns for the other half while later copies are in flight.
+    let (command, ..) = cluster.held.remove(0);
+    let result = Err(Fault::Medium);
+    cluster.step(Event::Done { command, result });
+    cluster.hold(
+        |_, what| matches!(what, Command::Read { range, .. } if range.start().0 >= HALF + 1024),
+    );
+    cluster.pass_ms(100);
+    cluster.assert_recovers(HALF + 5, NEW);
+    let copied = cluster.copied(1);
+    assert!(copied.is_sorted_by(|a, b| a < b), "{copied:?}");
+}
+
+#[test]
+fn a_catch_up_of_a_blank_target_ends_the_resume_point_in_the_head() {
+    let mut cluster = interrupted((true, false));
+    attach_and_write(&mut cluster);
+    cluster.snapshot();
+    cluster.hold(|to, what| to == 1 && matches!(what, Command::Write { .. }));
+    cluster.start(&[1]);
+    cluster.pass_ms(1_000);
+    cluster.fail_held(Fault::Medium);
+    give_way(&mut cluster);
+    let point = cluster.metad.equal.unwrap().resume_point.unwrap();
+    assert_eq!((point.snapshot, point.next.0), (None, 0));
 }
