@@ -432,6 +432,7 @@ rare! {
     SwitchedWithS3 = "switchover with an S3 replica", true;
     SwitchedSecurely = "switchover with security", true;
     EqualGranted = "grant with a report of equal replicas", true;
+    ResilverResumed = "resilver resumed after a switchover", false;
     NotResumed = "attach of a released device failed", true;
     ReleaseNotRecorded = "record of a release could not be written", true;
     GuestNotAdmitted = "guest's request waited without a buffer", true;

@@ -563,6 +563,8 @@ pub enum TraceEvent {
     Planned {
         store: ReplicaId,
         bytes_missed: u64,
+        /// The resilver or its catch-up continues at the previous holder's resume point (rule S11).
+        is_resumed: bool,
     },
     /// Everything is copied and the target is being flushed. Model: `RsFlush`.
     RsFlush {

@@ -409,6 +409,8 @@ impl Replicator {
     }
 
     fn planned(&mut self, step: &mut Step) {
+        let target = self.resilver_mut().target;
+        let is_resumed = self.resume_point_of(target).is_some_and(|it| it.next.0 > 0);
         let rs = self.resilver.as_mut().expect("a resilver is running");
         let replica = &mut self.replicas[rs.target];
         let missed = &mut replica.missed;
@@ -428,6 +430,7 @@ impl Replicator {
         step.trace(TraceEvent::Planned {
             store: replica.store,
             bytes_missed: rs.blocks_missed * u64::from(BLOCK_BYTES),
+            is_resumed,
         });
         step.wake_waiting = true;
     }

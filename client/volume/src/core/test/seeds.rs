@@ -157,6 +157,7 @@ fn add(into: &mut Coverage, coverage: Coverage) {
     into.suspects += coverage.suspects;
     into.resilvers += coverage.resilvers;
     into.dropped_resilvers += coverage.dropped_resilvers;
+    into.resumed_resilvers += coverage.resumed_resilvers;
     into.reconciles += coverage.reconciles;
     into.stables += coverage.stables;
     into.device_failures += coverage.device_failures;
@@ -298,7 +299,12 @@ fn no_seed_serves_corrupt_data_without_a_guess() {
 #[test]
 fn no_seed_breaks_a_switchover() {
     let (count, all) = run_all("no_seed_breaks_a_switchover", plan_with_switchovers);
-    let rare = [all.equal_releases, all.other_releases, all.resilvers];
+    let rare = [
+        all.equal_releases,
+        all.other_releases,
+        all.resilvers,
+        all.resumed_resilvers,
+    ];
     assert!(
         count < 300 || rare.iter().all(|n| *n > 20),
         "a path was hardly taken: {all:?}"

@@ -205,6 +205,7 @@ pub(super) struct Coverage {
     pub(super) suspects: u64,
     pub(super) resilvers: u64,
     pub(super) dropped_resilvers: u64,
+    pub(super) resumed_resilvers: u64,
     pub(super) reconciles: u64,
     pub(super) stables: u64,
     pub(super) device_failures: u64,

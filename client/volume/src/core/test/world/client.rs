@@ -205,6 +205,9 @@ impl World {
             TraceEvent::Suspect { .. } => self.coverage.suspects += 1,
             TraceEvent::Resilvered(_) => self.coverage.resilvers += 1,
             TraceEvent::DropRs { .. } => self.coverage.dropped_resilvers += 1,
+            TraceEvent::Planned { is_resumed, .. } => {
+                self.coverage.resumed_resilvers += u64::from(is_resumed);
+            }
             TraceEvent::Reconciled => self.coverage.reconciles += 1,
             TraceEvent::Stable => self.coverage.stables += 1,
             TraceEvent::Verify { .. } => self.coverage.verifies += 1,
@@ -231,7 +234,6 @@ impl World {
             | TraceEvent::Learn { .. }
             | TraceEvent::Stamp { .. }
             | TraceEvent::Establish { .. }
-            | TraceEvent::Planned { .. }
             | TraceEvent::Differed { .. }
             | TraceEvent::AwaitsStore { .. }
             | TraceEvent::HeadBegun { .. }

@@ -8,7 +8,11 @@ use std::collections::BTreeSet;
 impl World {
     /// Begins a switchover at random, and returns whether one is in progress.
     pub(super) fn wants_switchover(&mut self) -> bool {
-        let rarity = if self.is_recording() { 10 } else { 25 };
+        let rarity = match &self.client {
+            _ if self.is_recording() => 10,
+            Some(client) if client.machine.is_resilvering() => 4,
+            Some(_) | None => 25,
+        };
         let begins = !self.faults_stopped && self.surviving.is_none() && self.rng.one_in(rarity);
         self.client.as_mut().is_some_and(|client| {
             client.is_releasing |= begins && client.attached;
@@ -43,7 +47,8 @@ impl World {
         self.check_survivors("after a release")
     }
 
-    /// Checks that the reported stores agree, unless one has just lost its disk.
+    /// Checks that the reported stores agree, unless one has just lost its disk. So must the target of a resilver,
+    /// up to its resume point.
     fn check_equal(&self, equal: &Equal) -> Result<(), String> {
         let is_reported = |at: &Position| {
             equal.open_ids.contains_key(&self.map.stores[at.index()])
@@ -52,7 +57,18 @@ impl World {
         for block in self.oracle.touched() {
             let holders = self.holders(block);
             let value = |at: Position| self.stores[at.index()].value(block);
-            let values: BTreeSet<u64> = holders.iter().filter(is_reported).map(value).collect();
+            let is_resilvered = |at: &Position| {
+                equal.resume_point.is_some_and(|point| {
+                    point.store == self.map.stores[at.index()]
+                        && point.open_id.0 == self.stores[at.index()].restarts + 1
+                        && point.snapshot.is_none()
+                        && block < point.next.0
+                })
+            };
+            let stores = holders
+                .iter()
+                .filter(|at| is_reported(at) || is_resilvered(at));
+            let values: BTreeSet<u64> = stores.map(value).collect();
             if values.len() > 1 {
                 return Err(format!("block {block} was reported as equal: {values:?}"));
             }
