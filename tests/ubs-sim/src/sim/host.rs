@@ -770,9 +770,6 @@ impl Sim {
     }
 
     fn on_transition(&mut self, index: usize, what: TraceEvent) {
-        if let TraceEvent::Planned { is_resumed, .. } = what {
-            self.rare.add(Rare::ResilverResumed, is_resumed.into());
-        }
         self.log(format_args!("host {index}: {what:?}"));
         self.script_on_event(what);
         if let Some(moment) = critical_moment_of(what) {

@@ -116,14 +116,14 @@ fn a_resumed_catch_up_repeats_only_the_copy_that_has_ended() {
     cluster.attach();
     cluster.pass_ms(100);
     assert!(cluster.held.len() > 2);
-    // The first copy is halved, so the transfer returns for the other half while later copies are in flight.
+    // The transfer retries the first block while later copies are in flight.
     let (command, ..) = cluster.held.remove(0);
     let result = Err(Fault::Medium);
     cluster.step(Event::Done { command, result });
     cluster.hold(
         |_, what| matches!(what, Command::Read { range, .. } if range.start().0 >= HALF + 1024),
     );
-    cluster.pass_ms(100);
+    cluster.pass_ms(5_000);
     cluster.assert_recovers(HALF + 5, NEW);
     let copied = cluster.copied(1);
     assert!(copied.is_sorted_by(|a, b| a < b), "{copied:?}");

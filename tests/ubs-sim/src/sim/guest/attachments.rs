@@ -130,6 +130,9 @@ impl Sim {
                 }
             }
             VolumeEvent::Transition { what, .. } => {
+                if let volume::core::TraceEvent::Planned { is_resumed, .. } = what {
+                    self.rare.add(Rare::ResilverResumed, is_resumed.into());
+                }
                 self.log(format_args!("guest on host {host}: {what:?}"))
             }
             VolumeEvent::AttachFailed { .. }
