@@ -13,7 +13,7 @@ use crate::stamp::HEAD;
 use host::{GiveWay, LastGrant, Request, VolumeEvent as HostEvent};
 use shardmap::grant::Equal;
 use shardmap::units::{Nsid, ReplicaId};
-use volume::{FailReason, VolumeEvent};
+use volume::{FailReason, TraceEvent, VolumeEvent};
 
 /// The guest only reads for up to this many bursts after a holder was lost, which usually spans a switchover.
 const READING_BURSTS_MAX: u64 = 16;
@@ -130,7 +130,7 @@ impl Sim {
                 }
             }
             VolumeEvent::Transition { what, .. } => {
-                if let volume::core::TraceEvent::Planned { is_resumed, .. } = what {
+                if let TraceEvent::Planned { is_resumed, .. } = what {
                     self.rare.add(Rare::ResilverResumed, is_resumed.into());
                 }
                 self.log(format_args!("guest on host {host}: {what:?}"))
