@@ -37,7 +37,7 @@ pub(super) struct Pending {
     pub(super) stamp: Option<(Nsid, MembershipSeq)>,
     /// The slice, if this request may change its epoch or its stamp.
     pub(super) opens_or_stamps: Option<Nsid>,
-    /// For a read, the index of the store and the generation.
+    /// For a read or a Hash, the index of the store and the generation.
     pub(super) reads: Option<(usize, Generation)>,
     /// Set for an InspectReplica.
     pub(super) inspects: Option<Box<InspectedRange>>,

@@ -306,8 +306,12 @@ fn untagged(mut kind: CommandKind) -> CommandKind {
     kind
 }
 
+/// Returns the generation that an operation reads, if a bad block makes it fail.
 fn read_generation(op: &StoreOp) -> Option<Generation> {
-    if let StoreOp::Read { generation, .. } | StoreOp::ReadReplica(_, generation) = op {
+    if let StoreOp::Read { generation, .. }
+    | StoreOp::ReadReplica(_, generation)
+    | StoreOp::Hash(_, generation) = op
+    {
         return Some(*generation);
     }
     None
