@@ -234,12 +234,17 @@ impl Sim {
     }
 
     /// Returns whether a replica is being added or removed, or is about to be. A move that has no target does not
-    /// count.
+    /// count, and neither do the waiting moves of the same family of clones.
     fn has_pending_moves(&self) -> bool {
         let plan = self.plan_of_moves();
         let is_running = |m: &MoveView| matches!(m.stage, MoveStage::Running | MoveStage::Next);
-        let waits = |m: &MoveView| m.stage == MoveStage::Waits;
-        plan.iter().any(is_running) || !plan.is_empty() && plan.iter().all(waits)
+        let volumes = &self.metad.state.volumes;
+        let parent = |id: &VolumeId| volumes.get(id)?.clone_of.map(|of| of.volume);
+        let family = |m: &MoveView| std::iter::successors(Some(m.volume), parent).last();
+        let stuck = plan.iter().filter(|m| m.stage == MoveStage::Stuck);
+        let stuck: BTreeSet<_> = stuck.map(family).collect();
+        plan.iter()
+            .any(|m| is_running(m) || !stuck.contains(&family(m)))
     }
 
     /// Returns the moves that the leader lists.
