@@ -191,8 +191,7 @@ impl Sim {
         }
         let succeeded = self.run_to(seconds, done);
         if !succeeded && self.finding.is_none() {
-            let recorded = format!("{:?}", self.main_volume());
-            self.log(format_args!("metad has {recorded}"));
+            self.log_volume_state(VOLUME);
             self.log_s3_replicas();
             self.log_unrecovered_volumes();
             for index in 0..self.hosts.len() {

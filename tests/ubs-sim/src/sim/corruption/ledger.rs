@@ -286,6 +286,10 @@ impl Sim {
             let read = self.copy_of(slice, block, generation.unwrap_or(HEAD));
             let is_same_copy = read.is_none_or(|it| it.offset_bytes == copy.offset_bytes);
             if is_same_copy && self.is_provably_corrupt(slice, block, HEAD) {
+                let (bay, offset) = (copy.bay, copy.offset_bytes);
+                self.log(format_args!(
+                    "server {bay}: refuses block {block} of {nsid:?} at {offset}"
+                ));
                 self.disk_mut(copy.bay)
                     .ledger
                     .refused_ns
