@@ -133,7 +133,8 @@ impl Sim {
             })
     }
 
-    /// Returns whether a store lists a block as guessed, or metad has taken over that record.
+    /// Returns whether a store lists a block as guessed, or metad has taken over that record. A restore of metad may
+    /// have lost it while a slow disk delayed the acceptance of the block.
     pub(crate) fn has_recorded_guess(&self, copy: BlockCopy) -> bool {
         let covers = |start: u64, blocks: u64| (start..start + blocks).contains(&copy.block);
         let slice = &self.metad.state.slices[&copy.nsid];
@@ -144,10 +145,9 @@ impl Sim {
                 .flat_map(|(_, runs)| runs);
             runs.any(|run| covers(run.start.0, run.blocks))
         });
-        let mut in_metad = self.metad.state.volumes[&slice.volume]
-            .guesses
-            .ranges
-            .iter();
+        let mut in_metad = std::iter::once(&self.metad.state.volumes[&slice.volume])
+            .chain(self.record_before_restore(slice.volume))
+            .flat_map(|volume| &volume.guesses.ranges);
         in_store == Some(true) || in_metad.any(|range| covers(range.start, range.blocks))
     }
 }
