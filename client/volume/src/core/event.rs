@@ -418,7 +418,7 @@ pub enum AttachFault {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FailReason {
-    #[error("a newer attachment holds the volume")]
+    #[error("a newer attachment holds the volume, or metad has ended this one")]
     Fenced,
     #[error("every in-sync store of a shard restarted and lost unflushed writes")]
     DataLost,

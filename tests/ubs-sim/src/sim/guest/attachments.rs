@@ -123,7 +123,13 @@ impl Sim {
             }
             VolumeEvent::Detached { .. } => self.on_guest_flushed(host),
             VolumeEvent::Failed { reason, .. } => {
-                if !matches!(reason, FailReason::DataLost) && self.must_not_be_fenced(host) {
+                let has_timed_out = reason == FailReason::Fenced
+                    && !self.relies_on_device(host)
+                    && self.may_guest_time_out(host, &reason.to_string());
+                if !matches!(reason, FailReason::DataLost)
+                    && self.must_not_be_fenced(host)
+                    && !has_timed_out
+                {
                     self.fail(format!(
                         "the guest on host {host} loses its disk without a forced detach: {reason}"
                     ));
