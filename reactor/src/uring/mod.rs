@@ -45,9 +45,9 @@ use std::sync::Arc;
 use std::time::Instant;
 use zero_copy::Loans;
 
-/// The `user_data` of cancel requests, whose own results are ignored.
-const CANCEL_TAG: u64 = Key {
-    index: u32::MAX,
+/// The `user_data` of a cancel request is that of its op with this bit, which no index of an op has.
+const CANCEL_BIT: u64 = Key {
+    index: 1 << 31,
     generation: 0,
 }
 .to_u64();

@@ -4,7 +4,7 @@
 use super::handles::{self, Closing, Kind, Open, Target};
 use super::in_flight::{NextStep, OpState};
 use super::ring::Cqe;
-use super::{CANCEL_TAG, DOORBELL_TAG, UringDriver, zero_copy};
+use super::{CANCEL_BIT, DOORBELL_TAG, UringDriver, zero_copy};
 use crate::driver::{Completion, Done, Event, Handle, Op, SEND_PARTS_MAX, handle_of, total_bytes};
 use crate::error::Errno;
 use crate::probe::ZERO_COPY_SEND;
@@ -16,10 +16,13 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 impl UringDriver {
     pub(super) fn on_cqe(&mut self, cqe: Cqe) -> Option<Completion> {
         match cqe.user_data {
-            CANCEL_TAG => return None,
             DOORBELL_TAG => {
                 self.doorbell_armed = cqe.more;
                 self.wakeups += 1;
+                return None;
+            }
+            tag if tag & CANCEL_BIT != 0 => {
+                self.on_cancel_result(Key::from_u64(tag & !CANCEL_BIT), cqe.result);
                 return None;
             }
             _ if cqe.is_notification => {
@@ -253,6 +256,18 @@ impl UringDriver {
         Ok(())
     }
 
+    /// Repeats a cancel that has missed an op on a socket. The kernel does not find an op that it has woken for another
+    /// attempt, after which the op can wait for its peer forever. It never finds running disk IO, which ends by itself.
+    fn on_cancel_result(&mut self, key: Key, result: i32) {
+        let awaits_peer = matches!(
+            self.ops.get(key).map(|in_flight| &in_flight.op),
+            Some(Op::Send { .. } | Op::Recv { .. } | Op::Accept { .. } | Op::Connect { .. })
+        );
+        if awaits_peer && result == -libc::ENOENT {
+            self.cancel_key(key);
+        }
+    }
+
     pub(super) fn cancel_key(&mut self, key: Key) {
         let Some(in_flight) = self.ops.get_mut(key).filter(|f| f.state == OpState::Kernel) else {
             return;
@@ -261,7 +276,7 @@ impl UringDriver {
         let what = types::CancelBuilder::user_data(key.to_u64());
         let cancel = opcode::AsyncCancel2::new(what)
             .build()
-            .user_data(CANCEL_TAG);
+            .user_data(key.to_u64() | CANCEL_BIT);
         // SAFETY: a cancel points to no memory.
         unsafe { self.ring.push(&cancel) };
     }

@@ -172,15 +172,19 @@ mod test {
 
     #[test]
     fn a_reset_ends_a_blocked_send_and_its_loan() {
-        let (mut bench, arena) = (Bench::new(DriverKind::Uring), lending_arena());
-        let (near, _far) = bench.pair();
-        let fd = bench.io.duplicate(near).unwrap();
-        rustix::net::sockopt::set_socket_send_buffer_size(fd, 4096).unwrap();
-        let data = pattern(8 * PART_BYTES as usize, 1);
-        bench.io.submit(token(1), send(near, parts(&arena, &data)));
-        bench.run(Op::reset(near)).1.unwrap();
-        assert_eq!(bench.result(1).1, Err(Errno::CANCELED));
-        wait_for_loans(&mut bench, &arena);
+        let ordinary = Arena::on_demand(&ArenaConfig::of([0, 0, 8])).unwrap();
+        for arena in [lending_arena(), ordinary] {
+            let mut bench = Bench::new(DriverKind::Uring);
+            let (near, _far) = bench.pair();
+            // The peer acknowledges so small a buffer at once, which wakes the send just before the cancel.
+            let fd = bench.io.duplicate(near).unwrap();
+            rustix::net::sockopt::set_socket_send_buffer_size(fd, 4096).unwrap();
+            let data = pattern(8 * PART_BYTES as usize, 1);
+            bench.io.submit(token(1), send(near, parts(&arena, &data)));
+            bench.run(Op::reset(near)).1.unwrap();
+            assert_eq!(bench.result(1).1, Err(Errno::CANCELED));
+            wait_for_loans(&mut bench, &arena);
+        }
     }
 
     #[test]
