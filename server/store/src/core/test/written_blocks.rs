@@ -67,7 +67,7 @@ fn the_second_settle_after_a_write_makes_it_durable_and_forgets_it() {
     let mut world = with_three_sets(world());
     world.ok(1, IN_SYNC);
     assert_eq!(sizes(&mut world), [4, 4]);
-    world.ok(1, Command::Flush);
+    world.run_timers();
     world.ok(1, write(0, 1, false));
     world.ok(1, IN_SYNC);
     let id = world.submit(1, IN_SYNC);
