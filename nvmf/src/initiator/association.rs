@@ -6,11 +6,11 @@ mod extra_queues;
 mod setup;
 
 use super::connection::{Connection, Pending, Socket};
+use super::events::{AssociationId, Counters, InitiatorEvent};
 use super::limits::TERMINATE_NS;
 use super::receiver::{Expect, Incoming, StagingLoans};
 use super::request::{Failure, Reply, Request};
 use super::sender::Body;
-use super::{AssociationId, Counters, InitiatorEvent};
 use crate::proto::host::{
     Effect, Event, Host, HostConfig, LostReason, Outbox, Outcome, Payload, Phase, QueueId, SlotId,
 };
