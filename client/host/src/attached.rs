@@ -173,10 +173,11 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             Request::Ticket(ticket) => {
                 self.volumes_mut().set_ticket(io, volume, ticket);
             }
-            Request::FenceIfStalled { timeout_ms } => {
-                self.fail_stalled_release(io, volume, timeout_ms);
-                self.volumes_mut().fence_if_stalled(io, volume, timeout_ms);
-            }
+            Request::FenceIfStalled { timeout_ms } => self.fence_if_stalled(io, volume, timeout_ms),
+            Request::CheckReclaim {
+                timeout_ms,
+                interrupt,
+            } => self.check_reclaim(io, volume, timeout_ms, interrupt),
             Request::Limits(limits) => {
                 if self.has_attachment(volume) {
                     self.gate.set_limits(io, volume, limits);

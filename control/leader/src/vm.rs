@@ -21,7 +21,7 @@ impl LeaderView<'_> {
             self.check_target(volume, request)?;
         }
         if let VolumeChange::Reclaim { host, epoch, .. } = change
-            && volume.awaits_verification()
+            && volume.is_reclaimable_by(*host)
         {
             self.check_reclaim(id, volume, *epoch)?;
             self.check_no_other_holder(id, volume, *host)?;

@@ -71,6 +71,7 @@ impl Volume {
             vm: false,
             assignment: 0,
             released: false,
+            force_detached: BTreeSet::new(),
             equal: None,
             pair: None,
         }

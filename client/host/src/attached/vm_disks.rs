@@ -11,7 +11,7 @@ use reactor::Driver;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::device::SectorSize;
 use shardmap::grant::{AttachGrant as Granted, Equal};
-use shardmap::units::{Incarnation, Moment, ReplicaId, VolumeId};
+use shardmap::units::{Epoch, Incarnation, Moment, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use volume::AttachGrant;
 
@@ -239,8 +239,24 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         self.notify(volume, event);
     }
 
-    /// Ends a release that cannot finish, because metad refuses the membership changes of an ended attachment.
-    pub(super) fn fail_stalled_release(
+    /// Limits the last flush of a reclaimed disk whose device is gone, or interrupts an attachment that cannot flush.
+    pub(super) fn check_reclaim(
+        &mut self,
+        io: &mut dyn Driver,
+        volume: VolumeId,
+        timeout_ms: u64,
+        interrupt: Option<Epoch>,
+    ) {
+        if self.gate.phase(volume) == Some(Phase::Failed) {
+            self.fence_if_stalled(io, volume, timeout_ms);
+        } else if let Some(epoch) = interrupt {
+            self.gate.interrupt(io, volume, epoch);
+        }
+    }
+
+    /// Fails a volume whose release, request or detach cannot finish, because metad refuses the membership changes of an
+    /// ended attachment.
+    pub(super) fn fence_if_stalled(
         &mut self,
         io: &mut dyn Driver,
         volume: VolumeId,
@@ -255,6 +271,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             );
             self.volumes_mut().abandon(io, volume);
         }
+        self.volumes_mut().fence_if_stalled(io, volume, timeout_ms);
     }
 
     /// Removes a disk that has neither a device of this process nor an attachment.

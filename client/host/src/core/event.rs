@@ -213,4 +213,10 @@ pub enum Request {
     FenceIfStalled {
         timeout_ms: u64,
     },
+    /// Like `FenceIfStalled`, for a disk that the host reclaims. While its device works, its requests keep waiting.
+    CheckReclaim {
+        timeout_ms: u64,
+        /// The attachment to interrupt, because it has not given way to the new epoch in time.
+        interrupt: Option<Epoch>,
+    },
 }

@@ -265,7 +265,7 @@ impl Host {
     fn on_desired(&mut self, now: Moment, desired: Vec<DesiredAttachment>, out: &mut Vec<Effect>) {
         self.desired = desired.into_iter().map(|d| (d.volume, d)).collect();
         for volume in std::mem::take(&mut self.leftovers) {
-            if !self.begin_reclaim(now, volume, out) {
+            if !self.begin_reclaim(volume, out) {
                 self.clear_unless_listed(volume, out);
             }
         }
@@ -514,6 +514,7 @@ impl Host {
         for (volume, state) in &mut self.volumes {
             // A disk can fail while its attachment works, and its detach then still waits for a flush.
             let may_wait = !state.has_failed() || state.disk.is_some();
+            let check = vm_disks::reclaim_check(state, self.desired.get(volume));
             let Some(attachment) = state.attachment() else {
                 continue;
             };
@@ -527,7 +528,7 @@ impl Host {
                     let timeout_ms = STALL_TIMEOUT_MS;
                     out.push(Effect::Request(
                         *volume,
-                        Request::FenceIfStalled { timeout_ms },
+                        check.unwrap_or(Request::FenceIfStalled { timeout_ms }),
                     ));
                     Some(now.plus_ms(STALL_CHECK_MS))
                 }

@@ -54,7 +54,7 @@ struct Release {
 pub(crate) struct VmDisk {
     volume: VolumeId,
     via: Via,
-    is_view: bool,
+    pub(crate) is_view: bool,
     pub(crate) reactor: usize,
     pub(crate) assignment: u64,
     /// The size that the reactor got last.
@@ -70,6 +70,8 @@ pub(crate) struct VmDisk {
     pub(crate) is_stalled: bool,
     pub(crate) has_failed: bool,
     pub(crate) has_attach_failed: bool,
+    /// metad has definitely refused a reclaim since the last grant.
+    pub(crate) is_refused: bool,
     /// The device relies on the unflushed writes of an attachment that has ended.
     pub(crate) is_interrupted: bool,
     /// Why the "released" record could not be written. The host then keeps the volume until `record_retry`.
@@ -102,6 +104,7 @@ impl VmDisk {
             is_stalled: false,
             has_failed: false,
             has_attach_failed: false,
+            is_refused: false,
             is_interrupted: false,
             record_error: None,
             record_retry: None,
@@ -218,6 +221,10 @@ impl VmDisk {
         attaches.then_some(Effect::RequestAttach(volume))
     }
 
+    pub(crate) const fn may_reclaim(&self) -> bool {
+        !self.is_view && !self.has_failed && !self.is_refused
+    }
+
     /// Asks for a volume that metad no longer assigns to this host. Only a restored metad agrees.
     pub(crate) fn reclaim(&mut self, epoch: Epoch, ticket: &[u8]) -> Option<Effect> {
         let asks = !self.is_view && self.begin(PairCall::Reclaim);
@@ -253,6 +260,7 @@ impl VmDisk {
     }
 
     pub(crate) fn on_granted(&mut self, now: Moment, grant: Box<AttachGrant>) {
+        self.is_refused = false;
         self.pending = Some(PendingGrant {
             grant,
             is_reclaimed: self.call == Some(PairCall::Reclaim),

@@ -23,7 +23,7 @@ pub(crate) enum Stage {
     /// metad has answered.
     Reclaiming {
         last: LastGrant,
-        deadline: Moment,
+        is_refused: bool,
         granted: Option<Epoch>,
     },
     Attached(Attachment),

@@ -259,6 +259,10 @@ impl Step<'_> {
     pub(super) fn force_detach(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
         self.check_no_pair(id, RefusalCode::StillAttached, "force-detach")?;
         let volume = self.volume(id)?;
+        if volume.vm && volume.awaits_verification() {
+            let user = volume.user();
+            volume.force_detached.extend(user);
+        }
         let desired = volume.desired.take();
         self.fence_holder(id);
         if let Some(host) = desired {

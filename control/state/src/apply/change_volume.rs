@@ -53,7 +53,7 @@ impl Step<'_> {
             }
             V::SwitchOver { epoch, equal, stay } => self.switch_over(id, epoch, equal, stay),
             V::LeavePair { host, assignment } => self.leave_pair(id, host, assignment),
-            V::ForceRelease(host) => self.release(id, Some(host), true),
+            V::ForceRelease(host) => self.force_release(id, host),
             V::Reclaim {
                 host, epoch, via, ..
             } => self.reclaim(id, host, epoch, via),

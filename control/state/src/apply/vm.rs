@@ -115,6 +115,18 @@ impl Step<'_> {
         Ok(())
     }
 
+    /// Takes a volume from a host by force, even if a restore of metad has lost the record of its attachment.
+    pub(super) fn force_release(&mut self, id: VolumeId, host: HostId) -> Result<Reply, Refusal> {
+        let reply = self.release(id, Some(host), true)?;
+        if self.state.hosts.contains_key(&host)
+            && let Some(volume) = self.state.volumes.get_mut(&id)
+            && volume.awaits_verification()
+        {
+            volume.force_detached.insert(host);
+        }
+        Ok(reply)
+    }
+
     /// Records the attachment that a restore of metad has ended, under a new epoch.
     ///
     /// No holder writes to an unverified volume, so none has written in this lineage. The leader has checked that none
@@ -127,11 +139,11 @@ impl Step<'_> {
         via: Via,
     ) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
-        if !volume.awaits_verification() || epoch > volume.epoch {
+        if !volume.is_reclaimable_by(host) || epoch > volume.epoch {
             return Err(Refusal::new(
                 RefusalCode::NotDesired,
                 format!(
-                    "volume {} may have had another holder since {epoch}",
+                    "volume {} was force-detached or deleted, or may have had another holder since {epoch}",
                     volume.name
                 ),
                 "stop the applications that use its device, and attach the volume again",
@@ -173,6 +185,7 @@ impl Step<'_> {
     pub(super) fn reset_vm(&mut self, id: VolumeId) {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         (volume.pair, volume.equal, volume.released) = (None, None, false);
+        volume.force_detached.clear();
         if volume.vm && volume.origin.is_none() && volume.desired.take().is_some() {
             self.emit(Change::DesiredAttachment(id, None));
         }

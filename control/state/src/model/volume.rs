@@ -295,6 +295,9 @@ pub struct Volume {
     /// The desired host has no epoch, but may have a device from before a switchover.
     #[serde(with = "Since::<14>")]
     pub released: bool,
+    /// The hosts that were force-detached between the last restore of metad and the volume's verification.
+    #[serde(with = "Since::<14>")]
+    pub force_detached: BTreeSet<HostId>,
     /// What the last holder reported in a switchover. The next grant takes it.
     #[serde(with = "Since::<14>")]
     pub equal: Option<Equal>,
@@ -345,6 +348,13 @@ impl Volume {
     /// volume has one replica and no snapshots, so it is never verified and never waits for that.
     pub const fn awaits_verification(&self) -> bool {
         !self.verified && !self.open_access
+    }
+
+    /// Returns whether a host may get a guest's disk back after a restore of metad, now or later.
+    pub fn is_reclaimable_by(&self, host: HostId) -> bool {
+        self.awaits_verification()
+            && self.phase != Phase::Deleting
+            && !self.force_detached.contains(&host)
     }
 
     /// Returns whether metad was restored and does not know yet which stores have the volume.

@@ -210,6 +210,7 @@ impl Sim {
                 | Request::KeepSlowReplicas(_)
                 | Request::Limits(_)
                 | Request::FenceIfStalled { .. }
+                | Request::CheckReclaim { .. }
                 | Request::Ticket(_),
                 _,
             ) => {}

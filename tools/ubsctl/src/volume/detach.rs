@@ -191,6 +191,8 @@ pub(super) async fn force_detach_from(
         };
         let what = if has_volume {
             "was force-detached from"
+        } else if yes && !if_offline && earlier_users::of(v).contains(&host.name) {
+            "can no longer be reclaimed by"
         } else {
             "was not attached on"
         };

@@ -10,8 +10,6 @@ use shardmap::units::{Moment, VolumeId};
 
 /// The pause before a reclaim is repeated.
 const RETRY_MS: u64 = 2_000;
-/// How long the guest's requests may wait. No detach can end that wait, because metad has no record of the device.
-const TIMEOUT_MS: u64 = 120_000;
 
 pub(super) fn effect(volume: VolumeId, last: &LastGrant) -> Effect {
     Effect::Reclaim {
@@ -29,12 +27,7 @@ impl Host {
     }
 
     /// Reclaims a leftover in use whose attachment a restore may have ended. Returns false for any other leftover.
-    pub(super) fn begin_reclaim(
-        &mut self,
-        now: Moment,
-        volume: VolumeId,
-        out: &mut Vec<Effect>,
-    ) -> bool {
+    pub(super) fn begin_reclaim(&mut self, volume: VolumeId, out: &mut Vec<Effect>) -> bool {
         let Some(last) = self.last_grants.remove(&volume) else {
             return false;
         };
@@ -48,7 +41,7 @@ impl Host {
         out.push(effect(volume, &last));
         let stage = Stage::Reclaiming {
             last,
-            deadline: now.plus_ms(TIMEOUT_MS),
+            is_refused: false,
             granted: None,
         };
         self.volumes
@@ -68,18 +61,19 @@ impl Host {
             return false;
         };
         let Stage::Reclaiming {
-            deadline, granted, ..
+            is_refused,
+            granted,
+            ..
         } = &mut state.stage
         else {
             return false;
         };
         if let VolumeEvent::Granted(grant) = event {
             granted.get_or_insert(grant.epoch);
-            *deadline = now.plus_ms(TIMEOUT_MS);
         } else if let VolumeEvent::NotGranted(reason) = event {
             state.note.clone_from(reason);
         } else if matches!(event, VolumeEvent::Refused(_)) {
-            *deadline = now;
+            *is_refused = true;
         } else {
             return false;
         }
@@ -92,7 +86,9 @@ impl Host {
     pub(super) fn advance_reclaim(&mut self, now: Moment, volume: VolumeId, out: &mut Vec<Effect>) {
         let state = &self.volumes[&volume];
         let Stage::Reclaiming {
-            deadline, granted, ..
+            is_refused,
+            granted,
+            ..
         } = state.stage
         else {
             unreachable!("the caller has checked it");
@@ -102,8 +98,7 @@ impl Host {
                 .desired
                 .get(&volume)
                 .is_some_and(|d| d.epoch >= granted);
-        if state.due.is_some() && (is_recorded || deadline <= now || !self.in_use.contains(&volume))
-        {
+        if state.due.is_some() && (is_recorded || is_refused || !self.in_use.contains(&volume)) {
             self.volumes.remove(&volume);
             self.clear_unless_listed(volume, out);
             self.converge(now, volume, out);

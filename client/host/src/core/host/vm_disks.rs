@@ -67,9 +67,15 @@ impl Host {
             state.note.clear();
         }
         match event {
-            VolumeEvent::Granted(grant) => disk.on_granted(now, grant),
+            VolumeEvent::Granted(grant) => {
+                if let Stage::Attached(old) = &mut state.stage {
+                    // Its stores may only just have returned, so it gets the full time for its flush.
+                    old.stall_check = Some(now.plus_ms(STALL_TIMEOUT_MS));
+                }
+                disk.on_granted(now, grant);
+            }
             VolumeEvent::Refused(_) if disk.call == Some(PairCall::Reclaim) => {
-                disk.previous = None;
+                (disk.previous, disk.is_refused) = (None, true);
                 disk.on_reply(now, false);
             }
             VolumeEvent::NotGranted(reason) | VolumeEvent::Refused(reason) => {
@@ -130,6 +136,26 @@ impl Host {
     }
 }
 
+/// Returns the stall check for the ended attachment of a disk in use, if the host has a new epoch or may still get one.
+pub(super) fn reclaim_check(
+    state: &VolumeState,
+    desired: Option<&DesiredAttachment>,
+) -> Option<Request> {
+    let (disk, epoch) = (state.disk.as_ref()?, state.stage.attachment()?.epoch);
+    if state.refusal.is_none() || !disk.may_reclaim() {
+        return None;
+    }
+    let interrupt = match desired.filter(|d| disk.is_assigned(d)) {
+        Some(desired) if desired.epoch > Some(epoch) => Some(epoch),
+        Some(_) => return None,
+        None => None,
+    };
+    Some(Request::CheckReclaim {
+        timeout_ms: STALL_TIMEOUT_MS,
+        interrupt,
+    })
+}
+
 /// Takes the next step for one disk. Returns true if an attachment has begun.
 fn advance(
     now: Moment,
@@ -151,7 +177,7 @@ fn advance(
     let Some(desired) = desired.filter(|d| disk.is_assigned(d)) else {
         let held = match state.stage.attachment() {
             Some(attachment) => Some((attachment.epoch, attachment.ticket.clone())),
-            None if disk.has_waited(now, STALL_TIMEOUT_MS) => None,
+            None if disk.is_view && disk.has_waited(now, STALL_TIMEOUT_MS) => None, // it cannot reclaim
             None => disk.previous.clone(),
         };
         pass_give_way(volume, disk, GiveWay::Never, out);

@@ -349,13 +349,6 @@ fn a_restarted_host_removes_a_guests_disk_that_it_cannot_reclaim() {
     );
 
     let mut fixture = reclaiming_leftover();
-    fixture.now = fixture.now.plus_ms(120_000);
-    assert_eq!(
-        fixture.on(VolumeEvent::NotGranted("not ready".into())),
-        clear
-    );
-
-    let mut fixture = reclaiming_leftover();
     assert_eq!(
         fixture.on(VolumeEvent::InUse(false)),
         [],
@@ -419,4 +412,67 @@ fn a_released_leftover_is_reported_as_a_standby_until_it_attaches() {
         fixture.send_role(PairRole::Sole, Some(10));
         assert!(!fixture.report().standby);
     }
+}
+
+/// Returns a holder that has waited ten minutes for a restored metad, and whose next reclaim is in flight.
+fn waiting_holder() -> Fixture {
+    let mut fixture = Fixture::holder(PairRole::Sole);
+    fixture.step(Event::Desired(Vec::new()));
+    fixture.on(VolumeEvent::DetachRefused("in use".into()));
+    fixture.on(VolumeEvent::NotGranted("not ready".into()));
+    assert!(has(&after(&mut fixture, 600_000), check_reclaim(None)));
+    fixture
+}
+
+fn after(fixture: &mut Fixture, ms: u64) -> Vec<Effect> {
+    fixture.now = fixture.now.plus_ms(ms);
+    fixture.step(Event::Due)
+}
+
+const fn check_reclaim(interrupt: Option<Epoch>) -> Request {
+    Request::CheckReclaim {
+        timeout_ms: 120_000,
+        interrupt,
+    }
+}
+
+#[test]
+fn a_guests_requests_time_out_only_after_metad_refuses_the_reclaim() {
+    let fence = || Request::FenceIfStalled {
+        timeout_ms: 120_000,
+    };
+    let mut fixture = waiting_holder();
+    assert!(!has(&after(&mut fixture, 10_000), fence()));
+    fixture.on(VolumeEvent::Refused("force-detached".into()));
+    assert!(has(&after(&mut fixture, 10_000), fence()));
+}
+
+#[test]
+fn an_attachment_that_does_not_give_way_to_its_new_epoch_is_interrupted() {
+    let mut fixture = waiting_holder();
+    fixture.on(VolumeEvent::Granted(grant(9)));
+    fixture.send_role(PairRole::Sole, Some(9));
+    assert!(!has(
+        &after(&mut fixture, 119_000),
+        check_reclaim(Some(EPOCH))
+    ));
+    assert!(has(&after(&mut fixture, 1_000), check_reclaim(Some(EPOCH))));
+}
+
+#[test]
+fn an_interrupted_disk_waits_until_metad_refuses_the_reclaim() {
+    let mut fixture = waiting_holder();
+    fixture.on(VolumeEvent::Interrupted("fenced".into()));
+    fixture.on(VolumeEvent::NeedsVolume(true));
+    assert!(!has(&after(&mut fixture, 600_000), Request::FailStandby));
+    let effects = fixture.on(VolumeEvent::Refused("force-detached".into()));
+    assert!(has(&effects, Request::FailStandby));
+}
+
+#[test]
+fn a_restarted_host_keeps_a_guests_disk_while_metad_is_not_ready() {
+    let mut fixture = reclaiming_leftover();
+    fixture.now = fixture.now.plus_ms(600_000);
+    assert_eq!(fixture.on(VolumeEvent::NotGranted("not ready".into())), []);
+    assert!(matches!(fixture.pause(2_000)[..], [Effect::Reclaim { .. }]));
 }

@@ -279,6 +279,27 @@ fn a_restore_ends_the_pair_and_one_host_reclaims_the_unverified_volume() {
 }
 
 #[test]
+fn a_forced_detach_refuses_the_reclaims_of_that_host_until_the_next_restore() {
+    let mut it = paired();
+    done(&mut it, Command::BeginLineage { lineage: 2 });
+    let by = |host| reclaim(VOL, host, Epoch::new(1, 9).unwrap(), &[]);
+    let change = VolumeChange::ForceRelease(HostId(1));
+    done(
+        &mut it,
+        Command::ChangeVolume {
+            volume: VOL,
+            change,
+        },
+    );
+    assert_eq!(it.refused(by(1)), RefusalCode::NotDesired);
+    it.granted(by(2));
+    done(&mut it, Command::ForceDetach { volume: VOL });
+    assert_eq!(it.refused(by(2)), RefusalCode::NotDesired);
+    done(&mut it, Command::BeginLineage { lineage: 3 });
+    it.granted(by(1));
+}
+
+#[test]
 fn fsck_detects_an_inconsistent_pair() {
     let it = paired();
     let corruptions: [fn(&mut Volume); 6] = [

@@ -17,8 +17,6 @@ use volume::{FailReason, TraceEvent, VolumeEvent};
 
 /// The guest only reads for up to this many bursts after a holder was lost, which usually spans a switchover.
 const READING_BURSTS_MAX: u64 = 16;
-/// How long a request waits for a new epoch after a restore of metad.
-const RECLAIM_TIMEOUT_NS: u64 = 120_000_000_000;
 
 impl Sim {
     /// Returns whether a host has the device open, and neither force nor a restore of metad has ended its assignment.
@@ -123,13 +121,7 @@ impl Sim {
             }
             VolumeEvent::Detached { .. } => self.on_guest_flushed(host),
             VolumeEvent::Failed { reason, .. } => {
-                let has_timed_out = reason == FailReason::Fenced
-                    && !self.relies_on_device(host)
-                    && self.may_guest_time_out(host, &reason.to_string());
-                if !matches!(reason, FailReason::DataLost)
-                    && self.must_not_be_fenced(host)
-                    && !has_timed_out
-                {
+                if !matches!(reason, FailReason::DataLost) && self.must_not_be_fenced(host) {
                     self.fail(format!(
                         "the guest on host {host} loses its disk without a forced detach: {reason}"
                     ));
@@ -250,23 +242,10 @@ impl Sim {
         }
     }
 
-    /// Returns whether a request has waited long enough to fail the device. The flush of a release is no request of the
-    /// guest, so only the start of the attachment bounds its wait.
-    fn may_guest_time_out(&self, host: usize, reason: &str) -> bool {
-        let is_overdue = |since_ns: u64| self.world.now_ns() >= since_ns + RECLAIM_TIMEOUT_NS;
-        if reason.starts_with("a flush has timed out") {
-            return is_overdue(self.guest().newest.at_ns);
-        }
-        let process = self.guest().process(host);
-        process.is_some_and(|it| it.ops.values().any(|op| is_overdue(op.issued_ns)))
-    }
-
     /// Checks that a device in use fails only if it had unflushed writes while a member lost its cache, or if its
     /// "released" record cannot be deleted.
     fn on_guest_device_failed(&mut self, host: usize, reason: &str) {
-        let may_time_out = self.may_guest_time_out(host, reason);
-        let is_needed =
-            self.relies_on_device(host) || self.must_not_be_fenced(host) && !may_time_out;
+        let is_needed = self.relies_on_device(host) || self.must_not_be_fenced(host);
         let was_holder = self.guest_mut().end_hold(host)
             || self.hosts[host].guest_device.borrow().lacks_record();
         let since_ns = self.guest().hosts[host].granted_ns;
