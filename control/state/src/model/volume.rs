@@ -285,6 +285,9 @@ pub struct Volume {
     /// The limit on bytes per second, or 0 if there is none.
     #[serde(with = "Since::<14>")]
     pub bytes_per_s_max: u64,
+    /// The hosts that were force-detached between the last restore of metad and the volume's verification.
+    #[serde(with = "Since::<14>")]
+    pub force_detached: BTreeSet<HostId>,
     /// The volume is attached as the disk of a virtual machine. This and the following fields are reset when no host
     /// uses the volume.
     #[serde(with = "Since::<14>")]
@@ -295,9 +298,6 @@ pub struct Volume {
     /// The desired host has no epoch, but may have a device from before a switchover.
     #[serde(with = "Since::<14>")]
     pub released: bool,
-    /// The hosts that were force-detached between the last restore of metad and the volume's verification.
-    #[serde(with = "Since::<14>")]
-    pub force_detached: BTreeSet<HostId>,
     /// What the last holder reported in a switchover. The next grant takes it.
     #[serde(with = "Since::<14>")]
     pub equal: Option<Equal>,
