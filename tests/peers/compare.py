@@ -163,7 +163,8 @@ class Site:
 
     def loop_over(self, path: Path) -> Path:
         """Adds a new loop device and removes it at the end, so that its settings reach no later user."""
-        control = self.stack.enter_context(open("/dev/loop-control", "rb"))
+        control = os.open("/dev/loop-control", os.O_RDONLY)
+        self.stack.callback(os.close, control)
         number = next(n for n in range(200, 256) if not Path(f"/sys/block/loop{n}").exists())
         fcntl.ioctl(control, LOOP_CTL_ADD, number)
         self.stack.callback(wait_for, "a free loop device", lambda: fcntl.ioctl(control, LOOP_CTL_REMOVE, number) >= 0)
