@@ -59,6 +59,8 @@ pub(super) async fn create(it: &Programs, name: &str, options: &str) -> VolumeId
         "volume create {name} --size 12MiB --shard 4MiB {options}"
     ))
     .await;
+    let is_created = |v: &VolumeView| v.slices.iter().all(|slice| slice.confirmed);
+    it.metad.one_until(name, "created", is_created).await;
     settled(it, name).await.id
 }
 
