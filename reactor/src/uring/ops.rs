@@ -263,7 +263,8 @@ impl UringDriver {
             self.ops.get(key).map(|in_flight| &in_flight.op),
             Some(Op::Send { .. } | Op::Recv { .. } | Op::Accept { .. } | Op::Connect { .. })
         );
-        if awaits_peer && result == -libc::ENOENT {
+        // A drain repeats its cancels itself, until its deadline.
+        if awaits_peer && result == -libc::ENOENT && !self.draining {
             self.cancel_key(key);
         }
     }
