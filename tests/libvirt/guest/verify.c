@@ -24,9 +24,14 @@ static void write_block(int disk, int block, unsigned version) {
     versions[disk][block] = version;
 }
 
-static void verify_block(int disk, int block) {
+static void verify_block(int disk, int block, unsigned iteration) {
     require(pread(files[disk], buffer, BLOCK_BYTES, block * SPACING) == BLOCK_BYTES, "read", disk, block);
-    for (int i = 0; i < WORDS; i++) require(buffer[i] == versions[disk][block], "wrong data", disk, block);
+    for (int i = 0; i < WORDS; i++) {
+        if (buffer[i] == versions[disk][block]) continue;
+        printf("GUEST FAILED: wrong data, disk %d, block %d, word %d, expected version %u, found %u, iteration %u\n",
+               disk, block, i, versions[disk][block], buffer[i], iteration);
+        exit(1);
+    }
 }
 
 int main(void) {
@@ -40,8 +45,8 @@ int main(void) {
     for (unsigned version = 1; version < 1000000; version++) {
         int disk = version % DISKS, block = rand() % BLOCKS;
         // Each write is read back after a pause in which the guest may have moved, and again before it is overwritten.
-        verify_block(disk, last[disk]);
-        verify_block(disk, block);
+        verify_block(disk, last[disk], version);
+        verify_block(disk, block, version);
         write_block(disk, block, version);
         last[disk] = block;
         if (version % 31 == 0) require(fdatasync(files[disk]) == 0, "flush", disk, 0);
