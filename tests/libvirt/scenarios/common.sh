@@ -33,9 +33,11 @@ disk_xml() { # disk_xml TARGET EXPORT
 </disk>
 END
 }
+# Without KVM, QEMU 7.2 corrupts the memory of a migrating guest if its size is a multiple of 256 KiB. See QEMU's commit
+# "physmem: Fix migration dirty bitmap coherency with TCG memory access". libvirt rounds to MiB, so arguments add 8 KiB.
 guest_xml() {
     cat << END
-<domain type='qemu'>
+<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
   <name>vm1</name><uuid>$(cat /proc/sys/kernel/random/uuid)</uuid><memory unit='MiB'>160</memory>
   <os>
     <type arch='x86_64' machine='pc'>hvm</type><kernel>$work/vmlinuz</kernel><initrd>$work/initrd</initrd>
@@ -48,6 +50,11 @@ guest_xml() {
     <serial type='file'><source path='$dir/guest.log' append='on'/></serial>
     <memballoon model='none'/><controller type='usb' model='none'/>
   </devices>
+  <qemu:commandline>
+    <qemu:arg value='-object'/><qemu:arg value='memory-backend-ram,id=unaligned,size=163848k'/>
+    <qemu:arg value='-machine'/><qemu:arg value='memory-backend=unaligned'/>
+    <qemu:arg value='-m'/><qemu:arg value='163848k'/>
+  </qemu:commandline>
 </domain>
 END
 }
