@@ -7,6 +7,8 @@ in each write-intent region. Like QEMU, they reconnect and repeat a request, but
 """
 
 import math
+import random
+import select
 import socket
 import struct
 import sys
@@ -33,8 +35,9 @@ def content(version: int) -> bytes:
 
 
 class Export:
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, offsets: list[int]) -> None:
         self.path = path
+        self.offsets = offsets
         self.connection: socket.socket | None = None
         self.is_sent = False
 
@@ -54,8 +57,8 @@ class Export:
             self.connection.sendall(struct.pack(">I8sII4s", 3, b"IHAVEOPT", 1, 4, b"data"))
             receive(self.connection, 10)
         if not self.is_sent:
-            length = 0 if kind == FLUSH else BLOCK_BYTES
-            self.connection.sendall(struct.pack(">IHHQQI", REQUEST_MAGIC, 0, kind, 1, region * REGION_BYTES, length) + data)
+            offset, length = (0, 0) if kind == FLUSH else (self.offsets[region], BLOCK_BYTES)
+            self.connection.sendall(struct.pack(">IHHQQI", REQUEST_MAGIC, 0, kind, 1, offset, length) + data)
             self.is_sent = True
         return self.connection
 
@@ -77,13 +80,19 @@ class Export:
 
 class Clients:
     def __init__(self, regions: int, sockets: dict[str, str]) -> None:
-        self.exports = {host: Export(path) for host, path in sockets.items()}
+        self.offsets = [region * REGION_BYTES for region in range(regions)]
+        self.exports = {host: Export(path, self.offsets) for host, path in sockets.items()}
         self.regions = regions
         self.version = 0
         # The versions that a read of each region may return.
         self.allowed: dict[int, set[int]] = {}
         # The versions that unflushed writes have replaced.
         self.replaced: dict[str, list[tuple[int, set[int]]]] = {host: [] for host in sockets}
+
+    def scatter(self, region_bytes: str) -> None:
+        """Uses regions of this size, in a shuffled order. It must precede the first write."""
+        self.offsets[:] = [region * int(region_bytes) for region in range(self.regions)]
+        random.Random(0).shuffle(self.offsets)
 
     def write(self, host: str) -> None:
         """Writes to the next region, without a flush."""
@@ -122,6 +131,18 @@ class Clients:
 
     def close(self, host: str) -> None:
         self.exports[host].close()
+
+    def contend(self, host: str) -> None:
+        """Writes every 20 ms, at most 20 times, until a read on the other host has taken the volume away."""
+        other = next(name for name in self.exports if name != host)
+        self.write(host)
+        region = self.version % self.regions
+        reader = self.exports[other].send(READ, region)
+        for _ in range(19):
+            if select.select([reader], [], [], 0.02)[0]:
+                break
+            self.write(host)
+        self.check(other, region)
 
     def alternate(self, count: str) -> int:
         """Reads each write on the other host. Returns the 99th percentile of the time for that read, in ms."""
