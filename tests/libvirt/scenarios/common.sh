@@ -64,7 +64,10 @@ has_reported() { grep 'GUEST FAILED' "$dir/guest.log" || (($(guest_reports) >= $
 check_guest() { # the guest makes progress, and only its host has the volumes
     local volume
     wait_for 180 "progress of the guest" has_reported $(($(guest_reports) + 2))
-    ! grep 'GUEST FAILED' "$dir/guest.log" || fail "the guest has seen an IO error or wrong data"
+    if grep 'GUEST FAILED' "$dir/guest.log"; then
+        for volume in "${volumes[@]}"; do compare_replicas "$volume"; done
+        fail "the guest has seen an IO error or wrong data, although the replicas are equal"
+    fi
     for volume in "${volumes[@]}"; do wait_for 60 "$volume to be only on $source" is_only_on "$source" "$volume"; done
 }
 check_detached() {
