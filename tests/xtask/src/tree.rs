@@ -12,9 +12,15 @@ use crate::finding::Finding;
 const LINES_MAX: usize = 1000;
 /// Top-level directories of paths that exist only on a developer's machine.
 const PRIVATE_FOLDERS: &[&str] = &["work", "farm", "root", "home", "Users"];
-/// The hosts that a URL in a build file may name: loopback, and the host in XML namespaces, which is never contacted.
+/// The hosts that a URL in a build file may name: loopback, and the hosts in XML namespaces, which are never contacted.
 /// Domains that are reserved for examples are allowed too.
-const HOSTS: &[&str] = &["localhost", "127.0.0.1", "[::1]", "www.w3.org"];
+const HOSTS: &[&str] = &[
+    "localhost",
+    "127.0.0.1",
+    "[::1]",
+    "www.w3.org",
+    "libvirt.org",
+];
 const EXAMPLE_ENDINGS: &[&str] = &[
     ".example",
     ".invalid",
