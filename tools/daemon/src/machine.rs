@@ -1,7 +1,7 @@
 //! Finds the cores and the memory that this process may use, within the limits of its control group.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The bit of `CAP_IPC_LOCK` in a set of capabilities.
 const CAP_IPC_LOCK: u64 = 1 << 14;
@@ -12,7 +12,7 @@ pub struct Machine {
     pub cores: usize,
     /// The machine's memory, or the control group's limit if that is lower. Zero if `/proc/meminfo` is unreadable.
     pub memory_bytes: u64,
-    /// The memory that the machine has available now, and at most `memory_bytes`.
+    /// The memory that is available now, on the machine and within the limits of the control group and its ancestors.
     pub available_bytes: u64,
 }
 
@@ -26,13 +26,19 @@ impl Machine {
         let text = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
         let (meminfo, groups) = (text("proc/meminfo"), text("proc/self/cgroup"));
         let bytes = |key: &str| meminfo_bytes(&meminfo, key).unwrap_or(0);
-        let limits = groups.lines().filter_map(|line| memory_limit(root, line));
-        let memory_bytes = limits.fold(bytes("MemTotal:"), u64::min);
-        Self {
+        let mut machine = Self {
             cores,
-            memory_bytes,
-            available_bytes: bytes("MemAvailable:").min(memory_bytes),
+            memory_bytes: bytes("MemTotal:"),
+            available_bytes: bytes("MemAvailable:"),
+        };
+        for group in groups.lines().flat_map(|line| memory_groups(root, line)) {
+            if let Some(limit) = group.limit_bytes() {
+                let unused = limit.saturating_sub(group.used_bytes());
+                machine.memory_bytes = machine.memory_bytes.min(limit);
+                machine.available_bytes = machine.available_bytes.min(unused);
+            }
         }
+        machine
     }
 }
 
@@ -61,23 +67,71 @@ fn meminfo_bytes(meminfo: &str, key: &str) -> Option<u64> {
     kib.checked_mul(1024)
 }
 
-/// Returns the lowest memory limit of the group in a line of `/proc/self/cgroup`, and of its ancestors. A container
-/// may have its own group mounted as the root, which is the last ancestor.
-fn memory_limit(root: &Path, line: &str) -> Option<u64> {
-    let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-    let (mount, files): (&str, &[&str]) = if controllers.is_empty() {
-        ("sys/fs/cgroup", &["memory.max", "memory.high"])
-    } else if controllers.split(',').any(|name| name == "memory") {
-        ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
-    } else {
-        return None;
+/// The files of the memory controller in one version of control groups.
+struct MemoryFiles {
+    mount: &'static str,
+    limits: &'static [&'static str],
+    usage: &'static str,
+    /// The keys of `memory.stat` for the part of the usage that the kernel can reclaim.
+    reclaimable: &'static [&'static str],
+}
+
+const VERSION_1: MemoryFiles = MemoryFiles {
+    mount: "sys/fs/cgroup/memory",
+    limits: &["memory.limit_in_bytes"],
+    usage: "memory.usage_in_bytes",
+    reclaimable: &["total_active_file ", "total_inactive_file "],
+};
+
+const VERSION_2: MemoryFiles = MemoryFiles {
+    mount: "sys/fs/cgroup",
+    limits: &["memory.max", "memory.high"],
+    usage: "memory.current",
+    reclaimable: &["active_file ", "inactive_file ", "slab_reclaimable "],
+};
+
+struct MemoryGroup {
+    directory: PathBuf,
+    files: &'static MemoryFiles,
+}
+
+impl MemoryGroup {
+    fn text(&self, file: &str) -> String {
+        fs::read_to_string(self.directory.join(file)).unwrap_or_default()
+    }
+
+    /// Returns the lowest limit. Without a limit, its file is missing or contains "max".
+    fn limit_bytes(&self) -> Option<u64> {
+        let texts = self.files.limits.iter().map(|file| self.text(file));
+        texts.filter_map(|text| text.trim().parse().ok()).min()
+    }
+
+    /// Returns the memory of all processes in and below the group, without the caches that the kernel can reclaim.
+    fn used_bytes(&self) -> u64 {
+        let usage: u64 = self.text(self.files.usage).trim().parse().unwrap_or(0);
+        let stat = self.text("memory.stat");
+        let keys = self.files.reclaimable.iter();
+        let reclaimable = keys.filter_map(|key| word_after(&stat, key)?.parse().ok());
+        reclaimable.fold(usage, u64::saturating_sub)
+    }
+}
+
+/// Returns the group in a line of `/proc/self/cgroup` and its ancestors, if the line is that of the memory controller.
+/// A container may have its own group mounted as the root, which is the last ancestor.
+fn memory_groups(root: &Path, line: &str) -> Vec<MemoryGroup> {
+    let (files, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+        [_, "", group] => (&VERSION_2, group),
+        [_, controllers, group] if controllers.split(',').any(|name| name == "memory") => {
+            (&VERSION_1, group)
+        }
+        _ => return Vec::new(),
     };
     let groups = Path::new(group.trim_start_matches('/')).ancestors();
-    let directories = groups.map(|group| root.join(mount).join(group));
-    let paths = directories.flat_map(|dir| files.iter().map(move |file| dir.join(file)));
-    // Without a limit, the file is missing or contains "max".
-    let limits = paths.filter_map(|path| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok());
-    limits.min()
+    let groups = groups.map(|group| MemoryGroup {
+        directory: root.join(files.mount).join(group),
+        files,
+    });
+    groups.collect()
 }
 
 #[cfg(test)]
@@ -112,6 +166,32 @@ mod test {
         assert_eq!(of("a/memory.max", "8192"), (8, 8));
         assert_eq!(of("a/b/memory.high", "4096"), (4, 4));
         assert_eq!(memory_kib("0::/a/b", &[]), (64, 32));
+    }
+
+    #[test]
+    fn the_memory_that_other_programs_use_within_a_limit_is_not_available() {
+        let version_2 = |used| {
+            let stat =
+                "anon 1\nfile 9999\ninactive_file 1024\nactive_file 2048\nslab_reclaimable 1024";
+            let files = [
+                ("a/b/memory.max", "12288"),
+                ("a/b/memory.current", "0"),
+                ("a/memory.max", "16384"),
+                ("a/memory.current", used),
+                ("a/memory.stat", stat),
+            ];
+            memory_kib("0::/a/b", &files)
+        };
+        assert_eq!(version_2("1024"), (12, 12));
+        assert_eq!(version_2("15360"), (12, 5));
+        assert_eq!(version_2("99999"), (12, 0));
+        let stat = "active_file 8192\ntotal_inactive_file 1024\ntotal_active_file 2048";
+        let files = [
+            ("memory/a/memory.limit_in_bytes", "16384"),
+            ("memory/a/memory.usage_in_bytes", "15360"),
+            ("memory/a/memory.stat", stat),
+        ];
+        assert_eq!(memory_kib("4:memory:/a/b", &files), (16, 4));
     }
 
     #[test]
