@@ -26,6 +26,7 @@ pub use attached::{AttachedVolumes, Notice};
 pub use control_api::ExportClient;
 pub use core::front_end_choice::{FrontEndKind, FrontEndPolicy, KernelDevices};
 pub use core::rate_limit::{Cost, RateLimits};
+pub use core::reactor_count;
 pub use core::switchover::{GiveWay, SwitchoverTotals};
 pub use front_end::{DeviceEvent, FrontEnd};
 pub use gate::{DeviceOp, Gate};

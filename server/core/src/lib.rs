@@ -2,12 +2,14 @@
 //! simulator run the same code.
 //!
 //! * [`access`] decides which hosts may connect, and which commands they may send.
+//! * [`checksum_budgets`] divides the memory among the checksum caches of the stores.
 //! * [`heal`] decides which corrupt block is repaired next, and from which replica.
 //! * [`integrity`] decides whether the file or device of an open store was truncated or deleted.
 //! * [`offline_resilver`] decides which detached volumes the server attaches to resilver them.
 //! * [`offload`] decides when an S3 slice replaces its local data with a backup.
 //! * [`open_id_proofs`] decides whether a host's unknown open ID closes a store.
 //! * [`preparation`] decides which configured devices are formatted before the server starts.
+//! * [`reactor_count`] chooses the number of reactors for the machine.
 //! * [`readiness`] decides whether a rolling update may continue with the next server.
 //! * [`rollback`] plans the writes of a rollback.
 //! * [`snapshot_gc`] decides which generations of deleted snapshots a store drops.
@@ -23,6 +25,7 @@
 
 pub mod access;
 mod access_tracker;
+pub mod checksum_budgets;
 mod desired_slices;
 mod disks;
 mod event;
@@ -38,6 +41,7 @@ pub mod offline_resilver;
 pub mod offload;
 pub mod open_id_proofs;
 pub mod preparation;
+pub mod reactor_count;
 mod reactors;
 pub mod readiness;
 mod recent_counters;

@@ -9,6 +9,7 @@ use daemon::config::{
 };
 use daemon::machine::{Machine, may_lock_all_memory};
 use daemon::reactor_count::ReactorCount;
+use host::reactor_count;
 use input::Address;
 use serde::{Deserialize, Serialize};
 use shardmap::level::Level;
@@ -22,16 +23,6 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 
 /// The maximum number of reactors of one clientd. Each uses a core when it is busy, and memory at all times.
 const REACTORS_MAX: u64 = 64;
-
-/// The maximum with `reactors = "auto"`.
-const AUTO_REACTORS_MAX: usize = 4;
-
-/// With `reactors = "auto"`, the hosts divide this many associations with each target among themselves. That is half of
-/// those that standard hosts must leave free, and a store accepts full queues from all of them.
-const AUTO_ASSOCIATIONS_MAX: u32 = 32;
-
-/// `reactors = "auto"` leaves most cores to the programs that use the volumes.
-const CORES_PER_REACTOR: usize = 4;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -92,26 +83,24 @@ pub(crate) struct ClientdConfig {
 }
 
 impl ClientdConfig {
-    /// Under a limit on locked memory, a further reactor could keep clientd from starting and taking over its devices.
     fn resolve_reactors(&mut self, machine: Machine, may_lock_all: bool) {
-        let most = if may_lock_all { AUTO_REACTORS_MAX } else { 1 };
-        let wanted = most.min(machine.cores / CORES_PER_REACTOR);
-        self.reactors.resolve(wanted, machine, &self.arena);
+        self.reactors.resolve(reactor_count::choose(
+            machine.cores,
+            machine.memory_bytes,
+            self.arena.to_reactor().len_bytes(),
+            may_lock_all,
+        ));
     }
 
     /// Returns how many reactors take new attachments, for a cluster with this many hosts and a host with this many
-    /// volumes. A reactor without volumes has no associations.
+    /// volumes.
     pub(crate) fn usable_reactors(&self, level: Level, hosts: u32, volumes: usize) -> NonZeroUsize {
+        let started = self.reactors.get();
         let count = match self.reactors {
-            ReactorCount::Fixed(count) => count,
-            ReactorCount::Chosen(count) if level >= Level(14) => {
-                let share = (AUTO_ASSOCIATIONS_MAX / hosts.max(1)) as usize;
-                // After the cluster has grown, a restart must still find up to two large buffers for each volume.
-                let needed = 2 * volumes / self.arena.slots_128k as usize + 1;
-                share.max(needed).min(count)
+            ReactorCount::Fixed(_) => started,
+            ReactorCount::Chosen(_) | ReactorCount::Auto => {
+                reactor_count::usable(started, self.arena.slots_128k, level, hosts, volumes)
             }
-            // Until the upgrade is finished, the one reactor of release 0.3 must be able to take over all volumes.
-            ReactorCount::Chosen(_) | ReactorCount::Auto => 1,
         };
         NonZeroUsize::new(count).expect("the configuration was checked")
     }
@@ -556,43 +545,19 @@ mod test {
         }
     }
 
-    fn resolved(key: &str, cores: usize, may_lock_all: bool) -> ClientdConfig {
-        let mut config: ClientdConfig = toml::from_str(&format!("{key}\n{GOOD}")).unwrap();
+    #[test]
+    fn reactors_are_automatic_by_default_and_a_configured_number_always_applies() {
         let machine = Machine {
-            cores,
+            cores: 128,
             memory_bytes: 64 << 30,
             available_bytes: 0,
         };
-        config.resolve_reactors(machine, may_lock_all);
-        config
-    }
-
-    #[test]
-    fn by_default_the_reactors_follow_the_cores_unless_locked_memory_is_limited() {
-        let counts = [2, 8, 128].map(|cores| resolved("", cores, true).reactors.get());
-        assert_eq!(counts, [1, 2, 4]);
-        assert_eq!(resolved("", 128, false).reactors.get(), 1);
-    }
-
-    #[test]
-    fn a_larger_cluster_uses_fewer_automatic_reactors_unless_the_volumes_need_them() {
-        let config = resolved("", 128, true);
-        let usable = |hosts, volumes| config.usable_reactors(Level(14), hosts, volumes).get();
-        assert_eq!(
-            [1, 8, 9, 16, 17, 256].map(|hosts| usable(hosts, 10)),
-            [4, 4, 3, 2, 1, 1]
-        );
-        assert_eq!(
-            [0, 127, 128, 999].map(|volumes| usable(256, volumes)),
-            [1, 1, 2, 4]
-        );
-    }
-
-    #[test]
-    fn only_configured_reactors_are_used_until_the_upgrade_is_finished() {
-        for (key, expected) in [("", 1), ("reactors = 3", 3)] {
-            let config = resolved(key, 128, true);
-            assert_eq!(config.usable_reactors(Level(13), 1, 10).get(), expected);
+        for (key, expected) in [("", [1, 2, 4]), ("reactors = 12", [12; 3])] {
+            let mut config: ClientdConfig = toml::from_str(&format!("{key}\n{GOOD}")).unwrap();
+            config.resolve_reactors(machine, true);
+            let usable = [(13, 1), (14, 16), (14, 1)]
+                .map(|(level, hosts)| config.usable_reactors(Level(level), hosts, 10).get());
+            assert_eq!(usable, expected);
         }
     }
 

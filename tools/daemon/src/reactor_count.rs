@@ -1,14 +1,9 @@
 //! The key `reactors` of storaged and clientd: a number, or `"auto"` for a number that suits the machine (ADR 0074).
 
-use crate::config::ArenaConfig;
-use crate::machine::Machine;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 const AUTO: &str = "auto";
-
-/// With `"auto"`, the arenas of a daemon take at most one in this many bytes of the memory.
-const ARENAS_DIVISOR: u64 = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReactorCount {
@@ -19,14 +14,10 @@ pub enum ReactorCount {
 }
 
 impl ReactorCount {
-    /// Replaces `"auto"` by `wanted`, or by fewer if their arenas need too much memory, but by at least one.
-    pub fn resolve(&mut self, wanted: usize, machine: Machine, arena: &ArenaConfig) {
+    /// Replaces `"auto"` by `chosen`, and leaves a configured number unchanged.
+    pub fn resolve(&mut self, chosen: usize) {
         if *self == Self::Auto {
-            // The arena has not been checked yet, and may be empty.
-            let arena_bytes = arena.to_reactor().len_bytes().max(1);
-            let arenas = machine.memory_bytes / ARENAS_DIVISOR / arena_bytes;
-            let arenas = usize::try_from(arenas).unwrap_or(usize::MAX);
-            *self = Self::Chosen(wanted.min(arenas).max(1));
+            *self = Self::Chosen(chosen);
         }
     }
 
@@ -85,23 +76,5 @@ mod test {
                 "{error}"
             );
         }
-    }
-
-    #[test]
-    fn the_memory_limits_only_an_automatic_count() {
-        let resolved = |mut count: ReactorCount, gib: u64| {
-            let machine = Machine {
-                cores: 64,
-                memory_bytes: gib << 30,
-                available_bytes: 0,
-            };
-            count.resolve(8, machine, &ArenaConfig::default());
-            count.get()
-        };
-        assert_eq!(
-            [0, 3, 64].map(|gib| resolved(ReactorCount::Auto, gib)),
-            [1, 3, 8]
-        );
-        assert_eq!(resolved(ReactorCount::Fixed(12), 1), 12);
     }
 }

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use storaged_core::checksum_budgets::{self, Memory, StoreCache};
 use store::core::format::geometry::DEVICE_BYTES_MIN;
 use store::limits::CHECKSUM_CACHE_BYTES_MIN;
 
@@ -151,13 +152,6 @@ const STORES_MAX: usize = 100;
 /// The maximum number of reactors of one storaged. Each uses a core when it is busy, and memory at all times.
 const REACTORS_MAX: usize = 64;
 
-/// The maximum with `reactors = "auto"`, which bounds the ports that a firewall must allow, and the associations for
-/// which a host needs buffers.
-const AUTO_REACTORS_MAX: usize = 8;
-
-/// `reactors = "auto"` leaves every second core to the kernel's network processing and to other programs.
-const CORES_PER_REACTOR: usize = 2;
-
 /// A slower resilver would appear to make no progress.
 const RESILVER_BYTES_PER_S_MIN: u64 = 1 << 20;
 
@@ -266,9 +260,28 @@ impl StoragedConfig {
     }
 
     fn resolve_reactors(&mut self, machine: Machine) {
-        let most = self.stores.len().min(AUTO_REACTORS_MAX);
-        let wanted = most.min(machine.cores / CORES_PER_REACTOR);
-        self.reactors.resolve(wanted, machine, &self.arena);
+        self.reactors.resolve(storaged_core::reactor_count::choose(
+            self.stores.len(),
+            machine.cores,
+            machine.memory_bytes,
+            self.arena.to_reactor().len_bytes(),
+        ));
+    }
+
+    /// Returns the budget of each store's checksum cache, given the size of each store.
+    pub(crate) fn checksum_budgets(&self, machine: Machine, sizes: &[u64]) -> Vec<Option<u64>> {
+        let memory = Memory {
+            total_bytes: machine.memory_bytes,
+            available_bytes: machine.available_bytes,
+            arenas_bytes: self.arena.to_reactor().len_bytes() * self.reactors.get() as u64,
+            cache_percent: self.checksum_cache_memory_percent,
+        };
+        let stores = self.stores.iter().zip(sizes);
+        let stores = stores.map(|(store, size)| StoreCache {
+            store_bytes: *size,
+            configured_bytes: store.checksum_cache_bytes,
+        });
+        checksum_budgets::divide(memory, &stores.collect::<Vec<_>>())
     }
 
     fn check_reactors(&self) -> Result<(), InvalidValue> {
@@ -575,9 +588,20 @@ mod test {
             config.listens().count()
         };
         assert_eq!(ports("", 24, 64), 1);
-        for (stores, cores, expected) in [(4, 1, 1), (4, 6, 3), (4, 64, 4), (24, 64, 8)] {
-            assert_eq!(ports("reactors = \"auto\"", stores, cores), expected);
-        }
+        assert_eq!(ports("reactors = \"auto\"", 4, 6), 3);
+    }
+
+    #[test]
+    fn the_checksum_caches_get_a_quarter_of_the_memory_by_default() {
+        let machine = Machine {
+            cores: 1,
+            memory_bytes: 100 << 26,
+            available_bytes: 90 << 26,
+        };
+        let budgets = |text: &str| parse(text).checksum_budgets(machine, &[2 << 40]);
+        assert_eq!(budgets(GOOD), [Some(25 << 26)]);
+        let configured = format!("{GOOD}checksum_cache_bytes = \"2MiB\"");
+        assert_eq!(budgets(&configured), [Some(2 << 20)]);
     }
 
     /// `ubsctl doctor` reads the number from `--print-config`.

@@ -6,7 +6,6 @@ mod advertise;
 mod bucket_names;
 mod bucket_thread;
 mod channels;
-mod checksum_budgets;
 mod config;
 mod control;
 mod device_monitor;
@@ -26,6 +25,7 @@ mod saved_state;
 mod security;
 mod security_metrics;
 mod slice_usage;
+mod store_sizes;
 mod ticks;
 mod write_cache;
 
@@ -123,7 +123,7 @@ fn serve(config: StoragedConfig, buckets: Buckets) -> Result<()> {
         .enable_all()
         .build()?;
     let (machine, count) = (Machine::detect(), config.reactors.get());
-    let caches = checksum_budgets::choose(&config, machine)?;
+    let caches = config.checksum_budgets(machine, &store_sizes::read_sizes(&config.stores)?);
     tracing::info!(
         reactors = count,
         cores = machine.cores,

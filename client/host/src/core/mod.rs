@@ -11,6 +11,7 @@ mod placement;
 mod planned_stop;
 pub(crate) mod rate_limit;
 pub(crate) mod rates;
+pub mod reactor_count;
 mod readiness;
 pub(crate) mod sectors;
 mod security;

@@ -1,0 +1,83 @@
+//! Chooses how many reactors a host with `reactors = "auto"` starts, and how many of them get volumes (ADR 0074).
+
+use shardmap::level::Level;
+
+const REACTORS_MAX: usize = 4;
+
+/// Most cores are left to the programs that use the volumes.
+const CORES_PER_REACTOR: usize = 4;
+
+/// The arenas take at most one in this many bytes of the memory.
+const ARENAS_DIVISOR: u64 = 16;
+
+/// The hosts divide this many associations with each target among themselves. That is half of those that standard hosts
+/// must leave free, and a store accepts full queues from all of them.
+const ASSOCIATIONS_MAX: u32 = 32;
+
+/// Returns the number of reactors to start, which is at least one. `arena_bytes` is the size of one arena, and may be
+/// zero because the configuration is checked later.
+pub fn choose(cores: usize, memory_bytes: u64, arena_bytes: u64, may_lock_all: bool) -> usize {
+    // Under a limit on locked memory, a further reactor could keep clientd from starting and taking over its devices.
+    let most = if may_lock_all { REACTORS_MAX } else { 1 };
+    let arenas = memory_bytes / ARENAS_DIVISOR / arena_bytes.max(1);
+    let arenas = usize::try_from(arenas).unwrap_or(usize::MAX);
+    (cores / CORES_PER_REACTOR).min(arenas).clamp(1, most)
+}
+
+/// Returns how many of the `started` reactors take new attachments, for a cluster with this many hosts and a host with
+/// this many volumes. Each reactor has `large_buffers` of 128 KiB. A reactor without volumes has no associations.
+pub fn usable(
+    started: usize,
+    large_buffers: u32,
+    level: Level,
+    hosts: u32,
+    volumes: usize,
+) -> usize {
+    // Until the upgrade is finished, the one reactor of release 0.3 must be able to take over all volumes.
+    if level < Level(14) {
+        return 1;
+    }
+    let share = (ASSOCIATIONS_MAX / hosts.max(1)) as usize;
+    // After the cluster has grown, a restart must still find up to two large buffers for each volume.
+    let needed = 2 * volumes / large_buffers as usize + 1;
+    share.max(needed).min(started)
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    const ARENA_BYTES: u64 = 64 << 20;
+
+    #[test]
+    fn the_reactors_follow_the_cores_unless_locked_memory_is_limited() {
+        let counts = [2, 8, 128].map(|cores| choose(cores, 64 << 30, ARENA_BYTES, true));
+        assert_eq!(counts, [1, 2, 4]);
+        assert_eq!(choose(128, 64 << 30, ARENA_BYTES, false), 1);
+    }
+
+    #[test]
+    fn the_memory_limits_the_reactors() {
+        let counts = [0, 3, 64].map(|gib| choose(128, gib << 30, ARENA_BYTES, true));
+        assert_eq!(counts, [1, 3, 4]);
+        assert_eq!(choose(128, 1 << 30, 0, true), 4);
+    }
+
+    #[test]
+    fn a_larger_cluster_uses_fewer_reactors_unless_the_volumes_need_them() {
+        let usable = |hosts, volumes| usable(4, 256, Level(14), hosts, volumes);
+        assert_eq!(
+            [1, 8, 9, 16, 17, 256].map(|hosts| usable(hosts, 10)),
+            [4, 4, 3, 2, 1, 1]
+        );
+        assert_eq!(
+            [0, 127, 128, 999].map(|volumes| usable(256, volumes)),
+            [1, 1, 2, 4]
+        );
+    }
+
+    #[test]
+    fn one_reactor_is_used_until_the_upgrade_is_finished() {
+        assert_eq!(usable(4, 256, Level(13), 1, 10), 1);
+    }
+}
