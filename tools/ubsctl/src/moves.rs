@@ -2,9 +2,11 @@
 //! `volume set`.
 
 mod drain;
+mod moved_volumes;
 mod show;
 
 pub(crate) use drain::drain;
+pub(crate) use moved_volumes::MovedVolumes;
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -73,7 +75,8 @@ pub(crate) struct MovesArgs {
 
 pub(crate) async fn ls(context: &Context, options: &MovesArgs) -> Result<(), Failure> {
     if options.watch {
-        wait(context, |_| true, true, async |is_idle| Ok(is_idle)).await?;
+        let moved = wait(context, |_| true, true, async |is_idle| Ok(is_idle)).await?;
+        moved.check_readable(context).await?;
     }
     show::ls(context).await
 }
@@ -116,16 +119,19 @@ pub(crate) async fn rebalance(context: &Context, options: &RebalanceArgs) -> Res
         );
     } else if options.wait {
         let even = async {
-            let mut progress = Progress::default();
+            let (mut progress, mut moved) = (Progress::default(), MovedVolumes::default());
             while client.cluster().await?.space.even_out {
-                progress.report(context, &client.moves(BTreeSet::new(), false).await?);
+                let moves = client.moves(BTreeSet::new(), false).await?;
+                moved.observe(context, &moves).await?;
+                progress.report(context, &moves);
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            Ok::<(), Failure>(())
+            Ok(moved)
         };
-        with_timeout(context, even).await?;
+        let moved = with_timeout(context, even).await?;
         let remaining = client.moves(BTreeSet::new(), true).await?;
         check_not_stopped(&remaining, &client.events(newest_event, false).await?)?;
+        moved.check_readable(context).await?;
         print_success(
             context.format,
             &describe_balance(&client.stores(named("")).await?.list),
@@ -206,12 +212,14 @@ pub(crate) async fn wait(
     is_ours: impl Fn(&MoveView) -> bool,
     partly: bool,
     is_complete: impl AsyncFn(bool) -> Result<bool, Failure>,
-) -> Result<(), Failure> {
+) -> Result<MovedVolumes, Failure> {
+    let mut moved = MovedVolumes::default();
     let follow = async {
         let mut progress = Progress::default();
         loop {
             let mut ours = context.client.moves(BTreeSet::new(), false).await?;
             ours.retain(&is_ours);
+            moved.observe(context, &ours).await?;
             if is_complete(ours.is_empty()).await? {
                 return Ok::<usize, Failure>(0);
             }
@@ -223,7 +231,7 @@ pub(crate) async fn wait(
         }
     };
     match with_timeout(context, follow).await? {
-        0 => Ok(()),
+        0 => Ok(moved),
         stuck => Err(Failure::Unsafe(format!(
             "no other store can take {}; `ubsctl moves` shows the reasons",
             count_of(stuck, "replica")

@@ -31,7 +31,9 @@ pub(crate) async fn drain(
     admin_state::set(context, drained, AdminState::Draining).await?;
     if options.wait {
         let is_complete = async |is_idle| are_empty(context, drained, is_idle).await;
-        wait(context, ours, options.partly, is_complete).await?;
+        let moved = wait(context, ours, options.partly, is_complete).await?;
+        let moved = moved.including(planned.iter().map(|m| m.volume));
+        moved.check_readable(context).await?;
         for one in drained {
             print_success(context.format, &format!("{} is empty", one.name()));
         }

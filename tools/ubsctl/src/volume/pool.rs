@@ -47,13 +47,14 @@ pub(super) async fn set(
         has_moved(not_deleted(now.as_ref(), name)?, pool)
     };
     if how.wait {
-        moves::wait(
+        let moved = moves::wait(
             context,
             |m: &MoveView| m.volume == id,
             how.partly,
             async |_| is_complete().await,
         )
         .await?;
+        moved.including([id]).check_readable(context).await?;
     }
     let sentence = if how.wait || is_complete().await? {
         format!("volume {name} is in pool {pool}")

@@ -8,7 +8,7 @@ use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::not_deleted;
-use crate::moves::{self, MoveOptions};
+use crate::moves::{self, MoveOptions, MovedVolumes};
 use crate::output::{count_of, print_success};
 use crate::s3_replica;
 use clap::builder::NonEmptyStringValueParser;
@@ -184,10 +184,6 @@ async fn set_replicas(context: &Context, volume: VolumeView, set: &Set) -> Resul
         return Ok(());
     }
     let copies = apply(context, &volume, set, commands, higher_min).await?;
-    if set.how.wait && set.what.replicas.is_some() {
-        let now = context.volume_by_id(volume.id).await?;
-        check_readable(not_deleted(now.as_ref(), &volume.name)?)?;
-    }
     let is_immediate = planned.is_empty() && set.what.s3_bucket().is_none();
     let sentence = describe(&volume, &copies, &set.what, is_immediate || set.how.wait);
     print_success(context.format, &sentence);
@@ -250,6 +246,7 @@ async fn apply(
     if copies.stride == STRIDE_WIDEST {
         copies.stride = context.volume(&volume.id.to_string()).await?.map.stride();
     }
+    let mut moved = MovedVolumes::default();
     if how.wait {
         // A new S3 replica is in sync before a full replica leaves, and an old one leaves after the others are in sync.
         if let Some(bucket) = &set.what.s3_replica {
@@ -261,7 +258,8 @@ async fn apply(
             Ok(is_idle)
         };
         let is_ours = |m: &MoveView| m.volume == volume.id;
-        moves::wait(context, is_ours, how.partly, is_complete).await?;
+        moved = moves::wait(context, is_ours, how.partly, is_complete).await?;
+        moved = moved.including(set.what.changes_copies().then_some(volume.id));
         if set.what.no_s3_replica {
             s3_replica::wait(context, volume.id, &volume.name, "").await?;
         }
@@ -269,24 +267,8 @@ async fn apply(
     if let Some(raise) = raise {
         context.client.run::<()>(raise).await?;
     }
+    moved.check_readable(context).await?;
     Ok(copies)
-}
-
-/// Fails if an in-sync replica has unreadable blocks. Corrupt blocks count too, because a resilver can skip a block
-/// minutes before storaged reports it as lost.
-fn check_readable(now: &VolumeView) -> Result<(), Failure> {
-    let in_sync = now.slices.iter().filter(|s| s.in_sync);
-    let blocks = in_sync.map(|s| s.corrupt_blocks.saturating_add(s.lost_blocks));
-    match blocks.max().unwrap_or(0) {
-        0 => Ok(()),
-        blocks => Err(Failure::error(format!(
-            "volume {0} has {1}, but at least {2} cannot be read on some or all of them; see `ubsctl volume explain \
-             {0}`",
-            now.name,
-            count_of(now.map.replicas().into(), "replica"),
-            count_of(blocks as usize, "block")
-        ))),
-    }
 }
 
 /// Fails if the volume's settings are no longer the requested ones.
@@ -454,17 +436,5 @@ mod test {
         };
         assert!(holds(3, "server", 0) && holds(3, "server", 3));
         assert!(!holds(2, "server", 0) && !holds(3, "rack", 0) && !holds(3, "server", 6));
-    }
-
-    #[test]
-    fn unreadable_blocks_of_an_in_sync_replica_are_a_failure() {
-        let succeeds = |in_sync, corrupt, lost| {
-            let mut now = volume([true; 3]);
-            let slice = &mut now.slices[0];
-            (slice.in_sync, slice.corrupt_blocks, slice.lost_blocks) = (in_sync, corrupt, lost);
-            check_readable(&now).is_ok()
-        };
-        assert!(succeeds(true, 0, 0) && succeeds(false, 1, 1));
-        assert!(!succeeds(true, 1, 0) && !succeeds(true, 0, 1));
     }
 }

@@ -23,6 +23,7 @@ mod s3_replicas;
 mod schedules;
 mod slow_stores;
 mod snapshots;
+mod unreadable_blocks;
 mod upgrades;
 mod virtual_machines;
 mod volumes;

@@ -2,14 +2,14 @@
 
 use control_api::client::{ClientConfig, IsrResponse, MetadClient, ReportHandle};
 use control_api::{
-    ExportClient, Reporter, ResilverOutcome, ResilverReport, VolumeHealth, VolumeRates,
-    VolumeReport,
+    ExportClient, Reporter, ResilverOutcome, ResilverReport, StoreReport, VolumeHealth,
+    VolumeRates, VolumeReport,
 };
 use control_node::NodeConfig;
-use control_state::Rollback;
+use control_state::{CorruptSlice, Rollback};
 use shardmap::device::Via;
 use shardmap::level::Level;
-use shardmap::units::{Epoch, Generation, MembershipSeq, ReplicaId, VolumeId};
+use shardmap::units::{Epoch, Generation, MembershipSeq, ReplicaId, ServerId, StoreId, VolumeId};
 use std::process::{Command, Output};
 use tempfile::TempDir;
 use testcluster::metad::{Metad, single_member, start_node, stop_node};
@@ -31,6 +31,7 @@ pub(super) struct Lab {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Extra {
     HungServer,
+    CorruptServer,
     Hypervisor,
 }
 
@@ -47,6 +48,11 @@ impl Lab {
     /// Starts a cluster with a fourth server, `s4`, which sends heartbeats but does no work.
     pub(super) fn start_with_hung_server() -> Self {
         Self::start_with(Level::NEWEST, Some(Extra::HungServer))
+    }
+
+    /// Starts a cluster with a fourth server, `s4`, which reports three lost blocks in each of its slices.
+    pub(super) fn start_with_corrupt_server() -> Self {
+        Self::start_with(Level::NEWEST, Some(Extra::CorruptServer))
     }
 
     /// Starts a cluster with a second running host, `h2`, on which QEMU uses every volume.
@@ -91,6 +97,10 @@ impl Lab {
                 } else {
                     None
                 };
+                if extra == Some(Extra::CorruptServer) {
+                    let (server, store) = mock::register_server(&client, 4).await;
+                    tokio::task::spawn_local(report_lost_blocks(client.clone(), server, store));
+                }
                 mock::register_host(&client, 9, "absent").await;
                 let host = mock::register_host(&client, 8, "h1").await;
                 mock::start_clientd(client.clone(), host, Box::new(report));
@@ -205,6 +215,36 @@ impl Drop for Lab {
     fn drop(&mut self) {
         drop(self.stop.take());
         drop(self.thread.take().unwrap().join());
+    }
+}
+
+/// Creates and deletes the slices of a server, and reports three lost blocks in each.
+async fn report_lost_blocks(client: MetadClient, server: ServerId, store: StoreId) {
+    let reports = client.reporter(Reporter::Server(server));
+    let mut after = 0;
+    while let Ok(desired) = client.watch_slices(server, after).await {
+        after = desired.index;
+        let mut report = StoreReport {
+            store,
+            size_bytes: mock::STORE_BYTES,
+            ..StoreReport::default()
+        };
+        for s in desired.slices {
+            if s.remove {
+                client.confirm_slice_gone(store, s.nsid).await.unwrap();
+                continue;
+            }
+            if !s.confirmed {
+                let confirmed = client.confirm_slice(store, s.nsid, s.size_blocks);
+                confirmed.await.unwrap();
+            }
+            report.corrupt_slices.push(CorruptSlice {
+                nsid: s.nsid,
+                corrupt_blocks: 0,
+                lost_blocks: 3,
+            });
+        }
+        reports.change(|contents| contents.stores = vec![report]);
     }
 }
 
