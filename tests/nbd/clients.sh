@@ -263,6 +263,22 @@ tcp_and_malformed_input() {
     detach remote
 }
 
+uri_on_tcp_reaches_only_its_own_attachment() {
+    local first second
+    must ubsctl volume create far --size 16MiB --wait
+    first=$(attach far nbd-tcp)
+    must qemu-io -f raw -c 'write -P 1 0 1M' "$first"
+    dev kill clientd
+    dev start clientd
+    wait_for "the export" qemu-io -f raw -c 'read -P 1 0 1M' "$first"
+    detach far
+    second=$(attach far nbd-tcp)
+    refused "server replied with error" nbdinfo "$first"
+    must qemu-io -f raw -c 'read -P 1 0 1M' "$second"
+    must qemu-io -f raw -c 'read -P 1 0 1M' "${first%@*}"
+    detach far
+}
+
 guest_on_tcp_reaches_only_its_own_attachment() {
     local first second
     must ubsctl volume create distant --size 16MiB --wait
@@ -327,7 +343,7 @@ reactors_share_the_volumes() {
 cases=(reactors_share_the_volumes copies holes_read_as_zeroes small_sectors client_assumes_small_sectors restart_loses_no_write
     planned_restart_compares_nothing lost_writes_close_the_export tcp_and_malformed_input views_and_growth
     idle_client_keeps_its_export client_of_an_ended_attachment_is_refused guest_is_the_only_writer_and_its_old_size_is_reported
-    guest_on_tcp_reaches_only_its_own_attachment)
+    uri_on_tcp_reaches_only_its_own_attachment guest_on_tcp_reaches_only_its_own_attachment)
 [ $# = 0 ] || cases=("$@")
 start_cluster 1GiB
 # clientd has two reactors. This volume takes the first, so that connections to the next volume are handed over.

@@ -1,11 +1,9 @@
-//! Tracks what the ublk devices of all reactors share: the device numbers, the cluster's level, and the limit on
-//! requests in flight.
+//! Tracks what the ublk devices of all reactors share: the device numbers, and the limit on requests in flight.
 //!
 //! The limit applies to the host and not to each reactor, so that a clientd with fewer reactors has room for all
 //! devices of its predecessor.
 
 use crate::device_numbers::DeviceNumbers;
-use shardmap::level::Level;
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -39,7 +37,6 @@ struct Table {
     claimed: BTreeMap<VolumeId, u32>,
     /// The maximum number of in-flight requests of each volume that is attached or about to be.
     requests: BTreeMap<VolumeId, u32>,
-    level: Level,
 }
 
 impl DeviceTable {
@@ -48,20 +45,11 @@ impl DeviceTable {
             numbers,
             claimed: BTreeMap::new(),
             requests: BTreeMap::new(),
-            level: Level::FIRST,
         })))
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock().expect("a panic aborts the process")
-    }
-
-    pub(crate) fn level(&self) -> Level {
-        self.lock().level
-    }
-
-    pub(crate) fn set_level(&self, level: Level) {
-        self.lock().level = level;
     }
 
     /// Reserves the requests of a volume's device, if they fit beside those of the other devices.

@@ -1,6 +1,7 @@
 //! Routes each attached volume to the front end that presents it to applications: ublk or the kernel's NBD client for a
 //! block device, or the NBD server for an export.
 
+use crate::cluster_level::ClusterLevel;
 use crate::device_numbers::DeviceNumbers;
 use crate::device_table::{DeviceTable, REQUESTS_MAX};
 use crate::error::Error;
@@ -34,6 +35,7 @@ pub struct SharedState {
     settings: Settings,
     host: Uuid,
     policy: FrontEndPolicy,
+    level: ClusterLevel,
     devices: DeviceTable,
     nbd: NbdShared,
 }
@@ -51,15 +53,16 @@ impl SharedState {
             settings,
             host,
             policy,
+            level: ClusterLevel::default(),
             devices: DeviceTable::new(numbers),
             nbd,
         };
         Ok((shared, listeners))
     }
 
-    /// Sets the cluster's level, which limits the request size of new ublk devices.
+    /// Sets the cluster's level, which determines the request size of new ublk devices and the URIs of new exports.
     pub fn set_level(&self, level: Level) {
-        self.devices.set_level(level);
+        self.level.set(level);
     }
 
     /// Deletes the export records of the volumes that are neither wanted on this host nor exported.
@@ -92,11 +95,12 @@ impl FrontEnds {
                 OWNER_UBLK,
                 shared.host,
                 shared.settings.ublk,
+                shared.level.clone(),
                 shared.devices,
                 Udev::new(runtime_dir),
                 TakeoverStore::new(runtime_dir),
             ),
-            nbd: NbdFrontEnd::new(io, shared.nbd, listeners)?,
+            nbd: NbdFrontEnd::new(io, shared.nbd, shared.level, listeners)?,
             nbd_devices: NbdDevices::new(io, Registry::open(runtime_dir, shared.host)?)?,
             policy: shared.policy,
             kinds: BTreeMap::new(),

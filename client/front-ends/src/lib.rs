@@ -4,6 +4,7 @@
 //! A process opens one [`SharedState`], and builds one [`FrontEnds`] from it for each reactor. [`Leftovers`] removes the
 //! devices that are not taken over.
 
+mod cluster_level;
 mod device_numbers;
 mod device_table;
 mod device_users;

@@ -25,7 +25,7 @@ pub(crate) fn export_spec(
 ) -> ExportSpec {
     ExportSpec {
         name,
-        alias: device.volume.to_string(),
+        aliases: vec![device.volume.to_string()],
         transport,
         size_bytes: device.size_blocks * BLOCK,
         sector_bytes: device.sector_size.bytes(),

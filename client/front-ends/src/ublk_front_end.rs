@@ -1,6 +1,7 @@
 //! Serves attached volumes as ublk block devices. This is the start of the ublk request path: each request of the
 //! kernel is submitted to the *gate*, which converts sectors to 4 KiB blocks, and is completed when the volume answers.
 
+use crate::cluster_level::ClusterLevel;
 use crate::device_table::{DeviceTable, REQUESTS_MAX};
 use crate::settings::UblkSettings;
 use crate::takeover_state::TakeoverStore;
@@ -105,6 +106,7 @@ pub(crate) struct UblkFrontEnd {
     owner: u8,
     host: Uuid,
     settings: UblkSettings,
+    level: ClusterLevel,
     table: DeviceTable,
     udev: Udev,
     takeover: TakeoverStore,
@@ -124,6 +126,7 @@ impl UblkFrontEnd {
         owner: u8,
         host: Uuid,
         settings: UblkSettings,
+        level: ClusterLevel,
         table: DeviceTable,
         udev: Udev,
         takeover: TakeoverStore,
@@ -132,6 +135,7 @@ impl UblkFrontEnd {
             owner,
             host,
             settings,
+            level,
             table,
             udev,
             takeover,
@@ -201,7 +205,7 @@ impl UblkFrontEnd {
                     sector_bytes: reserved.device.sector_size.bytes(),
                     queue_count: self.settings.queue_count,
                     queue_depth: self.settings.queue_depth,
-                    io_bytes_max: io_bytes_max(self.table.level(), self.requests_of(None)),
+                    io_bytes_max: io_bytes_max(self.level.get(), self.requests_of(None)),
                     read_only: reserved.device.read_only,
                     boundary_blocks: None,
                     owner_tag,
@@ -595,11 +599,11 @@ mod test {
 
     #[test]
     fn release_0_3_can_take_over_new_devices_until_the_upgrade_is_finished() {
-        let table = DeviceTable::new(DeviceNumbers::default());
-        assert_eq!(io_bytes_max(table.level(), 128), 128 << 10);
+        let shared = ClusterLevel::default();
+        assert_eq!(io_bytes_max(shared.get(), 128), 128 << 10);
         for (level, kib) in [(0, 128), (13, 128), (14, 1024)] {
-            table.set_level(Level(level));
-            assert_eq!(io_bytes_max(table.level(), 128) >> 10, kib);
+            shared.set(Level(level));
+            assert_eq!(io_bytes_max(shared.get(), 128) >> 10, kib);
         }
     }
 

@@ -22,8 +22,8 @@ pub enum Transport {
 #[derive(Clone, Debug)]
 pub struct ExportSpec {
     pub name: String,
-    /// A second name, which does not appear in the list of exports.
-    pub alias: String,
+    /// Further names, which do not appear in the list of exports.
+    pub aliases: Vec<String>,
     pub transport: Transport,
     pub size_bytes: u64,
     pub sector_bytes: u32,
@@ -31,6 +31,10 @@ pub struct ExportSpec {
 }
 
 impl ExportSpec {
+    pub(crate) fn has_alias(&self, name: &[u8]) -> bool {
+        self.aliases.iter().any(|alias| alias.as_bytes() == name)
+    }
+
     pub(crate) fn geometry(&self) -> Geometry {
         Geometry {
             size_bytes: self.size_bytes,
@@ -139,7 +143,7 @@ pub(crate) struct Negotiation<'a> {
 impl Negotiation<'_> {
     fn find(&self, name: &[u8]) -> Option<(&ExportId, &Export)> {
         let offered = || self.exports.offered(self.transport);
-        let by_alias = offered().find(|(_, export)| export.spec.alias.as_bytes() == name);
+        let by_alias = offered().find(|(_, export)| export.spec.has_alias(name));
         by_alias.or_else(|| offered().find(|(_, export)| export.spec.name.as_bytes() == name))
     }
 }

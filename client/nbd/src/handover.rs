@@ -97,7 +97,7 @@ impl Peers {
             let exports = listing.exports.iter();
             exports.filter(|(_, spec)| spec.transport == transport)
         };
-        let by_alias = offered().find(|(_, spec)| spec.alias.as_bytes() == name);
+        let by_alias = offered().find(|(_, spec)| spec.has_alias(name));
         let found = by_alias.or_else(|| offered().find(|(_, spec)| spec.name.as_bytes() == name));
         let (&(owner, _), _) = found?;
         (owner != self.own_number).then(|| listing.mailboxes[owner].clone())

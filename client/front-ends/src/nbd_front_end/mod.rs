@@ -1,12 +1,14 @@
 //! Serves attached volumes as NBD exports. The requests of NBD clients go to the *gate*, the layer that converts
 //! requests in sectors to the volume's 4 KiB blocks.
 
+mod export_names;
 mod listeners;
 mod process;
 mod records;
 
 pub use listeners::Listeners;
 
+use crate::cluster_level::ClusterLevel;
 use crate::error::{Error, cannot};
 use crate::nbd_pieces::{self, BLOCK};
 use crate::owners::OWNER_NBD;
@@ -86,17 +88,6 @@ impl Export {
     }
 }
 
-/// Describes the export of a device. clientd cannot recognize a client on TCP, so both names of a guest's disk there
-/// end in the assignment number. A client of an earlier attachment then asks for an export that does not exist.
-fn spec_of(device: &DeviceDescription, name: &str, transport: Transport) -> ExportSpec {
-    let mut spec = nbd_pieces::export_spec(device, name.to_owned(), transport);
-    if let (Transport::Tcp, Some(assignment)) = (transport, device.assignment) {
-        spec.name = format!("{name}@{assignment}");
-        spec.alias = format!("{}@{assignment}", spec.alias);
-    }
-    spec
-}
-
 /// The records of all exports of the host, which the reactors share.
 #[derive(Clone, Debug)]
 struct SharedRecords(Arc<Mutex<Records>>);
@@ -148,6 +139,7 @@ struct Table {
 pub(crate) struct NbdFrontEnd {
     server: Server,
     addresses: Addresses,
+    level: ClusterLevel,
     table: Table,
     is_client_check_armed: bool,
     device_events: Vec<DeviceEvent>,
@@ -159,6 +151,7 @@ impl NbdFrontEnd {
     pub(crate) fn new(
         io: &mut dyn Driver,
         shared: NbdShared,
+        level: ClusterLevel,
         listeners: Option<Listeners>,
     ) -> Result<Self, Error> {
         let mut server = Server::new(OWNER_NBD);
@@ -168,6 +161,7 @@ impl NbdFrontEnd {
         }
         Ok(Self {
             addresses: shared.addresses,
+            level,
             server,
             table: Table {
                 exports: BTreeMap::new(),
@@ -389,8 +383,8 @@ impl FrontEnd for NbdFrontEnd {
         };
         let mut records = self.table.records.lock();
         let name = records.claim_name(device.volume, &device.name)?;
-        let spec = spec_of(device, &name, transport);
-        let uri = self.addresses.uri(transport, &spec.name)?;
+        let (spec, in_uri) = export_names::describe(device, &name, transport, self.level.get());
+        let uri = self.addresses.uri(transport, &in_uri)?;
         let export = Export::new(name, spec, uri, device.is_vm());
         records.hold(device.volume);
         self.table.exports.insert(device.volume, export);
@@ -566,37 +560,7 @@ fn boot_id() -> Result<String, Error> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use shardmap::units::Epoch;
-
-    const VOLUME: VolumeId = VolumeId([1; 16]);
-
-    fn spec(transport: Transport, assignment: Option<u64>) -> ExportSpec {
-        let device = DeviceDescription {
-            volume: VOLUME,
-            name: "a".to_owned(),
-            size_blocks: 1024,
-            via: Via::Auto,
-            sector_size: SectorSize::Bytes512,
-            read_only: false,
-            assignment,
-            epoch: Epoch(1),
-            held_since: Epoch(0),
-        };
-        spec_of(&device, "a", transport)
-    }
-
-    #[test]
-    fn only_the_names_of_a_guests_disk_on_tcp_depend_on_the_attachment() {
-        for (transport, assignment, suffix) in [
-            (Transport::Tcp, Some(7), "@7"),
-            (Transport::Tcp, None, ""),
-            (Transport::Unix, Some(7), ""),
-        ] {
-            let spec = spec(transport, assignment);
-            assert_eq!(spec.name, format!("a{suffix}"));
-            assert_eq!(spec.alias, format!("{VOLUME}{suffix}"));
-        }
-    }
+    use shardmap::level::Level;
 
     fn admit(
         transport: Transport,
@@ -605,12 +569,13 @@ mod test {
     ) -> Result<(), String> {
         let dir = tempfile::tempdir().unwrap();
         let records = load_records(dir.path()).unwrap();
-        let spec = spec(transport, assignment);
+        let device = export_names::test::device(assignment);
+        let (spec, _) = export_names::describe(&device, "a", transport, Level::NEWEST);
         let id = Server::new(OWNER_NBD).add_export(spec.clone());
         let export = Export::new("a".to_owned(), spec, String::new(), assignment.is_some());
         let mut table = Table {
-            exports: [(VOLUME, export)].into(),
-            volumes: [(id, VOLUME)].into(),
+            exports: [(device.volume, export)].into(),
+            volumes: [(id, device.volume)].into(),
             changed: BTreeSet::new(),
             records: SharedRecords(Arc::new(Mutex::new(records))),
         };

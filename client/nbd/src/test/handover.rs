@@ -26,7 +26,7 @@ impl Pair {
         back.server.share_exports(&mut back.io, shared).unwrap();
         let far = back.server.add_export(ExportSpec {
             name: "far".to_owned(),
-            alias: "id-of-far".to_owned(),
+            aliases: vec!["far@1".to_owned(), "id-of-far".to_owned()],
             transport: Transport::Unix,
             size_bytes: SIZE_BYTES,
             sector_bytes: 512,

@@ -171,7 +171,7 @@ fn the_kernel_needs_no_handshake_has_no_deadline_and_sees_growth() {
     let mut rig = Rig::new();
     let export = rig.server.add_export(ExportSpec {
         name: "device".to_owned(),
-        alias: String::new(),
+        aliases: Vec::new(),
         transport: Transport::Unix,
         size_bytes: 4096,
         sector_bytes: 4096,

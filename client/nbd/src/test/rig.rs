@@ -364,7 +364,7 @@ impl Rig {
         let [disk, ..] = ["disk", "other", "large", "view", "remote"].map(|name| {
             server.add_export(ExportSpec {
                 name: name.to_owned(),
-                alias: format!("id-of-{name}"),
+                aliases: vec![format!("id-of-{name}")],
                 transport: if name == "remote" {
                     Transport::Tcp
                 } else {
