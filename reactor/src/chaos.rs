@@ -278,13 +278,12 @@ fn arena() -> ArenaConfig {
     ArenaConfig::of([48, 16, 4])
 }
 
-fn under_kernel(kind: DriverKind, seed: u64, registered_files: bool) {
+fn under_kernel(kind: DriverKind, seed: u64) {
     let binary = std::env::current_exe().unwrap();
     let folder = tempfile::tempdir_in(binary.parent().unwrap()).unwrap();
     let config = UringConfig {
         sq_entries: 8,
         ops_max: 1024,
-        registered_files,
         arena: arena(),
         ..UringConfig::default()
     };
@@ -298,21 +297,16 @@ fn under_kernel(kind: DriverKind, seed: u64, registered_files: bool) {
 
 #[test]
 fn every_op_completes_once_under_uring() {
-    for seed in 0..2 {
-        under_kernel(DriverKind::Uring, seed, true);
+    for seed in 0..3 {
+        under_kernel(DriverKind::Uring, seed);
     }
 }
 
 #[test]
 fn every_op_completes_once_under_poll() {
     for seed in 0..16 {
-        under_kernel(DriverKind::Poll, seed, false);
+        under_kernel(DriverKind::Poll, seed);
     }
-}
-
-#[test]
-fn every_op_completes_once_without_registered_files() {
-    under_kernel(DriverKind::Uring, 7, false);
 }
 
 #[test]

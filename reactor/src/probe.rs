@@ -27,9 +27,6 @@ pub struct Features {
 const REQUIRED: &str = "required";
 /// `io_uring_enter` refers to the ring by its registered slot instead of its descriptor.
 pub(crate) const REGISTERED_RING: &str = "registered ring";
-/// Ops refer to files by registered slot instead of by descriptor. This needs a kernel that releases a registered file
-/// without waiting for the requests of other files.
-pub(crate) const FIXED_FILES: &str = "registered files";
 pub(crate) const ZERO_COPY_SEND: &str = "zero-copy send";
 
 impl Features {
@@ -178,7 +175,7 @@ fn memlock_error(errno: Errno, limit: Option<u64>, needed_bytes: u64) -> SetupEr
 }
 
 /// The rows of the feature report: name, first Linux version, and consequence if missing.
-const ROWS: [(&str, &str, &str); 11] = [
+const ROWS: [(&str, &str, &str); 10] = [
     ("deferred task work", "6.1", REQUIRED),
     ("enter with a deadline", "5.11", REQUIRED),
     ("no lost completions", "5.5", REQUIRED),
@@ -189,7 +186,6 @@ const ROWS: [(&str, &str, &str); 11] = [
         "5.18",
         "one extra descriptor lookup per enter",
     ),
-    (FIXED_FILES, "6.13", "one extra descriptor lookup per op"),
     (
         "sleep is not iowait",
         "6.15",
@@ -327,7 +323,7 @@ mod test {
     fn the_report_names_every_feature_and_the_kernel() {
         let ring = set_up(8, 16, false).unwrap();
         let mut features = features(&ring);
-        features.set(FIXED_FILES, false);
+        features.set(REGISTERED_RING, false);
         let report = features.to_string();
         println!("{report}");
         assert!(report.starts_with("kernel "));
@@ -337,6 +333,6 @@ mod test {
                 .iter()
                 .all(|feature| report.contains(feature.name))
         );
-        assert!(report.contains("lookup per op"));
+        assert!(report.contains("lookup per enter"));
     }
 }

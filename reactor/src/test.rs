@@ -63,7 +63,6 @@ pub(crate) fn config() -> UringConfig {
         handles_max: 128,
         timers_max: 64,
         spin_us: 0,
-        registered_files: true,
         zero_copy_sends: true,
         arena: ArenaConfig::of([32, 8, 4]),
         drain_ms: 5000,

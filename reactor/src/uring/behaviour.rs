@@ -2,11 +2,9 @@
 
 use super::in_flight::discard;
 use super::ring::{Ring, Wait};
-use crate::driver::Hangup;
 use crate::slab::Key;
-use crate::socket;
-use io_uring::{opcode, squeue, types};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use io_uring::{squeue, types};
+use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// The `user_data` of a probe's requests. The probe consumes their completions.
 const PROBE_TAG: u64 = Key {
@@ -14,40 +12,6 @@ const PROBE_TAG: u64 = Key {
     generation: 2,
 }
 .to_u64();
-
-/// Returns whether the kernel releases a registered file as soon as it is unregistered and closed. The first two slots
-/// of the file table must be free.
-///
-/// Before Linux 6.13, the kernel keeps the file until every older request has completed, and a waiting accept may never
-/// complete. A closed socket then stays connected, and a closed device stays claimed.
-pub(super) fn releases_files_promptly(ring: &mut Ring) -> bool {
-    const READER: u32 = 0;
-    const WRITER: u32 = 1;
-    let Ok((reader, writer)) = std::io::pipe() else {
-        return false;
-    };
-    if !(ring.register_file(READER, reader.as_raw_fd())
-        && ring.register_file(WRITER, writer.as_raw_fd()))
-    {
-        return false;
-    }
-    let readable = u32::from(libc::POLLIN.unsigned_abs());
-    let older_request = opcode::PollAdd::new(types::Fixed(READER), readable).build();
-    // SAFETY: a poll points to no memory.
-    unsafe { submit(ring, older_request) };
-
-    ring.unregister_file(WRITER);
-    drop(writer);
-    let is_released = socket::peer_hangup(reader.as_fd()) != Hangup::None;
-
-    // SAFETY: a cancel points to no memory.
-    unsafe { submit(ring, opcode::AsyncCancel::new(PROBE_TAG).build()) };
-    for _poll_and_cancel in 0..2 {
-        next_result(ring);
-    }
-    ring.unregister_file(READER);
-    is_released
-}
 
 /// Returns whether a block device accepts `BLOCK_URING_CMD_DISCARD`. The probe names an empty range, which never reaches
 /// the device. A kernel with the command rejects the range, and any other kernel rejects the command.

@@ -2,7 +2,7 @@
 
 use crate::driver::Handle;
 use crate::slab::{Key, Slab};
-use io_uring::{squeue, types};
+use io_uring::types;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 /// The kinds of handle that the driver treats differently.
@@ -25,8 +25,6 @@ pub(super) struct Closing {
 pub(super) struct Open {
     pub(super) fd: OwnedFd,
     pub(super) kind: Kind,
-    /// Whether the descriptor is in the registered file table, at the handle's index.
-    pub(super) fixed: bool,
     /// The number of ops on this handle that are submitted to the kernel.
     pub(super) in_kernel: u32,
     /// Whether a send is in flight. A socket allows only one, because two would interleave after a
@@ -40,22 +38,10 @@ pub(super) struct Open {
 /// How an SQE refers to a file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
-    /// A descriptor, or a slot of the registered file table.
     pub(super) fd: types::Fd,
-    pub(super) fixed: bool,
     /// Whether ops may use registered buffers. The driver of an adopted device may require plain
     /// user memory, as ublk does for copying payloads.
     pub(super) fixed_memory: bool,
-}
-
-impl Target {
-    pub(super) fn flags(self) -> squeue::Flags {
-        if self.fixed {
-            squeue::Flags::FIXED_FILE
-        } else {
-            squeue::Flags::empty()
-        }
-    }
 }
 
 pub(super) struct Handles(pub(super) Slab<Open>);
@@ -79,14 +65,8 @@ impl Handles {
     /// Returns how an SQE must refer to the handle's file.
     pub(super) fn target(&self, handle: Handle) -> Option<Target> {
         let open = self.get(handle)?;
-        let number = if open.fixed {
-            i32::try_from(handle.index).expect("the table is smaller than 2^31")
-        } else {
-            open.fd.as_raw_fd()
-        };
         Some(Target {
-            fd: types::Fd(number),
-            fixed: open.fixed,
+            fd: types::Fd(open.fd.as_raw_fd()),
             fixed_memory: open.kind != Kind::Adopted,
         })
     }

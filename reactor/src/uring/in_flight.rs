@@ -97,7 +97,7 @@ impl InFlightOp {
     ) -> squeue::Entry {
         let transferred = self.transferred_bytes;
         let fd = target.fd;
-        let entry = match &mut self.op {
+        match &mut self.op {
             Op::Accept { .. } => {
                 opcode::Accept::new(fd, std::ptr::null_mut(), std::ptr::null_mut())
                     .flags(libc::SOCK_CLOEXEC)
@@ -111,7 +111,7 @@ impl InFlightOp {
                     .as_ref()
                     .expect("made at submission")
                     .as_raw_fd();
-                return opcode::Connect::new(types::Fd(socket), address, len).build();
+                opcode::Connect::new(types::Fd(socket), address, len).build()
             }
             Op::Recv { into, .. } => recv(fd, into, &mut self.scratch, scratch_pool),
             Op::Send { parts, .. } if self.zero_copy => {
@@ -157,8 +157,7 @@ impl InFlightOp {
                 command, payload, ..
             } => opcode::UringCmd16::new(fd, *command).cmd(*payload).build(),
             Op::Secure { .. } | Op::Close { .. } => unreachable!("the op is not an SQE"),
-        };
-        entry.flags(target.flags())
+        }
     }
 
     pub(super) fn on_cqe(&mut self, result: i32) -> NextStep {

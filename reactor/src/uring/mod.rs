@@ -69,8 +69,6 @@ pub struct UringConfig {
     /// How long to busy-poll for completions before sleeping, in microseconds, for as long as polling is effective.
     /// Zero disables polling. An idle reactor sleeps in either case.
     pub spin_us: u32,
-    /// Use registered files if the kernel releases them promptly. If false, the driver behaves as on other kernels.
-    pub registered_files: bool,
     /// Send large buffers from [`Arena::for_zero_copy`] without a copy, where the kernel and the route allow it.
     pub zero_copy_sends: bool,
     pub arena: ArenaConfig,
@@ -87,7 +85,6 @@ impl Default for UringConfig {
             handles_max: 4096,
             timers_max: 64 * 1024,
             spin_us: 0,
-            registered_files: true,
             zero_copy_sends: true,
             arena: ArenaConfig::default(),
             drain_ms: 5000,
@@ -97,7 +94,7 @@ impl Default for UringConfig {
 
 /// The io_uring driver. It must stay on the thread that created it.
 pub struct UringDriver {
-    // Declared first so that it is dropped first: the ring must not outlive the registered memory and files.
+    // Declared first so that it is dropped first: the ring must not outlive the registered memory.
     ring: Ring,
     handles: Handles,
     ops: Slab<InFlightOp>,
@@ -165,13 +162,6 @@ impl UringDriver {
         )?;
         let arena = Arena::new(&config.arena)?;
         ring.register_arena(&arena)?;
-        if config.registered_files {
-            ring.register_files(config.handles_max);
-            if !behaviour::releases_files_promptly(&mut ring) {
-                ring.unregister_files();
-            }
-            ring.counters = Counters::default();
-        }
         let arena_base = arena.as_iovec().iov_base.addr();
         let (doorbells, doorbell_event) = create_doorbells()?;
         Ok(Self {

@@ -4,14 +4,13 @@
 use super::handles::{self, Closing, Kind, Open, Target};
 use super::in_flight::{NextStep, OpState};
 use super::ring::Cqe;
-use super::{CANCEL_BIT, DOORBELL_TAG, UringDriver, zero_copy};
+use super::{CANCEL_BIT, DOORBELL_TAG, UringDriver};
 use crate::driver::{Completion, Done, Event, Handle, Op, SEND_PARTS_MAX, handle_of, total_bytes};
 use crate::error::Errno;
-use crate::probe::ZERO_COPY_SEND;
 use crate::slab::Key;
 use crate::socket;
 use io_uring::{opcode, types};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 
 impl UringDriver {
     pub(super) fn on_cqe(&mut self, cqe: Cqe) -> Option<Completion> {
@@ -80,15 +79,12 @@ impl UringDriver {
     }
 
     pub(super) fn adopt_as(&mut self, fd: OwnedFd, kind: Kind) -> Result<Handle, Errno> {
-        let raw = fd.as_raw_fd();
-        let may_lend = self.config.zero_copy_sends && self.ring.features.has(ZERO_COPY_SEND);
         let open = Open {
             fd,
             kind,
-            fixed: false,
             in_kernel: 0,
             sending: false,
-            zero_copy_attempts: if may_lend { zero_copy::ATTEMPTS } else { 0 },
+            zero_copy_attempts: self.zero_copy_attempts(),
             closing: None,
         };
         let key = self
@@ -96,8 +92,6 @@ impl UringDriver {
             .0
             .insert(open)
             .map_err(|_| Errno::TOO_MANY_HANDLES)?;
-        let fixed = self.ring.register_file(key.index, raw);
-        self.handles.0.get_mut(key).expect("just inserted").fixed = fixed;
         Ok(Handle {
             index: key.index,
             generation: key.generation,
@@ -147,9 +141,6 @@ impl UringDriver {
             open.in_kernel, 0,
             "uring: closing a handle with ops in flight"
         );
-        if open.fixed {
-            self.ring.unregister_file(handle.index);
-        }
         if closing.reset && open.kind == Kind::Socket {
             socket::reset_on_close(open.fd.as_fd());
         }
@@ -220,7 +211,6 @@ impl UringDriver {
                 .expect("open while ops are on it"),
             None => Target {
                 fd: types::Fd(-1),
-                fixed: false,
                 fixed_memory: false,
             },
         };

@@ -6,7 +6,7 @@ use crate::error::{Errno, SetupError};
 use crate::probe::{self, Features};
 use io_uring::{IoUring, cqueue, squeue};
 use std::collections::VecDeque;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::AsRawFd;
 
 /// The largest buffer that the kernel can register, in bytes. A larger arena is registered in pieces.
 pub(super) const FIXED_BUFFER_BYTES: usize = 1 << 30;
@@ -73,7 +73,6 @@ pub(super) struct Ring {
     pub(super) counters: Counters,
     /// Completions taken from the queue and not yet handled.
     pub(super) arrived: VecDeque<Cqe>,
-    fixed_files: bool,
     /// Whether the arena is registered.
     buffers: bool,
     /// The reason why the arena is not registered.
@@ -100,7 +99,6 @@ impl Ring {
             features,
             counters: Counters::default(),
             arrived: VecDeque::new(),
-            fixed_files: false,
             buffers: false,
             memlock_shortage: None,
         };
@@ -169,46 +167,6 @@ impl Ring {
 
     pub(super) const fn has_fixed_buffers(&self) -> bool {
         self.buffers
-    }
-
-    /// Creates the registered file table. The kernel rejects a table larger than the process's open file limit, so the
-    /// size is capped, and handles beyond the table use plain descriptors.
-    pub(super) fn register_files(&mut self, count: u32) {
-        use rustix::process::{Resource, getrlimit};
-        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let count = count.min(u32::try_from(limit).unwrap_or(u32::MAX));
-        self.fixed_files = self.ring.submitter().register_files_sparse(count).is_ok();
-        self.features.set(probe::FIXED_FILES, self.fixed_files);
-    }
-
-    /// Removes the registered file table and releases its files. Later ops use plain descriptors.
-    pub(super) fn unregister_files(&mut self) {
-        if self.fixed_files && self.ring.submitter().unregister_files().is_err() {
-            tracing::warn!(
-                "uring: cannot unregister files; they stay open until the kernel destroys the ring"
-            );
-        }
-        self.fixed_files = false;
-        self.features.set(probe::FIXED_FILES, false);
-    }
-
-    /// Adds a descriptor to the registered file table. Returns true if ops may use the slot.
-    pub(super) fn register_file(&mut self, slot: u32, fd: RawFd) -> bool {
-        self.fixed_files
-            && self
-                .ring
-                .submitter()
-                .register_files_update(slot, &[fd])
-                .is_ok()
-    }
-
-    /// Removes a descriptor from the registered file table.
-    pub(super) fn unregister_file(&mut self, slot: u32) {
-        let gone = self.ring.submitter().register_files_update(slot, &[-1]);
-        assert!(
-            gone.is_ok(),
-            "uring: cannot empty file slot {slot}: {gone:?}"
-        );
     }
 
     /// Queues one entry. If the submission queue is full, submits the queued entries first.
@@ -300,11 +258,9 @@ impl Ring {
 }
 
 impl Drop for Ring {
-    /// Releases the registered files, the pinned memory and the task's registration of the ring. The kernel tears down
-    /// a closed ring later, in a worker, and other processes may be waiting for the memory or for the files' locks and
-    /// exclusive claims.
+    /// Releases the pinned memory and the task's registration of the ring. The kernel tears down a closed ring later,
+    /// in a worker, and other processes may be waiting for the memory.
     fn drop(&mut self) {
-        self.unregister_files();
         if self.buffers && self.ring.submitter().unregister_buffers().is_err() {
             tracing::warn!(
                 "uring: cannot unregister buffers; they stay locked until the kernel destroys the ring"

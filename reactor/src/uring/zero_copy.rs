@@ -5,12 +5,18 @@
 //! the driver keeps its own windows of the buffers, a *loan*. A loan can outlive its socket.
 //!
 //! The kernel holds references to the pages, so a driver that is dropped does not wait for its loans.
+//!
+//! A loan also keeps the ring alive after its process has exited, until the peer acknowledges the bytes or the
+//! connection times out. The driver therefore registers no files with the ring. They would stay open for that long, and
+//! the next process could not take over its ports, its stores and its ublk devices.
 
 use super::UringDriver;
 use super::in_flight::is_refusal;
 use super::ring::Cqe;
 use crate::arena::Buf;
 use crate::driver::{Handle, Op};
+use crate::error::SetupError;
+use crate::probe::ZERO_COPY_SEND;
 use crate::slab::Key;
 use std::collections::BTreeMap;
 
@@ -20,7 +26,7 @@ const SEND_BYTES_MIN: u32 = 64 * 1024;
 const LENT_WINDOWS_MAX: usize = 256;
 /// A socket stops trying after the kernel has copied or refused this many sends in a row. It copies all sends within
 /// a machine.
-pub(super) const ATTEMPTS: u8 = 4;
+const ATTEMPTS: u8 = 4;
 
 /// `IORING_NOTIF_USAGE_ZC_COPIED`, in the result of a notification.
 const COPIED: u32 = 1 << 31;
@@ -55,6 +61,21 @@ impl Loans {
 }
 
 impl UringDriver {
+    /// Returns how many zero-copy sends may fail in a row on a new socket.
+    pub(super) fn zero_copy_attempts(&self) -> u8 {
+        // Loans count as locked memory of the user. Under a low limit they would leave none for that user's next ring.
+        let is_limit_low = matches!(
+            self.ring.memlock_shortage,
+            Some(SetupError::MemlockTooLow { limit_bytes, needed_bytes }) if limit_bytes < needed_bytes
+        );
+        let is_enabled = self.config.zero_copy_sends && self.ring.features.has(ZERO_COPY_SEND);
+        if is_enabled && !is_limit_low {
+            ATTEMPTS
+        } else {
+            0
+        }
+    }
+
     /// Updates the loan of an op whose result has arrived, if it is a zero-copy send.
     pub(super) fn on_zero_copy_result(&mut self, cqe: Cqe) {
         let in_flight = self.ops.get(Key::from_u64(cqe.user_data));
@@ -95,12 +116,17 @@ impl UringDriver {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::test::sockets::{drain, send};
-    use crate::test::{Bench, config, pattern, token};
-    use crate::{Arena, ArenaConfig, Done, Driver, DriverKind, Errno};
+    use crate::test::sockets::{drain, recv, send};
+    use crate::test::{Bench, config, pattern, socket, token};
+    use crate::{AnyDriver, Arena, ArenaConfig, Done, Driver, DriverKind, Errno};
+    use std::io::Read as _;
+    use std::net::{SocketAddr, TcpListener};
     use std::os::unix::net::UnixStream;
+    use std::process::Command;
+    use std::time::Duration;
 
     const PART_BYTES: u32 = 128 * 1024;
+    const EXITED_DURING_LOAN: i32 = 42;
 
     fn lending_arena() -> Arena {
         Arena::for_zero_copy(&ArenaConfig::of([0, 0, 8])).unwrap()
@@ -170,6 +196,37 @@ mod test {
         wait_for_loans(&mut bench, &arena);
     }
 
+    /// Opens an idle and a stalled connection, and exits without closing them, as a daemon does that is killed.
+    fn exit_during_a_loan(to: SocketAddr) -> ! {
+        let (mut bench, arena) = (Bench::new(DriverKind::Uring), lending_arena());
+        let [idle, stalled] = [(); 2].map(|()| socket(bench.run(Op::Connect { to }).1).0);
+        let into = bench.window(8, |_| {});
+        bench.io.submit(token(1), recv(idle, into));
+        // This exceeds the peer's receive window, and fits the send buffer.
+        let data = pattern(3 * PART_BYTES as usize, 1);
+        bench.run(send(stalled, parts(&arena, &data))).1.unwrap();
+        assert!(arena.in_use_bytes() > 0);
+        std::process::exit(EXITED_DURING_LOAN)
+    }
+
+    #[test]
+    fn a_process_that_exits_during_a_loan_releases_its_other_files() {
+        const NAME: &str = "a_process_that_exits_during_a_loan_releases_its_other_files";
+        const PEER: &str = "UBS_TEST_PEER";
+        if let Ok(address) = std::env::var(PEER) {
+            exit_during_a_loan(address.parse().unwrap());
+        }
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.env(PEER, listener.local_addr().unwrap().to_string());
+        let output = child.arg(NAME).output().unwrap();
+        assert_eq!(output.status.code(), Some(EXITED_DURING_LOAN), "{output:?}");
+        let (mut idle, _) = listener.accept().unwrap();
+        let hang_limit = Duration::from_secs(30);
+        idle.set_read_timeout(Some(hang_limit)).unwrap();
+        assert_eq!(idle.read_to_end(&mut Vec::new()).unwrap(), 0);
+    }
+
     #[test]
     fn a_reset_ends_a_blocked_send_and_its_loan() {
         let ordinary = Arena::on_demand(&ArenaConfig::of([0, 0, 8])).unwrap();
@@ -187,16 +244,33 @@ mod test {
         }
     }
 
+    fn assert_copies(mut bench: Bench) {
+        let (near, far) = bench.pair();
+        let data = pattern(PART_BYTES as usize, 1);
+        let op = send(near, parts(&lending_arena(), &data));
+        bench.io.submit(token(1), op);
+        assert!(drain(&mut bench, far, data.len()) == data);
+        assert_eq!(bench.io.counters().zero_copy_sends, 0);
+    }
+
     #[test]
     fn zero_copy_sends_can_be_disabled() {
         let mut config = config();
         config.zero_copy_sends = false;
-        let (mut bench, arena) = (Bench::with(DriverKind::Uring, config), lending_arena());
-        let (near, far) = bench.pair();
-        let data = pattern(PART_BYTES as usize, 1);
-        bench.io.submit(token(1), send(near, parts(&arena, &data)));
-        assert!(drain(&mut bench, far, data.len()) == data);
-        assert_eq!(bench.io.counters().zero_copy_sends, 0);
+        assert_copies(Bench::with(DriverKind::Uring, config));
+    }
+
+    #[test]
+    fn a_driver_that_is_short_of_locked_memory_copies_its_sends() {
+        let mut bench = Bench::new(DriverKind::Uring);
+        let AnyDriver::Uring(driver) = &mut bench.io else {
+            panic!("not a uring driver")
+        };
+        driver.ring.memlock_shortage = Some(SetupError::MemlockTooLow {
+            limit_bytes: 8 << 20,
+            needed_bytes: 64 << 20,
+        });
+        assert_copies(bench);
     }
 
     #[test]

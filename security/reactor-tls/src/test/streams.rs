@@ -183,7 +183,8 @@ fn a_connection_returns_its_large_buffer_when_its_traffic_is_light() {
 #[test]
 fn the_buffers_of_zero_copy_sends_are_reused_only_after_the_peer_has_their_records() {
     let mut end = End {
-        driver: driver(DriverKind::Uring, [80, 4, 72]),
+        // Zero-copy sends need an arena that fits the limit on locked memory, which is 8 MiB for ordinary users.
+        driver: driver(DriverKind::Uring, [80, 4, 40]),
         secured: Secured::new(Inbox::default(), credentials(SERVER, true)),
     };
     let [receiver, sender] = end.socket_pair();
@@ -193,11 +194,11 @@ fn the_buffers_of_zero_copy_sends_are_reused_only_after_the_peer_has_their_recor
     end.wait(1).1.unwrap();
 
     // The peer does not read yet, so later records are encrypted while earlier ones wait in the socket.
-    let data = random_bytes(1, 8 << 20);
+    let data = random_bytes(1, 4 << 20);
     end.submit(1, end.send_op(sender, &data, 128 * 1024));
     (0..16).for_each(|_| end.iterate());
     assert!(end.receive_all(receiver, data.len(), 128 * 1024) == data);
-    assert_eq!(end.wait(1).1, Ok(Done::Bytes(8 << 20)));
+    assert_eq!(end.wait(1).1, Ok(Done::Bytes(4 << 20)));
     assert!(end.driver.counters().zero_copy_sends > 1);
 
     for socket in [sender, receiver] {
