@@ -19,7 +19,8 @@ Backings, all written in full beforehand:
     disk      O_DIRECT files on a disk with a volatile cache. Every side sends real flushes.
 Sides:
     ours, ours-tls (security required, encrypted), ours-nbd (fio through clientd), all with checksums
-    old, old-tls, old-nbd: the same with the programs of UBS_OLD_BIN, and their default digests
+    old, old-tls, old-nbd: the same with the programs of UBS_OLD_BIN; their clientd uses digests too
+    ours-plain (no digests), which is the counterpart of old, because ubs-bench of release 0.3 has none
     vita (CRC32C), vita-plain (no checksums, Vitastor's default), ceph (CRC32C, no cephx, no client cache, no manager)
 
 Nothing is pinned, because the systems divide their work differently between client and servers. CPU time and device
@@ -29,6 +30,7 @@ and all daemons. `machine_us` adds kernel threads, and means something only on a
 from __future__ import annotations
 
 import argparse
+import copy
 import ctypes
 import fcntl
 import json
@@ -249,7 +251,10 @@ class Ours(Side):
         self.bin = Path(os.environ["UBS_OLD_BIN" if name.startswith("old") else "UBS_BIN"])
         self.dir = site.control / name
         self.env = dict(os.environ, UBS_STORAGED__TRIM_FILES="false", UBS_CLIENTD__REACTORS="1")
+        if name in ("old", "old-nbd"):
+            self.env |= {"UBS_CLIENTD__PATHS__HEADER_DIGEST": "true", "UBS_CLIENTD__PATHS__DATA_DIGEST": "true"}
         self.identity: Words = []
+        self.bench_options: Words = []
         secure = ["--secure"] if name.endswith("-tls") else []
         mib = 320 if site.backing == "memory" else 640
         devices = [site.device(f"{name}-storaged{number}", mib) for number in (1, 2, 3)]
@@ -306,7 +311,13 @@ class Ours(Side):
 
     def bench(self, volume: str, *options: object) -> Words:
         return [self.bin / "ubs-bench", "volume", "--json", "--metad", self.env["UBS_METAD"], *self.identity,
-                "--volume", volume, "--seed", random.getrandbits(30), *options]
+                "--volume", volume, "--seed", random.getrandbits(30), *self.bench_options, *options]
+
+    def without_digests(self) -> Ours:
+        """Returns a side that loads the same cluster."""
+        side = copy.copy(self)
+        side.bench_options = ["--no-digests"]
+        return side
 
     def command(self, volume: str, load: Load, seconds: float | None) -> Words:
         parts = max(1, load.kib // 128)  # clientd splits large requests in the same way
@@ -478,6 +489,11 @@ class Ceph(Side):
         return self.fio(["--ioengine=rbd", "--pool=rbd", f"--rbdname={volume}"], load, seconds)
 
 
+# These sides load the cluster of "ours" or "old", if that side precedes them.
+OTHER_CLIENTS: dict[str, Callable[[Ours], Side]] = {
+    "ours-nbd": OursOverNbd, "old-nbd": OursOverNbd, "ours-plain": Ours.without_digests}
+
+
 def start(site: Site, names: Sequence[str]) -> dict[str, Side]:
     sides: dict[str, Side] = {}
     kinds: dict[str, Callable[[Site, str], Side]] = {
@@ -485,11 +501,12 @@ def start(site: Site, names: Sequence[str]) -> dict[str, Side]:
         "vita": Vitastor, "vita-plain": Vitastor, "ceph": Ceph}
     for name in names:
         print(f"{time.strftime('%T')} starting {name}", file=sys.stderr)
-        if name.endswith("-nbd"):
-            cluster = sides.get(name.removesuffix("-nbd"))
-            sides[name] = OursOverNbd(cluster if isinstance(cluster, Ours) else Ours(site, name))
-        else:
+        if name in kinds:
             sides[name] = kinds[name](site, name)
+        else:
+            started = sides.get(name.partition("-")[0])
+            cluster = started if isinstance(started, Ours) else Ours(site, name)
+            sides[name] = OTHER_CLIENTS[name](cluster)
     return sides
 
 
@@ -555,7 +572,7 @@ def resilver(site: Site, side: Side, host_iops: int, seconds: float = 12) -> Fig
 
 def idle(sides: dict[str, Side], seconds: float = 20) -> dict[str, Figures]:
     """Measures all clusters during the same interval. No volume is attached."""
-    clusters = {name: side for name, side in sides.items() if not name.endswith("-nbd")}
+    clusters = {name: side for name, side in sides.items() if name not in OTHER_CLIENTS}
     before = {name: cpu_s(side.servers + side.others) for name, side in clusters.items()}
     time.sleep(seconds)
     return {name: {"cpu_percent": (cpu_s(side.servers + side.others) - before[name]) / seconds * 100,
@@ -606,7 +623,8 @@ def report(path: Path) -> None:
             print(f"{case}{name:11}", *(f"{key}={value:.{0 if value > 99 else 2}f}" for key, value in medians.items()))
     print("Ratios of IOPS within rounds: median [smallest-largest]")
     pairs = [("ours", "vita"), ("ours", "vita-plain"), ("ours", "ceph"), ("ours-tls", "vita"), ("ours-nbd", "vita"),
-             ("ours-nbd", "ceph"), ("ours", "old"), ("ours-tls", "old-tls"), ("ours-nbd", "old-nbd")]
+             ("ours-nbd", "ceph"), ("ours", "old"), ("ours-plain", "old"), ("ours-tls", "old-tls"),
+             ("ours-nbd", "old-nbd")]
     for case, rounds in cases.items():
         cells = []
         for ours, peer in pairs:

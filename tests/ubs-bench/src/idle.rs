@@ -232,6 +232,7 @@ impl IdleVolumes {
                 volume: name.clone(),
                 host: options.host.clone(),
                 snapshot_every: None,
+                no_digests: false,
             };
             let (metad, attachment) = Metad::attach(&one, registered, mailbox.clone())
                 .with_context(|| format!("cannot attach volume {name}"))?;

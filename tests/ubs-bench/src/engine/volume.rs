@@ -42,6 +42,9 @@ pub(crate) struct VolumeOptions {
     /// Take a snapshot at this interval in seconds, and delete the previous one
     #[arg(long, value_parser = parse_pause)]
     pub(crate) snapshot_every: Option<f64>,
+    /// Disable header and data digests, which release 0.3 did not use by default
+    #[arg(long)]
+    pub(crate) no_digests: bool,
 }
 
 fn parse_pause(text: &str) -> Result<f64, String> {
@@ -69,8 +72,11 @@ impl VolumeEngine {
         let doorbell = driver.doorbell(token).context("cannot create a doorbell")?;
         let mailbox = Mailbox::new(MAILBOX_CAPACITY, doorbell);
         let (metad, attachment) = Metad::attach(options, None, mailbox.clone())?;
-        let initiator =
+        let mut initiator =
             initiator::Config::new(OWNER_INITIATOR, attachment.host_nqn, attachment.host_id);
+        if options.no_digests {
+            (initiator.header_digest, initiator.data_digest) = (Some(false), Some(false));
+        }
         let config = VolumesConfig {
             owner: OWNER_VOLUMES,
             initiator,
