@@ -132,6 +132,14 @@ struct Class {
     slot_bytes: u32,
 }
 
+/// The CRC32C of a byte range of a slot.
+#[derive(Clone, Copy)]
+struct RangeCrc {
+    start: u32,
+    len_bytes: u32,
+    crc: u32,
+}
+
 struct Inner {
     mapping: Mapping,
     classes: [Class; SLOT_BYTES.len()],
@@ -144,6 +152,8 @@ struct Inner {
     reserved: [Cell<u32>; SLOT_BYTES.len()],
     unreserved_in_use: [Cell<u32>; SLOT_BYTES.len()],
     is_unreserved: Box<[Cell<bool>]>,
+    /// For each slot, the last result of [`Buf::crc32c`] since a window of the slot was frozen.
+    last_crc: Box<[Cell<Option<RangeCrc>>]>,
     allows_zero_copy: bool,
 }
 
@@ -276,6 +286,7 @@ impl Arena {
             reserved: Default::default(),
             unreserved_in_use: Default::default(),
             is_unreserved: (0..slot).map(|_| Cell::new(false)).collect(),
+            last_crc: (0..slot).map(|_| Cell::new(None)).collect(),
             allows_zero_copy,
         }))
     }
@@ -481,6 +492,7 @@ impl BufMut {
 
     /// Converts this into a shared window, whose bytes cannot change.
     pub fn freeze(self) -> Buf {
+        self.0.arena.last_crc[self.0.slot as usize].set(None);
         Buf(self.0)
     }
 
@@ -520,6 +532,24 @@ impl Buf {
 
     pub fn bytes(&self) -> &[u8] {
         self.0.bytes()
+    }
+
+    /// Returns the CRC32C of the bytes. Clones share the result, so a payload for several replicas is read only once.
+    pub fn crc32c(&self) -> u32 {
+        let (start, len_bytes) = (self.0.start, self.0.len_bytes);
+        let last = &self.0.arena.last_crc[self.0.slot as usize];
+        if let Some(known) = last.get()
+            && (known.start, known.len_bytes) == (start, len_bytes)
+        {
+            return known.crc;
+        }
+        let crc = crate::crc::crc32c(self.bytes());
+        last.set(Some(RangeCrc {
+            start,
+            len_bytes,
+            crc,
+        }));
+        crc
     }
 
     /// Returns whether the window belongs to an arena from [`Arena::for_zero_copy`].
@@ -564,6 +594,24 @@ mod test {
 
     fn arena(small: u32) -> Arena {
         Arena::new(&ArenaConfig::of([small, 1, 1])).unwrap()
+    }
+
+    #[test]
+    fn a_shared_crc_belongs_to_one_range_and_one_content() {
+        let arena = arena(1);
+        let check = |buf: &Buf| assert_eq!(buf.crc32c(), crc_fast::crc32_iscsi(buf.bytes()));
+        let mut window = arena.take(4096).unwrap();
+        window.bytes_mut()[0] = 1;
+        let buf = window.freeze();
+        for (start, len_bytes) in [(0, 512), (512, 512), (0, 4096), (0, 4096)] {
+            check(&buf.slice(start, len_bytes));
+        }
+        let mut window = buf.try_unfreeze().unwrap();
+        window.bytes_mut()[0] = 2;
+        check(&window.freeze());
+        let mut reused = arena.take(4096).unwrap();
+        reused.bytes_mut()[0] = 3;
+        check(&reused.freeze());
     }
 
     #[test]

@@ -5,7 +5,7 @@ use super::receiver::{Expect, Incoming, PendingReadBytes, Receiver};
 use super::request::Request;
 use super::sender::Sender;
 use crate::proto::host::QueueId;
-use crate::proto::pdu::digest;
+use reactor::crc::crc32c;
 use reactor::{Buf, BufMut, Handle, OpId};
 
 /// ```text
@@ -180,9 +180,9 @@ impl Connection {
         let range = start..start + incoming.len_bytes as usize;
         let index = incoming.slot.index;
         match incoming.slot.queue {
-            QueueId::Admin => digest(&self.collected[usize::from(index)][range]),
+            QueueId::Admin => crc32c(&self.collected[usize::from(index)][range]),
             QueueId::Io | QueueId::Io2 | QueueId::Io3 | QueueId::Io4 => {
-                digest(&read_window(&mut self.pending, index).bytes()[range])
+                crc32c(&read_window(&mut self.pending, index).bytes()[range])
             }
         }
     }

@@ -29,6 +29,13 @@ impl Body {
             Self::Connect(data) => data.as_bytes(),
         }
     }
+
+    fn digest(&self) -> u32 {
+        match self {
+            Self::Window(window) => window.crc32c(),
+            Self::None | Self::Connect(_) => digest(self.bytes()),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -126,12 +133,11 @@ impl Sender {
         header: &Header,
         body: Body,
     ) -> u32 {
-        let data = body.bytes();
-        let data_bytes = u32::try_from(data.len()).expect("at most 128 KiB");
+        let data_bytes = u32::try_from(body.bytes().len()).expect("at most 128 KiB");
         let free = &mut page.bytes_mut()[at as usize..];
         let mut written = framing.encode(header, data_bytes, free);
         let with_digest = framing.digests.data && data_bytes > 0 && header.kind().has_digests();
-        let trailer = with_digest.then(|| digest(data).to_le_bytes());
+        let trailer = with_digest.then(|| body.digest().to_le_bytes());
         let mut from = at;
         match body {
             Body::None => {}

@@ -33,7 +33,7 @@ pub use counters::TargetCounters;
 
 use crate::proto::controller::limits::CNTLID_MAX;
 use crate::proto::controller::{Core, Effect, Event, Need, Outgoing, Response};
-use crate::proto::pdu::{digest, digest_matches};
+use crate::proto::pdu::digest_matches;
 use accept::NewSocket;
 use batches::Batches;
 use buffers::{Buffers, large_slots_are_scarce};
@@ -41,6 +41,7 @@ use limits::{GRANTED_BYTES_MAX_DEFAULT, SMALL_PAYLOAD_BYTES_MAX};
 use link::Link;
 use log_limit::LogLimit;
 use purpose::Purpose;
+use reactor::crc::crc32c;
 use reactor::{BufMut, Completion, Done, Driver, Errno, Handle, Op, SetupError, Token};
 use shares::{Shares, SlotCounts};
 use staging::StagingLoans;
@@ -503,7 +504,7 @@ impl Target {
                 let matches = slot.is_none_or(|slot| {
                     let (start, len) = (offset_bytes as usize, len_bytes as usize);
                     let data = &link.held.buffer_mut(slot).bytes()[start..start + len];
-                    digest_matches(received, digest(data))
+                    digest_matches(received, crc32c(data))
                 });
                 if !matches {
                     self.note_wrong_data_digest(io, connection);

@@ -242,7 +242,7 @@ impl SendBuilder {
                 }
             }
             Payload::Buf(buf) => {
-                let data_digest = digested.then(|| digest(buf.bytes()));
+                let data_digest = digested.then(|| buf.crc32c());
                 self.end();
                 self.parts.push(buf);
                 if let Some(data_digest) = data_digest {

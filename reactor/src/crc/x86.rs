@@ -1,4 +1,4 @@
-//! CRC32C of exactly 4 KiB on x86-64 processors with AVX2.
+//! CRC32C of blocks of 4 KiB on x86-64 processors with AVX2.
 //!
 //! The vector unit folds the first half of the block while the `crc32` instruction runs through the four quarters of
 //! the second half. The length is fixed, so the constants that combine the five results are computed at compile time.
@@ -18,20 +18,31 @@ const POLYNOMIAL: u32 = 0x82f6_3b78;
 /// The CRC of a block of zeroes. Adding it accounts for the initial value and the final inversion.
 const CRC_OF_ZEROES: u32 = !times_power_of_x(u32::MAX, 4096 * 8);
 
-/// Returns `None` if the processor lacks the instructions, or has the 512-bit ones that `crc-fast` uses.
+/// Returns `None` if there is no block, or if the processor lacks the instructions or has the 512-bit ones that
+/// `crc-fast` uses.
 #[inline]
-pub(super) fn crc32c(block: &Block) -> Option<u32> {
-    if !is_supported() {
-        None
+pub(super) fn crc32c(blocks: &[Block]) -> Option<u32> {
+    let of_block = if !is_supported() {
+        return None;
     } else if !is_x86_feature_detected!("vpclmulqdq") {
-        // SAFETY: the processor has the features that the function needs.
-        Some(unsafe { with_128_bits(block) })
+        with_128_bits
     } else if !is_x86_feature_detected!("avx512vl") {
-        // SAFETY: as above.
-        Some(unsafe { with_256_bits(block) })
+        with_256_bits
     } else {
-        None
-    }
+        return None;
+    };
+    // SAFETY: the processor has the features that the function needs.
+    let crcs = blocks.iter().map(|block| unsafe { of_block(block) });
+    // SAFETY: as above.
+    crcs.reduce(|crc, next| unsafe { append_block(crc, next) })
+}
+
+/// Returns the CRC of some bytes followed by one block, from the CRCs of both.
+#[inline]
+#[target_feature(enable = "sse4.2,pclmulqdq")]
+fn append_block(crc: u32, of_block: u32) -> u32 {
+    let shifted = _mm_crc32_u64(0, shift(crc.into(), const { shift_factor(4096) }));
+    u32::try_from(shifted).expect("the crc32 instruction returns 32 bits") ^ of_block
 }
 
 #[inline]
@@ -203,6 +214,13 @@ mod test {
         #[test]
         fn random_blocks_match_the_library(bytes in proptest::collection::vec(0..=u8::MAX, 4096)) {
             check(bytes.as_slice().try_into().unwrap());
+        }
+
+        #[test]
+        fn any_number_of_blocks_matches_the_library(bytes in proptest::collection::vec(0..=u8::MAX, 5 * 4096)) {
+            for len in [0, 1, 4095, 4097, 2 * 4096, 3 * 4096, 5 * 4096] {
+                assert_eq!(crate::crc::crc32c(&bytes[..len]), crc_fast::crc32_iscsi(&bytes[..len]));
+            }
         }
     }
 }
