@@ -22,7 +22,8 @@ pub const SLOT_BYTES: [u32; 3] = [4 * 1024, 16 * 1024, 128 * 1024];
 pub struct ArenaConfig {
     /// The number of slots of each size, in the order of [`SLOT_BYTES`].
     pub slot_counts: [u32; 3],
-    /// Try huge pages first, and fall back to normal pages. The arena's `Debug` output shows which it got.
+    /// Try reserved huge pages first, then transparent ones, and fall back to normal pages. The arena's `Debug` output
+    /// shows whether it got reserved ones.
     pub huge_pages: bool,
 }
 
@@ -79,12 +80,24 @@ impl Mapping {
             let rounded = wanted.next_multiple_of(HUGE_PAGE_BYTES);
             // Name the page size, because the default can be as large as 1 GiB.
             let huge = libc::MAP_HUGETLB | libc::MAP_HUGE_2MB | libc::MAP_POPULATE;
-            if let Ok(mapping) = Self::map(rounded, huge) {
-                return Ok(mapping);
-            }
+            return Self::map(rounded, huge).or_else(|_| Self::transparent(wanted));
         }
         // Populate the pages now, so that registration cannot fault later.
         Self::map(wanted, libc::MAP_POPULATE)
+    }
+
+    /// Maps and populates memory that the kernel backs with transparent huge pages if it has any.
+    fn transparent(len: u64) -> Result<Self, SetupError> {
+        let mapping = Self::map(len, 0)?;
+        let base = mapping.base.as_ptr().cast();
+        // SAFETY: the range is this mapping, and neither advice changes its contents.
+        let advise = |advice| unsafe { libc::madvise(base, mapping.len_bytes, advice) } == 0;
+        if advise(libc::MADV_HUGEPAGE) && advise(libc::MADV_POPULATE_WRITE) {
+            return Ok(mapping);
+        }
+        // The kernel was built without transparent huge pages, or predates the second advice.
+        drop(mapping);
+        Self::map(len, libc::MAP_POPULATE)
     }
 
     /// Maps memory that is never registered with a ring. Pages are allocated on first access.
