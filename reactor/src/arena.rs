@@ -171,6 +171,7 @@ struct Inner {
 }
 
 impl Inner {
+    #[inline]
     fn class_of(&self, slot: u32) -> usize {
         self.classes
             .iter()
@@ -178,11 +179,13 @@ impl Inner {
             .expect("class 0 starts at slot 0")
     }
 
+    #[inline]
     fn offset_of(&self, slot: u32) -> usize {
         let class = self.classes[self.class_of(slot)];
         class.first_byte + (slot - class.first_slot) as usize * class.slot_bytes as usize
     }
 
+    #[inline]
     fn add_window(&self, slot: u32) {
         let count = &self.windows[slot as usize];
         assert!(count.get() > 0, "arena: window added to a free slot {slot}");
@@ -423,6 +426,7 @@ impl Drop for Window {
 }
 
 impl Window {
+    #[inline]
     fn sibling(&self, start: u32, len_bytes: u32) -> Self {
         self.arena.add_window(self.slot);
         Self {
@@ -433,6 +437,7 @@ impl Window {
         }
     }
 
+    #[inline]
     fn as_ptr(&self) -> *mut u8 {
         let offset = self.arena.offset_of(self.slot) + self.start as usize;
         debug_assert!(offset + self.len_bytes as usize <= self.arena.mapping.len_bytes);
@@ -441,6 +446,7 @@ impl Window {
         unsafe { self.arena.mapping.base.as_ptr().add(offset) }
     }
 
+    #[inline]
     fn bytes(&self) -> &[u8] {
         // SAFETY: the range is mapped and initialised (anonymous memory is zeroed) for as long as `arena` lives. It is
         // not written while the borrow lasts: a `BufMut` is the only window over its range and is borrowed here; the
@@ -473,10 +479,12 @@ impl BufMut {
         self.0.len_bytes == 0
     }
 
+    #[inline]
     pub fn bytes(&self) -> &[u8] {
         self.0.bytes()
     }
 
+    #[inline]
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `Window::bytes`; additionally `&mut self` borrows the only window over the
         // range, so the slice is unique.
@@ -504,12 +512,14 @@ impl BufMut {
     }
 
     /// Converts this into a shared window, whose bytes cannot change.
+    #[inline]
     pub fn freeze(self) -> Buf {
         self.0.arena.last_crc[self.0.slot as usize].set(None);
         Buf(self.0)
     }
 
     /// Returns the address of the window, for the kernel. Only drivers need it.
+    #[inline]
     pub fn as_mut_ptr(&mut self) -> *mut u8 {
         self.0.as_ptr()
     }
@@ -529,6 +539,7 @@ impl fmt::Debug for Buf {
 }
 
 impl Clone for Buf {
+    #[inline]
     fn clone(&self) -> Self {
         Self(self.0.sibling(self.0.start, self.0.len_bytes))
     }
@@ -543,6 +554,7 @@ impl Buf {
         self.0.len_bytes == 0
     }
 
+    #[inline]
     pub fn bytes(&self) -> &[u8] {
         self.0.bytes()
     }
@@ -596,6 +608,7 @@ impl Buf {
     }
 
     /// Returns the address of the window, for the kernel. Only drivers need it.
+    #[inline]
     pub fn as_ptr(&self) -> *const u8 {
         self.0.as_ptr()
     }
