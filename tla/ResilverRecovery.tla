@@ -30,6 +30,12 @@
 (* that store is out of sync, and the slice may jump to it at any moment.   *)
 (* Writes with higher numbers belong to the generation after the snapshot.  *)
 (*                                                                          *)
+(* With Switchovers, a client may release the volume and report a resume    *)
+(* point (rule S11). The point is any set of blocks, which covers every     *)
+(* order of them. An incarnation stands for the open ID. The code also      *)
+(* drops the point if the membership changes or a member restarts. The      *)
+(* model keeps it, and has no snapshots for it to lie in.                   *)
+(*                                                                          *)
 (*   here                         code                                      *)
 (*   StartRs, rs.ph               client/volume/src/core/repair/resilver.rs        *)
 (*                                start_resilver, ResilverPhase             *)
@@ -44,6 +50,8 @@
 (*                                write_intent.rs                           *)
 (*   LandLate, CopyLate, JoinLate a dead client's pending commands          *)
 (*   Jump                         server/store/src/core/offload.rs                 *)
+(*   Release, Current, Resumed    resume_point.rs report_resume_point,      *)
+(*                                current_resume_point, resume_from         *)
 (*   dirty, wit, pf               Missed::todo, is_known, planned_for       *)
 (*   bits                         Missed::is_from_bits                      *)
 (*   unf, sus                     ReplicaFlushes, Replica::suspect          *)
@@ -59,6 +67,7 @@ CONSTANTS
   MaxWrites,
   Discards,      \* whether writes may be discards
   ByBlock,       \* a write may replace the reconciliation, and a crash may make equal blocks dirty
+  Switchovers,   \* a client may release the volume to the next one
   MaxCrash,      \* store crashes
   MaxBreak,      \* connection losses
   MaxLoss,       \* disks swapped
@@ -76,6 +85,8 @@ CONSTANTS
   FWhole,        \* data copied to a joining replica is flushed before the replica is recorded as complete
   FZeroMark,     \* a blank store marks zeroed blocks even though nothing changes
   FS3Zero,       \* an S3 slice records a discard even where it reads zeroes
+  FPointOpenId,  \* a resume point ends when its target restarts
+  FPointLowered, \* the blocks that the target has missed are taken out of a resume point
   FInc           \* a member that lost unflushed writes is suspect
 
 VARIABLES
@@ -93,13 +104,15 @@ Absent == -1
 Undecided == -2   \* the current value of a block that is not reconciled
 NoW    == [n |-> -9, done |-> {}]
 NoRs   == [t |-> "none", ph |-> "none", wait |-> {}, inh |-> {}, own |-> {}, dg |-> <<>>]
+NoPoint == [t |-> "none", inc |-> 0, blank |-> FALSE, ok |-> {}]
 Region(b) == IF RegionOf = "one" THEN "r" ELSE b
 Regions   == {Region(b) : b \in Blocks}
 Of(rr)    == {b \in Blocks : Region(b) \in rr}
 
 NoClient == [up |-> FALSE, isr |-> {}, out |-> {}, cur |-> [b \in Blocks |-> 0],
              unf |-> [s \in Stores |-> {}], dirty |-> [s \in Stores |-> {}],
-             wit |-> {}, bits |-> {}, pf |-> [s \in Stores |-> 0], inc |-> [s \in Stores |-> 0], sus |-> {}]
+             wit |-> {}, bits |-> {}, pf |-> [s \in Stores |-> 0], inc |-> [s \in Stores |-> 0], sus |-> {},
+             point |-> NoPoint, resumed |-> FALSE]
 
 V0(b) == IF b \in Written THEN 0 ELSE Absent
 First == Stores \ Newcomers
@@ -117,7 +130,7 @@ InitWith(client, sessions) ==
   /\ rs = NoRs
   /\ g  = [nw |-> 0, z |-> {}, isr |-> First, left |-> {}, crash |-> 0, brk |-> 0, loss |-> 0, att |-> 1,
            leg |-> [b \in Blocks |-> {V0(b)}], bad |-> "no",
-           backup |-> [b \in Blocks |-> Absent], cut |-> -1, jumped |-> {}]
+           backup |-> [b \in Blocks |-> Absent], cut |-> -1, jumped |-> {}, point |-> NoPoint]
 
 Init == InitWith([NoClient EXCEPT !.up = TRUE, !.isr = First, !.wit = First,
                     !.cur = [b \in Blocks |-> V0(b)], !.inc = [s \in Stores |-> 1]], First)
@@ -318,7 +331,7 @@ HalfAttach(src, s, b) ==
   /\ Cont(d[src].v[b]) # Cont(d[s].v[b])
   /\ d' = [d EXCEPT ![s].v[b] = d[src].v[b], ![s].pd[b] = {d[src].v[b]}, ![src].pd[b] = {d[src].v[b]},
                     ![s].mark = @ \cup {Region(b)}]
-  /\ g' = [g EXCEPT !.att = @ + 1]
+  /\ g' = [g EXCEPT !.att = @ + 1, !.point = NoPoint]
   /\ w' = [c \in Blocks |-> NoW] /\ cp' = [c \in Blocks |-> -9] /\ rs' = NoRs
   /\ UNCHANGED <<se, cl>>
 
@@ -338,11 +351,12 @@ AttachExcept(m, src, early) ==
                                                           ELSE {IF b \in differ(s) THEN x(b) ELSE d[s].v[b]}],
                                  !.mark = @ \cup {Region(b) : b \in {y \in differ(s) :
                                              ~(Cont(x(y)) = -1 /\ Cont(d[s].v[y]) = -1)}}]]
-     /\ cl' = [NoClient EXCEPT !.up = TRUE, !.isr = m, !.wit = m,
+     /\ cl' = [NoClient EXCEPT !.up = TRUE, !.isr = m, !.wit = m, !.point = g.point,
                  !.cur = [b \in Blocks |-> IF b \in early THEN Undecided ELSE x(b)],
                  !.inc = [s \in Stores |-> IF s \in m THEN d[s].inc ELSE 0]]
      /\ se' = m
      /\ g' = [g EXCEPT !.isr = m, !.att = @ + 1, !.bad = IF legal THEN @ ELSE "illegal value at attach",
+                       !.point = NoPoint,
                        !.leg = [b \in Blocks |-> IF b \in early THEN @[b] ELSE {x(b)}]]
      /\ w' = [b \in Blocks |-> NoW] /\ cp' = [b \in Blocks |-> -9] /\ rs' = NoRs
 
@@ -370,6 +384,11 @@ AskMarks(s) ==
 \* Writes that the target has taken meanwhile need no copy.
 Planned(dirty) == {b \in dirty : w[b] = NoW \/ rs.t \notin w[b].done}
 
+\* The blocks that the previous holder has left correct on an open store.
+Resumed(t) ==
+  IF cl.point.t = t /\ cl.point.blank = d[t].blank /\ (FPointOpenId => cl.point.inc = cl.inc[t])
+  THEN cl.point.ok ELSE {}
+
 Plan ==
   LET t == rs.t IN
   /\ cl.up /\ rs.ph = "marks" /\ rs.wait \cap (cl.isr \cup {t}) = {}
@@ -377,9 +396,10 @@ Plan ==
      THEN rs' = [rs EXCEPT !.ph = "presence", !.wait = {"again"}] /\ UNCHANGED cl
      ELSE /\ rs' = [rs EXCEPT !.ph = "copying"]
           /\ LET marks == Of(rs.inh \cup IF FOwn THEN rs.own ELSE {})
-                 all   == cl.dirty[t] \cup IF t \in cl.wit THEN {} ELSE marks
+                 all   == cl.dirty[t] \cup IF t \in cl.wit THEN {} ELSE marks \ Resumed(t)
              IN cl' = [cl EXCEPT !.dirty[t] = Planned(all), !.wit = @ \cup {t},
-                                 !.bits = @ \cup ({t} \ cl.wit)]
+                                 !.bits = @ \cup ({t} \ cl.wit),
+                                 !.resumed = t \notin cl.wit /\ marks \ all # {}]
   /\ UNCHANGED <<d, se, w, cp, g>>
 
 AskPresenceOf(src) ==
@@ -391,7 +411,7 @@ AskPresence(s) ==
   /\ cl.up /\ rs.ph = "presence" /\ s \in rs.wait \cap se
   /\ rs' = [rs EXCEPT !.wait = @ \ {s}]
   /\ cl' = IF s = rs.t /\ ~FOwnPresence THEN cl
-           ELSE [cl EXCEPT !.dirty[rs.t] = @ \cup {b \in Blocks : d[s].v[b] # Absent}]
+           ELSE [cl EXCEPT !.dirty[rs.t] = @ \cup {b \in Blocks \ Resumed(rs.t) : d[s].v[b] # Absent}]
   /\ UNCHANGED <<d, se, w, cp, g>>
 
 PlanBlank ==
@@ -474,6 +494,28 @@ Join ==
   /\ UNCHANGED <<d, se, w, cp>>
 
 -----------------------------------------------------------------------------
+(* Switchovers *)
+
+\* The point of the running resilver, or else the inherited one. It still includes the dirty blocks.
+Current ==
+  IF rs = NoRs \/ rs.t \in Gateways THEN cl.point
+  ELSE LET t == rs.t
+           planned == t \in cl.wit /\ (d[t].blank => cl.pf[t] = d[t].inc)
+       IN [t |-> t, inc |-> cl.inc[t], blank |-> d[t].blank, ok |-> IF planned THEN Blocks ELSE Resumed(t)]
+
+\* The members are flushed, but the target is not. Copies in flight may still take effect.
+Release ==
+  /\ Switchovers /\ Healthy /\ Joining = {} /\ g.att < MaxAttach
+  /\ \A b \in Blocks : w[b] = NoW /\ cl.cur[b] # Undecided
+  /\ \A s \in cl.isr : cl.unf[s] = {}
+  /\ Current.t \in Seated \ cl.isr
+  /\ \E ok \in SUBSET (Current.ok \ IF FPointLowered THEN cl.dirty[Current.t] ELSE {}) :
+       g' = [g EXCEPT !.point = IF ok = {} THEN NoPoint ELSE [Current EXCEPT !.ok = ok],
+                      !.leg = [b \in Blocks |-> {n \in @[b] : n >= cl.cur[b]}]]
+  /\ cl' = NoClient /\ se' = {}
+  /\ UNCHANGED <<d, w, cp, rs>>
+
+-----------------------------------------------------------------------------
 (* S3 slices *)
 
 \* A snapshot is complete and durable on all members, and is backed up. `cut` is its last write.
@@ -510,7 +552,7 @@ Work ==
   \/ (\E out \in SUBSET Stores : Propose(out) \/ Exclude(out)) \/ AckFlush \/ WholeEarly \/ Plan \/ PlanBlank \/ FlushT \/ Inherit \/ Complete \/ Join
   \/ (cl.up /\ cl.isr \subseteq cl.sus /\ ClientGone)
   \/ \E m \in SUBSET Stores, src \in Stores : Attach(m, src)
-Host   == Stable \/ \E b \in Blocks, z \in BOOLEAN : (z => Discards) /\ StartWrite(b, z)
+Host   == Stable \/ Release \/ \E b \in Blocks, z \in BOOLEAN : (z => Discards) /\ StartWrite(b, z)
 After  == JoinLate \/ \E b \in Blocks : CopyLate(b) \/ \E s \in Stores : LandLate(s, b) \/ \E src \in Stores : HalfAttach(src, s, b)
 Faults == ClientGone \/ After \/ \E s \in Stores : StoreCrash(s) \/ ConnBreak(s) \/ DiskLoss(s)
 
@@ -548,5 +590,6 @@ NeverRejoined == ~(g.nw > 0 /\ g.crash > 0 /\ g.att > 1 /\ cl.up /\ cl.isr = Sto
 NeverWhole    == ~(g.loss > 0 /\ cl.up /\ cl.isr = Stores /\ \A s \in Stores : ~d[s].blank)
 NeverMoved    == ~(g.left # {} /\ g.att > 1 /\ cl.up /\ cl.isr \cap Newcomers # {})
 NeverJumpedIn == ~(g.jumped \cap g.isr # {} /\ g.cut > 0)
+NeverResumed  == ~(cl.up /\ cl.resumed /\ cl.isr = Stores)
 Symm == Permutations(Stores)
 =============================================================================
