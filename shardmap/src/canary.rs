@@ -219,6 +219,8 @@ mechanisms! {
     ReleasedRecord = "released-record";
     /// Hazard: a switchover splits the read-modify-write of a partial block, which then undoes the other host's write.
     SwitchoverPartialWrite = "switchover-partial-write";
+    /// Hazard: the next holder resumes a resilver beyond a write that the target has missed. Model: `FPointLowered`.
+    LowerResumePoint = "resume-point";
 }
 
 #[cfg(not(debug_assertions))]

@@ -26,11 +26,12 @@ const POOL_CANARIES: [&str; 3] = [
     "admit-before-buffer",
 ];
 /// The canaries that only seeds with pairs can catch.
-const PAIR_CANARIES: [&str; 4] = [
+const PAIR_CANARIES: [&str; 5] = [
     "switchover-flush",
     "equal-used-twice",
     "released-record",
     "switchover-partial-write",
+    "resume-point",
 ];
 /// The canaries that cost seeds must catch.
 const COST_CANARIES: [&str; 13] = [

@@ -6,6 +6,7 @@
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use crate::core::{Position, Replicator};
+use shardmap::canary::{Mechanism, enabled};
 use shardmap::grant::ResumePoint;
 use shardmap::units::{Generation, Lba, OpenId};
 
@@ -109,6 +110,7 @@ impl Replicator {
         let is_target = |at: &Position| self.replicas[*at].store == point.store;
         let at = self.out_of_sync().iter().find(is_target)?;
         if point.snapshot.is_none()
+            && enabled(Mechanism::LowerResumePoint)
             && let Some(first) = self.replicas[at].missed.todo.first()
         {
             point.next = point.next.min(first);

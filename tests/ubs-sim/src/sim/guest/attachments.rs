@@ -217,7 +217,18 @@ impl Sim {
             .is_some_and(|at| at >= since_ns)
     }
 
-    /// Compares the intact copies on the disks of the members that a holder reports as equal.
+    /// Returns whether a resume point says that a store has this block of the head (rule S11).
+    fn is_below_resume_point(&self, equal: &Equal, store: ReplicaId, block: u64) -> bool {
+        equal.resume_point.is_some_and(|point| {
+            point.store == store
+                && point.snapshot.is_none()
+                && block < point.next.0
+                && self.with_store(store.real_id(), |it| it.open_id() == point.open_id)
+                    == Some(true)
+        })
+    }
+
+    /// Compares the intact copies on the disks of the stores that a holder reports as equal.
     fn check_reported_equal(&mut self, host: usize, equal: &Equal) {
         let (volume, attach) = (self.guest_disk(), self.guest().newest);
         if volume.epoch != attach.epoch {
@@ -225,7 +236,8 @@ impl Sim {
         }
         let differs = |block: &u64| {
             let is_covered = |&(store, nsid): &(ReplicaId, Nsid)| {
-                equal.open_ids.contains_key(&store)
+                (equal.open_ids.contains_key(&store)
+                    || self.is_below_resume_point(equal, store, *block))
                     && !self.has_lost_cache_since(store, attach.at_ns)
                     && !self.has_failed(store, nsid, *block, HEAD)
             };
