@@ -235,6 +235,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                     Some((volume, Action::Report(waits))) => {
                         self.notify(volume, HostEvent::NeedsVolume(waits))
                     }
+                    Some((volume, Action::ReportUnfinishedRepair)) => {
+                        self.notify(volume, HostEvent::RepairUnfinished)
+                    }
                     Some(_) => {}
                     None => return self.notify_connection_errors(),
                 }

@@ -611,6 +611,9 @@ fn log(volume: VolumeId, event: &VolumeEvent) {
         VolumeEvent::Unreachable(reason) => {
             tracing::info!(%volume, why = reason, "the standby has no device yet");
         }
+        VolumeEvent::RepairUnfinished => {
+            tracing::warn!(%volume, "switchovers keep interrupting a repair; detach the volume from the host that does not run the guest");
+        }
         VolumeEvent::GaveWay(equal) => {
             tracing::info!(%volume, equal = equal.is_some(), "released for a switchover");
         }

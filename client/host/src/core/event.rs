@@ -46,6 +46,8 @@ pub enum VolumeEvent {
     InUse(bool),
     /// Whether requests of a released device wait for the volume.
     NeedsVolume(bool),
+    /// A switchover interrupts a resilver or reconciliation, although the holder has kept the volume for it.
+    RepairUnfinished,
     /// The attachment has ended, and the device stays with a "released" record.
     GaveWay(Option<Equal>),
     /// The attach has failed, and the device stays with a "released" record.

@@ -621,6 +621,7 @@ impl Host {
             VolumeEvent::ReadyToExit
             | VolumeEvent::InUse(_)
             | VolumeEvent::NeedsVolume(_)
+            | VolumeEvent::RepairUnfinished
             | VolumeEvent::GaveWay(_)
             | VolumeEvent::NotResumed(_)
             | VolumeEvent::NotRecorded(_)
@@ -682,6 +683,9 @@ impl Host {
             .volumes
             .get_mut(&volume)
             .expect("the caller has checked it");
+        if let Some(disk) = &mut state.disk {
+            disk.has_unfinished_repair &= !out_of_sync.is_empty() || to_reconcile > 0;
+        }
         // While the host retries an attach, the note keeps the reason of the last failure.
         let is_attaching = !serving && state.health == VolumeHealth::Attaching;
         if !state.has_failed() && !is_attaching {

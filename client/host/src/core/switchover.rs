@@ -17,7 +17,8 @@ const SERVE_MS: u64 = 200;
 const UNUSED_MS: u64 = 200;
 /// A holder interrupts a repair this often before it keeps the volume for it. An ordinary migration needs fewer releases.
 const INTERRUPTIONS_MAX: u32 = 8;
-/// It then keeps the volume for this time, which is less than the wait at which the standby reports a stall.
+/// It then keeps the volume for this time, which is less than the wait at which the standby reports a stall. The time
+/// does not grow for a longer repair, because the standby may run the guest.
 const REPAIR_MS: u64 = 8_000;
 /// It waits this long for that repair to start again. A resilver's target may open later than the members, and a release
 /// before it has received the first writes would set the resilver back (rule S11).
@@ -57,6 +58,8 @@ pub(crate) enum Action {
     Release,
     /// Report whether requests wait for the volume.
     Report(bool),
+    /// Report that this release interrupts a repair for which the holder has already kept the volume.
+    ReportUnfinishedRepair,
 }
 
 /// The counters of a disk since this process began to serve it.
@@ -77,6 +80,8 @@ pub(crate) struct Switchover {
     interruptions: u32,
     /// The last release has interrupted a repair, and none has run here since.
     expects_repair: bool,
+    /// [`Action::ReportUnfinishedRepair`] is due.
+    has_unfinished_repair: bool,
     phase: Phase,
     /// When the disk last began or ceased to admit requests.
     since: Moment,
@@ -174,6 +179,9 @@ impl Switchover {
             self.totals.waited_ns += began.map_or(0, |began| now.since_ns(began));
             return Some(Action::Report(is_needed));
         }
+        if std::mem::take(&mut self.has_unfinished_repair) {
+            return Some(Action::ReportUnfinishedRepair);
+        }
         if self.phase == Phase::Serving && self.is_repairing {
             self.expects_repair = false;
         }
@@ -183,6 +191,8 @@ impl Switchover {
                 self.interruptions = 0;
             }
             self.interruptions = self.interruptions.saturating_add(self.is_repairing.into());
+            self.has_unfinished_repair =
+                self.is_repairing && self.interruptions > INTERRUPTIONS_MAX;
             (self.phase, self.since) = (Phase::Draining, now);
             return Some(Action::Pause);
         }

@@ -68,6 +68,8 @@ pub(crate) struct VmDisk {
     /// Since when requests wait for the volume.
     pub(crate) needed_since: Option<Moment>,
     pub(crate) is_stalled: bool,
+    /// Switchovers keep interrupting a repair. This ends with the repair or with the pair.
+    pub(crate) has_unfinished_repair: bool,
     pub(crate) has_failed: bool,
     pub(crate) has_attach_failed: bool,
     /// metad has definitely refused a reclaim since the last grant.
@@ -102,6 +104,7 @@ impl VmDisk {
             previous: None,
             needed_since: None,
             is_stalled: false,
+            has_unfinished_repair: false,
             has_failed: false,
             has_attach_failed: false,
             is_refused: false,
@@ -146,6 +149,7 @@ impl VmDisk {
         self.not_before.retain(|_, due| now < *due);
         self.record_retry.take_if(|due| *due <= now);
         self.is_stalled = self.has_waited(now, STALLED_MS);
+        self.has_unfinished_repair &= desired.is_some_and(|d| role_of(d) != PairRole::Sole);
         if !desired
             .and_then(|d| d.vm.as_ref())
             .is_some_and(|vm| vm.requested)

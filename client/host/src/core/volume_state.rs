@@ -6,10 +6,14 @@ use super::rate_limit::RateLimits;
 use super::takeover::LastGrant;
 use super::vm_disk::VmDisk;
 use control_api::{ExportClient, VolumeHealth, VolumeRates};
+use control_state::limits::NOTE_BYTES_MAX;
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::{AttachGrant, SliceAddress};
 use shardmap::units::{Epoch, Moment, ReplicaId, StoreId};
 use std::collections::BTreeSet;
+
+const UNFINISHED_REPAIR: &str = "switchovers keep interrupting the repair of its replicas, which may not finish until you \
+     detach the volume from the host that does not run the guest";
 
 /// The stage of a volume on this host, which says what the host is waiting for.
 #[derive(Clone, Debug)]
@@ -196,6 +200,15 @@ impl VolumeState {
         BTreeSet::new()
     }
 
+    /// Only a working holder reports an unfinished repair, because a standby does not learn of its end.
+    fn reports_unfinished_repair(&self) -> bool {
+        self.disk
+            .as_ref()
+            .is_some_and(|disk| disk.has_unfinished_repair)
+            && self.stage.attachment().is_some()
+            && !self.has_failed()
+    }
+
     pub(crate) fn note(&self) -> String {
         if let Some(reason) = self
             .disk
@@ -206,10 +219,22 @@ impl VolumeState {
         }
         match (&self.refusal, &self.not_grown) {
             (Some(reason), _) => reason.clone(),
+            (None, _) if self.reports_unfinished_repair() => with_unfinished_repair(&self.note),
             (None, Some(reason)) if self.note.is_empty() => {
                 format!("its device keeps its old size: {reason}")
             }
             (None, _) => self.note.clone(),
         }
     }
+}
+
+/// Appends the remedy for an unfinished repair, in place of the last parts of a full note. The first part must stay
+/// first, because `ubsctl` recognizes a reconciliation by it.
+fn with_unfinished_repair(note: &str) -> String {
+    let mut parts: Vec<&str> = note.split_terminator("; ").collect();
+    parts.push(UNFINISHED_REPAIR);
+    while parts.join("; ").len() > NOTE_BYTES_MAX {
+        parts.remove(parts.len() - 2);
+    }
+    parts.join("; ")
 }

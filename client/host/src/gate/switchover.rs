@@ -210,7 +210,7 @@ impl Gate {
             Some((volume, Action::Release)) => {
                 self.volumes.release(io, volume);
             }
-            Some((_, Action::Report(_))) => {}
+            Some((_, Action::Report(_) | Action::ReportUnfinishedRepair)) => {}
             None => {
                 let due = self
                     .switchovers

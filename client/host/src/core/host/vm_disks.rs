@@ -86,6 +86,7 @@ impl Host {
             }
             VolumeEvent::PairReply(_, result) => disk.on_reply(now, result.is_ok()),
             VolumeEvent::NeedsVolume(is_needed) => disk.needed_since = is_needed.then_some(now),
+            VolumeEvent::RepairUnfinished => disk.has_unfinished_repair = true,
             VolumeEvent::Resumed => disk.on_resumed(),
             VolumeEvent::GaveWay(equal) => disk.on_released(equal),
             VolumeEvent::NotRecorded(reason) => disk.on_not_recorded(now, reason),

@@ -67,9 +67,16 @@ fn a_target_returns_the_volume_unasked_only_until_its_first_write() {
 
 #[test]
 fn a_holder_keeps_the_volume_for_a_repair_that_switchovers_keep_interrupting() {
-    // Releases the volume and gets it back. Returns when the idle holder gives way again.
+    // Releases the volume and gets it back. Returns when the idle holder gives way again. Only the release that ends a
+    // full time for the repair reports it.
     let switch = |disk: &mut Switchover, ms| {
         assert_eq!(disk.poll(at(ms), false), Some(Action::Pause));
+        if ms == 16_000 {
+            assert_eq!(
+                disk.poll(at(ms), false),
+                Some(Action::ReportUnfinishedRepair)
+            );
+        }
         assert_eq!(disk.poll(at(ms), false), Some(Action::Release));
         disk.on_released();
         disk.serve(at(ms));

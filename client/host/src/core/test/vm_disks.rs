@@ -124,6 +124,62 @@ fn a_holder_without_a_released_record_attaches_again_and_keeps_the_volume() {
     assert!(has(&fixture.pause(5_000), Request::GiveWay(GiveWay::Soon)));
 }
 
+/// Returns the status of a volume with this many unreachable stores.
+fn status_without(stores: u16, to_reconcile: u64) -> VolumeEvent {
+    let unreachable = |number: u16| OutOfSync {
+        store: ReplicaId(number.into()),
+        connection_error: Some((([127, 0, 0, 1], number).into(), "timeout".into())),
+    };
+    VolumeEvent::Status {
+        serving: true,
+        out_of_sync: (1..=stores).map(unreachable).collect(),
+        slow: [].into(),
+        to_reconcile,
+        full: [].into(),
+    }
+}
+
+#[test]
+fn a_holder_reports_an_unfinished_repair_until_the_repair_or_the_pair_ends() {
+    let has_remedy = |fixture: &Fixture| fixture.note().contains("until you detach the volume");
+    for (stores, to_reconcile, start) in [(1, 0, "not in sync"), (0, 1, "comparing")] {
+        let mut fixture = Fixture::holder(PairRole::Holder);
+        fixture.on(VolumeEvent::RepairUnfinished);
+        fixture.on(VolumeEvent::GaveWay(None));
+        assert_eq!(fixture.note(), "");
+        fixture.reply(PairCall::SwitchOver);
+        assert_eq!(calls(fixture.send_role(PairRole::Holder, None)), [ATTACH]);
+        fixture.on(VolumeEvent::Granted(grant(2)));
+        fixture.send_role(PairRole::Holder, Some(2));
+        fixture.on(status_without(stores, to_reconcile));
+        assert!(has_remedy(&fixture) && fixture.note().starts_with(start));
+        fixture.on(status_without(0, 0));
+        assert_eq!(fixture.note(), "");
+
+        fixture.on(status_without(stores, to_reconcile));
+        assert!(!has_remedy(&fixture));
+        fixture.on(VolumeEvent::RepairUnfinished);
+        assert!(has_remedy(&fixture));
+        fixture.send_role(PairRole::Sole, Some(2));
+        assert!(!has_remedy(&fixture));
+    }
+}
+
+#[test]
+fn the_note_about_an_unfinished_repair_keeps_the_connection_errors_that_fit() {
+    let mut fixture = Fixture::holder(PairRole::Holder);
+    fixture.on(status_without(12, 0));
+    fixture.on(VolumeEvent::RepairUnfinished);
+    let note = fixture.note();
+    assert!(
+        note.len() <= control_state::limits::NOTE_BYTES_MAX,
+        "{note}"
+    );
+    let error = control_api::connection_errors::find(&note, ([127, 0, 0, 1], 1).into());
+    assert_eq!(error, Some("timeout"));
+    assert!(note.ends_with("does not run the guest"), "{note}");
+}
+
 #[test]
 fn a_standby_asks_until_metad_has_the_request_and_reports_a_stall() {
     let mut fixture = Fixture::target();
