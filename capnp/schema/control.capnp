@@ -529,6 +529,7 @@ struct Reply {
     stale :group { seq @8 :UInt64; isr @9 :List(UInt32); }
     refused @10 :Refusal;
     kept @11 :List(UInt32);
+    guessesRecorded @12 :UInt64;  # level 14; the position of the report, counted like a desired index
   }
 }
 
@@ -557,6 +558,7 @@ struct DesiredSlice {
   reservedBytes @19 :UInt64; # its share of the volume's reservation
   awaitsInventory @20 :Bool; # do not create it if it is missing
   awaitedStamp @21 :UInt64;  # not 0: postpone `remove`, or else report a stamp with at least this seq
+  guessesClearedIndex @22 :UInt64; # when the volume's guesses were last cleared, counted like a desired index; 0: never
 }
 
 struct DesiredAttachment {

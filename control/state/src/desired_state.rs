@@ -99,6 +99,9 @@ pub struct DesiredSlice {
     /// If not zero, a removal waits for a stamp with at least this seq (rule V23). The storaged keeps a slice that it
     /// should `remove`, and reports when any other slice has the stamp.
     pub awaited_stamp: MembershipSeq,
+    /// The position at which the operator last cleared the volume's guesses, counted like a `desired_index`, or 0. The
+    /// store may forget the guesses that metad recorded earlier in that lineage (rule Q5).
+    pub guesses_cleared_index: u64,
 }
 
 /// The snapshot that a clone's slice starts from: a complete snapshot of another slice on the same store.
@@ -271,6 +274,7 @@ fn removal(
         reserved_bytes: 0,
         awaits_inventory: false,
         awaited_stamp: MembershipSeq(0),
+        guesses_cleared_index: 0,
     }
 }
 
@@ -342,6 +346,7 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
         access: state.slice_access(slice.volume, volume),
         awaits_inventory: volume.awaits_inventory(),
         awaited_stamp: awaited_stamp(state, volume, slice),
+        guesses_cleared_index: volume.guesses.cleared_index,
         reserved_bytes: match slice.dropped {
             true => 0,
             false => volume.share_at(volume.reservation, volume.target_blocks(), slice.position),

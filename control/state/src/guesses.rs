@@ -34,6 +34,9 @@ pub struct Guesses {
     pub revision: u64,
     /// The time of the last such report, in milliseconds since 1970.
     pub reported_unix_ms: u64,
+    /// The position at which the operator last cleared the record, counted like a `desired_index`, or 0. The stores
+    /// retain the guesses that were recorded after it.
+    pub cleared_index: u64,
     /// In ascending order, with a gap between any two.
     pub ranges: Vec<GuessedRange>,
     /// The open IDs of the volume's stores at the last event. A report under another one belongs to a new recovery.

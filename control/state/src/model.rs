@@ -355,6 +355,8 @@ pub enum Reply {
     Refused(Refusal),
     /// The slices of a reverted store that keep their data.
     Kept(BTreeSet<Nsid>),
+    /// The guesses were recorded at this position, which is counted like a `desired_index`.
+    GuessesRecorded(u64),
 }
 
 /// The object that an event is about.

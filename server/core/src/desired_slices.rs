@@ -3,7 +3,7 @@
 
 use crate::event::{Request, SliceOutcome, SliceRestore};
 use crate::flatten::Flattens;
-use crate::guess_reports::{GuessReport, GuessReports};
+use crate::guess_reports::{GuessReport, GuessReports, GuessStep};
 use crate::inventory::Inventory;
 use crate::stamp_reports::StampReports;
 use control_state::{Command, DesiredSlice};
@@ -88,6 +88,7 @@ impl DesiredSlices {
     /// Records the slices that the store at this index had when it opened.
     pub(crate) fn opened(&mut self, store_index: usize, slices: &[SliceState]) {
         self.stamps.on_store_opened(store_index, slices);
+        self.guesses.on_store_opened(store_index, slices);
         self.reservations
             .retain(|(index, _), _| *index != store_index);
         for slice in slices {
@@ -271,6 +272,7 @@ impl DesiredSlices {
             if let Some(store_index) = self.index_of(&slice) {
                 self.commands
                     .extend(self.stamps.report(store_index, &slice));
+                self.guesses.review(store_index, &slice);
             }
             self.next = self.drop_request(&slice);
             let request = self.request_for(slice).or_else(|| self.next.take());
@@ -308,19 +310,16 @@ impl DesiredSlices {
         }
     }
 
-    /// Handles the guesses that were read from a slice, and returns their report. A slice that metad does not list on
-    /// this store keeps its guesses.
+    /// Handles the unreported guesses that were read from a slice, and the position of its retained ones.
     pub(crate) fn on_guesses(
         &mut self,
         now: Moment,
-        store_index: usize,
-        nsid: Nsid,
+        (store_index, nsid): (usize, Nsid),
         runs: Vec<GuessedRun>,
-    ) -> Option<GuessReport> {
+        recorded_index: Option<u64>,
+    ) -> Option<GuessStep> {
         if runs.is_empty() {
-            self.guesses.finish((store_index, nsid));
             self.due.insert(nsid); // its removal may be waiting
-            return None;
         }
         let is_here = |slice: &&DesiredSlice| {
             self.index_of(slice) == Some(store_index)
@@ -329,27 +328,21 @@ impl DesiredSlices {
                     .conflict(store_index, nsid, slice.volume)
                     .is_none()
         };
-        let Some(&DesiredSlice { volume, .. }) = self.desired.get(&nsid).filter(is_here) else {
-            self.guesses.read_later(now, (store_index, nsid));
-            return None;
-        };
-        Some(GuessReport {
-            store_index,
-            nsid,
-            volume,
-            runs,
-        })
+        let listed = self.desired.get(&nsid).filter(is_here);
+        self.guesses
+            .set_retained((store_index, nsid), recorded_index);
+        self.guesses.on_read(now, (store_index, nsid), listed, runs)
     }
 
-    /// Handles metad's answer to a report of guesses, and returns the request to forget them if it has recorded them.
+    /// Handles metad's answer to a report of guesses, and returns the request to the store if it has recorded them.
     pub(crate) fn on_guesses_answered(
         &mut self,
         now: Moment,
         report: GuessReport,
-        is_recorded: bool,
+        recorded_index: Option<u64>,
     ) -> Option<Request> {
         self.due.insert(report.nsid);
-        self.guesses.on_answer(now, report, is_recorded)
+        self.guesses.on_answer(now, report, recorded_index)
     }
 
     /// Skips this slice and returns true if a slice of another volume has its id. The other slice is left untouched:
@@ -510,6 +503,7 @@ impl DesiredSlices {
             SliceOutcome::Removed => {
                 self.inventory.remove(store_index, nsid);
                 self.stamps.on_removed(store_index, nsid);
+                self.guesses.set_retained((store_index, nsid), None);
                 self.record_reservation((store_index, nsid), 0);
                 self.flattens.observe(nsid, false, 0);
             }

@@ -12,7 +12,9 @@ use shardmap::units::{Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use store::{FlattenProgress, Growth, GuessedRun, Offloaded, OpenStatus, RevertCheck, SliceSpec};
+use store::{
+    FlattenProgress, Growth, GuessUpdate, GuessedRun, Offloaded, OpenStatus, RevertCheck, SliceSpec,
+};
 use trust::TicketVerifier;
 use uuid::Uuid;
 
@@ -110,12 +112,15 @@ pub enum SliceUpdate {
         store_index: usize,
         seq: MembershipSeq,
     },
-    /// The slice has guessed blocks. This is repeated only after an empty [`Self::Guesses`].
+    /// The slice has unreported guesses. This is repeated only after a [`Self::Guesses`] without any.
     HasGuesses { store_index: usize },
     /// The slice's guessed blocks, or none if its store is out of service. Completes [`Request::ReadGuesses`].
     Guesses {
         store_index: usize,
+        /// The guesses that metad has not recorded.
         runs: Vec<GuessedRun>,
+        /// The position at which metad recorded the retained guesses, if there are any.
+        recorded_index: Option<u64>,
     },
 }
 
@@ -300,11 +305,11 @@ pub enum Request {
         store_index: usize,
         nsid: Nsid,
     },
-    /// Remove guesses that metad has recorded. If that fails, the next [`Self::ReadGuesses`] finds them again.
-    ForgetGuesses {
+    /// Change a slice's guesses. If that fails, the next [`Self::ReadGuesses`] finds them unchanged.
+    UpdateGuesses {
         store_index: usize,
         nsid: Nsid,
-        runs: Vec<GuessedRun>,
+        update: GuessUpdate,
     },
     /// Set whether a slice is served after [`SliceUpdate::RevertClaimed`].
     ServeReverted {
@@ -336,7 +341,7 @@ impl Request {
             | Self::Flatten { store_index, .. }
             | Self::ReadGuesses { store_index, .. }
             | Self::ServeReverted { store_index, .. }
-            | Self::ForgetGuesses { store_index, .. }
+            | Self::UpdateGuesses { store_index, .. }
             | Self::KeepGenerations { store_index, .. } => Some(*store_index),
             Self::Listen | Self::EnableChecksumJournal | Self::Hosts(_) | Self::Access(_) => None,
         }

@@ -189,6 +189,7 @@ mod test {
             parent: Some(parent),
             awaits_inventory: false,
             awaited_stamp: shardmap::units::MembershipSeq(0),
+            guesses_cleared_index: 0,
             independent,
             ..slice(nsid, false)
         }

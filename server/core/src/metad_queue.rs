@@ -25,7 +25,7 @@ pub(crate) enum MetadRequest {
     FindReverted(usize, Uuid),
     /// Reports a reverted store that metad knows, and asks which slices it keeps because no other store has their data.
     ReportReverted(usize, StoreId),
-    /// Reports guessed blocks, which their store may then forget.
+    /// Reports guessed blocks, which their store then retains for a restored metad.
     ReportGuesses(GuessReport),
     /// Sends any other command. No further request depends on its answer.
     Command(Command),

@@ -7,6 +7,7 @@ use crate::desired_slices::DesiredSlices;
 use crate::disks::{Disk, POOLS_SINCE};
 use crate::event::{Answer, Effect, Event, Request, SliceOutcome, SliceUpdate};
 use crate::flatten::FlattenStatus;
+use crate::guess_reports::GuessStep;
 use crate::inventory_reports::InventoryReports;
 use crate::metad_queue::{MetadQueue, MetadRequest};
 use crate::offload::{Offloads, S3SliceStatus, SavedS3Slice};
@@ -308,30 +309,7 @@ impl Server {
 
     fn on_slice(&mut self, now: Moment, nsid: Nsid, update: SliceUpdate, out: &mut Vec<Effect>) {
         match update {
-            SliceUpdate::Done(outcome) => {
-                if let SliceOutcome::Refused(reason) = &outcome
-                    && self.slices.refusal_of(nsid) != Some(reason)
-                {
-                    out.push(Effect::SliceRefused(nsid, reason.clone()));
-                }
-                self.note_s3_slice(nsid, &outcome);
-                let requested = self.slices.request_in_flight(nsid);
-                if requested
-                    .is_some_and(|(_, s)| !s.remove && self.slices.is_unsettled(nsid, s.volume))
-                {
-                    self.inventory_reports.refresh_later(now);
-                }
-                if outcome == SliceOutcome::Removed {
-                    self.reverts.on_removed(nsid);
-                }
-                self.metad_queue
-                    .push_commands(self.slices.done(nsid, &outcome));
-                let restoring = self.slices.take_restores().into_iter();
-                out.extend(restoring.map(|restore| Effect::StartRestore(Box::new(restore))));
-                if self.slices.has_refusals() {
-                    self.retry_by(now.plus_ms(STORE_RETRY_MS));
-                }
-            }
+            SliceUpdate::Done(outcome) => self.on_slice_done(now, nsid, &outcome, out),
             SliceUpdate::Offloaded(result) => self.offloads.on_offloaded(now, nsid, result),
             SliceUpdate::Flattened(result) => {
                 if result.is_err() {
@@ -343,12 +321,20 @@ impl Server {
                 self.disks[store_index].unchecked.remove(&nsid);
             }
             SliceUpdate::HasGuesses { store_index } => {
-                self.slices.guesses.read_later(now, (store_index, nsid))
+                self.slices.guesses.on_new_guesses(now, (store_index, nsid))
             }
-            SliceUpdate::Guesses { store_index, runs } => {
-                if let Some(report) = self.slices.on_guesses(now, store_index, nsid, runs) {
-                    self.metad_queue
-                        .push_back(MetadRequest::ReportGuesses(report));
+            SliceUpdate::Guesses {
+                store_index,
+                runs,
+                recorded_index,
+            } => {
+                let slice = (store_index, nsid);
+                match self.slices.on_guesses(now, slice, runs, recorded_index) {
+                    Some(GuessStep::Report(report)) => self
+                        .metad_queue
+                        .push_back(MetadRequest::ReportGuesses(report)),
+                    Some(GuessStep::Update(request)) => out.push(Effect::Request(request)),
+                    None => {}
                 }
             }
             SliceUpdate::Stamped { store_index, seq } => {
@@ -369,6 +355,36 @@ impl Server {
                 let command = self.slices.restored_command(nsid);
                 self.metad_queue.push_commands(command);
             }
+        }
+    }
+
+    /// Handles a store's answer to a request that creates, reserves or removes a slice.
+    fn on_slice_done(
+        &mut self,
+        now: Moment,
+        nsid: Nsid,
+        outcome: &SliceOutcome,
+        out: &mut Vec<Effect>,
+    ) {
+        if let SliceOutcome::Refused(reason) = outcome
+            && self.slices.refusal_of(nsid) != Some(reason)
+        {
+            out.push(Effect::SliceRefused(nsid, reason.clone()));
+        }
+        self.note_s3_slice(nsid, outcome);
+        let requested = self.slices.request_in_flight(nsid);
+        if requested.is_some_and(|(_, s)| !s.remove && self.slices.is_unsettled(nsid, s.volume)) {
+            self.inventory_reports.refresh_later(now);
+        }
+        if *outcome == SliceOutcome::Removed {
+            self.reverts.on_removed(nsid);
+        }
+        self.metad_queue
+            .push_commands(self.slices.done(nsid, outcome));
+        let restoring = self.slices.take_restores().into_iter();
+        out.extend(restoring.map(|restore| Effect::StartRestore(Box::new(restore))));
+        if self.slices.has_refusals() {
+            self.retry_by(now.plus_ms(STORE_RETRY_MS));
         }
     }
 
@@ -418,6 +434,7 @@ impl Server {
         self.access
             .on_desired(index, policy, (&slices, &host_nqns), host_secrets, out);
         self.offloads.set_desired(&slices);
+        self.slices.guesses.set_lineage(lineage_of(index));
         self.slices.set_desired(slices);
         self.inventory_reports.on_desired(lineage_of(index));
     }
@@ -466,10 +483,12 @@ impl Server {
             ) => {
                 self.defer_reverted(now, index, refusal_reason(refused), out);
             }
-            (MetadRequest::ReportGuesses(report), answer) => {
-                let is_recorded = answer == Answer::Reply(Reply::Done);
-                let forget = self.slices.on_guesses_answered(now, report, is_recorded);
-                out.extend(forget.map(Effect::Request));
+            (MetadRequest::ReportGuesses(report), Answer::Reply(Reply::GuessesRecorded(index))) => {
+                let update = self.slices.on_guesses_answered(now, report, Some(index));
+                out.extend(update.map(Effect::Request));
+            }
+            (MetadRequest::ReportGuesses(report), _) => {
+                self.slices.on_guesses_answered(now, report, None);
             }
             (MetadRequest::Command(command), answer) => {
                 self.on_command_answer(now, command, answer, out)

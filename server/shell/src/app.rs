@@ -270,11 +270,11 @@ impl Storaged {
             Request::ReadGuesses { store_index, nsid } => {
                 self.slices.read_guesses(store_index, nsid)
             }
-            Request::ForgetGuesses {
+            Request::UpdateGuesses {
                 store_index,
                 nsid,
-                runs,
-            } => self.slices.forget_guesses(io, store_index, nsid, runs),
+                update,
+            } => self.slices.update_guesses(io, store_index, nsid, update),
             Request::ServeReverted {
                 store_index,
                 nsid,

@@ -48,7 +48,7 @@ use store::{
 
 /// Marks the IDs of the control thread's requests, to distinguish their answers from those for the target.
 const CONTROL_BIT: u64 = 1 << 63;
-/// Marks the requests that tell a store that an association has ended, or to forget guesses. Their answers are ignored.
+/// Marks the requests that tell a store that an association has ended, or to update guesses. Their answers are ignored.
 const DISCONNECT_BIT: u64 = 1 << 62;
 /// Marks the requests that drop deleted generations. The ID also holds the NSID shifted left by one, and 1 for a drop
 /// or 0 for a listing.

@@ -2,9 +2,8 @@
 
 use crate::core::errors::StoreFault;
 use crate::core::format::geometry::GROWTH_BYTES_MIN;
-use crate::core::format::integrity_record::GuessedRun;
 use crate::core::io::Response;
-use crate::core::status::{BadBlock, HealSource, Offloaded, OpenStatus, SliceSpec};
+use crate::core::status::{BadBlock, GuessUpdate, HealSource, Offloaded, OpenStatus, SliceSpec};
 use reactor::{Buf, BufMut};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Lba, Nsid};
@@ -68,8 +67,8 @@ pub enum LocalOp {
         generation: Generation,
         blocks: Vec<Confirmation>,
     },
-    /// Removes exactly these runs from the slice's guesses, because metad has recorded them.
-    ForgetGuesses(Vec<GuessedRun>),
+    /// Retains or forgets guesses of the slice, or has them reported again.
+    UpdateGuesses(GuessUpdate),
     /// Tells a slice that is being restored which blocks of a range the backup contains. Ranges may be sent in any
     /// order, and more than once. The response is
     /// `LocalResponse::Missing`.

@@ -42,14 +42,15 @@ pub use crate::core::block_decisions::{AcceptedBlock, BlockDecisions, MovedBadBl
 pub use crate::core::block_locations::BlockFault;
 pub use crate::core::data_cursor::Cursor;
 pub use crate::core::errors::{OffloadRefusal, OpenFault, StoreFault};
-pub use crate::core::format::integrity_record::GuessedRun;
+pub use crate::core::format::integrity_record::{GuessedRun, RetainedGuesses};
 pub use crate::core::format::open_history::OpenIdMatch;
 pub use crate::core::io::{LocalResponse, Response};
 pub use crate::core::revert_detection::RevertCheck;
 pub use crate::core::slice_usage::SliceUsage;
 pub use crate::core::status::{
-    BackupJob, BadBlock, FlattenProgress, Growth, GrowthFault, HealOutcome, HealSource,
-    MetadataDamage, Offloaded, OpenStatus, Parent, SliceSpec, SliceState, Stamp, StoreUsage,
+    BackupJob, BadBlock, FlattenProgress, Growth, GrowthFault, GuessChange, GuessUpdate,
+    HealOutcome, HealSource, MetadataDamage, Offloaded, OpenStatus, Parent, SliceSpec, SliceState,
+    Stamp, StoreUsage,
 };
 pub use api::{LocalOp, PrepareOptions, StoreEvent, StoreInfo, StoreOp, StoreReply, StoreRequest};
 pub use buffers::SLOTS;

@@ -26,7 +26,7 @@ use crate::api::{LocalOp, StoreEvent, StoreOp, StoreReply, StoreRequest};
 use crate::buffers::Buffers;
 use crate::core::data_cursor::Cursor;
 use crate::core::errors::{OpenFault, StoreFault};
-use crate::core::format::integrity_record::GuessedRun;
+use crate::core::format::integrity_record::{GuessedRun, RetainedGuesses};
 use crate::core::format::open_history::OpenIdMatch;
 use crate::core::io::LocalResponse;
 use crate::core::io::{Command, CommandId, Effect, Event as CoreEvent, IoId, Response};
@@ -298,9 +298,14 @@ impl Store {
         self.core.all_checksummed()
     }
 
-    /// Iterates over the slices with guesses that metad has not recorded yet. See [`LocalOp::ForgetGuesses`].
+    /// Iterates over the slices with guesses that metad has not recorded yet. See [`LocalOp::UpdateGuesses`].
     pub fn guesses(&self) -> impl Iterator<Item = (Nsid, &[GuessedRun])> {
         self.core.guesses()
+    }
+
+    /// Returns the guesses of a slice that metad has recorded and the operator has not cleared.
+    pub fn retained_guesses(&self, nsid: Nsid) -> Option<&RetainedGuesses> {
+        self.core.retained_guesses(nsid)
     }
 
     /// Returns whether the write-intent bit of a block's region is set. For test checkers.

@@ -12,7 +12,7 @@ use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId};
 const END_MAX: u64 = u64::MAX / BLOCK_BYTES as u64;
 
 impl Step<'_> {
-    /// The store forgets its guesses when this succeeds, so a report about an unknown slice is refused.
+    /// The store stops reporting its guesses when this succeeds, so a report about an unknown slice is refused.
     pub(super) fn record_guesses(
         &mut self,
         id: VolumeId,
@@ -27,8 +27,9 @@ impl Step<'_> {
             ));
         };
         let (store, volume) = (slice.store.real_id(), &self.state.volumes[&id]);
+        let recorded = Reply::GuessesRecorded(self.desired_index());
         if volume.phase == Phase::Deleting {
-            return Ok(Reply::Done);
+            return Ok(recorded);
         }
         let mut guesses = volume.guesses.clone();
         let open_id = |store: StoreId| Some(self.state.store(store)?.open_id);
@@ -44,10 +45,11 @@ impl Step<'_> {
             self.state.volumes.get_mut(&id).expect("just read").guesses = guesses;
         }
         self.outdate_backups_after_guess(id);
-        Ok(Reply::Done)
+        Ok(recorded)
     }
 
     pub(super) fn clear_guesses(&mut self, id: VolumeId, revision: u64) -> Result<Reply, Refusal> {
+        let cleared_index = self.desired_index();
         let volume = self.volume(id)?;
         if volume.guesses.ranges.is_empty() {
             return Ok(Reply::Done);
@@ -63,8 +65,10 @@ impl Step<'_> {
         }
         volume.guesses = Guesses {
             revision,
+            cleared_index,
             ..Guesses::default()
         };
+        self.wake_stores(id);
         self.emit(Change::VolumeChanged(id, VolumeEvent::GuessesCleared));
         Ok(Reply::Done)
     }
@@ -89,6 +93,7 @@ fn check_ranges(nsid: Nsid, ranges: &[GuessedRange]) -> Result<(), Refusal> {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::desired_state::slice_of_server;
     use crate::fixtures::{TestCluster, VOL};
     use crate::{Command, RefusalCode, VolumeChange};
     use shardmap::level::Level;
@@ -119,7 +124,11 @@ mod test {
 
     /// Runs a command, and returns the revision and the numbers of ranges and of events.
     fn after(it: &mut TestCluster, command: Command) -> (u64, usize, usize) {
-        assert_eq!(it.run(command), Reply::Done);
+        let reply = it.run(command);
+        assert!(
+            matches!(reply, Reply::Done | Reply::GuessesRecorded(_)),
+            "{reply:?}"
+        );
         let guesses = &it.state.volumes[&VOL].guesses;
         let events = it.state.events.iter().filter(|e| e.kind == "BlocksGuessed");
         (guesses.revision, guesses.ranges.len(), events.count())
@@ -149,6 +158,28 @@ mod test {
         assert_eq!(after(&mut it, clear(2)), (2, 0, 1));
         assert_eq!(after(&mut it, report(slices[0], &[(5, 1)])), (3, 1, 2));
         assert_eq!(it.refused(clear(2)), RefusalCode::Invalid);
+    }
+
+    #[test]
+    fn the_servers_learn_which_reports_the_operator_has_cleared() {
+        let (mut it, slices) = cluster();
+        let record = |it: &mut TestCluster| {
+            let Reply::GuessesRecorded(index) = it.run(report(slices[0], &[(5, 1)])) else {
+                panic!("the report is not recorded");
+            };
+            index
+        };
+        let before = record(&mut it);
+        it.run(clear(1));
+        let after = record(&mut it);
+        for nsid in &slices {
+            let server = it.state.stores[&it.state.slices[nsid].store.real_id()].server;
+            let cleared = slice_of_server(&it.state, server, *nsid)
+                .unwrap()
+                .guesses_cleared_index;
+            assert!(before < cleared && cleared < after);
+            assert_eq!(it.state.servers[&server].desired_index, cleared);
+        }
     }
 
     #[test]

@@ -42,6 +42,7 @@ fn desired(nsid: u32, confirmed: bool) -> DesiredSlice {
         independent: true,
         awaits_inventory: false,
         awaited_stamp: MembershipSeq(0),
+        guesses_cleared_index: 0,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
     }

@@ -47,6 +47,7 @@ fn desired(generation: u32, snapshots: &[u32]) -> DesiredSlice {
         independent: true,
         awaits_inventory: false,
         awaited_stamp: shardmap::units::MembershipSeq(0),
+        guesses_cleared_index: 0,
         s3: Some(S3Backup {
             address: format!("site:{generation}"),
             generation: Generation(generation),

@@ -24,6 +24,7 @@ pub(crate) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
         independent: true,
         awaits_inventory: false,
         awaited_stamp: shardmap::units::MembershipSeq(0),
+        guesses_cleared_index: 0,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
     }

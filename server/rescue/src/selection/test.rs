@@ -63,6 +63,7 @@ fn replica(slot: u16, (stride, replicas): (u16, u8), (seq, isr): (u64, u64)) -> 
         crash_peers: Members::EMPTY,
         earlier_peers: Members::EMPTY,
         space: slice::StoreSpace::Ample,
+        guesses_recorded_index: None,
     };
     Replica {
         disk: slot.into(),

@@ -5,7 +5,7 @@ use crate::command_trace::{ExecutedCommand, StoreAction};
 use reactor::Driver;
 use shardmap::units::Nsid;
 use storaged_core::SliceUpdate;
-use store::{GuessedRun, LocalOp};
+use store::{GuessUpdate, LocalOp};
 
 impl Slices {
     /// Queues an event for each change that the control thread does not know yet. Returns whether any is queued.
@@ -63,24 +63,30 @@ impl Slices {
         let store = self.stores[store_index].as_ref().filter(|s| s.is_serving());
         let found = store.and_then(|store| store.guesses().find(|(slice, _)| *slice == nsid));
         let runs = found.map(|(_, runs)| runs.to_vec()).unwrap_or_default();
+        let retained = store.and_then(|store| store.retained_guesses(nsid));
+        let recorded_index = retained.map(|it| it.recorded_index);
         if runs.is_empty() {
             self.recovery_reports
                 .with_guesses
                 .remove(&(store_index, nsid));
         }
-        let update = SliceUpdate::Guesses { store_index, runs };
+        let update = SliceUpdate::Guesses {
+            store_index,
+            runs,
+            recorded_index,
+        };
         self.app_events.push_back(AppEvent::Slice(nsid, update));
     }
 
     /// The store's answer is not needed, because the control thread reads the guesses again in any case.
-    pub(crate) fn forget_guesses(
+    pub(crate) fn update_guesses(
         &mut self,
         io: &mut dyn Driver,
         store_index: usize,
         nsid: Nsid,
-        runs: Vec<GuessedRun>,
+        update: GuessUpdate,
     ) {
         let id = DISCONNECT_BIT | u64::from(nsid.0);
-        self.submit_local(io, store_index, id, nsid, LocalOp::ForgetGuesses(runs));
+        self.submit_local(io, store_index, id, nsid, LocalOp::UpdateGuesses(update));
     }
 }

@@ -173,7 +173,7 @@ impl Core {
             Local::SetChecksums { generation, blocks } => {
                 self.confirm(id, nsid, generation, &blocks, Sender::Healer, out)
             }
-            Local::ForgetGuesses(runs) => self.forget_guesses(id, nsid, &runs, out),
+            Local::UpdateGuesses(update) => self.update_guesses(id, nsid, update, out),
             Local::DeclareBackupBlocks { range, blocks } => {
                 self.declare_backup_blocks(id, nsid, range, &blocks, out)
             }

@@ -1,12 +1,20 @@
-//! Records the blocks whose content was accepted without proof, until metad has recorded them too (rules Q4 and I6 in
-//! `docs/internals/replication-integrity.md`). A block gets its new checksum only when its guess is durable.
+//! Records the blocks whose content was accepted without proof, until the operator has cleared them (rules Q4, Q5 and
+//! I6 in `docs/internals/replication-integrity.md`). A block gets its new checksum only when its guess is durable.
+//!
+//! ```text
+//! guessed --> unreported --metad records it--> retained --the operator clears it--> forgotten
+//!                 ^-------metad is restored-------'
+//! ```
 //!
 //! That record has a fixed size and becomes approximate, so the exact blocks also go to the log.
 
 use super::checksum_cache::{Check, Sums};
 use super::errors::StoreFault;
-use super::format::integrity_record::{GUESSED_RUNS_MAX, GuessedRun};
+use super::format::integrity_record::{
+    ALL_GUESSED_RUNS_MAX, GUESSED_RUNS_MAX, GuessedRun, RetainedGuesses,
+};
 use super::io::{CommandId, Effect, Outbox, Response};
+use super::status::{GuessChange, GuessUpdate};
 use super::{Core, Phase, Waiter};
 use shardmap::units::{Generation, Lba, Nsid, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -58,9 +66,8 @@ impl GuessedRun {
     }
 }
 
-/// Adds a run to a list that is sorted by address. If the list is full, its two closest runs become one approximate
-/// run.
-fn insert(runs: &mut Vec<GuessedRun>, mut run: GuessedRun) {
+/// Adds a run to a list that is sorted by address, and that may have `runs_max` runs.
+fn insert(runs: &mut Vec<GuessedRun>, mut run: GuessedRun, runs_max: usize) {
     runs.retain(|other| {
         let touches = other.start.0 <= run.end() && run.start.0 <= other.end();
         let joins = touches && other.generation == run.generation;
@@ -70,7 +77,12 @@ fn insert(runs: &mut Vec<GuessedRun>, mut run: GuessedRun) {
         !joins
     });
     runs.insert(runs.partition_point(|other| other.start < run.start), run);
-    if runs.len() > GUESSED_RUNS_MAX {
+    coarsen(runs, runs_max);
+}
+
+/// Merges the two closest runs into one approximate run, until at most `runs_max` remain.
+fn coarsen(runs: &mut Vec<GuessedRun>, runs_max: usize) {
+    while runs.len() > runs_max {
         let gaps = runs
             .windows(2)
             .map(|pair| pair[1].start.0.saturating_sub(pair[0].end()));
@@ -81,10 +93,18 @@ fn insert(runs: &mut Vec<GuessedRun>, mut run: GuessedRun) {
 }
 
 impl Core {
-    /// Iterates over the slices that have guesses.
+    /// Iterates over the slices that have guesses which metad has not recorded.
     pub fn guesses(&self) -> impl Iterator<Item = (Nsid, &[GuessedRun])> {
         let all = self.integrity.guesses.iter();
         all.map(|(nsid, runs)| (Nsid(*nsid), runs.as_slice()))
+    }
+
+    pub fn retained_guesses(&self, nsid: Nsid) -> Option<&RetainedGuesses> {
+        self.integrity.retained_guesses.get(&nsid.0)
+    }
+
+    pub(super) fn guesses_recorded_index(&self, nsid: Nsid) -> Option<u64> {
+        self.retained_guesses(nsid).map(|it| it.recorded_index)
     }
 
     /// Takes the guessed blocks that must be logged now.
@@ -105,11 +125,20 @@ impl Core {
             start: lba,
             blocks: 1,
         };
-        insert(self.integrity.guesses.entry(nsid).or_default(), run);
+        self.add_unreported_guess(nsid, run);
         self.guessing
             .add_to_batch(self.slices[&nsid].spec.volume, lba);
         self.counts.blocks_guessed += 1;
         self.touch_integrity_record(nsid);
+    }
+
+    /// The retained runs make way for the new one, so that they do not make a report approximate.
+    fn add_unreported_guess(&mut self, nsid: u32, run: GuessedRun) {
+        let unreported = self.integrity.guesses.entry(nsid).or_default();
+        insert(unreported, run, GUESSED_RUNS_MAX);
+        if let Some(retained) = self.integrity.retained_guesses.get_mut(&nsid) {
+            coarsen(&mut retained.runs, ALL_GUESSED_RUNS_MAX - unreported.len());
+        }
     }
 
     /// Repeats a verification when the guesses that it has recorded are durable.
@@ -138,25 +167,59 @@ impl Core {
         }
     }
 
-    /// Removes the runs that metad has recorded. If a crash undoes this, they are merely reported again.
-    pub(super) fn forget_guesses(
+    /// Follows metad's record of a slice's guesses. If a crash undoes the update, storaged repeats it.
+    pub(super) fn update_guesses(
         &mut self,
         id: CommandId,
         nsid: Nsid,
-        recorded: &[GuessedRun],
+        update: GuessUpdate,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         self.guessing.end_batches(); // the operator can now see the report
         self.slice_of(nsid)?;
-        if let Some(mut runs) = self.integrity.guesses.remove(&nsid.0) {
-            runs.retain(|run| !recorded.contains(run));
-            if !runs.is_empty() {
-                self.integrity.guesses.insert(nsid.0, runs);
+        let current_index = self.guesses_recorded_index(nsid);
+        let has_guesses = current_index.is_some() || self.integrity.guesses.contains_key(&nsid.0);
+        if has_guesses && update.expected_index == current_index {
+            let retained = self.integrity.retained_guesses.remove(&nsid.0);
+            let retained = retained.map(|it| it.runs).unwrap_or_default();
+            match update.change {
+                GuessChange::Recorded { runs, index } => {
+                    self.retain_guesses(nsid.0, retained, &runs, index);
+                }
+                GuessChange::Cleared => {}
+                GuessChange::ReportAgain => {
+                    for run in retained {
+                        self.add_unreported_guess(nsid.0, run);
+                    }
+                }
             }
             self.touch_integrity_record(nsid.0);
         }
         out.push(Effect::respond(id, Ok(Response::Done)));
         Ok(())
+    }
+
+    /// Moves the `recorded` runs to the retained ones. A run that has grown since the report also stays unreported.
+    fn retain_guesses(
+        &mut self,
+        nsid: u32,
+        mut runs: Vec<GuessedRun>,
+        recorded: &[GuessedRun],
+        recorded_index: u64,
+    ) {
+        let mut unreported = self.integrity.guesses.remove(&nsid).unwrap_or_default();
+        unreported.retain(|run| !recorded.contains(run));
+        for run in recorded {
+            insert(&mut runs, *run, ALL_GUESSED_RUNS_MAX - unreported.len());
+        }
+        if !unreported.is_empty() {
+            self.integrity.guesses.insert(nsid, unreported);
+        }
+        let retained = RetainedGuesses {
+            recorded_index,
+            runs,
+        };
+        self.integrity.retained_guesses.insert(nsid, retained);
     }
 }
 
@@ -175,7 +238,8 @@ mod test {
             let blocks: Vec<_> = blocks.iter().map(|(g, lba)| (1 + g % generations, *lba)).collect();
             let mut runs = Vec::new();
             for &(generation, lba) in &blocks {
-                insert(&mut runs, GuessedRun { generation: Generation(generation), start: Lba(lba), blocks: 1 });
+                let run = GuessedRun { generation: Generation(generation), start: Lba(lba), blocks: 1 };
+                insert(&mut runs, run, GUESSED_RUNS_MAX);
             }
             prop_assert!(runs.len() <= GUESSED_RUNS_MAX && runs.is_sorted_by_key(|run| run.start));
             for (generation, lba) in &blocks {

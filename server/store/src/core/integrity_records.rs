@@ -4,7 +4,7 @@
 use super::Core;
 use super::findings::Findings;
 use super::format::entry::Entry;
-use super::format::integrity_record::{GuessedRun, IntegrityRecord};
+use super::format::integrity_record::{GuessedRun, IntegrityRecord, RetainedGuesses};
 use super::journal::Ticket;
 use shardmap::units::Nsid;
 use slice::Members;
@@ -14,8 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct IntegrityRecords {
     /// The slices that were unchecked at the last clean stop.
     pub(super) stopped_unchecked: BTreeSet<u32>,
-    /// The guesses of the slices that have any, in ascending order.
+    /// The unreported guesses of the slices that have any, in ascending order.
     pub(super) guesses: BTreeMap<u32, Vec<GuessedRun>>,
+    pub(super) retained_guesses: BTreeMap<u32, RetainedGuesses>,
     pub(super) findings: Findings,
     /// The crash peers that a stamp has removed, for the slices that have any.
     pub(super) removed_peers: BTreeMap<u32, Members>,
@@ -35,6 +36,7 @@ impl IntegrityRecords {
             corrupt: self.findings.recorded(nsid),
             removed_peers: self.removed_peers_of(nsid),
             blocks_filled: self.blocks_filled_of(nsid),
+            retained_guesses: self.retained_guesses.get(&nsid).cloned(),
         }
     }
 
@@ -54,6 +56,9 @@ impl IntegrityRecords {
         if !record.guesses.is_empty() {
             self.guesses.insert(nsid, record.guesses);
         }
+        if let Some(retained) = record.retained_guesses {
+            self.retained_guesses.insert(nsid, retained);
+        }
         if !record.removed_peers.is_empty() {
             self.removed_peers.insert(nsid, record.removed_peers);
         }
@@ -66,6 +71,7 @@ impl IntegrityRecords {
     pub(super) fn forget_slice(&mut self, nsid: u32) {
         self.stopped_unchecked.remove(&nsid);
         self.guesses.remove(&nsid);
+        self.retained_guesses.remove(&nsid);
         self.removed_peers.remove(&nsid);
         self.blocks_filled.remove(&nsid);
         self.findings.forget_slice(nsid);

@@ -2,11 +2,10 @@
 
 use super::checksum_cache::Span;
 use super::errors::StoreFault;
-use super::format::integrity_record::GuessedRun;
 use super::mirrored::{MirrorIo, Mirrored, Role};
 use super::status::{
-    BadBlock, FlattenProgress, Growth, HealOutcome, HealSource, Offloaded, OpenStatus, Scrubbed,
-    ScrubbedMetadata, SliceSpec,
+    BadBlock, FlattenProgress, Growth, GuessUpdate, HealOutcome, HealSource, Offloaded, OpenStatus,
+    Scrubbed, ScrubbedMetadata, SliceSpec,
 };
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Lba, Nsid};
@@ -56,7 +55,7 @@ pub enum Local {
         generation: Generation,
         blocks: Vec<Confirmation>,
     },
-    ForgetGuesses(Vec<GuessedRun>),
+    UpdateGuesses(GuessUpdate),
     DeclareBackupBlocks {
         range: std::ops::Range<Lba>,
         blocks: BlockSet,

@@ -678,6 +678,7 @@ impl Core {
             self.was_clean,
             self.space_left(Some(slice)),
             unchecked.map(|it| (it.crash_peers(slice.epoch), it.earlier_peers)),
+            self.guesses_recorded_index(slice.spec.nsid),
         )
     }
 

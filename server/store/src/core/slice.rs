@@ -229,6 +229,7 @@ impl Slice {
         clean: bool,
         space: StoreSpace,
         peers: Option<(Members, Members)>,
+        guesses_recorded_index: Option<u64>,
     ) -> SliceState {
         let (crash_peers, earlier_peers) = peers.unwrap_or_default();
         SliceState {
@@ -252,6 +253,7 @@ impl Slice {
             crash_peers,
             earlier_peers,
             space,
+            guesses_recorded_index,
         }
     }
 

@@ -1,6 +1,7 @@
 //! Defines the types that describe a store and its slices (its parts of volumes) to callers: the specification and
 //! state of a slice, the store's space usage, and the results of opening, scrubbing and repairing.
 
+use super::format::integrity_record::GuessedRun;
 use shardmap::map::Shape;
 use shardmap::units::{Epoch, Generation, Incarnation, Lba, Nsid, OpenId, VolumeId, WriteTick};
 use slice::{Members, SliceStatus, StoreSpace};
@@ -88,6 +89,8 @@ pub struct SliceState {
     pub earlier_peers: Members,
     /// Whether this slice can allocate, given its own reservation and those of the others.
     pub space: StoreSpace,
+    /// The position at which metad recorded the slice's retained guesses, if it has any.
+    pub guesses_recorded_index: Option<u64>,
 }
 
 impl SliceState {
@@ -294,4 +297,22 @@ pub struct StoreUsage {
     pub journal_used_bytes: u64,
     /// Whether a slice without a reservation can allocate.
     pub space: StoreSpace,
+}
+
+/// A change of a slice's guesses that follows from metad's record (rule Q5).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GuessUpdate {
+    /// The store ignores the update unless this is still the slice's [`SliceState::guesses_recorded_index`].
+    pub expected_index: Option<u64>,
+    pub change: GuessChange,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GuessChange {
+    /// metad has recorded these runs at this position. The store retains them, and no longer lists them as unreported.
+    Recorded { runs: Vec<GuessedRun>, index: u64 },
+    /// The operator has cleared the retained runs. The store forgets them.
+    Cleared,
+    /// metad was restored, and may have lost the retained runs. The store lists them as unreported again.
+    ReportAgain,
 }

@@ -110,7 +110,7 @@ pub(super) fn split(
         }
         LocalOp::Inspect(range, generation) => Local::Inspect(range, generation),
         LocalOp::SetChecksums { generation, blocks } => Local::SetChecksums { generation, blocks },
-        LocalOp::ForgetGuesses(runs) => Local::ForgetGuesses(runs),
+        LocalOp::UpdateGuesses(update) => Local::UpdateGuesses(update),
         LocalOp::FinishRestore => Local::FinishRestore,
         LocalOp::Flatten { irreparable } => Local::Flatten { irreparable },
         LocalOp::Offload {

@@ -555,7 +555,8 @@ impl Sim {
             | Reply::Host(_)
             | Reply::Volume(_)
             | Reply::Granted(_)
-            | Reply::Kept(_)) => {
+            | Reply::Kept(_)
+            | Reply::GuessesRecorded(_)) => {
                 self.fail(format!("SetIsr answered by {other:?}"));
                 None
             }

@@ -436,10 +436,8 @@ fn report_guess(it: &mut TestCluster) {
         blocks: 1,
         is_approximate: false,
     }];
-    assert_eq!(
-        it.run(change(VOL, VolumeChange::ReportGuesses { nsid, ranges })),
-        Reply::Done
-    );
+    let reply = it.run(change(VOL, VolumeChange::ReportGuesses { nsid, ranges }));
+    assert!(matches!(reply, Reply::GuessesRecorded(_)), "{reply:?}");
 }
 
 fn awaits_full_backup(it: &TestCluster) -> bool {

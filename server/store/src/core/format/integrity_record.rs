@@ -12,13 +12,19 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 /// The bytes of a slice page that are reserved for the record.
 pub const PAGE_RANGE: std::ops::Range<usize> = 512..4096;
 pub const GUESSED_RUNS_MAX: usize = 128;
+/// The limit on a slice's unreported and retained runs together. The retained ones are merged to fit.
+pub const ALL_GUESSED_RUNS_MAX: usize = GUESSED_RUNS_MAX + 8;
 pub const CORRUPT_BLOCKS_MAX: usize = 64;
 /// The slice was unchecked at the last clean stop.
 const STOPPED_UNCHECKED: u32 = 1;
 /// The removed crash peers follow the arrays.
 const HAS_REMOVED_PEERS: u32 = 2;
-/// The number of filled blocks is the last field.
+/// The number of filled blocks follows.
 const HAS_BLOCKS_FILLED: u32 = 4;
+/// The retained guesses come last.
+const HAS_RETAINED_GUESSES: u32 = 8;
+const KNOWN_FLAGS: u32 =
+    STOPPED_UNCHECKED | HAS_REMOVED_PEERS | HAS_BLOCKS_FILLED | HAS_RETAINED_GUESSES;
 
 /// A range of a volume with blocks that were accepted although no checksum and no other replica supported them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,10 +35,19 @@ pub struct GuessedRun {
     pub blocks: u64,
 }
 
+/// The guesses that metad has recorded and the operator has not cleared. A restored metad needs them again (rule Q5).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RetainedGuesses {
+    /// The position in metad's history of the last report. The store does not interpret it.
+    pub recorded_index: u64,
+    pub runs: Vec<GuessedRun>,
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IntegrityRecord {
     /// The slice was unchecked at the last clean stop.
     pub stopped_unchecked: bool,
+    /// The guesses that metad has not recorded yet.
     pub guesses: Vec<GuessedRun>,
     /// The corrupt blocks, each with the checksum of its bad content.
     pub corrupt: Vec<BlockChecksum>,
@@ -40,6 +55,7 @@ pub struct IntegrityRecord {
     pub removed_peers: Members,
     /// The number of blocks that the slice's flatten has recorded as lost only with the filler.
     pub blocks_filled: u64,
+    pub retained_guesses: Option<RetainedGuesses>,
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -65,33 +81,35 @@ struct RawCorrupt {
     checksum: U32,
 }
 
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+struct RawRetained {
+    recorded_index: U64,
+    runs: U16,
+}
+
 const BYTES_MAX: usize = size_of::<RawHead>()
-    + GUESSED_RUNS_MAX * size_of::<RawGuess>()
+    + size_of::<RawRetained>()
+    + ALL_GUESSED_RUNS_MAX * size_of::<RawGuess>()
     + CORRUPT_BLOCKS_MAX * size_of::<RawCorrupt>()
     + 2 * size_of::<U64>();
 const _: () = assert!(PAGE_RANGE.start + BYTES_MAX <= PAGE_RANGE.end);
 
 impl IntegrityRecord {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        assert!(self.guesses.len() <= GUESSED_RUNS_MAX && self.corrupt.len() <= CORRUPT_BLOCKS_MAX);
+        assert!(self.is_within_limits());
         let count = |len: usize| u16::try_from(len).expect("checked").into();
         let flags = (u32::from(self.stopped_unchecked) * STOPPED_UNCHECKED)
             | (u32::from(!self.removed_peers.is_empty()) * HAS_REMOVED_PEERS)
-            | (u32::from(self.blocks_filled > 0) * HAS_BLOCKS_FILLED);
+            | (u32::from(self.blocks_filled > 0) * HAS_BLOCKS_FILLED)
+            | (u32::from(self.retained_guesses.is_some()) * HAS_RETAINED_GUESSES);
         let head = RawHead {
             flags: flags.into(),
             guesses: count(self.guesses.len()),
             corrupt: count(self.corrupt.len()),
         };
         out.extend_from_slice(head.as_bytes());
-        for run in &self.guesses {
-            let raw = RawGuess {
-                generation: run.generation.0.into(),
-                start: run.start.0.into(),
-                blocks: run.blocks.into(),
-            };
-            out.extend_from_slice(raw.as_bytes());
-        }
+        encode_runs(&self.guesses, out);
         for found in &self.corrupt {
             let raw = RawCorrupt {
                 block: found.block.into(),
@@ -104,43 +122,89 @@ impl IntegrityRecord {
                 out.extend_from_slice(U64::new(optional).as_bytes());
             }
         }
+        if let Some(retained) = &self.retained_guesses {
+            let raw = RawRetained {
+                recorded_index: retained.recorded_index.into(),
+                runs: count(retained.runs.len()),
+            };
+            out.extend_from_slice(raw.as_bytes());
+            encode_runs(&retained.runs, out);
+        }
+    }
+
+    fn is_within_limits(&self) -> bool {
+        let retained = self.retained_guesses.as_ref().map_or(0, |it| it.runs.len());
+        self.guesses.len() <= GUESSED_RUNS_MAX
+            && self.guesses.len() + retained <= ALL_GUESSED_RUNS_MAX
+            && self.corrupt.len() <= CORRUPT_BLOCKS_MAX
     }
 
     /// Decodes the record at the start of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
         let (head, rest) = RawHead::ref_from_prefix(bytes).map_err(|_| Corrupt::Length)?;
         let flags = head.flags.get();
-        if flags & !(STOPPED_UNCHECKED | HAS_REMOVED_PEERS | HAS_BLOCKS_FILLED) != 0 {
+        if flags & !KNOWN_FLAGS != 0 {
             return Err(Corrupt::Unknown);
         }
-        let (guesses, rest) = <[RawGuess]>::ref_from_prefix_with_elems(rest, head.guesses.into())
-            .map_err(|_| Corrupt::Length)?;
+        let (guesses, rest) = take_runs(head.guesses, rest)?;
         let (corrupt, rest) = <[RawCorrupt]>::ref_from_prefix_with_elems(rest, head.corrupt.into())
             .map_err(|_| Corrupt::Length)?;
         let (removed_peers, rest) = take_optional(flags & HAS_REMOVED_PEERS != 0, rest)?;
-        let (blocks_filled, _) = take_optional(flags & HAS_BLOCKS_FILLED != 0, rest)?;
-        let overflows = |raw: &RawGuess| raw.start.get().checked_add(raw.blocks.get()).is_none();
-        let too_long = guesses.len() > GUESSED_RUNS_MAX || corrupt.len() > CORRUPT_BLOCKS_MAX;
-        if too_long || guesses.iter().any(overflows) {
-            return Err(Corrupt::Value);
-        }
-        let guesses = guesses.iter().map(|raw| GuessedRun {
-            generation: Generation(raw.generation.get()),
-            start: Lba(raw.start.get()),
-            blocks: raw.blocks.get(),
-        });
+        let (blocks_filled, rest) = take_optional(flags & HAS_BLOCKS_FILLED != 0, rest)?;
+        let retained_guesses = (flags & HAS_RETAINED_GUESSES != 0).then(|| decode_retained(rest));
         let corrupt = corrupt.iter().map(|raw| BlockChecksum {
             block: raw.block.get(),
             checksum: raw.checksum.get(),
         });
-        Ok(Self {
+        let record = Self {
             stopped_unchecked: flags & STOPPED_UNCHECKED != 0,
-            guesses: guesses.collect(),
+            guesses,
             corrupt: corrupt.collect(),
             removed_peers: Members(removed_peers),
             blocks_filled,
-        })
+            retained_guesses: retained_guesses.transpose()?,
+        };
+        record
+            .is_within_limits()
+            .then_some(record)
+            .ok_or(Corrupt::Value)
     }
+}
+
+fn encode_runs(runs: &[GuessedRun], out: &mut Vec<u8>) {
+    for run in runs {
+        let raw = RawGuess {
+            generation: run.generation.0.into(),
+            start: run.start.0.into(),
+            blocks: run.blocks.into(),
+        };
+        out.extend_from_slice(raw.as_bytes());
+    }
+}
+
+/// Returns `count` runs, and the bytes after them.
+fn take_runs(count: U16, bytes: &[u8]) -> Result<(Vec<GuessedRun>, &[u8]), Corrupt> {
+    let (runs, rest) = <[RawGuess]>::ref_from_prefix_with_elems(bytes, count.into())
+        .map_err(|_| Corrupt::Length)?;
+    let overflows = |raw: &RawGuess| raw.start.get().checked_add(raw.blocks.get()).is_none();
+    if runs.iter().any(overflows) {
+        return Err(Corrupt::Value);
+    }
+    let runs = runs.iter().map(|raw| GuessedRun {
+        generation: Generation(raw.generation.get()),
+        start: Lba(raw.start.get()),
+        blocks: raw.blocks.get(),
+    });
+    Ok((runs.collect(), rest))
+}
+
+fn decode_retained(bytes: &[u8]) -> Result<RetainedGuesses, Corrupt> {
+    let (raw, rest) = RawRetained::ref_from_prefix(bytes).map_err(|_| Corrupt::Length)?;
+    let (runs, _) = take_runs(raw.runs, rest)?;
+    Ok(RetainedGuesses {
+        recorded_index: raw.recorded_index.get(),
+        runs,
+    })
 }
 
 /// Returns a field that is 0 if it is absent, and the bytes after it.

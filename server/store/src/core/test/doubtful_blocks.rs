@@ -9,6 +9,7 @@ use crate::core::errors::StoreFault;
 use crate::core::io::{Command, Event, Local, LocalResponse, Response};
 use crate::core::status::{HealOutcome, HealSource, SliceSpec, Stamp};
 use crate::hash::block_checksum;
+use crate::{GuessChange, GuessUpdate};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{Generation, Lba, MembershipSeq, Nsid};
 use slice::Members;
@@ -394,18 +395,13 @@ fn an_open_access_slice_keeps_a_doubtful_block_and_reports_the_guess() {
     power_cycle(&mut world);
     world.ok(3, read(0, 2));
     assert_eq!(world.guessed_blocks(3), [1]);
-    let forget = |world: &World| {
-        Command::Local(Local::ForgetGuesses(
-            world.core.guesses().next().unwrap().1.to_vec(),
-        ))
-    };
-    let outdated = forget(&world);
+    let outdated = report_recorded(&world, 3, 7);
     scrub_pass(&mut world);
     assert!(!world.core.is_unchecked(3));
     world.ok(3, outdated);
     restart(&mut world);
     assert_eq!(world.guessed_blocks(3), [1, 2]);
-    world.ok(3, forget(&world));
+    world.ok(3, report_recorded(&world, 3, 8));
     power_cycle(&mut world);
     world.ok(3, read(0, 8));
     assert_eq!(world.core.guesses().count(), 0);
@@ -547,9 +543,7 @@ fn the_only_replica_of_a_clone_does_not_guess_for_a_replicated_parent() {
 #[test]
 fn every_guess_is_logged_exactly_before_the_store_forgets_it_or_stops() {
     for stops in [false, true] {
-        let mut world = world();
-        (0..20).for_each(|nth| drop(world.ok(1, write(nth * 32, 32, true))));
-        lose_checksums(&mut world);
+        let mut world = without_checksums();
         let guessed = (0..600).step_by(2).map(Lba);
         guessed
             .clone()
@@ -563,12 +557,71 @@ fn every_guess_is_logged_exactly_before_the_store_forgets_it_or_stops() {
         if stops {
             world.step(Event::Stop);
         } else {
-            let runs = world.core.guesses().next().unwrap().1.to_vec();
-            world.ok(1, Command::Local(Local::ForgetGuesses(runs)));
+            world.ok(1, report_recorded(&world, 1, 7));
         }
         lines.extend(world.core.take_guesses_to_log());
         assert!(lines.into_iter().flat_map(|(_, blocks)| blocks).eq(guessed));
     }
+}
+
+fn update_guesses(expected_index: Option<u64>, change: GuessChange) -> Command {
+    Command::Local(Local::UpdateGuesses(GuessUpdate {
+        expected_index,
+        change,
+    }))
+}
+
+/// Returns the update after metad has recorded all unreported guesses at this position.
+fn report_recorded(world: &World, nsid: u32, index: u64) -> Command {
+    let runs = world.core.guesses().next().unwrap().1.to_vec();
+    let expected_index = world.core.guesses_recorded_index(Nsid(nsid));
+    update_guesses(expected_index, GuessChange::Recorded { runs, index })
+}
+
+/// Returns a store that guesses each of the first 640 blocks of slice 1 when it is read.
+fn without_checksums() -> World {
+    let mut world = world();
+    (0..20).for_each(|nth| drop(world.ok(1, write(nth * 32, 32, true))));
+    lose_checksums(&mut world);
+    world
+}
+
+#[test]
+fn recorded_guesses_are_retained_until_they_are_cleared() {
+    let mut world = without_checksums();
+    for (lba, index) in [(3, 7), (9, 8)] {
+        world.ok(1, read(lba, 1));
+        world.ok(1, report_recorded(&world, 1, index));
+    }
+    world.ok(1, update_guesses(Some(7), GuessChange::Cleared)); // outdated
+    restart(&mut world);
+    assert_eq!(world.guessed_blocks(1), [0; 0]);
+    let mut slices = world.core.slices();
+    assert!(slices.any(|slice| slice.guesses_recorded_index == Some(8)));
+    drop(slices);
+    world.ok(1, update_guesses(Some(8), GuessChange::ReportAgain));
+    assert_eq!(world.guessed_blocks(1), [3, 9]);
+
+    world.ok(1, report_recorded(&world, 1, 9));
+    world.ok(1, read(5, 1));
+    world.ok(1, update_guesses(Some(9), GuessChange::Cleared));
+    restart(&mut world);
+    assert_eq!(world.core.retained_guesses(Nsid(1)), None);
+    assert_eq!(world.guessed_blocks(1), [5]);
+}
+
+#[test]
+fn retained_guesses_are_merged_so_that_new_ones_stay_exact() {
+    let mut world = without_checksums();
+    let [old, new] = [0, 300].map(|first| Vec::from_iter((first..first + 256).step_by(2)));
+    old.iter().for_each(|lba| drop(world.ok(1, read(*lba, 1))));
+    world.ok(1, report_recorded(&world, 1, 7));
+    new.iter().for_each(|lba| drop(world.ok(1, read(*lba, 1))));
+    power_cycle(&mut world);
+    assert_eq!(world.guessed_blocks(1), new);
+    world.ok(1, update_guesses(Some(7), GuessChange::ReportAgain));
+    let reported = world.guessed_blocks(1);
+    assert!(old.iter().chain(&new).all(|lba| reported.contains(lba)));
 }
 
 #[test]
