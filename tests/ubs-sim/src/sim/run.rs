@@ -155,6 +155,7 @@ fn run_and_check(sim: &mut Sim, disasters: Disasters) {
     sim.check_neighbours();
     sim.check_guest_disk();
     sim.check_corruption_is_healed(VOLUME);
+    sim.check_guesses_are_listed();
     sim.check_s3_guarantees();
     sim.check_replicas_equal();
     sim.check_late_flattens_end();

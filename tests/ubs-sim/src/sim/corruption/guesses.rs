@@ -6,13 +6,16 @@ use crate::rare_paths::Rare;
 use crate::sim::bay::Bay;
 use crate::sim::metad::replicas_of;
 use crate::sim::{SECOND_NS, Sim};
-use shardmap::units::Generation;
+use control_state::{Phase, Slice};
+use shardmap::units::{Generation, Nsid};
 use storaged_shell::{ExecutedCommand, StoreAction};
 use store::hash::block_checksum;
-use store::{AcceptedBlock, BadBlock};
+use store::{AcceptedBlock, BadBlock, GuessedRun};
 
 /// The longest time from the inspection of a block until a store accepts it.
 const VOTE_NS: u64 = 30 * SECOND_NS;
+/// The virtual seconds within which a guess must reach metad, even if metad has just refused a report.
+const REPORT_S: u64 = 120;
 
 impl Sim {
     /// Follows the commands that settle and accept blocks, and the reads that fail.
@@ -133,21 +136,59 @@ impl Sim {
             })
     }
 
-    /// Returns whether a store lists a block as guessed, or metad has taken over that record. A restore of metad may
-    /// have lost it while a slow disk delayed the acceptance of the block.
+    /// Returns whether a store or metad lists a block as guessed.
     pub(crate) fn has_recorded_guess(&self, copy: BlockCopy) -> bool {
-        let covers = |start: u64, blocks: u64| (start..start + blocks).contains(&copy.block);
-        let slice = &self.metad.state.slices[&copy.nsid];
-        let in_store = self.with_store(slice.store.real_id(), |it| {
-            let mut runs = it
-                .guesses()
-                .filter(|(nsid, _)| *nsid == copy.nsid)
-                .flat_map(|(_, runs)| runs);
-            runs.any(|run| covers(run.start.0, run.blocks))
+        let covers =
+            |run: &GuessedRun| (run.start.0..run.start.0 + run.blocks).contains(&copy.block);
+        self.guesses_in_store(copy.nsid).iter().any(covers)
+            || self.metad_lists_guess(copy.nsid, copy.block)
+    }
+
+    /// Checks that metad lists every guess that a store has, even if metad was restored since the report (rule Q5).
+    pub(crate) fn check_guesses_are_listed(&mut self) {
+        self.wait_for(REPORT_S, "metad lists the guesses of all stores", |sim| {
+            let state = &sim.metad.state;
+            let is_live = |slice: &Slice| {
+                state
+                    .volumes
+                    .get(&slice.volume)
+                    .is_some_and(|it| it.phase != Phase::Deleting)
+            };
+            let mut slices = state.slices.iter().filter(|(_, slice)| is_live(slice));
+            slices.all(|(nsid, _)| {
+                // An approximate run also covers other blocks, but it begins and ends with guessed ones.
+                let runs = sim.guesses_in_store(*nsid).into_iter();
+                let mut ends = runs.flat_map(|run| [run.start.0, run.start.0 + run.blocks - 1]);
+                ends.all(|block| sim.metad_lists_guess(*nsid, block))
+            })
         });
-        let mut in_metad = std::iter::once(&self.metad.state.volumes[&slice.volume])
-            .chain(self.record_before_restore(slice.volume))
-            .flat_map(|volume| &volume.guesses.ranges);
-        in_store == Some(true) || in_metad.any(|range| covers(range.start, range.blocks))
+    }
+
+    /// Returns the unreported and the retained guesses of a slice, or none if its store is not open.
+    fn guesses_in_store(&self, nsid: Nsid) -> Vec<GuessedRun> {
+        let slice = &self.metad.state.slices[&nsid];
+        let runs = self.with_store(slice.store.real_id(), |it| {
+            it.slice(nsid)
+                .filter(|found| found.spec.volume == slice.volume)?;
+            let unreported = it
+                .guesses()
+                .filter(|(of, _)| *of == nsid)
+                .flat_map(|(_, runs)| runs);
+            let retained = it
+                .retained_guesses(nsid)
+                .into_iter()
+                .flat_map(|retained| &retained.runs);
+            Some(unreported.chain(retained).copied().collect())
+        });
+        runs.flatten().unwrap_or_default()
+    }
+
+    fn metad_lists_guess(&self, nsid: Nsid, block: u64) -> bool {
+        let state = &self.metad.state;
+        let mut ranges = state.volumes[&state.slices[&nsid].volume]
+            .guesses
+            .ranges
+            .iter();
+        ranges.any(|range| (range.start..range.end()).contains(&block))
     }
 }

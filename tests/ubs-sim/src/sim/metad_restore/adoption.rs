@@ -31,7 +31,11 @@ impl Sim {
             if self.metad.state.volumes.contains_key(&id) {
                 self.log_volume_state(id);
             }
-            let before = self.record_before_restore(id).cloned();
+            let before = self
+                .backups
+                .as_ref()
+                .and_then(|it| it.before.get(&id))
+                .cloned();
             self.log(format_args!("before the restore, {id} was {before:?}"));
             for store in self.metad.state.stores.keys().copied().collect::<Vec<_>>() {
                 let slices: Option<Vec<_>> = self.with_store(store, |it| {

@@ -135,12 +135,8 @@ impl Sim {
         }
     }
 
-    pub(crate) fn record_before_restore(&self, id: VolumeId) -> Option<&Volume> {
-        self.backups.as_ref()?.before.get(&id)
-    }
-
     pub(super) fn last_verified<'a>(&'a self, id: VolumeId, record: &'a Volume) -> &'a Volume {
-        let saved = self.record_before_restore(id);
+        let saved = self.backups.as_ref().and_then(|it| it.before.get(&id));
         saved.filter(|_| !record.verified).unwrap_or(record)
     }
 
