@@ -300,6 +300,9 @@ impl Cluster {
         let message = Message { what, data };
         let result =
             self.stores[to].perform(self.metad.epoch.0, &message, self.metad.map.size_blocks);
+        if matches!(message.what, Command::CompleteSlice(_)) {
+            self.stores[to].drop_deleted(&self.metad.generations); // as storaged does
+        }
         if let (Command::Read { range, into, .. }, Ok((_, data))) = (message.what, &result) {
             match into {
                 Payload::Copy(copy) => self.copies.extend(

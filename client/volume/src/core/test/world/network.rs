@@ -102,6 +102,9 @@ impl World {
         } else {
             self.shard_performed(sent, marked);
             self.check_performed(sent)?;
+            if matches!(message.what, Command::CompleteSlice(_)) {
+                self.after(MS, SimEvent::DropDeleted(at)); // as storaged does
+            }
         }
         let delay = self.delay_of(at);
         self.after(
