@@ -193,7 +193,7 @@ pub enum Timer {
     /// Retry opening the slice.
     Reopen(Position),
     Metad,
-    /// The resilver throttle allows the next copy.
+    /// The resilver may continue, for example because its throttle allows the next copy.
     Resilver,
     /// Reconciliation may continue.
     Reconcile,

@@ -64,6 +64,8 @@ pub(super) enum ResilverStep {
     /// Completes on the target a snapshot that the members completed during the resilver.
     Seal(Generation),
     Complete,
+    /// Asks whether the target has dropped the deleted snapshots that it did not receive.
+    Generations,
 }
 
 /// A command of the snapshot catch-up, which copies missed snapshots to a store.

@@ -300,6 +300,9 @@ impl Replicator {
             (Purpose::Resilver(Target::Presence(from)), Answer::Presence(found)) => {
                 self.on_presence(at, from, &found, step);
             }
+            (Purpose::Resilver(Target::Generations), Answer::Generations(listed)) => {
+                self.on_target_generations(at, &listed, step);
+            }
             (Purpose::Resilver(target_step), Answer::Done) => {
                 self.on_target_answered(at, target_step, step)
             }

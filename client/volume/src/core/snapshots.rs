@@ -1,4 +1,4 @@
-//! Taking a crash-consistent snapshot (rules N1 to N10): one generation ends and the next begins, without pausing IO.
+//! Taking a crash-consistent snapshot (rules N1 to N11): one generation ends and the next begins, without pausing IO.
 //!
 //! ```text
 //! Beginning --all members have begun the head--> Draining --older writes have ended, regions are reconciled-->
@@ -528,6 +528,25 @@ impl Replicator {
                     step.push(Effect::Snapshot(snapshot, SnapshotStep::Deleted));
                     step.push(Effect::Snapshot(snapshot, missing));
                 }
+            }
+        }
+    }
+
+    /// Returns the deleted snapshots that are still pending on a store. No resilver copies them, so their contents
+    /// there may be wrong (rule N11).
+    pub(super) fn skipped_at(&self, at: Position) -> Vec<Generation> {
+        let known = &self.snapshots.known.snapshots;
+        let all = self.replicas[at].generations.snapshots.iter();
+        let skipped =
+            all.filter(|(s, state)| **state == SnapshotState::Pending && !known.contains_key(s));
+        skipped.map(|(snapshot, _)| *snapshot).collect()
+    }
+
+    /// Records which of those snapshots a store has durably dropped, given the generations that it lists now.
+    pub(super) fn forget_skipped(&mut self, at: Position, listed: &VolumeGenerations) {
+        for snapshot in self.skipped_at(at) {
+            if !listed.snapshots.contains_key(&snapshot) {
+                self.replicas[at].generations.snapshots.remove(&snapshot);
             }
         }
     }

@@ -2,7 +2,7 @@
 //! then adds the store to the in-sync set.
 //!
 //! ```text
-//! Marks --> [Presence] --> Copying <--> Flushing --> Inheriting --> Completing --> Joining
+//! Marks --> [Presence] --> Copying <--> Flushing --> Inheriting --> Completing [<--> Dropping] --> Joining
 //!   any failure of the target: abort, close its session, and later resume with the blocks still missing
 //! ```
 //!
@@ -15,14 +15,17 @@ use crate::core::missed_blocks::Todo;
 use crate::core::replicas::Eviction;
 use crate::core::{
     Command, CopyFor, FlushFor, Members, Phase, Position, PresentBlocks, Purpose, Replicator,
-    ResilverStep, Resilvered, Step, TraceEvent,
+    ResilverStep, Resilvered, Step, Timer, TraceEvent,
 };
 use crate::limits::MARKS_PER_COMMAND_MAX;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::{BlockSet, RegionSet};
-use shardmap::generations::SnapshotState;
+use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Moment, RegionIndex};
 use slice::StoreSpace;
+
+/// The interval at which a target is asked whether it has dropped the snapshots that it did not receive.
+const DROP_POLL_MS: u64 = 250;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ResilverPhase {
@@ -35,6 +38,9 @@ enum ResilverPhase {
     Flushing,
     Inheriting,
     Completing,
+    /// Waits until the target has dropped the deleted snapshots that it did not receive (rule N11). Once the target has
+    /// listed its generations, this holds the time at which its slice is completed again, which retries the drops.
+    Dropping(Option<Moment>),
     /// metad was asked to add the target to the in-sync set.
     Joining,
 }
@@ -118,6 +124,7 @@ impl Replicator {
             ResilverPhase::Flushing
             | ResilverPhase::Inheriting
             | ResilverPhase::Completing
+            | ResilverPhase::Dropping(_)
             | ResilverPhase::Joining => false,
         };
         self.target().minus(self.layout.s3()).has(at)
@@ -140,6 +147,12 @@ impl Replicator {
                 ResilverPhase::Flushing | ResilverPhase::Inheriting | ResilverPhase::Completing,
             ) => {
                 self.back_to_copying(step);
+            }
+            Some(ResilverPhase::Dropping(until)) => {
+                if !self.back_to_copying(step) && until.is_some_and(|until| until <= step.now) {
+                    self.resilver_mut().phase = ResilverPhase::Completing;
+                    self.complete_target(step);
+                }
             }
             Some(ResilverPhase::Joining) => {}
         }
@@ -562,6 +575,25 @@ impl Replicator {
         }
     }
 
+    pub(in crate::core) fn on_target_generations(
+        &mut self,
+        at: Position,
+        listed: &VolumeGenerations,
+        step: &mut Step,
+    ) {
+        if self.resilver_phase() != Some(ResilverPhase::Dropping(None)) {
+            return; // a late answer; the resilver went back to copying
+        }
+        self.forget_skipped(at, listed);
+        let mut until = step.now;
+        if !self.skipped_at(at).is_empty() {
+            until = step.now.plus_ms(DROP_POLL_MS);
+            step.arm(Timer::Resilver, until);
+        }
+        self.resilver_mut().phase = ResilverPhase::Dropping(Some(until));
+        step.wake_waiting = true;
+    }
+
     /// Asks metad to add the target, which now has all data, to the in-sync set. Model: `Join`.
     fn join(&mut self, step: &mut Step) {
         let target = self.resilver_mut().target;
@@ -574,6 +606,11 @@ impl Replicator {
             .has_current_record(self.replicas[target].status());
         if self.unsealed(target).is_some() || !has_record {
             return self.complete_target(step);
+        }
+        if !self.skipped_at(target).is_empty() {
+            self.resilver_mut().phase = ResilverPhase::Dropping(None);
+            let what = Command::ReadGenerations;
+            return self.ask_resilver(target, ResilverStep::Generations, what, step);
         }
         if self.membership.pending().is_some() {
             // A member is being removed. Flush again and request the join after that change is settled.
@@ -626,7 +663,8 @@ impl Replicator {
             | ResilverPhase::Copying
             | ResilverPhase::Flushing
             | ResilverPhase::Inheriting
-            | ResilverPhase::Completing => at == rs.target,
+            | ResilverPhase::Completing
+            | ResilverPhase::Dropping(_) => at == rs.target,
         };
         if lost {
             self.abort_resilver(step);

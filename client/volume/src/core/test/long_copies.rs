@@ -96,6 +96,39 @@ fn the_copy_of_a_snapshot_is_aborted_when_that_snapshot_is_deleted() {
     assert!(was_dropped(&script));
 }
 
+/// Returns a script whose second store returns with snapshot 1 in this state, after metad has deleted that snapshot.
+/// Also returns the effects of its resilver.
+fn resilvered_with_deleted_snapshot(state: SnapshotState) -> (Script, Vec<Effect>) {
+    let mut script = blank(2, &[3], &[range(5, 1)], &[]);
+    script.stores[1].generations =
+        VolumeGenerations::of(4, [(1, state), (3, SnapshotState::Pending)]);
+    let opened = script.open(1);
+    let rest = script.serve(opened);
+    (script, rest)
+}
+
+#[test]
+fn a_store_joins_only_after_it_has_dropped_a_snapshot_that_it_did_not_receive() {
+    let (mut script, mut rest) = resilvered_with_deleted_snapshot(SnapshotState::Pending);
+    for is_dropped in [false, true] {
+        assert_eq!(rest, []);
+        if is_dropped {
+            script.stores[1].generations = with(&[3]);
+        }
+        script.now = script.armed.remove(&Timer::Resilver).unwrap().0;
+        let sent = script.timer(Timer::Resilver);
+        rest = script.serve(sent);
+    }
+    assert_eq!(rest, [ask(1, 1, &[0, 1])]);
+}
+
+/// A clone that is not flattened yet can keep a store from dropping such a snapshot.
+#[test]
+fn a_store_joins_with_a_deleted_snapshot_that_is_complete_on_it() {
+    let (_, rest) = resilvered_with_deleted_snapshot(SnapshotState::Complete);
+    assert_eq!(rest, [ask(1, 1, &[0, 1])]);
+}
+
 #[test]
 fn progress_reports_name_the_snapshot_and_the_bytes_copied() {
     let (mut script, held) = copying_first_snapshot();
