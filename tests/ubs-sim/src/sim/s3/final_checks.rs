@@ -18,6 +18,8 @@ const SECOND_NS: u64 = 1_000_000_000;
 const STEP_S: u64 = 300;
 /// The virtual seconds within which a gateway repeats a step that has failed, and completes it.
 const GATEWAY_RETRY_S: u64 = 45;
+/// The virtual seconds within which the operator deletes an unreadable snapshot, and a gateway frees its space.
+const SNAPSHOT_DELETION_S: u64 = 60;
 /// The number of writes that are in flight when the client is killed.
 const WRITES: usize = 8;
 
@@ -47,7 +49,8 @@ impl Sim {
     }
 
     /// Rewrites the unreadable blocks of the head, because they make backups fail. A gateway without space refuses
-    /// these writes while it is the only member, so the operator repeats them when a full replica is in sync.
+    /// these writes while it is the only member, so the operator repeats them when a full replica is in sync. It may
+    /// still be full then, until the operator has deleted the unreadable snapshots that keep it from offloading.
     pub(crate) fn clear_unreadable_blocks(&mut self) {
         if self.s3.is_none() {
             return;
@@ -71,7 +74,12 @@ impl Sim {
             let status = sim.holder().and_then(|host| sim.status_of(host));
             blocks.is_empty() || status.is_some_and(|status| status.serving)
         });
+        let errors = self.failed_requests;
         self.rewrite_failed_blocks();
+        if self.failed_requests > errors {
+            self.run_for(SNAPSHOT_DELETION_S);
+            self.rewrite_failed_blocks();
+        }
     }
 
     /// Applies the last remedy for a retained snapshot that is still unreadable when the full replicas are in sync.
