@@ -16,6 +16,7 @@ pub(super) mod compare;
 mod copy_window;
 mod corrupt_blocks;
 mod discards;
+mod failed_copy;
 mod progress;
 mod read_errors;
 pub(super) mod reconcile;

@@ -460,6 +460,10 @@ impl Replicator {
             Purpose::CopyWrite(copy, CopyFor::Reconcile) if fault == Fault::NoSpace => {
                 self.on_vote_target_full(copy, at, step);
             }
+            Purpose::CopyWrite(copy, _) if fault == Fault::Medium => {
+                self.on_copy_unwritable(copy, at);
+                self.fail_store(at, step);
+            }
             Purpose::Inspect(round) => self.on_inspect_fault(round, at, fault, step),
             Purpose::DigestCheck(number) => self.on_digests(at, number, None, step),
             // A source refuses the query, because the snapshot was deleted meanwhile.

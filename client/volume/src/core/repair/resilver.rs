@@ -1,4 +1,4 @@
-//! Resilver (rules S1 to S11): copies the missed blocks to an out-of-sync store while the host continues its IO, and
+//! Resilver (rules S1 to S12): copies the missed blocks to an out-of-sync store while the host continues its IO, and
 //! then adds the store to the in-sync set.
 //!
 //! ```text

@@ -2,11 +2,12 @@
 
 use super::changed_blocks::ChangedQuery;
 use super::copy_window::{CopyWindow, InFlight};
+use super::failed_copy::FailedCopy;
 use super::progress::Meter;
 use super::throttle::{Activity, Throttle};
 use super::unreadable_blocks::UnreadableBlocks;
 use crate::core::missed_blocks::Todo;
-use crate::core::{CopyFor, Members, Position, Replicator, Step, Timer};
+use crate::core::{CopyFor, CopyId, Members, Position, Replicator, Step, Timer};
 use crate::limits::{LAST_COPY_SHARE_PERCENT, S3_COPIES_BUSY_MAX, S3_COPIES_MAX};
 use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Lba, Moment, REGION_BLOCKS};
 
@@ -18,6 +19,8 @@ pub(in crate::core) struct Transfer {
     pub(super) unreadable: UnreadableBlocks,
     /// The unreadable blocks of the head, from a resilver that a snapshot has interrupted. They outlive the attempt.
     suspended: UnreadableBlocks,
+    /// The last write that a target has failed. It outlives the attempt.
+    failed: Option<FailedCopy>,
     pub(super) meter: Meter,
     pub(super) changed: Option<ChangedQuery>,
     /// The end of the copy that was started last.
@@ -29,6 +32,7 @@ impl Transfer {
     pub(super) fn restart(&mut self, now: Moment, limit_bytes_per_s: u64) {
         *self = Self {
             suspended: std::mem::take(&mut self.suspended),
+            failed: self.failed,
             throttle: Throttle::new(now, limit_bytes_per_s),
             meter: Meter::new(now),
             ..Self::default()
@@ -119,7 +123,7 @@ impl Replicator {
                 step.arm(Timer::Resilver, at);
                 break;
             }
-            if let Some(range) = self.take_next_run(copies) {
+            if let Some(range) = self.take_next_run(target, copies) {
                 self.copy(purpose, range, generation, None, Members::one(target), step);
                 continue;
             }
@@ -131,21 +135,39 @@ impl Replicator {
                 break;
             }
         }
-        self.is_resilvering() && self.todo().is_empty() && self.copies.count(purpose) == 0
+        let is_done =
+            self.is_resilvering() && self.todo().is_empty() && self.copies.count(purpose) == 0;
+        self.transfer
+            .failed
+            .take_if(|failed| is_done && failed.target == target);
+        is_done
+    }
+
+    /// Records a copy that its target could not write, for the next attempt.
+    pub(in crate::core) fn on_copy_unwritable(&mut self, id: CopyId, at: Position) {
+        if let Some(copy) = self.copies.all.get(&id).filter(|it| it.is_to_target()) {
+            self.transfer.failed = Some(FailedCopy::new(at, copy.next_write().0));
+        }
     }
 
     /// Returns the next run that is not being copied, and charges it. It lies in one shard. Data waits until all
     /// discards are applied.
-    fn take_next_run(&mut self, copies: InFlight) -> Option<BlockRange> {
+    fn take_next_run(&mut self, target: Position, copies: InFlight) -> Option<BlockRange> {
         let todo = self.todo();
         let has_discards = !todo.discarded.is_empty();
-        let first_run = |from| match has_discards {
-            true => todo.discarded.first_run(from, REGION_BLOCKS),
-            false => self
+        let data_run = |from| {
+            let run = self
                 .transfer
                 .unreadable
-                .first_run(self.now, &todo.blocks, from)
-                .filter(|run| !self.awaits_comparison(run.start())),
+                .first_run(self.now, &todo.blocks, from);
+            run.filter(|run| !self.awaits_comparison(run.start()))
+        };
+        let failed = self.transfer.failed;
+        let failed = failed.filter(|it| it.target == target && it.delays(&todo.blocks));
+        let first_run = |from| match failed {
+            _ if has_discards => todo.discarded.first_run(from, REGION_BLOCKS),
+            Some(failed) => failed.first_run(from, data_run),
+            None => data_run(from),
         };
         let cursor = self.transfer.cursor;
         // A second copy of a block would still be in flight, and could fail, after the block has left `todo`.

@@ -378,3 +378,42 @@ fn a_resilver_waits_minutes_for_an_inherited_block_only_if_a_disk_fails_the_read
         ));
     }
 }
+
+/// Resilvers store 1, which fails every write that touches `refused` until block `bad` is overwritten alone. Returns
+/// whether it asks to join.
+fn joins_although_writes_fail(refused: std::ops::Range<u64>, bad: u64) -> bool {
+    let (mut script, mut is_bad) = (degraded(2, 64), true);
+    for _attempt in 0..32 {
+        let mut todo = std::collections::VecDeque::from(script.open(1));
+        while let Some(effect) = todo.pop_front() {
+            if matches!(effect, Effect::AskMetad { .. }) {
+                return true;
+            }
+            let Effect::Send { command, to, what } = effect else {
+                continue;
+            };
+            if let Command::Write { range: written, .. } = &what {
+                is_bad &= *written != range(bad, 1);
+                if is_bad && refused.clone().any(|it| written.overlaps(range(it, 1))) {
+                    todo.extend(script.fault(command, Fault::Medium));
+                    continue;
+                }
+            }
+            let answer = script.stores[to.index()].reply(&what);
+            todo.extend(script.answer(command, answer));
+        }
+        script.now += 60_000 * MS;
+    }
+    false
+}
+
+#[test]
+fn a_target_joins_although_it_fails_writes_until_a_later_block_is_overwritten() {
+    assert!(joins_although_writes_fail(1..2, 2));
+    assert!(joins_although_writes_fail(33..36, 40));
+}
+
+#[test]
+fn a_target_that_keeps_failing_a_write_does_not_join() {
+    assert!(!joins_although_writes_fail(1..2, 100));
+}
