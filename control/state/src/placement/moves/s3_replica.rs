@@ -3,10 +3,13 @@
 //! An S3 slice leaves a draining or lost store like any replica. It has no parent, so it never follows or blocks a
 //! clone. The numbered rules are in `docs/internals/replication-moves.md`.
 
+use super::clones::target_of_clones;
 use super::surplus::Surplus;
 use super::{MoveReason, PlanInput, is_unwanted, misplaced};
 use crate::model::{State, Volume};
-use crate::query::{domain_of, is_beside_s3_slice, is_replaced, shares_domain, successor};
+use crate::query::{
+    domain_of, has_clones_on, is_beside_s3_slice, is_replaced, shares_domain, successor,
+};
 use shardmap::map::FREE_SLOT;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -115,7 +118,8 @@ impl S3Plan {
     }
 }
 
-/// Returns the full replicas that stay although a newer one is in sync, because that one must leave its store.
+/// Returns the full replicas that stay although a newer one is in sync, because that one must leave its store, or
+/// because their clones have no reason to follow.
 pub(super) fn kept_replicas(
     state: &State,
     input: &PlanInput,
@@ -128,11 +132,15 @@ pub(super) fn kept_replicas(
     }
     let misplaced = misplaced(state, input, id, volume);
     let is_unwanted = |store| is_unwanted(input, drained, &misplaced, store);
+    let keeps_clones = |store| {
+        has_clones_on(state, id, store)
+            && target_of_clones(state, id, volume, store, is_unwanted).is_none()
+    };
     let is_kept = |store: &ReplicaId| {
         is_replaced(volume, *store)
             && !volume.leaving.contains(store)
             && !is_unwanted(*store)
-            && successor(volume, *store).is_some_and(is_unwanted)
+            && (successor(volume, *store).is_some_and(is_unwanted) || keeps_clones(*store))
     };
     let full = volume.map.full_slots().map(|(_, store)| store);
     full.filter(is_kept).collect()

@@ -184,10 +184,8 @@ fn a_drain_keeps_both_kinds_apart() {
     }
 }
 
-#[test]
-fn a_reversed_move_ends_after_the_s3_slice_has_left_the_old_server() {
-    let mut it = TestCluster::awaiting_backup(2);
-    it.back_up(VOL);
+/// Copies the full replica from store 1 to store 2, and then places the S3 slice on store 1.
+fn place_s3_slice_beside_replaced_replica(it: &mut TestCluster) {
     let (from, to) = (ReplicaId(1), ReplicaId(2));
     assert_eq!(
         it.run(change(VOL, VolumeChange::Move { from, to })),
@@ -205,6 +203,26 @@ fn a_reversed_move_ends_after_the_s3_slice_has_left_the_old_server() {
     };
     assert_eq!(it.run(change(VOL, beside)), Reply::Done);
     it.confirm_all();
+}
+
+#[test]
+fn a_move_that_the_clones_do_not_follow_ends_after_the_s3_slice_has_left_the_old_server() {
+    let mut it = TestCluster::awaiting_backup(2);
+    it.back_up(VOL);
+    assert_eq!(it.run(create(CLONE, "c", VOL, 1)), Reply::Done);
+    it.confirm_all();
+    place_s3_slice_beside_replaced_replica(&mut it);
+    it.run(server(3));
+    it.run(store(3, 3));
+    it.settle(&PlanInput::default());
+    assert_eq!(it.disks_of(VOL), (vec![1], vec![3]));
+}
+
+#[test]
+fn a_reversed_move_ends_after_the_s3_slice_has_left_the_old_server() {
+    let mut it = TestCluster::awaiting_backup(2);
+    it.back_up(VOL);
+    place_s3_slice_beside_replaced_replica(&mut it);
     drain(&mut it, 2);
     it.run(store(3, 1));
     it.settle(&PlanInput::default()); // the other disk of that server is no target
