@@ -402,6 +402,7 @@ fn joins_although_writes_fail(refused: std::ops::Range<u64>, bad: u64) -> bool {
             let answer = script.stores[to.index()].reply(&what);
             todo.extend(script.answer(command, answer));
         }
+        script.step(Event::PathLost(Members::one(at(1))));
         script.now += 60_000 * MS;
     }
     false
