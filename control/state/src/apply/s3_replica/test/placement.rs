@@ -209,7 +209,7 @@ fn place_s3_slice_beside_replaced_replica(it: &mut TestCluster) {
 fn a_move_that_the_clones_do_not_follow_ends_after_the_s3_slice_has_left_the_old_server() {
     let mut it = TestCluster::awaiting_backup(2);
     it.back_up(VOL);
-    assert_eq!(it.run(create(CLONE, "c", VOL, 1)), Reply::Done);
+    assert_eq!(it.run(create(CLONE, "c", VOL, 1)), Reply::Volume(CLONE));
     it.confirm_all();
     place_s3_slice_beside_replaced_replica(&mut it);
     it.run(server(3));
