@@ -379,7 +379,7 @@ fn a_resilver_waits_minutes_for_an_inherited_block_only_if_a_disk_fails_the_read
     }
 }
 
-/// Resilvers store 1, which fails every write that touches `refused` until block `bad` is overwritten alone. Returns
+/// Resilvers store 1, which fails every write that touches `refused` until another write covers block `bad`. Returns
 /// whether it asks to join.
 fn joins_although_writes_fail(refused: std::ops::Range<u64>, bad: u64) -> bool {
     let (mut script, mut is_bad) = (degraded(2, 64), true);
@@ -393,11 +393,11 @@ fn joins_although_writes_fail(refused: std::ops::Range<u64>, bad: u64) -> bool {
                 continue;
             };
             if let Command::Write { range: written, .. } = &what {
-                is_bad &= *written != range(bad, 1);
                 if is_bad && refused.clone().any(|it| written.overlaps(range(it, 1))) {
                     todo.extend(script.fault(command, Fault::Medium));
                     continue;
                 }
+                is_bad &= !written.overlaps(range(bad, 1));
             }
             let answer = script.stores[to.index()].reply(&what);
             todo.extend(script.answer(command, answer));
