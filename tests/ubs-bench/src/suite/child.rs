@@ -193,10 +193,11 @@ impl Server {
 }
 
 impl Endpoint {
-    /// Writes the whole namespace once, so that reads find data and writes overwrite.
-    pub(crate) fn fill(&self) -> Result<()> {
+    /// Writes the whole namespace once, so that reads find data and writes overwrite. `more` has additional options for
+    /// the load generator.
+    pub(crate) fn fill(&self, more: &[&str]) -> Result<()> {
         let fill = ["--rw", "write", "--bs", "128k", "--iodepth", "16", "--once"];
-        self.load(&fill).map(|_| ())
+        self.load(&[&fill, more].concat()).map(|_| ())
     }
 
     /// Measures one sample of a workload. `more` has additional options for the load generator.

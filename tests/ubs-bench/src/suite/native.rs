@@ -190,7 +190,7 @@ impl Bench<'_> {
             ours: self.serve(Backing::Store, 0)?,
             peer: self.serve_spdk(Kind::File)?,
         };
-        pair.ours.at().fill()?;
+        pair.ours.at().fill(&[])?;
         let (mut t1, mut t3) = (Vec::new(), Vec::new());
         for (what, [bounds, _]) in STORE_LOADS {
             let has_costs = what.bs == "4k" && what.iodepth > 1;

@@ -30,7 +30,7 @@ fn rows(sampling: Sampling, dir: &Path, size: u64) -> Result<Vec<Row>> {
     let serve = |reactors: usize| {
         let path = dir.join(format!("reactors-{reactors}"));
         let server = Server::start_unpinned(&path, size, reactors)?;
-        server.spread(reactors).try_for_each(Endpoint::fill)?;
+        server.spread(reactors).try_for_each(|at| at.fill(&[]))?;
         anyhow::Ok(server)
     };
     let (two, one) = (serve(2)?, serve(1)?);

@@ -17,6 +17,9 @@ const NQN: &str = "nqn.2016-06.io.spdk:bench";
 const MEMORY_MIB: u64 = 768;
 /// The timeout for a target to start listening.
 const START: Duration = Duration::from_secs(30);
+/// The time for which an idle target in interrupt mode is observed, and the CPU time that it may use meanwhile.
+const IDLE: Duration = Duration::from_millis(200);
+const IDLE_CPU_MAX: Duration = Duration::from_millis(20);
 
 /// The programs of an SPDK build.
 #[derive(Clone, Debug)]
@@ -29,7 +32,8 @@ pub(crate) struct Spdk {
 /// The storage that a target serves, and how it waits for work.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Kind {
-    /// A prefilled file, served in interrupt mode.
+    /// A prefilled file, served in interrupt mode and without data digests. The first data digest would start a poller
+    /// that never stops.
     File,
     /// This many in-memory namespaces, served in polling mode.
     Memory(usize),
@@ -104,9 +108,9 @@ impl Spdk {
         let mut target = Target { child, at, file };
         target.wait(dir, &name)?;
         if target.file.is_some() {
-            target.at.fill()?;
+            target.at.fill(target.digest_options())?;
         }
-        target.signal(Signal::STOP)?;
+        target.suspend()?;
         Ok(target)
     }
 
@@ -140,7 +144,8 @@ impl Spdk {
     ) -> Result<Figures> {
         let config = dir.join("spdk-mirror.json");
         let legs: Vec<&Endpoint> = targets.iter().map(|target| &target.at).collect();
-        std::fs::write(&config, mirrored(&legs, namespaces)?.to_string())?;
+        let polls = targets.iter().any(Target::polls);
+        std::fs::write(&config, mirrored(&legs, namespaces, polls)?.to_string())?;
         let mut command = Command::new(&self.bdevperf);
         command.arg("-c").arg(&config).args(["-T", "mirror"]);
         command.arg("-r").arg(dir.join("spdk-mirror.sock"));
@@ -159,11 +164,11 @@ impl Spdk {
         for at in &legs {
             TcpStream::connect(&at.address).context("an SPDK target ended during the load")?;
         }
-        targets.iter().try_for_each(|t| t.signal(Signal::STOP))?;
+        targets.iter().try_for_each(Target::suspend)?;
         let iops = iops?;
         let mut figures = Figures::from([("iops", iops)]);
         // A polling target also uses its CPU while the load starts and stops.
-        if targets.iter().all(|target| target.file.is_some()) {
+        if !polls {
             let cpu_us = float(cpu_ns()?.saturating_sub(before_ns)) / 1e3;
             figures.insert(
                 "target_cpu_s_per_mio",
@@ -179,13 +184,34 @@ impl Target {
     pub(crate) fn measured<T>(&self, measure: impl FnOnce(&Endpoint) -> Result<T>) -> Result<T> {
         self.signal(Signal::CONT)?;
         let found = measure(&self.at);
-        self.signal(Signal::STOP)?;
+        self.suspend()?;
         found
     }
 
     /// Measures one sample with our load generator.
     pub(crate) fn sample(&self, what: Workload, sampling: Sampling) -> Result<Outcome> {
-        self.measured(|at| at.sample(what, sampling, &[]))
+        self.measured(|at| at.sample(what, sampling, self.digest_options()))
+    }
+
+    fn polls(&self) -> bool {
+        self.file.is_none()
+    }
+
+    fn digest_options(&self) -> &'static [&'static str] {
+        if self.polls() {
+            &[]
+        } else {
+            &["--ddgst=false"]
+        }
+    }
+
+    /// Suspends the idle target. Fails if it polls in interrupt mode: targets that share a CPU would then wait for each
+    /// other's time slices, and any ratio to them would be meaningless.
+    fn suspend(&self) -> Result<()> {
+        if !self.polls() {
+            check_sleeps(self.at.pid).context("an SPDK target polls in interrupt mode")?;
+        }
+        self.signal(Signal::STOP)
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
@@ -223,6 +249,16 @@ impl Drop for Target {
             eprintln!("ubs-bench: {}: {reason}", file.display());
         }
     }
+}
+
+fn check_sleeps(pid: u32) -> Result<()> {
+    let before_ns = process_ns(pid)?;
+    std::thread::sleep(IDLE);
+    let used = Duration::from_nanos(process_ns(pid)?.saturating_sub(before_ns));
+    if used > IDLE_CPU_MAX {
+        bail!("process {pid} used {used:.0?} of CPU time in {IDLE:?} without a load");
+    }
+    Ok(())
 }
 
 fn memory(mib: u64) -> [String; 3] {
@@ -321,7 +357,7 @@ fn served(kind: Kind, file: &Path, port: u16, size: u64) -> Value {
 }
 
 /// Returns the configuration of a mirror over the namespaces of several targets.
-fn mirrored(targets: &[&Endpoint], namespaces: usize) -> Result<Value> {
+fn mirrored(targets: &[&Endpoint], namespaces: usize, data_digests: bool) -> Result<Value> {
     let (mut config, mut disks) = (Vec::new(), Vec::new());
     for (index, at) in targets.iter().enumerate() {
         let (host, port) = at.address.split_once(':').context("host:port")?;
@@ -329,7 +365,7 @@ fn mirrored(targets: &[&Endpoint], namespaces: usize) -> Result<Value> {
         disks.extend((1..=namespaces).map(|n| format!("{name}n{n}")));
         let attach = json!({
             "name": name, "trtype": "TCP", "adrfam": "IPv4", "traddr": host, "trsvcid": port, "subnqn": at.nqn,
-            "hdgst": true, "ddgst": true,
+            "hdgst": true, "ddgst": data_digests,
         });
         config.push(method("bdev_nvme_attach_controller", attach));
     }
@@ -356,7 +392,7 @@ mod test {
             ..Endpoint::default()
         };
         let legs = |targets: &[&Endpoint], namespaces| {
-            let config = mirrored(targets, namespaces).unwrap();
+            let config = mirrored(targets, namespaces, true).unwrap();
             config["subsystems"][0]["config"][targets.len()]["params"]["base_bdevs"].clone()
         };
         assert_eq!(legs(&[&at], 3), json!(["leg0n1", "leg0n2", "leg0n3"]));

@@ -37,8 +37,8 @@ fn served(dir: &Path, quick: bool) -> Result<Vec<Row>> {
     };
     let with = Server::start(Backing::Store, dir, GIB / 4, 0)?;
     let without = Server::start(Backing::Unchecked, dir, GIB / 4, 0)?;
-    with.at().fill()?;
-    without.at().fill()?;
+    with.at().fill(&[])?;
+    without.at().fill(&[])?;
     let loads = [1, 32].into_iter().flat_map(|iodepth| {
         ["randread", "randwrite"].map(|rw| Workload {
             rw,
