@@ -208,15 +208,17 @@ ctl upgrade finish
 say "release $from is refused and does no harm"
 ctl dev stop --dir "$cluster" metad3
 ln -sfn "$old/metad" "$bin/metad"
-ctl dev start --dir "$cluster" metad3
+# The daemon exits, either before `dev start` has returned or just afterwards.
+start_refused() { ctl dev start --dir "$cluster" "$1" || say "$1 has exited"; }
 says() { tail -n 1 "$cluster/$1.log" | grep -q "$2"; }
+start_refused metad3
 wait_for 30 "metad3 to log the remedy" says metad3 "upgrade this program"
 ln -sfn "$new/metad" "$bin/metad"
 ctl dev start --dir "$cluster" metad3
 wait_for 60 "three members of metad" has_metads
 ctl dev stop --dir "$cluster" storaged3
 ln -sfn "$old/storaged" "$bin/storaged"
-ctl dev start --dir "$cluster" storaged3
+start_refused storaged3
 wait_for 30 "storaged3 to log the remedy" says storaged3 "install the release that metad runs"
 ln -sfn "$new/storaged" "$bin/storaged"
 ctl dev start --dir "$cluster" storaged3

@@ -15,6 +15,7 @@ pub use process::ProcessIdentity;
 use error::{SOCKET_PATH_BYTES_MAX, with_context};
 use std::collections::BTreeSet;
 use std::io;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -22,6 +23,8 @@ use std::time::{Duration, Instant};
 const STOP_DEADLINE: Duration = Duration::from_secs(30);
 /// How long a killed process may take to disappear.
 const KILL_DEADLINE: Duration = Duration::from_secs(10);
+/// How often a starting daemon is probed.
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A cluster in a directory.
 #[derive(Debug)]
@@ -157,12 +160,7 @@ impl Cluster {
         let missing: Vec<String> = missing.map(|d| d.name.clone()).collect();
         for name in missing {
             if !started.insert(name.clone()) {
-                let ended = &self.daemons[self.position(&name)?];
-                return Err(Fault::Ended {
-                    name,
-                    log: ended.log.clone(),
-                    words: ended.last_log_line().unwrap_or_default(),
-                });
+                return Err(ended(&self.daemons[self.position(&name)?]));
             }
             self.start(&name)?;
         }
@@ -186,6 +184,23 @@ impl Cluster {
         self.daemons[at].process = Some(alive);
         self.save()?;
         Ok(alive.pid)
+    }
+
+    /// Waits until a started daemon has accepted its configuration and listens for metrics requests. Returns `Ok(false)`
+    /// if it is still starting after `timeout`, and fails with [`Fault::Ended`] if it has exited.
+    pub fn wait_until_listening(&self, name: &str, timeout: Duration) -> Result<bool, Fault> {
+        let daemon = &self.daemons[self.position(name)?];
+        let deadline = Instant::now() + timeout;
+        loop {
+            let listens = TcpStream::connect_timeout(&daemon.metrics, PROBE_INTERVAL).is_ok();
+            if daemon.alive().is_none() {
+                return Err(ended(daemon));
+            }
+            if listens || Instant::now() >= deadline {
+                return Ok(listens);
+            }
+            std::thread::sleep(PROBE_INTERVAL);
+        }
     }
 
     /// Stops a daemon with SIGTERM and waits until it has exited. Returns `Ok(false)` if it was not running. After 30 s
@@ -265,6 +280,14 @@ impl Cluster {
 }
 
 const STATE_FILE: &str = "cluster.json";
+
+fn ended(daemon: &Daemon) -> Fault {
+    Fault::Ended {
+        name: daemon.name.clone(),
+        log: daemon.log.clone(),
+        words: daemon.last_log_line().unwrap_or_default(),
+    }
+}
 
 /// Checks that the directory's file system has enough free space for the stores of this many storageds.
 fn check_free_space(dir: &Path, plan: &Plan, storageds: u8) -> Result<(), Fault> {

@@ -113,11 +113,7 @@ pub(crate) async fn run(verb: Verb, format: Format, timeout: Duration) -> Result
             print_metad_variable(&cluster, format);
             Ok(())
         }
-        Verb::Start(one) => {
-            let pid = open(&one.at)?.start(&one.name).map_err(failure)?;
-            print_line(&format!("{} is running as process {pid}", one.name));
-            Ok(())
-        }
+        Verb::Start(one) => start_daemon(&one, timeout.min(START_WAIT_MAX)),
         Verb::Stop(one) => {
             let ran = open(&one.at)?.stop(&one.name).map_err(failure)?;
             report_end(&one.name, ran, "stopped")
@@ -127,6 +123,20 @@ pub(crate) async fn run(verb: Verb, format: Format, timeout: Duration) -> Result
             report_end(&one.name, ran, "killed")
         }
     }
+}
+
+/// A daemon may wait much longer than this for its ports or its stores, and has then accepted its configuration.
+const START_WAIT_MAX: Duration = Duration::from_secs(5);
+
+fn start_daemon(DaemonArgs { at, name }: &DaemonArgs, timeout: Duration) -> Result<(), Failure> {
+    let mut cluster = open(at)?;
+    let pid = cluster.start(name).map_err(failure)?;
+    let listens = cluster
+        .wait_until_listening(name, timeout)
+        .map_err(failure)?;
+    let state = if listens { "running" } else { "still starting" };
+    print_line(&format!("{name} is {state} as process {pid}"));
+    Ok(())
 }
 
 fn report_end(name: &str, ran: bool, how: &str) -> Result<(), Failure> {
