@@ -34,9 +34,13 @@ impl StoreCache {
             return (configured, 0);
         }
         let minimum = CHECKSUM_CACHE_BASE_BYTES + self.store_bytes / CHECKSUM_CACHE_DIVISOR;
+        (minimum, self.full_bytes().saturating_sub(minimum))
+    }
+
+    /// Returns the memory that all checksums of the store would take.
+    fn full_bytes(&self) -> u64 {
         let covered_per_block = CHECKSUMS as u64 * u64::from(BLOCK_BYTES);
-        let full = self.store_bytes.div_ceil(covered_per_block) * CHECKSUM_BLOCK_MEMORY_BYTES;
-        (minimum, full.saturating_sub(minimum))
+        self.store_bytes.div_ceil(covered_per_block) * CHECKSUM_BLOCK_MEMORY_BYTES
     }
 }
 
@@ -60,6 +64,14 @@ pub fn divide(memory: Memory, stores: &[StoreCache]) -> Vec<Option<u64>> {
         }
     });
     budgets.collect()
+}
+
+/// Returns by how much the caches with a configured budget can outgrow the memory that the arenas leave, if they can.
+pub fn configured_excess_bytes(memory: Memory, stores: &[StoreCache]) -> Option<u64> {
+    let largest = |store: &StoreCache| Some(store.configured_bytes?.min(store.full_bytes()));
+    let left = memory.available_bytes.saturating_sub(memory.arenas_bytes);
+    let excess = sum(stores.iter().filter_map(largest)).saturating_sub(left);
+    (excess > 0).then_some(excess)
 }
 
 /// Returns the memory for all caches: the configured share, but at most half of what other programs, the arenas and
@@ -129,6 +141,17 @@ mod test {
         assert_eq!(budgets_mib(memory, stores), [Some(1024), Some(3072)]);
         stores[0].configured_bytes = Some(8 << 30);
         assert_eq!(budgets_mib(memory, stores), [Some(8192), None]);
+    }
+
+    #[test]
+    fn a_configured_budget_is_excessive_only_if_the_store_can_fill_it() {
+        let excess = |store_bytes| {
+            let mut stores = stores([store_bytes, 0]);
+            stores[0].configured_bytes = Some(u64::MAX);
+            configured_excess_bytes(memory(16, 16), &stores)
+        };
+        assert_eq!(excess(TIB), None);
+        assert!(excess(64 * TIB).is_some_and(|bytes| bytes > 48 << 30));
     }
 
     #[test]

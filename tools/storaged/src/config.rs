@@ -281,7 +281,15 @@ impl StoragedConfig {
             store_bytes: *size,
             configured_bytes: store.checksum_cache_bytes,
         });
-        checksum_budgets::divide(memory, &stores.collect::<Vec<_>>())
+        let stores: Vec<StoreCache> = stores.collect();
+        if let Some(excess_bytes) = checksum_budgets::configured_excess_bytes(memory, &stores) {
+            tracing::warn!(
+                excess_bytes,
+                available_bytes = memory.available_bytes,
+                "the checksum caches can outgrow the available memory; lower `checksum_cache_bytes` of the stores"
+            );
+        }
+        checksum_budgets::divide(memory, &stores)
     }
 
     fn check_reactors(&self) -> Result<(), InvalidValue> {
@@ -309,9 +317,13 @@ impl StoragedConfig {
         if let Some(metrics) = self.metrics_listen
             && further.any(|listen| meets(metrics, listen))
         {
-            return refused(
-                "reactors use consecutive ports from `listen`, and one of them is the port of `metrics_listen`",
-            );
+            let first = usize::from(self.listen.port());
+            return refused(&format!(
+                "the reactors would listen on ports {first} to {}, and `metrics_listen` has port {}; give it a port \
+                 outside that range",
+                first + count - 1,
+                metrics.port()
+            ));
         }
         Ok(())
     }
