@@ -380,16 +380,7 @@ fn backup_for(volume: &Volume, store: ReplicaId) -> String {
 fn parent_of(state: &State, volume: &Volume, store: ReplicaId) -> Option<SliceParent> {
     let origin = volume.clone_of?;
     let of = state.volumes.get(&origin.volume)?;
-    // After a drain was cancelled and restarted, the disk can have two slices of the parent. A clone of the one that is
-    // leaving would keep it from being deleted.
-    let stays = |theirs: &ReplicaId| {
-        theirs.real_id() == store.real_id()
-            && of.isr.contains(theirs)
-            && !of.leaving.contains(theirs)
-    };
-    let shard_group = volume.map.group_of_store(store)?;
-    let staying = of.map.stores_of_group(shard_group).find(stays);
-    let theirs = staying.or_else(|| volume.alias_in(store, of))?;
+    let theirs = volume.alias_in(store, of)?;
     let (.., nsid) = of.slices_by_slot().find(|(_, other, _)| *other == theirs)?;
     Some(SliceParent {
         nsid,

@@ -526,11 +526,15 @@ impl Volume {
 
     /// Returns the alias under which `other`, a clone or the parent, has the same shard group on the same disk as
     /// `store`. An S3 slice has no such counterpart, because it has neither a parent nor clones.
+    ///
+    /// A volume that returns to a disk before it has left has two replicas there. The one that stays counts, because a
+    /// clone of the other would keep it from being deleted.
     pub fn alias_in(&self, store: ReplicaId, other: &Self) -> Option<ReplicaId> {
         let shard_group = self.map.group_of_store(store);
         let shard_group = shard_group.filter(|group| !group.replica_set.is_s3())?;
-        let mut there = other.map.stores_of_group(shard_group);
-        there.find(|theirs| theirs.real_id() == store.real_id())
+        let there = other.map.stores_of_group(shard_group);
+        let there = there.filter(|theirs| theirs.real_id() == store.real_id());
+        there.min_by_key(|theirs| !other.isr.contains(theirs) || other.leaving.contains(theirs))
     }
 
     /// Iterates over the aliases under which a disk holds replicas of the volume.

@@ -33,7 +33,7 @@ use surplus::Surplus;
 use types::MoveReason;
 pub use types::{Move, MoveStatus, PlanInput, Usage};
 pub use unwanted::is_moving;
-use unwanted::{is_unwanted, misplaced};
+use unwanted::{is_unwanted, misplaced, replacements};
 
 /// The number of times that a plan is repeated with more replicas split. Their pieces can take the space that another
 /// replica needed, so one repetition is not always enough.
@@ -210,7 +210,11 @@ fn replicas_to_move(
     let stores = volume.map.slots().map(|(_, store)| store);
     // A move that has begun continues, even if it is no longer requested.
     let gets_replacement = |store: &ReplicaId| {
-        let goes_on = |replacement: ReplicaId| even && !input.full.contains(&replacement.real_id());
+        // An older replica that is out of sync is the one being replaced.
+        let goes_on = |replacement: ReplicaId| {
+            even && !input.full.contains(&replacement.real_id())
+                && replacements(volume).any(|pair| pair == (*store, replacement))
+        };
         let comes = |replacement: ReplicaId| {
             goes_on(replacement) || input.can_still_join(replacement.real_id(), drained)
         };

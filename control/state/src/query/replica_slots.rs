@@ -23,7 +23,11 @@ impl State {
         let is_active = self
             .store(store.real_id())
             .is_some_and(|record| self.admin_state_of(record) == AdminState::Active);
-        let may_stay = is_active && self.level() >= Level(14);
+        // Two staying replicas on one disk would wait for each other: clones cannot move from one to the other.
+        let is_twin = |other: ReplicaId| other != store && other.real_id() == store.real_id();
+        let has_twin = (volume.map.group_of_store(store))
+            .is_some_and(|shard_group| volume.map.stores_of_group(shard_group).any(is_twin));
+        let may_stay = is_active && !has_twin && self.level() >= Level(14);
         let lacks_replacement =
             successor(volume, store).is_none_or(|to| may_stay && !volume.isr.contains(&to));
         volume.isr.contains(&store) && lacks_replacement && !volume.can_spare(store)

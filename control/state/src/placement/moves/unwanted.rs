@@ -18,7 +18,9 @@ pub(super) fn misplaced(
     let parent = volume.clone_of.map(|origin| origin.volume);
     if let Some((id, parent)) = parent.and_then(|id| Some((id, state.volumes.get(&id)?))) {
         let below = misplaced(state, input, id, parent).into_iter();
+        // A replica that is leaving has no clones. A clone on that disk belongs to the parent's other replica there.
         return below
+            .filter(|store| !parent.leaving.contains(store))
             .filter_map(|store| parent.alias_in(store, volume))
             .collect();
     }

@@ -592,6 +592,27 @@ fn clones_return_to_the_store_that_their_parent_was_leaving_if_the_target_is_los
     years.end();
 }
 
+#[test]
+fn a_rebalance_ends_although_a_store_is_lost_while_the_clone_follows() {
+    let mut years = rebalancing(2);
+    years.perform(&Operation::Work(vec![0; 6]));
+    years.perform(&Operation::Lose(19));
+    years.perform(&Operation::Work(vec![20]));
+    years.end();
+}
+
+#[test]
+fn the_replacement_of_a_lost_store_stays_during_a_rebalance() {
+    let mut years = rebalancing(3);
+    years.add();
+    years.perform(&Operation::Work(vec![0; 7]));
+    years.perform(&Operation::Lose(5));
+    years.perform(&Operation::Work(vec![0, 0]));
+    let moves_off = |m: &Move| m.from.real_id() == StoreId(5);
+    assert!(!years.plan().iter().any(moves_off), "{years}");
+    years.end();
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: HISTORIES, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
