@@ -697,6 +697,7 @@ struct Answer {
       policy @57 :Security.DataPathPolicy; hostSecrets @58 :List(Security.HostSecrets);
       samePolicy @59 :Bool;  # these two are as in the list `known`, and are not sent
       level @64 :UInt16;     # the cluster's level; 0: metad is too old to send it
+      address @68 :Text;     # the server's address as metad has recorded it; empty: metad is too old to send it
     }
     attachments :group {
       index @25 :UInt64; list @26 :List(DesiredAttachment);

@@ -65,6 +65,7 @@ impl Incremental for ServerDesiredState {
             policy,
             host_secrets,
             level: self.level,
+            address: self.address,
             ..Self::default()
         })
     }

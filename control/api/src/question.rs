@@ -15,6 +15,7 @@ use control_state::{
 use shardmap::level::Level;
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use ubs_capnp::Wire;
 use uuid::Uuid;
 
@@ -87,6 +88,8 @@ pub struct ServerDesiredState {
     pub same_policy: bool,
     /// The cluster's level. 0 means that metad is too old to send it.
     pub level: Level,
+    /// The server's address as metad has recorded it. `None` means that metad is too old to send it.
+    pub address: Option<SocketAddr>,
 }
 
 /// The desired state of a clientd: the volumes that it should attach or detach.
@@ -255,7 +258,7 @@ questions! {
     } -> Slices(
         #[wire(flat(
             index, slices, host_nqns, offline_resilvers = maintenance, token, changes, gone_slices, gone_nqns,
-            gone_offline_resilvers = gone_maintenance, policy, host_secrets, same_policy, level
+            gone_offline_resilvers = gone_maintenance, policy, host_secrets, same_policy, level, address
         ))]
         ServerDesiredState
     );

@@ -10,6 +10,7 @@ use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;
 use shardmap::units::{Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use store::{
@@ -44,6 +45,8 @@ pub enum Event {
     Answer(Answer),
     /// The cluster's level. It precedes each [`Event::Desired`].
     Level(Level),
+    /// The address that metad has recorded for this server.
+    RecordedAddress(SocketAddr),
     /// The server's complete desired state, from metad.
     Desired {
         /// The index of the last change to the desired state, for the next watch.

@@ -70,6 +70,12 @@ impl MetadQueue {
         }
     }
 
+    pub(crate) fn push_unless_waiting(&mut self, request: MetadRequest) {
+        if !self.waiting.contains(&request) {
+            self.push_back(request);
+        }
+    }
+
     pub(crate) fn push_commands(&mut self, commands: impl IntoIterator<Item = Command>) {
         for command in commands {
             self.push_back(MetadRequest::Command(command));

@@ -21,6 +21,7 @@ use shardmap::level::Level;
 use shardmap::units::{Moment, Nsid, OpenId, ServerId, StoreId, VolumeId};
 use slice::wire::OWN_NQN_PREFIX;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use store::OpenStatus;
@@ -169,6 +170,7 @@ impl Server {
             } => self.on_listening(reactor, registration),
             Event::Answer(answer) => self.on_answer(now, answer, out),
             Event::Level(level) => self.on_level(level, out),
+            Event::RecordedAddress(address) => self.on_recorded_address(address),
             Event::Desired {
                 index,
                 slices,
@@ -437,6 +439,16 @@ impl Server {
         self.slices.guesses.set_lineage(lineage_of(index));
         self.slices.set_desired(slices);
         self.inventory_reports.on_desired(lineage_of(index));
+    }
+
+    /// Registers again if metad has another address. The registration of the previous process may have arrived late.
+    fn on_recorded_address(&mut self, recorded: SocketAddr) {
+        if let Some(registration) = &self.registration
+            && registration.address != recorded
+        {
+            let request = MetadRequest::RegisterServer(registration.clone());
+            self.metad_queue.push_unless_waiting(request);
+        }
     }
 
     /// Registers the server with metad, and its stores as soon as the server has an ID.

@@ -448,6 +448,17 @@ fn the_server_registers_again_with_a_restored_metad_and_must_get_the_same_id() {
 }
 
 #[test]
+fn a_server_registers_again_if_metad_has_the_address_of_its_previous_process() {
+    let mut fixture = Fixture::serving(5);
+    let effects = fixture.step(Event::RecordedAddress(new_server().address));
+    assert!(asked(&effects).is_empty());
+    let effects = fixture.step(Event::RecordedAddress("10.0.0.9:4420".parse().unwrap()));
+    let registration = MetadCall::from(Command::RegisterServer(new_server()));
+    assert_eq!(asked(&effects), [&registration]);
+    assert!(asked(&fixture.reply(Reply::Server(US))).is_empty());
+}
+
+#[test]
 fn stores_register_with_their_reactors_address_once_all_reactors_listen() {
     let (mut fixture, _) = Fixture::begin_on(2, 2, SavedState::default());
     for (index, store) in [(0, A), (1, B)] {

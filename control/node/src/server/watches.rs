@@ -95,6 +95,7 @@ impl Node {
                 let versions = node.watch_versions(daemon, ring);
                 let mut lists = node.sent_states.borrow_mut();
                 let mut answer = lists.slices(&state, server, watch.known, versions);
+                answer.address = Some(found.address);
                 let issuer = Issuer::new(&state, ring, watch.caller);
                 issuer.sign_offline_resilvers(&mut answer.offline_resilvers);
                 if let Some(ring) = ring.filter(|_| !answer.same_policy) {

@@ -166,6 +166,10 @@ impl Step<'_> {
         if moved {
             self.wake_users_of_server(id);
         }
+        // This may be the delayed registration of a process that has exited, which its successor then corrects.
+        if moved && self.state.level() >= Level(14) {
+            self.wake_server(id);
+        }
     }
 
     /// Wakes the hosts of volumes with a slice on the server, so that they learn its new address.

@@ -186,11 +186,6 @@ impl Sim {
         if !self.reaches_metad(request.party) {
             return;
         }
-        // The network is assumed not to deliver the registration of a process after that of its successor.
-        let is_over = !self.requests.contains_key(&id);
-        if is_over && matches!(request.command, Command::RegisterServer(_)) {
-            return;
-        }
         let reply = self.answer_request(request);
         if self.metad.lossy && self.control_prng.chance(1, 2) {
             self.rare.note(Rare::ReplyLost);

@@ -352,6 +352,7 @@ impl Sim {
             policy,
             host_secrets: storaged_core::access::HostSecrets::default(),
         };
+        let address = state.servers.get(&id).map(|server| server.address);
         let is_upgraded = self
             .plan
             .damage
@@ -361,6 +362,9 @@ impl Sim {
             let level = state.level();
             self.servers[index].offline_resilver.level = level;
             self.step_server(index, Event::Level(level));
+        }
+        if let Some(address) = address {
+            self.step_server(index, Event::RecordedAddress(address));
         }
         self.step_server(index, desired);
         self.send_resilver_assignments(index, id);
