@@ -82,6 +82,8 @@ pub enum FoundBy {
     Scrub,
     /// A client's read.
     Read,
+    /// A resilver, reconciliation or rollback that has recorded the block as lost.
+    Loss,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -222,7 +224,7 @@ impl Healing {
     ) -> bool {
         let wait_ms = match by {
             FoundBy::Scrub => 0,
-            FoundBy::Read => LEFT_TO_HOST_MS,
+            FoundBy::Read | FoundBy::Loss => LEFT_TO_HOST_MS,
         };
         self.add(
             now,

@@ -164,6 +164,7 @@ impl Healer {
             let found_by = match by {
                 FoundBy::Scrub => "the scrub",
                 FoundBy::Read => "a read",
+                FoundBy::Loss => "a copy that had no good source",
             };
             tracing::error!(volume = %rot.volume, lba = rot.lba.0, generation = rot.generation.0,
                 nsid = %rot.nsid, who = found_by, "found a corrupt block; it will be healed");

@@ -46,6 +46,7 @@ impl Slices {
                     stamp: None,
                     opens_or_stamps: None,
                     reads: None,
+                    loses: None,
                     inspects: None,
                     ahead_of_store: false,
                 };

@@ -60,17 +60,14 @@ impl Slices {
         else {
             return;
         };
-        let Some(slice) = self.slice(nsid.0) else {
-            return;
-        };
-        let store = self.stores[store_index].as_ref();
-        let written_in = store.and_then(|store| store.generation_that_wrote(nsid, lba, generation));
-        let generation = written_in.unwrap_or(slice.head);
-        let rot = BadBlock {
+        let at = BlockLocation {
+            store_index,
             nsid,
-            volume: slice.spec.volume,
             generation,
             lba,
+        };
+        let Some(rot) = self.bad_block_at(at) else {
+            return;
         };
         if let StoreFault::ChecksumLost { .. } = fault {
             return self.blocks_without_checksum.push((store_index, rot));
@@ -80,6 +77,32 @@ impl Slices {
             rot,
             by: FoundBy::Read,
         });
+    }
+
+    /// Records a block that a client has marked as lost. The replicas that have reported it may be about to leave, and
+    /// the volume would then appear healthy until the next scrub.
+    pub(super) fn note_lost(&mut self, at: BlockLocation) {
+        let found = self.bad_block_at(at).map(|rot| CorruptBlock {
+            store_index: at.store_index,
+            rot,
+            by: FoundBy::Loss,
+        });
+        self.corrupt_blocks.extend(found);
+    }
+
+    /// Identifies a block by the generation that wrote it. Returns `None` if the slice is gone.
+    fn bad_block_at(&self, at: BlockLocation) -> Option<BadBlock> {
+        let (nsid, lba) = (at.nsid, at.lba);
+        let slice = self.slice(nsid.0)?;
+        let store = self.stores[at.store_index].as_ref();
+        let written_in =
+            store.and_then(|store| store.generation_that_wrote(nsid, lba, at.generation));
+        Some(BadBlock {
+            nsid,
+            volume: slice.spec.volume,
+            generation: written_in.unwrap_or(slice.head),
+            lba,
+        })
     }
 
     pub(crate) fn take_corrupt_blocks(&mut self) -> Vec<CorruptBlock> {

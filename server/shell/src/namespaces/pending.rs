@@ -4,6 +4,7 @@
 use nvmf::proto::status::Status;
 use nvmf::target::{AssociationId, CommandId};
 use shardmap::units::{BlockRange, Generation, MembershipSeq, Nsid};
+use storaged_core::heal::BlockLocation;
 
 /// The fields that all parts of a command share.
 #[derive(Clone, Copy, Debug)]
@@ -39,6 +40,8 @@ pub(super) struct Pending {
     pub(super) opens_or_stamps: Option<Nsid>,
     /// For a read or a Hash, the index of the store and the generation.
     pub(super) reads: Option<(usize, Generation)>,
+    /// For a MarkLost, the block.
+    pub(super) loses: Option<Box<BlockLocation>>,
     /// Set for an InspectReplica.
     pub(super) inspects: Option<Box<InspectedRange>>,
     /// The client had the slice open before its store was reverted, and no replica has the lost data.

@@ -23,6 +23,9 @@ impl Slices {
                 self.changed.insert(nsid);
             }
         }
+        if let Some(at) = pending.loses.as_deref().filter(|_| result.is_ok()) {
+            self.note_lost(*at);
+        }
         self.recovery_reports.may_be_checked |= pending.vendor.is_some();
         let status = match &result {
             Ok(_) => Status::SUCCESS,

@@ -15,6 +15,7 @@ use shardmap::units::{
 use slice::wire::opcode::{GROW_STORE, INSPECT_REPLICA, OPEN_SLICE, SHOW_TICKET};
 use slice::wire::{KnownOpenIds, Opener};
 use storaged_core::access::{Operation, Refusal};
+use storaged_core::heal::BlockLocation;
 use storaged_core::open_id_proofs::{ClaimOutcome, RevertClaim};
 use storaged_core::{SliceUpdate, StoreUpdate};
 use store::{LocalOp, OpenIdMatch, SliceState, Store, StoreOp, StoreRequest};
@@ -115,6 +116,15 @@ impl Slices {
             op,
             StoreOp::CompleteSlice(_) | StoreOp::CompleteGeneration(_)
         );
+        let loses = match op {
+            StoreOp::MarkLost(lba, generation) => Some(Box::new(BlockLocation {
+                store_index,
+                nsid: Nsid(nsid),
+                generation,
+                lba,
+            })),
+            _ => None,
+        };
         let pending = Pending {
             id,
             vendor,
@@ -124,6 +134,7 @@ impl Slices {
             opens_or_stamps: matches!(op, StoreOp::OpenSlice { .. } | StoreOp::Stamp(_))
                 .then_some(Nsid(nsid)),
             reads: read_generation(&op).map(|generation| (store_index, generation)),
+            loses,
             inspects,
             ahead_of_store: self.ahead_of_store.contains(&(association, nsid)),
         };

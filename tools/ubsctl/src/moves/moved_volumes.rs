@@ -28,7 +28,7 @@ impl MovedVolumes {
     }
 
     /// Records the volumes of the remaining moves. Their lost blocks are counted now, because the report of a replica
-    /// ends when it leaves, and a new replica reports a lost block only after a read or the scrub has found it.
+    /// ends when it leaves, and that of the new replica may not have arrived yet.
     pub(super) async fn observe(
         &mut self,
         context: &Context,

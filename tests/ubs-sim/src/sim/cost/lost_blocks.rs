@@ -36,6 +36,10 @@ impl Sim {
             self.rare.of(Rare::RollbackLostBlocks),
             1,
         )?;
+        // Each replica reports the blocks in the snapshot, and also those in the head, which nothing has read yet.
+        let replicas = u64::from(self.main_volume().map.replicas());
+        let findings = self.count_findings();
+        self.require_at_least("known bad blocks", findings, 2 * EXTENTS * replicas)?;
         self.restart_without(snapshot)?;
         self.require_lost(VOLUME, &lost)?;
         let host = self.wait_for_holder()?;
@@ -79,6 +83,12 @@ impl Sim {
         self.read_and_write_clone(volume, &lost)?;
         let errors = self.read_and_write_clone(volume, &[])?;
         self.require_at_most("failed reads after the writes", errors, 0)
+    }
+
+    fn count_findings(&self) -> u64 {
+        let apps = self.servers.iter().flat_map(|server| server.apps());
+        apps.filter_map(|app| Some(app.borrow().healing()?.counters().found))
+            .sum()
     }
 
     fn fill_snapshot(&mut self) -> Option<Generation> {
