@@ -530,11 +530,22 @@ impl Volume {
     /// A volume that returns to a disk before it has left has two replicas there. The one that stays counts, because a
     /// clone of the other would keep it from being deleted.
     pub fn alias_in(&self, store: ReplicaId, other: &Self) -> Option<ReplicaId> {
-        let shard_group = self.map.group_of_store(store);
-        let shard_group = shard_group.filter(|group| !group.replica_set.is_s3())?;
-        let there = other.map.stores_of_group(shard_group);
-        let there = there.filter(|theirs| theirs.real_id() == store.real_id());
+        let there = self.aliases_in(store, other);
         there.min_by_key(|theirs| !other.isr.contains(theirs) || other.leaving.contains(theirs))
+    }
+
+    /// Iterates over all candidates for [`Self::alias_in`], in the order of their replica slots.
+    pub(crate) fn aliases_in<'a>(
+        &self,
+        store: ReplicaId,
+        other: &'a Self,
+    ) -> impl Iterator<Item = ReplicaId> + use<'a> {
+        let shard_group = self.map.group_of_store(store);
+        let shard_group = shard_group.filter(|group| !group.replica_set.is_s3());
+        let there = shard_group
+            .into_iter()
+            .flat_map(|group| other.map.stores_of_group(group));
+        there.filter(move |theirs| theirs.real_id() == store.real_id())
     }
 
     /// Iterates over the aliases under which a disk holds replicas of the volume.

@@ -210,7 +210,7 @@ fn replicas_to_move(
     let stores = volume.map.slots().map(|(_, store)| store);
     // A move that has begun continues, even if it is no longer requested.
     let gets_replacement = |store: &ReplicaId| {
-        // An older replica that is out of sync is the one being replaced.
+        // A rebalance continues only towards a newer replica.
         let goes_on = |replacement: ReplicaId| {
             even && !input.full.contains(&replacement.real_id())
                 && replacements(volume).any(|pair| pair == (*store, replacement))

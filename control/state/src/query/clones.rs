@@ -80,7 +80,7 @@ pub(crate) fn clones_joining(
             v.phase != Phase::Deleting && v.clone_of.is_some_and(|o| o.volume == of)
         });
         for (clone, volume) in clones {
-            let Some(ours) = state.volumes[&of].alias_in(store, volume) else {
+            let Some(ours) = state.volumes[&of].aliases_in(store, volume).next() else {
                 continue;
             };
             let may_have_come = !volume.verified || volume.isr.contains(&ours);
