@@ -35,7 +35,7 @@ pub(crate) enum Verb {
     Down(Down),
     /// List the daemons, with their process IDs, addresses and log files.
     Status(Dir),
-    /// Start one daemon
+    /// Start one daemon, and fail if it exits before it serves metrics
     Start(DaemonArgs),
     /// Stop one daemon cleanly (SIGTERM)
     Stop(DaemonArgs),
