@@ -82,8 +82,6 @@ pub enum FoundBy {
     Scrub,
     /// A client's read.
     Read,
-    /// A resilver, reconciliation or rollback that has recorded the block as lost.
-    Loss,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -145,6 +143,9 @@ struct Finding {
     has_no_source: bool,
     /// No in-sync or online replica could supply the block, and none has shown since that it may have it.
     is_lost: bool,
+    /// A client has found no source for the block. It counts as lost until a read or the scrub finds it, so that
+    /// it does not hold up the move that copied it.
+    is_marked_lost: bool,
     /// A block of this window whose checksum is lost. It counts as corrupt until the first repair ends, which adds a
     /// finding for a block that it could not repair.
     lost_checksum: Option<Lba>,
@@ -224,14 +225,27 @@ impl Healing {
     ) -> bool {
         let wait_ms = match by {
             FoundBy::Scrub => 0,
-            FoundBy::Read | FoundBy::Loss => LEFT_TO_HOST_MS,
+            FoundBy::Read => LEFT_TO_HOST_MS,
         };
-        self.add(
-            now,
-            (Scope::Block, location_of(store_index, rot)),
-            rot.volume,
-            wait_ms,
-        )
+        let key = (Scope::Block, location_of(store_index, rot));
+        if let Some(finding) = self.findings.get_mut(&key)
+            && std::mem::take(&mut finding.is_marked_lost)
+        {
+            self.refresh();
+        }
+        self.add(now, key, rot.volume, wait_ms)
+    }
+
+    /// Records a block that a client has marked as lost. Such blocks leave half of the list to those that a replica is
+    /// more likely to supply.
+    pub fn on_marked_lost(&mut self, now: Moment, store_index: usize, block: &BadBlock) {
+        let key = (Scope::Block, location_of(store_index, block));
+        if self.findings_of(store_index) < FINDINGS_MAX / 2
+            && self.add(now, key, block.volume, LEFT_TO_HOST_MS)
+        {
+            let finding = self.findings.get_mut(&key).expect("just added");
+            finding.is_marked_lost = true;
+        }
     }
 
     /// Records a block without a checksum. It is repaired together with the others of its window.
@@ -276,6 +290,7 @@ impl Healing {
             reason: "",
             has_no_source: false,
             is_lost: false,
+            is_marked_lost: false,
             lost_checksum: None,
         };
         finding.schedule(now, scope);
@@ -342,7 +357,7 @@ impl Healing {
             .filter(|((_, at), _)| at.store_index == store_index);
         let blocks: BTreeSet<_> = here
             .filter_map(|((scope, at), finding)| match scope {
-                Scope::Block => Some((at.nsid, at.lba, finding.is_lost)),
+                Scope::Block => Some((at.nsid, at.lba, finding.is_lost || finding.is_marked_lost)),
                 Scope::Window => finding.lost_checksum.map(|lba| (at.nsid, lba, false)),
             })
             .collect();

@@ -129,6 +129,9 @@ impl Healer {
         for found in slices.take_corrupt_blocks() {
             self.on_found(io, &found);
         }
+        for (store_index, block) in slices.take_lost_blocks() {
+            self.healing.on_marked_lost(now(io), store_index, &block);
+        }
         for (store_index, block) in slices.take_blocks_without_checksum() {
             let is_lost = slices
                 .stores()
@@ -164,7 +167,6 @@ impl Healer {
             let found_by = match by {
                 FoundBy::Scrub => "the scrub",
                 FoundBy::Read => "a read",
-                FoundBy::Loss => "a copy that had no good source",
             };
             tracing::error!(volume = %rot.volume, lba = rot.lba.0, generation = rot.generation.0,
                 nsid = %rot.nsid, who = found_by, "found a corrupt block; it will be healed");

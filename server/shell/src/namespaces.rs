@@ -137,6 +137,8 @@ pub struct Slices {
     corrupt_blocks: Vec<CorruptBlock>,
     /// The same for blocks without a checksum, each with the index of its store.
     blocks_without_checksum: Vec<(usize, BadBlock)>,
+    /// The same for blocks that a client has marked as lost.
+    lost_blocks: Vec<(usize, BadBlock)>,
     heal_request: Option<HealRequest>,
     heal_answers: VecDeque<HealAnswer>,
     /// Present only if executed commands are recorded.

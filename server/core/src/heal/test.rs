@@ -783,3 +783,17 @@ fn a_lost_checksum_counts_as_corrupt_from_its_discovery_until_its_repair() {
         assert_eq!(corrupt(&it), afterwards);
     }
 }
+
+#[test]
+fn blocks_that_a_client_marks_as_lost_are_reported_at_once_and_take_half_of_the_list() {
+    let (mut healing, now) = (Healing::default(), Moment::default());
+    let counts = |healing: &Healing| {
+        let damage = &healing.damage_of(0)[0];
+        (damage.corrupt_blocks, damage.lost_blocks)
+    };
+    (0..2000).for_each(|lba| healing.on_marked_lost(now, 0, &rot(lba)));
+    assert_eq!(counts(&healing), (0, 512));
+    assert!(healing.on_found(now, 0, &rot(5000), FoundBy::Scrub));
+    assert!(!healing.on_found(now, 0, &rot(7), FoundBy::Read));
+    assert_eq!(counts(&healing), (2, 511));
+}

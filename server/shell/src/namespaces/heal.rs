@@ -82,12 +82,9 @@ impl Slices {
     /// Records a block that a client has marked as lost. The replicas that have reported it may be about to leave, and
     /// the volume would then appear healthy until the next scrub.
     pub(super) fn note_lost(&mut self, at: BlockLocation) {
-        let found = self.bad_block_at(at).map(|rot| CorruptBlock {
-            store_index: at.store_index,
-            rot,
-            by: FoundBy::Loss,
-        });
-        self.corrupt_blocks.extend(found);
+        let block = self.bad_block_at(at);
+        self.lost_blocks
+            .extend(block.map(|block| (at.store_index, block)));
     }
 
     /// Identifies a block by the generation that wrote it. Returns `None` if the slice is gone.
@@ -109,6 +106,10 @@ impl Slices {
         std::mem::take(&mut self.corrupt_blocks)
     }
 
+    pub(crate) fn take_lost_blocks(&mut self) -> Vec<(usize, BadBlock)> {
+        std::mem::take(&mut self.lost_blocks)
+    }
+
     pub(crate) fn take_blocks_without_checksum(&mut self) -> Vec<(usize, BadBlock)> {
         std::mem::take(&mut self.blocks_without_checksum)
     }
@@ -116,6 +117,7 @@ impl Slices {
     /// Logs the corrupt blocks that were found. Used when healing is disabled.
     pub(crate) fn log_corrupt_blocks(&mut self) {
         self.blocks_without_checksum.clear();
+        self.lost_blocks.clear();
         for CorruptBlock { rot, .. } in self.corrupt_blocks.drain(..) {
             tracing::error!(%rot, "found a corrupt block");
         }
