@@ -116,15 +116,6 @@ impl Slices {
             op,
             StoreOp::CompleteSlice(_) | StoreOp::CompleteGeneration(_)
         );
-        let loses = match op {
-            StoreOp::MarkLost(lba, generation) => Some(Box::new(BlockLocation {
-                store_index,
-                nsid: Nsid(nsid),
-                generation,
-                lba,
-            })),
-            _ => None,
-        };
         let pending = Pending {
             id,
             vendor,
@@ -134,7 +125,7 @@ impl Slices {
             opens_or_stamps: matches!(op, StoreOp::OpenSlice { .. } | StoreOp::Stamp(_))
                 .then_some(Nsid(nsid)),
             reads: read_generation(&op).map(|generation| (store_index, generation)),
-            loses,
+            loses: lost_block(&op, store_index, Nsid(nsid)),
             inspects,
             ahead_of_store: self.ahead_of_store.contains(&(association, nsid)),
         };
@@ -326,6 +317,19 @@ fn read_generation(op: &StoreOp) -> Option<Generation> {
         return Some(*generation);
     }
     None
+}
+
+/// Returns the block that an operation marks as lost.
+fn lost_block(op: &StoreOp, store_index: usize, nsid: Nsid) -> Option<Box<BlockLocation>> {
+    let StoreOp::MarkLost(lba, generation) = *op else {
+        return None;
+    };
+    Some(Box::new(BlockLocation {
+        store_index,
+        nsid,
+        generation,
+        lba,
+    }))
 }
 
 /// Converts a command into a store operation. For a vendor command, also returns the maximum size of the reply.
