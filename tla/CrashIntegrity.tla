@@ -121,7 +121,8 @@ NewClient == [serves |-> FALSE, todo |-> {}, target |-> {}, complete |-> FALSE]
 
 \* `kind` is "write", "inspect" or "plan" (the halves of a vote), "repair" (R2) or "resilver".
 Idle == [kind |-> "idle", value |-> None, done |-> {}, reports |-> {}, source |-> {}, guess |-> FALSE,
-         chosen |-> None, confirm |-> {}, to |-> {}, outdated |-> FALSE]
+         chosen |-> None, confirm |-> {}, to |-> {}, outdated |-> FALSE,
+         again |-> FALSE]  \* the block was scheduled once more during its vote
 
 Init ==
   /\ st = [s \in Stores |-> [copy |-> [b \in Blocks |-> NewCopy], marked |-> TRUE, stamp |-> Stores,
@@ -247,7 +248,8 @@ Open(s) ==
                                             !.maybeLost = @ \cup (lost \cap r.current \cap r.peerFor),
                                             !.missed = IF trusted THEN @ ELSE @ \cup (lost \cap r.current) \cup doubtful]]
      /\ cl' = IF trusted THEN [cl EXCEPT !.todo = @ \cup doubtful] ELSE cl
-     /\ UNCHANGED <<isr, op, host, used>>
+     /\ op' = [b \in Blocks |-> [op[b] EXCEPT !.again = @ \/ (trusted /\ b \in doubtful /\ op[b].kind = "plan")]]
+     /\ UNCHANGED <<isr, host, used>>
 
 Attach ==
   /\ ~cl.serves /\ isr \subseteq Usable /\ Stamped
@@ -437,7 +439,7 @@ Fetch(s, b) ==
 EndVote(b) ==
   /\ op[b].kind = "plan" /\ op[b].confirm = {} /\ Awaited(b) = {} /\ (op[b].source = {} \/ op[b].outdated)
   /\ op' = [op EXCEPT ![b] = Idle]
-  /\ cl' = cl \/ (~op[b].outdated /\ cl' = [cl EXCEPT !.todo = @ \ {b}])
+  /\ cl' = cl \/ (~op[b].outdated /\ ~op[b].again /\ cl' = [cl EXCEPT !.todo = @ \ {b}])
   /\ rep' = NoPeers(rep, Stores, IF ~op[b].outdated THEN {b} ELSE {})
   /\ UNCHANGED <<st, isr, host, used>>
 
