@@ -80,6 +80,7 @@ pub(crate) fn clones_joining(
             v.phase != Phase::Deleting && v.clone_of.is_some_and(|o| o.volume == of)
         });
         for (clone, volume) in clones {
+            // Not `alias_in`: every release must choose the same replica when it applies a log entry.
             let Some(ours) = state.volumes[&of].aliases_in(store, volume).next() else {
                 continue;
             };

@@ -308,6 +308,23 @@ fn a_store_that_returns_replaces_the_last_in_sync_store_of_a_new_volume() {
     }
 }
 
+#[test]
+fn a_store_that_returns_replaces_two_in_sync_stores_of_a_new_volume_that_have_both_failed() {
+    for (mut it, volume) in [(creating(3), VOL), (creating_clone(), CLONE)] {
+        let change = moves(&it.state, &offline(&[2]))[0].change().unwrap();
+        it.run(Command::ChangeVolume { volume, change });
+        let waiting = (Phase::Creating, replicas(&[1, 3]));
+        assert_eq!(phase_and_isr(&it, volume), waiting);
+
+        // The first round creates the slice on store 2 again, and the second removes the others.
+        follow_plan(&mut it, &offline(&[1, 3]));
+        assert_eq!(follow_plan(&mut it, &offline(&[1, 3])), []);
+        let (phase, isr) = phase_and_isr(&it, volume);
+        let isr: BTreeSet<StoreId> = isr.into_iter().map(ReplicaId::real_id).collect();
+        assert_eq!((phase, isr), (Phase::Ready, stores(&[2])));
+    }
+}
+
 fn forbid_overcommit(it: &mut TestCluster) {
     it.run(Command::SetSpaceLimits(NewSpaceLimits {
         overcommit_percent: Some(100),

@@ -1,8 +1,8 @@
 //! Finds volumes whose creation waits for a store that has failed.
 //!
 //! Such a volume has no data yet, so its slice is assigned to another store without a copy. If no store can take the
-//! slice, the volume becomes ready without that replica, and is repaired like any other volume. If the failed
-//! store has the last in-sync replica of a shard, another replica of that shard is first created again.
+//! slice, the volume becomes ready without that replica, and is repaired like any other volume. If failed
+//! stores have all in-sync replicas of a shard, another replica of that shard is first created again.
 
 use super::PlanInput;
 use crate::model::{Phase, State, Volume};
@@ -67,18 +67,17 @@ pub(super) struct Substitute {
     pub(super) to: StoreId,
 }
 
-/// Lists the ways to give a new volume another replica of a shard whose last in-sync replica is on `failed`. A clone
-/// can use any store on which its parent is in sync. Other volumes can use their own stores that are online again.
+/// Lists the ways to give a new volume another replica of a shard whose in-sync replicas are all on failed stores. A
+/// clone can use any store on which its parent is in sync. Other volumes can use their own stores that are online again.
 pub(super) fn substitutes(
     state: &State,
     input: &PlanInput,
     drained: &BTreeSet<StoreId>,
     id: VolumeId,
-    failed: ReplicaId,
 ) -> Vec<Substitute> {
     let volume = &state.volumes[&id];
     let mut others = &volume.isr - &volume.reverted_stores;
-    others.remove(&failed);
+    others.retain(|store| !has_failed(input, *store));
     let Some(shard) = shard_without(&volume.map, &others) else {
         return Vec::new();
     };

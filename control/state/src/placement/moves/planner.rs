@@ -245,7 +245,7 @@ impl<'a> Planner<'a> {
                 let step = self.place_again(id, from, shard_group);
                 if matches!(step, MoveStatus::Stuck(_))
                     && has_failed(self.input, from)
-                    && let Some(substitute) = self.plan_substitute(id, from)
+                    && let Some(substitute) = self.plan_substitute(id)
                 {
                     return substitute;
                 }
@@ -291,13 +291,13 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Plans a new in-sync slice for a new volume that cannot become ready without the store `failed`.
-    fn plan_substitute(&mut self, id: VolumeId, failed: ReplicaId) -> Option<Move> {
+    /// Plans a new in-sync slice for a new volume that cannot become ready without a failed store.
+    fn plan_substitute(&mut self, id: VolumeId) -> Option<Move> {
         let state = self.state;
         if self.placed.contains_key(&id) {
             return None; // the slice that is already planned may be enough
         }
-        let all = substitutes(state, self.input, self.drained, id, failed);
+        let all = substitutes(state, self.input, self.drained, id);
         for Substitute {
             from,
             shard_group,
