@@ -157,6 +157,8 @@ pub const FINDINGS_MAX: usize = 4096;
 pub const SCRUB_EXTENTS_AT_ONCE: u32 = 16;
 /// The maximum number of free pages and uncached checksum blocks that one step of the scrub skips.
 pub const SCRUB_SKIPS_MAX: u32 = 4096;
+/// The maximum number of cells without recorded damage that one step of the recheck skips.
+pub const RECHECK_SKIPS_MAX: u32 = 256;
 /// The longest pause of a scrub, which bounds how long it takes to notice new data in an empty store.
 pub const SCRUB_PAUSE_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 /// The maximum number of blocks that one store heals at a time. Healing is background work.

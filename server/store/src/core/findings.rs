@@ -40,6 +40,16 @@ pub(super) struct Findings {
 }
 
 impl Findings {
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_block.is_empty()
+    }
+
+    /// Returns whether any block of a physical extent has a finding.
+    pub(super) fn has(&self, extent: u32) -> bool {
+        let blocks = Span::of_extent(extent).numbers();
+        self.by_block.range(blocks).next().is_some()
+    }
+
     pub(super) fn is_bad_content(&self, block: u64, checksum: u32) -> bool {
         self.by_block
             .get(&block)
@@ -105,7 +115,7 @@ impl Core {
 
     /// Updates the findings of blocks that were overwritten with content of these checksums, or were freed.
     pub(super) fn retire_findings(&mut self, span: Span, checksums: &[u32]) {
-        if self.integrity.findings.by_block.is_empty() {
+        if self.integrity.findings.is_empty() {
             return;
         }
         for (nth, block) in span.numbers().enumerate() {

@@ -80,6 +80,7 @@ mod page_images;
 mod pages;
 mod phase;
 mod read;
+mod recheck;
 mod reclaim;
 mod relocation;
 mod replay;
@@ -197,6 +198,8 @@ pub struct Core {
     guessing: guesses::Guessing,
     decisions: Option<block_decisions::BlockDecisions>,
     scrub_pass: scrub::ScrubPass,
+    /// The position of the recheck, until it ends.
+    recheck: Option<data_cursor::Cursor>,
     /// A late part of `pump` has created work for an earlier part.
     pump_again: bool,
     failed: FailedBlocks,

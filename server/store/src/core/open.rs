@@ -92,6 +92,7 @@ impl Core {
             guessing: super::guesses::Guessing::default(),
             decisions: None,
             scrub_pass: super::scrub::ScrubPass::default(),
+            recheck: None,
             pump_again: false,
             failed: super::failed_blocks::FailedBlocks::default(),
             healing: None,

@@ -30,6 +30,9 @@ impl Core {
 
     /// Scrubs the next cell, or reports that the pass is complete.
     pub(super) fn scrub(&mut self, id: CommandId, out: &mut Outbox) {
+        if self.is_rechecking() {
+            return self.scrub_damaged_cell(id, out);
+        }
         if self.sb.scrub == Cursor::default() {
             self.scrub_pass = ScrubPass {
                 is_whole: self.checksum_log.is_active(),
@@ -42,6 +45,19 @@ impl Core {
             return out.push(Effect::respond(id, result));
         };
         self.sb.scrub = cell.cursor.after();
+        self.scrub_cell(id, cell, out);
+    }
+
+    /// Takes a step of the recheck, which may find nothing to read.
+    fn scrub_damaged_cell(&mut self, id: CommandId, out: &mut Outbox) {
+        if let Some(cell) = self.next_damaged_cell() {
+            return self.scrub_cell(id, cell, out);
+        }
+        let nothing = LocalResponse::Scrubbed(Some(Scrubbed::default()));
+        out.push(Effect::respond(id, Ok(Response::Local(nothing))));
+    }
+
+    fn scrub_cell(&mut self, id: CommandId, cell: DataCell, out: &mut Outbox) {
         let nsid = cell.cursor.nsid;
         let first = cell.cursor.extent * u64::from(EXTENT_BLOCKS);
         let slice = &self.slices[&nsid];

@@ -30,6 +30,8 @@ const INITIAL_BYTES_PER_S: u64 = 64 << 20;
 const INITIAL_PASS_GAP: Duration = Duration::from_secs(2);
 /// The initial scrub returns to the normal pace after this many stalled passes.
 const STALLED_PASSES_MAX: u32 = 6;
+/// The shortest pause of the recheck, which mostly walks maps in memory.
+const RECHECK_PAUSE_MIN: Duration = Duration::from_millis(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubPace {
@@ -129,6 +131,7 @@ impl Store {
         if self.scrub.timer.is_none() && !self.scrub.running {
             (self.scrub.resumed_ns, self.scrub.pass_began_ns) = (io.now_ns(), io.now_ns());
             self.scrub.metadata_read_ns = io.now_ns();
+            self.core.begin_recheck();
             self.pause_scrub(io, BYTES_AT_ONCE.into());
         }
     }
@@ -169,6 +172,9 @@ impl Store {
         if let Some(initial) = &mut self.scrub.initial {
             pause = pause.min(initial.pause_max(pace, busy));
             initial.is_between_passes = false;
+        }
+        if self.core.is_rechecking() {
+            pause = busy.max(RECHECK_PAUSE_MIN);
         }
         let pause = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX);
         let token = Token {

@@ -222,6 +222,40 @@ fn a_scrub_finds_corruption_that_no_client_reads() {
 }
 
 #[test]
+fn a_store_that_opens_reports_its_recorded_damage_ahead_of_the_pass() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = prepared(dir.path());
+    let mut rig = opened(&path, 1);
+    for lba in [0, 32, 64] {
+        let write = rig.write_op(lba, 32, 5, true);
+        rig.run(4, write).unwrap();
+    }
+    // No read finds the first block, so only a pass would report it.
+    for lba in [3, 40] {
+        flip_bit(&path, &rig, lba);
+    }
+    rig.read(4, 40, 1).unwrap_err();
+    rig.run(4, StoreOp::MarkLost(Lba(70), Generation(0)))
+        .unwrap();
+    rig.stop();
+    let mut rig = opened(&path, 2);
+    let pace = crate::ScrubPace {
+        period: std::time::Duration::from_millis(1),
+        bytes_per_s_max: None,
+    };
+    rig.store.scrub(&mut rig.io, pace);
+    let mut reported = Vec::new();
+    while reported.len() < 3 {
+        let event = rig.until(|e| matches!(e, StoreEvent::Corrupt { .. }));
+        if let StoreEvent::Corrupt { blocks } = event {
+            reported.extend(blocks.iter().map(|block| block.lba.0));
+        }
+    }
+    assert_eq!(reported, [40, 70, 3]);
+    rig.stop();
+}
+
+#[test]
 fn only_a_store_with_older_data_and_with_checksums_needs_the_initial_scrub() {
     for (has_data, checksums) in [(true, true), (true, false), (false, true)] {
         let dir = tempfile::tempdir().unwrap();
