@@ -33,6 +33,10 @@ impl VerifiedBlock {
         matches!(self.state, BlockState::Proven | BlockState::Unverified)
     }
 
+    fn has_checksum(&self) -> bool {
+        self.stored.is_some_and(|stored| stored != UNKNOWN)
+    }
+
     /// Returns whether the block lacks a checksum, and nothing shows that it is bad.
     pub(super) fn lacks_checksum(&self) -> bool {
         self.stored == Some(UNKNOWN) && self.state.has_digest()
@@ -246,6 +250,8 @@ impl Core {
                 );
             } else if block.state == BlockState::ChecksumLost {
                 self.suspect(nsid, lba, block.number, Suspicion::Unrepaired, out);
+            } else if block.state == BlockState::Lost && block.has_checksum() {
+                self.suspect(nsid, lba, block.number, Suspicion::Unreadable, out);
             } else if learn && block.lacks_checksum() && self.checksum_log.mode == Mode::Off {
                 self.set_checksum(block.number, block.read);
             }

@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 pub(super) enum Suspicion {
     /// It is doubtful, and its content has this checksum.
     Mismatch(u32),
-    /// The device could not read it, so nothing has shown that its checksum is current.
+    /// The device could not read it, or a failed write has torn it, so nothing has shown that its checksum is current.
     Unreadable,
     /// It was unreadable, and the store has discarded its checksum.
     Discarded,

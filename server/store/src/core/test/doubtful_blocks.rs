@@ -219,6 +219,15 @@ fn an_unchecked_block_that_was_unreadable_loses_its_checksum() {
 }
 
 #[test]
+fn an_unchecked_block_that_a_failed_write_has_torn_loses_its_checksum() {
+    let (mut world, previous) = crashed();
+    super::failed_blocks::tear(&mut world, 1, 1);
+    assert_eq!(states(&mut world, 1, 1, 1), [BlockState::Lost]);
+    world.ok(1, SETTLE);
+    assert_heal(&mut world, 1, &previous, HealOutcome::ChecksumUnknown);
+}
+
+#[test]
 fn a_second_crash_does_not_restore_the_checksum_of_an_unreadable_block() {
     for clears_bit in [false, true] {
         let (mut world, _) = crashed();
