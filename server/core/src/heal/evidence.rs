@@ -227,6 +227,12 @@ impl Evidence {
             && self.peers.iter().filter_map(Peer::report).any(is_ahead)
     }
 
+    /// Returns whether a peer has deleted the snapshot, and shows the next generation instead.
+    fn has_deleted(&self, peer: &Peer) -> bool {
+        peer.report()
+            .is_some_and(|report| report.generation > self.local.generation)
+    }
+
     /// Returns how far a peer's copy can be trusted to be the version that the local slice should have.
     pub(super) fn source(&self, peer: &Peer, nth: usize) -> HealSource {
         let (local, is_in_sync) = (&self.local, self.is_in_sync(peer));
@@ -237,8 +243,7 @@ impl Evidence {
                 HealSource::MaybeStale
             };
         };
-        // A peer that has deleted the snapshot shows the next generation instead.
-        if report.generation > local.generation {
+        if self.has_deleted(peer) {
             return HealSource::MaybeStale;
         }
         let (ours, theirs) = (local.blocks[nth], report.blocks[nth]);
@@ -416,10 +421,14 @@ impl Evidence {
             .any(|peer| peer.report().is_none() && !peer.is_blank())
         {
             Verdict::Wait(OFFLINE)
-        } else if in_sync().any(|peer| !self.is_current(peer, nth))
+        } else if in_sync().any(|peer| !self.is_current(peer, nth) && !self.has_deleted(peer))
             || is_lost && self.awaits_resilver(nth)
         {
             Verdict::Wait(UNSETTLED)
+        } else if in_sync().any(|peer| self.has_deleted(peer)) {
+            // A later generation may inherit the block, so it is not guessed. A flatten that keeps the snapshot on this
+            // store must be able to record it as lost.
+            Verdict::Wait(NO_COPY)
         } else {
             // A block that never had a checksum has been served all along, so only a dispute is worth a report.
             self.verdict_in_dispute(nth).unwrap_or(Verdict::Keep {
@@ -435,6 +444,7 @@ impl Evidence {
     fn awaits_resilver(&self, nth: usize) -> bool {
         let contradicts = |peer: &Peer| {
             !peer.replica.s3
+                && !self.is_in_sync(peer)
                 && peer.has(nth, BlockState::Proven)
                 && peer.digest(nth) != Some(self.local.blocks[nth].content.digest)
         };

@@ -544,6 +544,19 @@ fn a_lost_checksum_is_not_guessed_beside_a_target_that_has_deleted_the_snapshot_
 }
 
 #[test]
+fn a_lost_checksum_in_a_snapshot_that_all_others_have_deleted_becomes_irreparable() {
+    let mut it = Rig::new([(ChecksumLost, 10), (Proven, 20), (Proven, 20)]);
+    it.slices[0].is_snapshot = true;
+    for peer in &mut it.slices[1..] {
+        peer.generation.0 += 1;
+    }
+    for now_ms in [0, 10_000, 400_000] {
+        assert_eq!(it.run(now_ms), Nothing);
+    }
+    assert_eq!(it.healing.irreparable_blocks(ms(400_000), 0), [rot(5)]);
+}
+
+#[test]
 fn a_lost_checksum_is_not_guessed_while_a_resilver_may_have_copied_the_right_content() {
     let blocks = [(ChecksumLost, 10), (Proven, 20), (Lost, 0)];
     for (after_resilver, done) in [((Proven, 20), Copied(1, Current)), ((Lost, 0), Guessed)] {
