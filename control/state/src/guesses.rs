@@ -47,6 +47,19 @@ impl Guesses {
     /// The maximum number of ranges in a record, and in a report.
     pub const RANGES_MAX: usize = 512;
 
+    /// Returns the record of a new clone, which may have any of these blocks.
+    pub(crate) fn for_clone(&self) -> Self {
+        if self.ranges.is_empty() {
+            return Self::default();
+        }
+        Self {
+            revision: 1,
+            reported_unix_ms: self.reported_unix_ms,
+            ranges: self.ranges.clone(),
+            ..Self::default()
+        }
+    }
+
     /// Adds ranges, and returns whether that changed the record.
     pub(crate) fn add(&mut self, mut ranges: Vec<GuessedRange>) -> bool {
         ranges.extend(&self.ranges);

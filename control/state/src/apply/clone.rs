@@ -63,6 +63,7 @@ impl Step<'_> {
             bytes_per_s_max: parent.bytes_per_s_max,
             isr,
             clone_of: Some(origin),
+            guesses: parent.guesses.for_clone(),
             content,
             last_alias: parent.last_alias.clone(), // it inherits the parent's aliases
             sector_size: parent.snapshots[&origin.generation].sector_size,

@@ -135,6 +135,21 @@ mod test {
     }
 
     #[test]
+    fn a_new_clone_lists_the_guesses_of_its_parent_until_it_is_cleared_itself() {
+        use crate::apply::clone::test::{create, with_snapshot};
+        let (mut it, clone) = (with_snapshot(), VolumeId([9; 16]));
+        let nsid = it.state.volumes[&VOL].slices[0];
+        after(&mut it, report(nsid, &[(5, 1)]));
+        it.run(create(clone, "copy", VOL, 1));
+        assert_eq!(after(&mut it, clear(1)), (1, 0, 1));
+        let listed = |it: &TestCluster| it.state.volumes[&clone].guesses.ranges.len();
+        assert_eq!(listed(&it), 1);
+        let (volume, change) = (clone, VolumeChange::ClearGuesses(1));
+        it.run(Command::ChangeVolume { volume, change });
+        assert_eq!(listed(&it), 0);
+    }
+
+    #[test]
     fn each_recovery_has_one_event_and_a_repeated_report_changes_nothing() {
         let (mut it, slices) = cluster();
         assert_eq!(after(&mut it, report(slices[0], &[(5, 1)])), (1, 1, 1));
