@@ -208,7 +208,7 @@ impl Step<'_> {
             declared_lost: volume.declared_lost.clone(),
             verified: volume.verified,
             held_since: volume.attachment.map_or(volume.epoch, |held| held.since),
-            generations: volume.generations(),
+            generations: volume.generations_for_holder(),
             min_in_sync: volume.min_in_sync,
             open_ids: open_ids
                 .filter(|(_, open_id)| *open_id != OpenId(0))

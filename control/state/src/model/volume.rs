@@ -433,6 +433,18 @@ impl Volume {
         }
     }
 
+    /// Like [`Self::generations`], but a finished part of a pending group counts as complete. metad may delete that
+    /// part at any time, so a new holder must not begin to complete it again (rule G6).
+    pub fn generations_for_holder(&self) -> VolumeGenerations {
+        let mut generations = self.generations();
+        if let Some(part) = generations.pending()
+            && !self.has_unfinished_snapshot()
+        {
+            generations.snapshots.insert(part, SnapshotState::Complete);
+        }
+        generations
+    }
+
     /// Returns the snapshot that is not complete yet. Only the newest one can be pending.
     pub fn pending_snapshot(&self) -> Option<(Generation, &Snapshot)> {
         let newest = self.snapshots.last_key_value();

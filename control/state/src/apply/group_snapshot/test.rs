@@ -7,6 +7,7 @@ use crate::test::{TestCluster, VOL, requests};
 use crate::{Command, HostId, RefusalCode, Reply};
 use shardmap::generations::SnapshotState;
 use shardmap::units::{Epoch, Generation, VolumeId};
+use std::collections::BTreeMap;
 
 const SECOND: VolumeId = VolumeId([8; 16]);
 
@@ -53,6 +54,24 @@ fn holds(it: &TestCluster) -> [bool; 2] {
 fn is_abandoned(it: &TestCluster, volume: VolumeId) -> bool {
     let snapshot = it.state.volumes[&volume].snapshots.get(&Generation(1));
     it.state.groups.is_empty() && snapshot.is_none_or(|s| s.aborted)
+}
+
+#[test]
+fn a_new_holder_does_not_complete_a_finished_part_again() {
+    let (mut it, [first, second]) = begun();
+    it.run(hold(VOL, first));
+    it.run(hold(SECOND, second));
+    it.run(complete(VOL, first, true));
+    let grant = it.attach_volume(VOL, 1);
+    assert_eq!(state(&it, VOL), Some(SnapshotState::Pending));
+    assert_eq!(grant.generations.pending(), None);
+    let desired = attachments_of_host(&it.state, HostId(1));
+    let pending = desired.iter().map(|d| (d.volume, d.generations.pending()));
+    let pending = BTreeMap::from_iter(pending);
+    assert_eq!(
+        [pending[&VOL], pending[&SECOND]],
+        [None, Some(Generation(1))]
+    );
 }
 
 #[test]
