@@ -579,6 +579,7 @@ struct DesiredAttachment {
   bytesPerSMax @14 :UInt64;
   isVm @15 :Bool;
   vm @16 :VmAttachment;
+  revertedStores @17 :List(UInt32);  # in sync, but their disks were reverted or replaced
 }
 
 enum PairRole { sole @0; holder @1; standby @2; }

@@ -186,6 +186,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             Request::KeepSlowReplicas(keep) => {
                 self.volumes_mut().set_remove_slow(io, volume, !keep);
             }
+            Request::CheckMembers => self.volumes_mut().check_members(io, volume),
         }
         self.process_events(io);
     }

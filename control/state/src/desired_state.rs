@@ -144,6 +144,8 @@ pub struct DesiredAttachment {
     /// Set for the disk of a virtual machine.
     #[wire(flag = is_vm)]
     pub vm: Option<VmAttachment>,
+    /// The in-sync stores whose disks were reverted or replaced. An idle holder would not notice that by itself.
+    pub reverted_stores: BTreeSet<ReplicaId>,
 }
 
 /// A host's role in a live migration.
@@ -474,6 +476,7 @@ pub fn attachments_of_host(state: &State, host: HostId) -> Vec<DesiredAttachment
                 iops_max: volume.iops_max,
                 bytes_per_s_max: volume.bytes_per_s_max,
                 vm: volume.vm.then(|| VmAttachment::of(volume, host)),
+                reverted_stores: &volume.reverted_stores & &volume.isr,
             })
         })
         .collect()

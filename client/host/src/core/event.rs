@@ -209,6 +209,8 @@ pub enum Request {
     Ticket(Vec<u8>),
     /// Whether to keep a replica that is much slower than the others. A new attachment does not.
     KeepSlowReplicas(bool),
+    /// Check that the in-sync stores still have their data, because metad knows of a reverted or replaced disk.
+    CheckMembers,
     /// The limits on IOPS and bandwidth. A new attachment has none.
     Limits(RateLimits),
     /// Fail the device if an IO request or the detach has waited this long. metad has ended the attachment.

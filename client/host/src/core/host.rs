@@ -363,6 +363,7 @@ impl Host {
         self.pass_slices(volume, out);
         self.pass_ticket(volume, out);
         self.pass_limits(volume, out);
+        self.pass_reverted_stores(volume, out);
         let Some((desired, attachment)) = self.attachment(volume) else {
             return;
         };
@@ -408,6 +409,18 @@ impl Host {
             let slices = desired.slices.clone();
             out.push(Effect::Request(volume, Request::Slices(slices)));
         }
+    }
+
+    /// Makes the volume check its members when metad reports a further reverted store (rule B9).
+    fn pass_reverted_stores(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
+        let Some((desired, attachment)) = self.attachment(volume) else {
+            return;
+        };
+        let reported = &desired.reverted_stores;
+        if !reported.is_subset(&attachment.reverted_stores) {
+            out.push(Effect::Request(volume, Request::CheckMembers));
+        }
+        attachment.reverted_stores.clone_from(reported);
     }
 
     /// Passes a new ticket to the volume. A ticket is valid only for the epoch for which metad issued it.

@@ -17,6 +17,7 @@ mod planned_stop;
 mod rate_limit;
 mod rates;
 mod readiness;
+mod reverted_stores;
 mod security;
 mod slow_stores;
 mod switchover;
@@ -44,6 +45,7 @@ fn desired(wanted: bool) -> DesiredAttachment {
         iops_max: 0,
         bytes_per_s_max: 0,
         vm: None,
+        reverted_stores: [].into(),
     }
 }
 

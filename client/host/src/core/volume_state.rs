@@ -65,6 +65,8 @@ pub(crate) struct Attachment {
     /// Empty if there is none.
     pub(crate) ticket: Vec<u8>,
     pub(crate) keep_slow_replicas: bool,
+    /// The reverted stores for which the volume has checked its members.
+    pub(crate) reverted_stores: BTreeSet<ReplicaId>,
     pub(crate) limits: RateLimits,
     /// `None` while the volume is idle.
     pub(crate) rates: Option<VolumeRates>,
@@ -88,6 +90,7 @@ impl Attachment {
             slices: granted.slices.clone(),
             ticket: granted.ticket.clone(),
             keep_slow_replicas: false,
+            reverted_stores: BTreeSet::new(),
             limits: RateLimits::default(),
             rates: None,
             slow_stores: BTreeSet::new(),

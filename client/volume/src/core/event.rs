@@ -269,6 +269,8 @@ pub enum Event {
     },
     /// Changes [`Config::remove_slow`](super::Config::remove_slow).
     RemoveSlow(bool),
+    /// The disk of a member may have been reverted or replaced, without a loss of the connection.
+    CheckMembers,
     /// This many volumes are resilvering with the same buffers and connections, including this one.
     Resilvers(usize),
     /// The operation of [`Intent::Rewrite`](super::Intent::Rewrite) has flushed its last write. The next flush completes

@@ -131,6 +131,7 @@ impl Replicator {
                 self.config.remove_slow = remove;
                 step.wake_waiting = true;
             }
+            Event::CheckMembers => self.check_members(step),
             Event::Resilvers(count) => self.resilvers = count.max(1),
             Event::Detach => self.on_detach(step),
             Event::Release => self.on_release(step),

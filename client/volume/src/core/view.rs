@@ -202,6 +202,7 @@ impl View {
             Event::ReplicaSlots { map, .. } => self.on_replica_slots(&map, step),
             Event::Resilvers(_) => unreachable!("a view does not resilver"),
             Event::Metad { .. }
+            | Event::CheckMembers
             | Event::Generations(_)
             | Event::Grown { .. }
             | Event::Finished

@@ -441,6 +441,13 @@ impl Volumes {
         true
     }
 
+    /// Checks that the in-sync stores still have their data. Does nothing for an unknown volume or a view.
+    pub fn check_members(&mut self, io: &mut dyn Driver, volume: VolumeId) {
+        if self.replicator(volume).is_some() {
+            self.step(io, self.by_id[&volume], Event::CheckMembers);
+        }
+    }
+
     /// Returns the state and the core of a volume, or `None` for an unknown volume or a view.
     fn replicator(&self, volume: VolumeId) -> Option<(&VolumeState, &Replicator)> {
         let entry = self.slots[*self.by_id.get(&volume)? as usize]

@@ -208,6 +208,7 @@ impl Sim {
                 | Request::PrepareExit
                 | Request::Generations(_)
                 | Request::KeepSlowReplicas(_)
+                | Request::CheckMembers
                 | Request::Limits(_)
                 | Request::FenceIfStalled { .. }
                 | Request::CheckReclaim { .. }

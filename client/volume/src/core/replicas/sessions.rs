@@ -284,6 +284,14 @@ impl Replicator {
         step.wake_waiting = true;
     }
 
+    /// Pings the members, so that an idle volume notices one that has lost its session or its data (rule B9).
+    pub(in crate::core) fn check_members(&mut self, step: &mut Step) {
+        if self.phase != Phase::Failed && !self.detach.is_closing() {
+            let since = self.replicas.next_command();
+            self.replicas.ping(self.membership.ack_set(), since, step);
+        }
+    }
+
     /// Handles the answer to a ping. If the store has restarted or its slice is incomplete, the session ends, and the
     /// next one examines the store.
     pub(in crate::core) fn on_pong(&mut self, at: Position, status: SliceStatus, step: &mut Step) {
