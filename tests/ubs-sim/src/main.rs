@@ -9,6 +9,7 @@ mod args;
 #[cfg(debug_assertions)]
 mod canary;
 mod cost_plan;
+mod daemon_log;
 mod panics;
 mod plan;
 mod rare_paths;
@@ -22,6 +23,7 @@ mod write_log;
 use args::{Many, Record};
 use clap::{Args, Parser, Subcommand};
 use std::process::ExitCode;
+use tracing::subscriber::set_default;
 
 /// Simulate whole clusters under faults, deterministically from seeds.
 #[derive(Debug, Parser)]
@@ -41,6 +43,9 @@ struct One {
     /// Print the seed's timeline in virtual time
     #[arg(long, requires = "seed")]
     trace: bool,
+    /// Also print the log messages of the daemons
+    #[arg(long, requires = "trace")]
+    log: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -57,6 +62,7 @@ enum Verb {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     panics::silence_panics();
+    let _log = cli.one.log.then(|| set_default(daemon_log::DaemonLog));
     let ended = match (cli.verb, cli.one.seed) {
         (Some(Verb::Run(many)), _) => runner::run_many(&many),
         (Some(Verb::Record(record)), _) => runner::run_recorded(&record),
