@@ -84,6 +84,7 @@ use crate::rare_paths::Counts;
 use crate::timeline::Timeline;
 use crate::write_log::WriteLog;
 use control_state::{ClientId, Command, NewVolume, Phase, Reply, Sequence};
+use nvmf::initiator::limits::BUFFERS_PER_ASSOCIATION;
 use reactor::sim::{Prng, SimConfig, SimWorld};
 use reactor::{ArenaConfig, FileKind};
 use shardmap::units::MembershipSeq;
@@ -113,6 +114,14 @@ fn buffers_for(stores: usize) -> [u32; 3] {
     std::array::from_fn(|size| SERVER_BUFFERS[size] + more[size])
 }
 
+/// Returns the buffers of a host's reactor. Each server beyond the tenth adds those of a shared association and of two
+/// isolated stores, because clientd refuses an attach if it cannot reserve them.
+fn host_buffers_for(servers: usize) -> [u32; 3] {
+    let associations = u32::try_from(3 * servers.saturating_sub(10)).expect("few");
+    let [small, medium] = BUFFERS_PER_ASSOCIATION.map(|buffers| buffers * associations);
+    [BUFFERS[0] + small, BUFFERS[1] + medium, BUFFERS[2]]
+}
+
 fn world_of(seed: u64) -> SimWorld {
     let mut config = SimConfig::seeded(seed);
     config.arena = ArenaConfig::of(BUFFERS);
@@ -139,10 +148,9 @@ fn hosts_of(world: &mut SimWorld, plan: &Plan, seed: u64) -> Vec<Host> {
     let hosts =
         (0..plan.hosts).map(|n| Host::new(std::array::from_fn(|_| world.add_node()), n, seed));
     let hosts: Vec<Host> = hosts.collect();
-    if let Some(arena) = plan.host_buffers.map(ArenaConfig::of) {
-        let nodes = hosts.iter().flat_map(|host| host.nodes);
-        nodes.for_each(|node| world.set_arena(node, arena));
-    }
+    let buffers = plan.host_buffers.unwrap_or(host_buffers_for(plan.servers));
+    let nodes = hosts.iter().flat_map(|host| host.nodes);
+    nodes.for_each(|node| world.set_arena(node, ArenaConfig::of(buffers)));
     hosts
 }
 

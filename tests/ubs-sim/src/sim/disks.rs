@@ -10,7 +10,7 @@ use crate::sim::losses::Losses;
 use control_state::Domain;
 use reactor::FileKind;
 use reactor::sim::{Disk as Medium, NodeId, Prng};
-use shardmap::units::{ReplicaId, ShardIndex, StoreId};
+use shardmap::units::{MembershipSeq, ReplicaId, ShardIndex, StoreId};
 use std::cell::{Ref, RefMut};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -126,6 +126,8 @@ pub(crate) struct Disk {
     pub(crate) failed_since_ns: Option<u64>,
     /// The disk was reverted to an older image, and its storaged has not compared it with metad's record yet.
     pub(crate) is_reverted: bool,
+    /// The version of the main volume's membership when the disk was last reverted.
+    pub(crate) reverted_at_seq: Option<MembershipSeq>,
     /// The last attempt to open the store was made while its disk might fail.
     pub(crate) may_fail: bool,
     /// Set while every operation on the disk fails.

@@ -53,15 +53,16 @@ impl Sim {
     /// Returns whether a store may just have been reverted. It counts as in sync until that is detected.
     pub(crate) fn is_revert_undetected(&self, volume: &Volume, store: ReplicaId) -> bool {
         let disk = self.disk(self.bay_of(store));
-        disk.is_reverted || self.wiped_at_seq == Some(volume.seq) && disk.lost_at_ns.is_some()
+        disk.is_reverted || disk.reverted_at_seq == Some(volume.seq)
     }
 
     /// Returns whether a revert has brought back a slice that had been moved or deleted. The store keeps it, because it
-    /// never deletes a slice that metad does not know (see docs/known-gaps.md).
+    /// never deletes a slice that metad does not know.
     pub(crate) fn has_slice_left_by_revert(&self, store: ReplicaId) -> bool {
         let is_unknown = |nsid| !self.metad.state.slices.contains_key(&nsid);
         let has_unknown = |it: &Store| it.slices().any(|slice| is_unknown(slice.spec.nsid));
-        self.reverts.is_some() && self.with_store(store.real_id(), has_unknown) == Some(true)
+        self.disk(self.bay_of(store)).reverted_at_seq.is_some()
+            && self.with_store(store.real_id(), has_unknown) == Some(true)
     }
 
     /// Drops the image of a bay that has received another disk, which may be smaller.
@@ -131,6 +132,7 @@ impl Sim {
         self.disk_mut(bay).ledger.on_reverted();
         self.disk_mut(bay).capacity_bytes = 0;
         self.disk_mut(bay).is_reverted = true;
+        self.disk_mut(bay).reverted_at_seq = Some(self.main_volume().seq);
         // To the clients that have written to the store, this is like a crash.
         self.disk_mut(bay).lost_at_ns = Some(self.world.now_ns());
     }

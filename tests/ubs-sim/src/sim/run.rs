@@ -250,7 +250,9 @@ impl Sim {
     }
 
     fn is_healthy(&self) -> bool {
-        self.all_members_are_in_sync() && self.s3_replica_is_settled(VOLUME)
+        self.all_members_are_in_sync()
+            && self.main_volume().reverted_stores.is_empty()
+            && self.s3_replica_is_settled(VOLUME)
     }
 
     /// Returns whether all stores are in sync, with no reconciliation, move, snapshot or request pending.

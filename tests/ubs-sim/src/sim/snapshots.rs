@@ -63,6 +63,10 @@ impl Snapshots {
         }
     }
 
+    pub(crate) fn is_deleted(&self, generation: Generation) -> bool {
+        self.deleted.contains_key(&generation)
+    }
+
     /// Draws the mean pause between two actions of the user, in milliseconds. `None` means that there are no snapshots.
     pub(crate) fn draw_pause_ms(&mut self) -> Option<u64> {
         [None, Some(4_000), Some(12_000), Some(40_000)][index(&mut self.user, 4)]

@@ -10,7 +10,7 @@ use control_state::{Command, RefusalCode, Reply, Volume, VolumeChange};
 use reactor::sim::Prng;
 use shardmap::units::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
-use store::Store;
+use store::SliceSpec;
 
 /// A salt that gives flattens a random stream of their own.
 const FLATTEN_SALT: u64 = 0x666c_6174_7465_6e00;
@@ -51,26 +51,23 @@ impl Sim {
     /// Checks that the stores finish the flattens that metad has ended while they were out of sync. Until then they
     /// must keep the parent's snapshot, even if metad has deleted it (rule O1).
     pub(crate) fn check_late_flattens_end(&mut self) {
-        if self.has_late_flatten() {
+        if let Some(slice) = self.late_flatten() {
+            self.log(format_args!("a flatten has not finished: {slice:?}"));
             let what = "the stores finish the flattens that metad has ended";
-            self.wait_for(FLATTEN_S, what, |sim| !sim.has_late_flatten());
+            self.wait_for(FLATTEN_S, what, |sim| sim.late_flatten().is_none());
         }
     }
 
-    /// Returns whether a slice still has a parent although its volume is no longer a clone.
-    fn has_late_flatten(&self) -> bool {
+    /// Returns a slice that still has a parent although its volume is no longer a clone.
+    fn late_flatten(&self) -> Option<SliceSpec> {
         let volumes = &self.metad.state.volumes;
         let clones = self.clones.all.keys().filter_map(|id| volumes.get(id));
         let flattened = clones.filter(|volume| volume.clone_of.is_none());
-        flattened
-            .flat_map(Volume::slices_by_slot)
-            .any(|(_, store, nsid)| {
-                let has_parent = |it: &Store| {
-                    it.slices()
-                        .any(|slice| slice.spec.nsid == nsid && slice.spec.parent.is_some())
-                };
-                self.with_store(store.real_id(), has_parent) == Some(true)
-            })
+        let mut slices = flattened.flat_map(Volume::slices_by_slot);
+        slices.find_map(|(_, store, nsid)| {
+            let slice = self.with_store(store.real_id(), |it| it.slice(nsid))??;
+            slice.spec.parent.map(|_| slice.spec)
+        })
     }
 
     /// Counts the flattens that have ended, and may request another.

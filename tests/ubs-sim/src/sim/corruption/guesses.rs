@@ -21,6 +21,11 @@ impl Sim {
     /// Follows the commands that settle and accept blocks, and the reads that fail.
     pub(crate) fn check_command(&mut self, command: &ExecutedCommand) {
         let (nsid, now_ns) = (command.nsid, self.world.now_ns());
+        if let StoreAction::Accepted(block) = command.action
+            && !self.is_recorded_slice(block.location)
+        {
+            return self.note_guess_in_leftover(block);
+        }
         let store = self.metad.state.slices.get(&nsid).map(|it| it.store);
         let Some(bay) = store.and_then(|store| self.find_bay(store.real_id())) else {
             return; // the slice has been deleted
@@ -43,6 +48,35 @@ impl Sim {
             | StoreAction::Stamped
             | StoreAction::Completed
             | StoreAction::Stable => {}
+        }
+    }
+
+    fn is_recorded_slice(&self, at: BadBlock) -> bool {
+        let record = self.metad.state.slices.get(&at.nsid);
+        record.is_some_and(|it| it.volume == at.volume)
+    }
+
+    /// Records a wrong guess in a slice that a restored metad has not adopted yet.
+    fn note_guess_in_leftover(&mut self, accepted: AcceptedBlock) {
+        let at = accepted.location;
+        let copy_on = |bay| {
+            let store = self.disk(bay).store?;
+            let volume = self.with_store(store, |it| Some(it.slice(at.nsid)?.spec.volume))??;
+            self.copy_of((store.first_replica(), at.nsid), at.lba.0, at.generation)
+                .filter(|_| volume == at.volume)
+        };
+        let copy = self.bays().into_iter().find_map(copy_on);
+        if let Some(copy) = copy.filter(|it| accepted.is_guess && self.history_of(*it).is_damaged) {
+            let content = self.content(copy.bay, copy.offset_bytes);
+            let ledger = &mut self.disk_mut(copy.bay).ledger;
+            ledger
+                .accepted
+                .insert((copy.offset_bytes, accepted.checksum));
+            self.guesses
+                .wrong
+                .entry(at.lba.0)
+                .or_default()
+                .push(content);
         }
     }
 

@@ -1,5 +1,5 @@
 //! Simulates commands that are lost when metad is restored from an older backup, and an operator who repeats them. It
-//! checks that after the restore no volume is truncated, no volume that is in use is deleted, and no complete group
+//! checks that after the restore no volume is truncated, no volume that is in use is deleted, and no complete
 //! snapshot is lost.
 
 use super::SECOND_NS;
@@ -11,17 +11,17 @@ use crate::sim::task::Task;
 use crate::sim::trash::RETENTION_S_MAX;
 use control_state::{Change, Command, Phase, Reply, State, Volume, VolumeChange};
 use shardmap::generations::SnapshotState;
-use shardmap::units::VolumeId;
+use shardmap::units::{Generation, ReplicaId, VolumeId};
 
 /// How often the operator checks on a restored cluster.
 const CHECK_NS: u64 = 2 * SECOND_NS;
 /// The operator looks into the trash only when the original retention has long expired.
 const TRASH_CHECK_AFTER_MS: u64 = 2 * RETENTION_S_MAX * 1000;
+/// The operator declares a blank store lost if a volume has waited for it for this long.
+const GIVE_UP_AFTER_MS: u64 = 60_000;
 /// The time in which all volumes are verified. A storaged pauses for up to 300 s after a failure.
 const VERIFIED_S: u64 = 700;
-/// The names of the group snapshots that are begun just before a backup start with this. They are never deleted.
-const GROUP_PREFIX: &str = "before-backup-";
-/// No such snapshot is begun once a volume has this many snapshots, because the stores are small.
+/// No group snapshot is begun before a backup once a volume has this many snapshots, because the stores are small.
 const SNAPSHOTS_MAX: usize = 3;
 
 impl Sim {
@@ -53,7 +53,7 @@ impl Sim {
     fn begin_group_snapshot(&mut self, pair: [VolumeId; 2]) {
         let is_below_limit = |id| self.metad.state.volumes[id].snapshots.len() < SNAPSHOTS_MAX;
         if pair[0] != pair[1] && pair.iter().all(is_below_limit) {
-            let name = format!("{GROUP_PREFIX}{}", self.time().unix_ms);
+            let name = format!("before-backup-{}", self.time().unix_ms);
             let volumes = pair.into();
             let reply = self.execute(Command::CreateSnapshot { volumes, name });
             self.log(format_args!("operator: a group snapshot: {reply:?}"));
@@ -188,6 +188,7 @@ impl Sim {
         self.report_for_visitor();
         self.report_for_intruder();
         self.handle_leftovers();
+        self.give_up_blank_members();
         if self.all_are_verified() {
             self.delete_clones_of_divergent_replicas();
         }
@@ -203,6 +204,41 @@ impl Sim {
         }
     }
 
+    /// Declares a blank store lost for each volume whose verification waits for it, because no store has the stamp of
+    /// its removal (rule T2).
+    fn give_up_blank_members(&mut self) {
+        let state = &self.metad.state;
+        if self.time().unix_ms < state.restored_unix_ms() + GIVE_UP_AFTER_MS {
+            return;
+        }
+        let waiting = state.volumes.iter().filter(|(_, volume)| !volume.verified);
+        let blank = waiting.filter_map(|(id, it)| Some((*id, self.awaited_blank_store(*id, it)?)));
+        for (volume, store) in blank.collect::<Vec<_>>() {
+            self.log(format_args!("operator: gives up {store} for {volume}"));
+            let change = VolumeChange::DeclareLost(store);
+            self.execute_or_fail(Command::ChangeVolume { volume, change });
+        }
+    }
+
+    /// Returns a blank store that had left the in-sync set before the restore, but that the newest stamp still lists.
+    fn awaited_blank_store(&self, id: VolumeId, volume: &Volume) -> Option<ReplicaId> {
+        let slices = volume.slices_by_slot().map(|(slot, store, nsid)| {
+            let slice = self.with_store(store.real_id(), |it| it.slice(nsid))??;
+            Some((slot, store, slice))
+        });
+        let slices: Vec<_> = slices.collect::<Option<_>>()?;
+        let stamps = slices.iter().map(|(.., slice)| slice.stamp);
+        let newest = stamps.max_by_key(|stamp| stamp.seq)?;
+        let in_sync = &self.last_verified(id, volume).isr;
+        let mut blank = slices.iter().filter(|(.., slice)| slice.incomplete);
+        let awaited = blank.find(|(slot, store, _)| {
+            newest.isr.iter().any(|at| at.index() == usize::from(*slot))
+                && !in_sync.contains(store)
+                && !volume.declared_lost.contains(store)
+        });
+        awaited.map(|(_, store, _)| *store)
+    }
+
     /// Checks a command that has verified a volume: the volume has lost nothing, and no volume in use was deleted.
     pub(crate) fn check_verification(&mut self, changes: &[Change]) {
         let Some(id) = changes.iter().find_map(|change| {
@@ -215,7 +251,8 @@ impl Sim {
         };
         let before = self.backups().before.get(&id).cloned();
         let now = &self.metad.state.volumes[&id];
-        if let Some(loss) = before.and_then(|before| loss_between(&before, now)) {
+        let is_deleted = |generation| id == VOLUME && self.snapshots.is_deleted(generation);
+        if let Some(loss) = before.and_then(|before| loss_between(&before, now, is_deleted)) {
             self.fail(format!("volume {id} is verified, and {loss}"));
         }
         for change in changes {
@@ -238,7 +275,11 @@ impl Sim {
 }
 
 /// Describes what a volume had before a restore of metad and lacks after its verification.
-fn loss_between(before: &Volume, now: &Volume) -> Option<String> {
+fn loss_between(
+    before: &Volume,
+    now: &Volume,
+    is_deleted: impl Fn(Generation) -> bool,
+) -> Option<String> {
     let (had, has) = (before.map.size_blocks, now.map.size_blocks);
     if has < had {
         return Some(format!("has {has} of its {had} blocks"));
@@ -246,7 +287,8 @@ fn loss_between(before: &Volume, now: &Volume) -> Option<String> {
     let (_, lost) = before.snapshots.iter().find(|(generation, snapshot)| {
         let is_kept = now.snapshots.get(generation).is_some_and(|s| !s.aborted);
         let was_complete = snapshot.state == SnapshotState::Complete;
-        snapshot.name.starts_with(GROUP_PREFIX) && was_complete && !is_kept
+        let was_listed = !snapshot.aborted && !before.retained.contains_key(generation);
+        was_complete && was_listed && !is_kept && !is_deleted(**generation)
     })?;
     Some(format!("has lost its snapshot {}", lost.name))
 }

@@ -10,7 +10,8 @@ use crate::sim::task::{BucketUser, Party, S3Task, Task};
 use crate::sim::workload::{Kind, runs_of};
 use control_api::S3ReplicaState;
 use control_state::Reply;
-use shardmap::units::{Generation, Nsid, VolumeId};
+use shardmap::units::{Generation, Nsid, ShardIndex, VolumeId};
+use std::collections::BTreeSet;
 use storaged_core::offload::PROOF_MS;
 
 const SECOND_NS: u64 = 1_000_000_000;
@@ -33,7 +34,7 @@ impl Sim {
         };
         // The operator may have drained or cordoned all other stores.
         if view.state == S3ReplicaState::Unplaced && self.has_moves() {
-            return self.leaves_too_few_stores();
+            return self.leaves_too_few_stores() || self.stride_leaves_no_server(volume);
         }
         let is_offloaded = !view.changed && s3.runner.is_idle();
         view.state == S3ReplicaState::InSync
@@ -46,6 +47,20 @@ impl Sim {
         let state = &self.metad.state;
         let mut stores = state.stores.values();
         stores.any(|store| state.admin_state_of(store) != control_state::AdminState::Active)
+    }
+
+    /// Returns whether the full replicas of some S3 slice's shards occupy all servers, because their stride is wider.
+    fn stride_leaves_no_server(&self, volume: VolumeId) -> bool {
+        let map = &self.metad.state.volumes[&volume].map;
+        (0..map.shard_count()).any(|shard| {
+            let s3 = map.s3_group_of(ShardIndex(shard));
+            let overlapping = map.slots().filter(|(slot, _)| {
+                let group = map.group_of_slot(*slot);
+                group.replica_set.stride_factor() > 1 && map.need_distinct_domains(s3, group)
+            });
+            let servers = overlapping.map(|(_, store)| self.bay_of(store).server);
+            servers.collect::<BTreeSet<_>>().len() == self.servers.len()
+        })
     }
 
     /// Rewrites the unreadable blocks of the head, because they make backups fail. A gateway without space refuses
@@ -297,8 +312,6 @@ impl Sim {
         }
         self.check_everything_is_readable(&format!("after the loss of {lost}"));
         self.run_for(back_s);
-        // An idle host learns of the blank disk from its next command to it.
-        self.start_some_writes();
         self.check_becomes_healthy(&format!("the volume is healthy after the loss of {lost}"));
         self.check_all_replicas(&format!("after the loss of {lost}"));
     }
