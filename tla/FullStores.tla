@@ -15,7 +15,7 @@
 (* no store fails, and the membership changes atomically; ReplicatedShard  *)
 (* covers those. One write is outstanding at a time.                       *)
 (***************************************************************************)
-EXTENDS Naturals, FiniteSets
+EXTENDS Naturals, FiniteSets, TLC
 
 CONSTANTS Stores, MinInSync, MaxWrites, MaxCrash,
           FUndo,    \* a vote follows a write that only some members took
@@ -132,4 +132,6 @@ FailedOK == Readable => \A s \in isr : val[s] \notin failed
 SourceOK == \E source \in isr : \A s \in isr : ~Refuses(s, val[source])
 
 NeverRemoved == isr = Stores
+
+Symm == Permutations(Stores)
 =============================================================================

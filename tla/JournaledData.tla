@@ -4,7 +4,7 @@
    A value is the number of the write that produced it. An unmapped block reads as 0.
    Abstractions: each block has a fixed place on the device, and another volume uses that place while it is free.
    A record survives a power cut whole or not at all. There are no checksums, pages or failed writes. *)
-EXTENDS Integers, Sequences
+EXTENDS Integers, Sequences, TLC
 
 CONSTANTS Blocks, MaxWrites, MaxCrash, MaxDelete,
           FRedo,       \* an open writes the data of the newest record to its blocks
@@ -143,4 +143,6 @@ Spec == Init /\ [][Next]_vars
 ReadOK == Serving => \A b \in Blocks : Read(b) >= host.flushed[b]
 \* An open never overwrites a place that has been reused.
 ReuseOK == owner = "other" => \A b \in Blocks : disk[b] = Foreign
+
+Symm == Permutations(Blocks)
 =============================================================================
