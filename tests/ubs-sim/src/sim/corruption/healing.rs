@@ -284,13 +284,18 @@ impl Sim {
         else {
             return;
         };
-        let was_readable = |block| {
+        let readable_on = |block| {
             replicas_of(volume, block)
                 .filter_map(|slice| self.good_copy(volume, slice, (block, generation), issued_ns))
-                .any(|copy| self.history_of(copy).written_ns < issued_ns)
+                .find(|copy| self.history_of(*copy).written_ns < issued_ns)
+                .map(|copy| copy.nsid.0)
         };
-        if (range.start().0..range.end().0).all(was_readable) {
-            self.fail(format!("{range:?} of {generation} of {id} is reported as unreadable, although it has a good copy"));
+        let slices = (range.start().0..range.end().0).map(readable_on);
+        if let Some(slices) = slices.collect::<Option<Vec<_>>>() {
+            self.fail(format!(
+                "{range:?} of {generation} of {id} is reported as unreadable, although its blocks have good copies in \
+                 the slices {slices:?}"
+            ));
         }
     }
 

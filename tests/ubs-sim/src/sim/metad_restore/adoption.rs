@@ -4,11 +4,20 @@
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use control_api::LeftoverState;
-use control_state::{Command, Phase, RecoveryChange, Reply, State, Volume, VolumeChange};
+use control_state::{
+    Command, Phase, RecoveryChange, RefusalCode, Reply, State, Volume, VolumeChange,
+};
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
 
 impl Sim {
+    /// Returns whether metad has kept leftovers because they may have the newest data of a volume in the trash.
+    fn is_deleted_but_unverified(&self, volume: VolumeId, reply: &Reply) -> bool {
+        let record = self.metad.state.volumes.get(&volume);
+        matches!(reply, Reply::Refused(refusal) if refusal.code == RefusalCode::LastReplica)
+            && record.is_some_and(|it| it.trash.is_some() && !it.verified)
+    }
+
     fn forgotten_volumes(&self) -> impl Iterator<Item = VolumeId> {
         self.clones.forgotten().chain(self.neighbours.forgotten())
     }
@@ -234,6 +243,8 @@ impl Sim {
             );
             if is_forgotten {
                 self.accept_unstamped(volume, &reply);
+            } else if !is_wanted && self.is_deleted_but_unverified(volume, &reply) {
+                self.delete_permanently(volume); // as the refusal advises
             }
         }
     }
