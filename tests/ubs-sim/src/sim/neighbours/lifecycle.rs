@@ -11,6 +11,7 @@ use crate::sim::trash::RETENTION_S_MAX;
 use control_state::{Command, NewVolume, RefusalCode, Reply, VolumeChange};
 use shardmap::device::SectorSize;
 use shardmap::units::VolumeId;
+use ubs_verify::Oracle;
 
 /// The maximum number of growths of one neighbour, because the stores are small.
 const GROWTHS_MAX: u32 = 4;
@@ -45,6 +46,11 @@ impl Sim {
         let waits = reply.is_refused(&[RefusalCode::TooFewServers])
             || self.clones.count() > 0 && reply.is_refused(&[RefusalCode::NoRoom]);
         if let Reply::Volume(_) = reply {
+            // The parts of an unaligned read wait separately, so an earlier read can see a later write.
+            let oracle = match self.neighbours.in_sectors {
+                true => Oracle::with_reordered_reads(),
+                false => oracle,
+            };
             let neighbour = Neighbour {
                 oracle,
                 ..Neighbour::default()
