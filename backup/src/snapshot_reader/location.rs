@@ -3,7 +3,7 @@
 use super::Fault;
 use control_api::client::MetadClient;
 use control_api::{Filter, SliceView, VolumeView};
-use shardmap::map::VolumeMap;
+use shardmap::map::{FREE_SLOT, VolumeMap};
 use shardmap::units::{Generation, OpenId, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use volume::SlicePath;
@@ -43,7 +43,7 @@ impl Location {
             Ok((slice.store, path))
         };
         Ok(Self {
-            map: volume.map.clone(),
+            map: map_for_reads(&volume.map, &volume.slices),
             slices: volume
                 .slices
                 .iter()
@@ -51,6 +51,22 @@ impl Location {
                 .collect::<Result<_, Fault>>()?,
         })
     }
+}
+
+/// Adds the other in-sync slices to the map that metad lists, which shows only one end of a move. The old store may
+/// have a block that the new one has recorded as lost.
+pub fn map_for_reads(listed: &VolumeMap, slices: &[SliceView]) -> VolumeMap {
+    let is_listed = |slice: &SliceView| listed.slot_of(slice.store).is_some();
+    let mut map = listed.clone();
+    if slices.iter().all(|it| is_listed(it) || !it.in_sync) {
+        return map;
+    }
+    // The listed map may have moved its stores to other slots.
+    map.stores.fill(FREE_SLOT);
+    for slice in slices.iter().filter(|it| is_listed(it) || it.in_sync) {
+        map.assign_slot(slice.position, slice.store, slice.layer);
+    }
+    map
 }
 
 /// Returns the generations of the snapshots that a volume has now.
@@ -71,5 +87,32 @@ fn volume_filter(id: VolumeId) -> Filter {
     Filter {
         name: id.to_string(),
         version: 0,
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use control_health::fixtures::volume;
+
+    #[test]
+    fn both_ends_of_a_move_are_read_once_both_are_in_sync() {
+        let VolumeView {
+            mut map,
+            mut slices,
+            ..
+        } = volume([true; 3]);
+        let (old, new) = (slices[1].store, ReplicaId(9));
+        slices.push(SliceView {
+            store: new,
+            position: 1 + map.shape.stride,
+            in_sync: false,
+            ..slices[1].clone()
+        });
+        assert_eq!(map_for_reads(&map, &slices), map);
+        (slices[3].in_sync, map.stores[1]) = (true, new);
+        let both = map_for_reads(&map, &slices);
+        assert_eq!(both.slots().count(), 4);
+        assert_eq!(both.group_of_store(old), both.group_of_store(new));
     }
 }

@@ -15,7 +15,7 @@ use crate::sim::task::{S3Task, Task};
 use crate::sim::workload::runs_of;
 use backup::format::BackupSource;
 use backup::jobs::JobError;
-use backup::snapshot_reader::{Fault, list_changed_blocks};
+use backup::snapshot_reader::{Fault, list_changed_blocks, map_for_reads};
 use control_leader::Page;
 use control_state::{Role, reader_host_nqn};
 use futures::channel::oneshot;
@@ -273,7 +273,7 @@ impl Sim {
         let grant = ViewGrant {
             slices: slices.collect(),
             id: VolumeId(u128::from(self.next_view_id()).to_be_bytes()),
-            map: found.map.clone(),
+            map: map_for_reads(&found.map, &found.slices),
             generation,
             attach_wait_ms: OPEN_MS,
             ticket: Vec::new(),
