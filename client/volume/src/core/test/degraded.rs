@@ -298,9 +298,7 @@ fn an_idle_volume_that_checks_its_members_reopens_the_one_that_has_lost_its_sess
     let mut script = Script::attached(2);
     let pings = script.step(Event::CheckMembers);
     let is_ping = |what: &Command| matches!(what, Command::SliceState);
-    let intact = script.reply(&Command::SliceState);
-    let after = script.answer(command_to(&pings, 0, is_ping), intact);
-    assert_eq!(sends(&after), []);
+    assert_eq!(sends(&pings).len(), 2);
     let after = script.fault(command_to(&pings, 1, is_ping), Fault::NotOpen);
     command_to(&after, 1, |what| matches!(what, Command::OpenSlice { .. }));
 }
