@@ -25,6 +25,7 @@ use super::checksum_cache::{AfterWrite, Span};
 use super::errors::StoreFault;
 use super::format::superblock::FAILED_EXTENTS_MAX;
 use super::io::{CommandId, Outbox};
+use super::unchecked::Suspicion;
 use super::{Core, Kind, Phase, Waiter};
 use crate::limits::LOST_EXTENTS_MAX;
 use shardmap::canary::{Mechanism, enabled};
@@ -199,6 +200,7 @@ impl Core {
             let (lba, block) = (Lba(lba.0 + nth), span.first + nth);
             if self.maps_to(nsid, lba, block) {
                 self.failed.fail(block);
+                self.suspect(nsid, lba, block, Suspicion::Unreadable, out);
             } else if self.flusher.has_zeroed(nsid, lba) {
                 self.failed.fail_hidden(block);
                 self.flusher.note_repaired();

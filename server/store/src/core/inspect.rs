@@ -105,7 +105,7 @@ impl Core {
         }
         // The shell repeats a longer read that has failed, block by block.
         if let [block] = blocks
-            && block.state == BlockState::Unreadable
+            && matches!(block.state, BlockState::Unreadable | BlockState::Lost)
         {
             self.suspect(nsid, lba, block.number, Suspicion::Unreadable, out);
         }

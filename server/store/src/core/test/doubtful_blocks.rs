@@ -220,11 +220,16 @@ fn an_unchecked_block_that_was_unreadable_loses_its_checksum() {
 
 #[test]
 fn an_unchecked_block_that_a_failed_write_has_torn_loses_its_checksum() {
-    let (mut world, previous) = crashed();
-    super::failed_blocks::tear(&mut world, 1, 1);
-    assert_eq!(states(&mut world, 1, 1, 1), [BlockState::Lost]);
-    world.ok(1, SETTLE);
-    assert_heal(&mut world, 1, &previous, HealOutcome::ChecksumUnknown);
+    for crashes_again in [false, true] {
+        let (mut world, previous) = crashed();
+        super::failed_blocks::tear(&mut world, 1, 1);
+        if crashes_again {
+            power_cycle(&mut world);
+            assert_eq!(states(&mut world, 1, 0, 2), [Proven, BlockState::Lost]);
+        }
+        world.ok(1, SETTLE);
+        assert_heal(&mut world, 1, &previous, HealOutcome::ChecksumUnknown);
+    }
 }
 
 #[test]
