@@ -208,7 +208,11 @@ impl Step<'_> {
             declared_lost: volume.declared_lost.clone(),
             verified: volume.verified,
             held_since: volume.attachment.map_or(volume.epoch, |held| held.since),
-            generations: volume.generations_for_holder(),
+            // Replies are part of the replicated state, so the released levels keep theirs.
+            generations: match self.state.level() >= Level(14) {
+                true => volume.generations_for_holder(),
+                false => volume.generations(),
+            },
             min_in_sync: volume.min_in_sync,
             open_ids: open_ids
                 .filter(|(_, open_id)| *open_id != OpenId(0))

@@ -61,7 +61,7 @@ impl Step<'_> {
             record.reverted_stores.extend(&superseded);
             for store in superseded {
                 self.touch(*volume);
-                self.emit(Change::SliceBlank(*volume, store.real_id()));
+                self.announce_blank(*volume, store.real_id());
             }
         }
         for volume in lost {
@@ -71,12 +71,20 @@ impl Step<'_> {
             let known = record.reverted_stores.len();
             record.reverted_stores.extend(&record.isr & &parts);
             if record.reverted_stores.len() > known {
-                self.emit(Change::SliceBlank(volume, id));
+                self.announce_blank(volume, id);
             }
         }
         let here = self.state.slices.by_key(SliceKey::Store(id));
         let stay = here.filter(|(_, s)| kept.contains(&s.volume));
         Ok(Reply::Kept(stay.map(|(nsid, _)| *nsid).collect()))
+    }
+
+    /// Reports that an in-sync replica has lost its data, also to the volume's holder (rule B9).
+    fn announce_blank(&mut self, volume: VolumeId, store: StoreId) {
+        self.emit(Change::SliceBlank(volume, store));
+        if self.state.level() >= Level(14) {
+            self.wake_holders(volume);
+        }
     }
 
     /// Treats the store of a slice as reverted, but only for the slice's volume (rule B8).
@@ -277,8 +285,9 @@ fn check_no_clones(state: &State, id: VolumeId, generation: Generation) -> Resul
 #[cfg(test)]
 mod test {
     use crate::apply::clone::test::create;
+    use crate::desired_state::attachments_of_host;
     use crate::test::{TestCluster, VOL, replicas, requests};
-    use crate::{Command, NewVolume, RefusalCode, Reply, VolumeChange};
+    use crate::{Command, HostId, NewVolume, RefusalCode, Reply, VolumeChange};
     use shardmap::level::Level;
     use shardmap::units::{Generation, OpenId, StoreId, VolumeId};
 
@@ -292,6 +301,21 @@ mod test {
                 .all(|nsid| it.state.slices[nsid].store.real_id() == store)
         );
         kept.len()
+    }
+
+    #[test]
+    fn the_report_of_a_revert_wakes_the_holder_from_level_14() {
+        for level in [13, 14] {
+            let mut it = TestCluster::at_level(Level(level), 3);
+            it.ready_volume();
+            it.attach(1);
+            let before = it.state.hosts[&HostId(1)].desired_index;
+            assert_eq!(kept(&mut it, 2), 0);
+            let is_woken = it.state.hosts[&HostId(1)].desired_index > before;
+            assert_eq!(is_woken, level == 14);
+            let desired = attachments_of_host(&it.state, HostId(1));
+            assert_eq!(desired[0].reverted_stores, replicas(&[2]));
+        }
     }
 
     #[test]
