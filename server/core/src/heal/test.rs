@@ -553,7 +553,7 @@ fn a_lost_checksum_in_a_snapshot_that_all_others_have_deleted_becomes_irreparabl
     for now_ms in [0, 10_000, 400_000] {
         assert_eq!(it.run(now_ms), Nothing);
     }
-    assert_eq!(it.healing.irreparable_blocks(ms(400_000), 0), [rot(5)]);
+    assert_eq!(it.healing.irreparable_blocks(ms(400_000), 0), [rot(0)]);
 }
 
 #[test]

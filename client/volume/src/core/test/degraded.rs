@@ -299,6 +299,8 @@ fn an_idle_volume_that_checks_its_members_reopens_the_one_that_has_lost_its_sess
     let pings = script.step(Event::CheckMembers);
     let is_ping = |what: &Command| matches!(what, Command::SliceState);
     assert_eq!(sends(&pings).len(), 2);
-    let after = script.fault(command_to(&pings, 1, is_ping), Fault::NotOpen);
+    script.fault(command_to(&pings, 1, is_ping), Fault::NotOpen);
+    script.now = script.armed[&Timer::Reopen(at(1))].0;
+    let after = script.timer(Timer::Reopen(at(1)));
     command_to(&after, 1, |what| matches!(what, Command::OpenSlice { .. }));
 }

@@ -254,21 +254,21 @@ fn a_flush_completes_only_after_repaired_blocks_are_unlisted() {
     }
 }
 
-/// Data from another replica that matches the checksum repairs the block. A heal whose write fails lists it.
+/// Data from another replica repairs the block. A heal whose write fails lists it.
 #[test]
 fn a_successful_heal_unlists_a_block_and_a_failed_heal_lists_it() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     let head = world.model.head(1);
     let content: Content = world.model.content(1, head, 4);
-    let heal = |world: &mut World| {
+    let heal = |world: &mut World, source| {
         world.offered = Some(content.clone());
         let (lba, generation) = (Lba(4), Generation(0));
         let sum = block_checksum(&content);
         world.submit(
             1,
             Command::Local(Local::Heal {
-                source: crate::HealSource::InSync,
+                source,
                 lba,
                 generation,
                 sum,
@@ -277,13 +277,14 @@ fn a_successful_heal_unlists_a_block_and_a_failed_heal_lists_it() {
     };
     let block = world.device_block(4, 0).expect("present");
     world.device.write(block, b"corrupt".to_vec(), true);
-    let id = heal(&mut world);
+    let id = heal(&mut world, crate::HealSource::InSync);
     assert!(world.fail(is_data));
     world.settle();
     assert!(world.take_response(id).is_err() && is_listed(&world));
     crash(&mut world, false);
     assert_unreadable(&mut world, 4);
-    let id = heal(&mut world);
+    // The block was unchecked, so it has lost its checksum (rule I3).
+    let id = heal(&mut world, crate::HealSource::Current);
     world.settle();
     assert_eq!(
         world.take_response(id),

@@ -3,7 +3,7 @@
 use super::{World, range};
 use crate::core::Phase;
 use crate::core::checksum_journal::SyncPoint;
-use crate::core::io::{Command, Event, Response};
+use crate::core::io::{Command, Effect, Event, Response};
 use crate::core::test::device::Content;
 use shardmap::units::{Generation, Lba, Nsid};
 use slice::Members;
@@ -114,7 +114,16 @@ impl World {
         }
         let mut effects = Vec::new();
         self.core.end_unchecked(nsid, &mut effects);
-        assert!(effects.is_empty(), "{effects:?}");
+        // Only the blocks that are lost anyway remain for the healer.
+        for effect in effects {
+            let Effect::Corrupt(blocks) = &effect else {
+                panic!("{effect:?}")
+            };
+            for block in blocks {
+                let report = self.inspect(nsid, block.generation.0, block.lba.0, 1);
+                assert_eq!(report[0].state, BlockState::Lost, "{block:?}");
+            }
+        }
     }
 
     fn check_state(&mut self, nsid: u32, lba: u64, state: BlockState) {
