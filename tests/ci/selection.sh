@@ -6,4 +6,4 @@ last_group=5
 # Parts whose expected durations add up to at most ten minutes.
 ci_parts=(sim crash three-machines demo-unprivileged demo-no-io-uring postgres)
 # The first seed of the deep parts that draw random cases.
-first_seed=6000
+first_seed=7000

@@ -189,10 +189,16 @@ impl Sim {
                 .collect::<Result<Vec<_>, _>>()
             {
                 Ok(copies) if self.are_copies_equal(block, &copies) => {}
-                Ok(_) => {
+                Ok(copies) => {
+                    let writes = |copy: &[u8; 4096]| {
+                        let sectors = copy.chunks(SECTOR_BYTES as usize).zip(block * SECTORS..);
+                        Vec::from_iter(sectors.map(|(bytes, sector)| write_of(bytes, sector)))
+                    };
+                    let copies = copies.iter().map(|copy| copy.as_ref().map(writes));
                     return self.fail(format!(
-                        "block {block} of {} differs between replicas",
-                        volume.name
+                        "block {block} of {} differs between replicas: {:?}",
+                        volume.name,
+                        Vec::from_iter(replicas_of(volume, block).zip(copies))
                     ));
                 }
                 Err(reason) => return self.fail(reason),
