@@ -18,7 +18,7 @@ const CHECK_NS: u64 = 2 * SECOND_NS;
 /// The operator looks into the trash only when the original retention has long expired.
 const TRASH_CHECK_AFTER_MS: u64 = 2 * RETENTION_S_MAX * 1000;
 /// The operator declares a blank store lost if a volume has waited for it for this long.
-const GIVE_UP_AFTER_MS: u64 = 60_000;
+const DECLARE_LOST_AFTER_MS: u64 = 60_000;
 /// The time in which all volumes are verified. A storaged pauses for up to 300 s after a failure.
 const VERIFIED_S: u64 = 700;
 /// No group snapshot is begun before a backup once a volume has this many snapshots, because the stores are small.
@@ -188,7 +188,7 @@ impl Sim {
         self.report_for_visitor();
         self.report_for_intruder();
         self.handle_leftovers();
-        self.give_up_blank_members();
+        self.declare_blank_members_lost();
         if self.all_are_verified() {
             self.delete_clones_of_divergent_replicas();
         }
@@ -206,15 +206,15 @@ impl Sim {
 
     /// Declares a blank store lost for each volume whose verification waits for it, because no store has the stamp of
     /// its removal (rule T2).
-    fn give_up_blank_members(&mut self) {
+    fn declare_blank_members_lost(&mut self) {
         let state = &self.metad.state;
-        if self.time().unix_ms < state.restored_unix_ms() + GIVE_UP_AFTER_MS {
+        if self.time().unix_ms < state.restored_unix_ms() + DECLARE_LOST_AFTER_MS {
             return;
         }
         let waiting = state.volumes.iter().filter(|(_, volume)| !volume.verified);
         let blank = waiting.filter_map(|(id, it)| Some((*id, self.awaited_blank_store(*id, it)?)));
         for (volume, store) in blank.collect::<Vec<_>>() {
-            self.log(format_args!("operator: gives up {store} for {volume}"));
+            self.log(format_args!("operator: declares {store} lost for {volume}"));
             let change = VolumeChange::DeclareLost(store);
             self.execute_or_fail(Command::ChangeVolume { volume, change });
         }
