@@ -67,12 +67,12 @@ impl Peer {
         content.state.has_digest().then_some(content.digest)
     }
 
-    /// Returns the checksum that a corrupt block should have. Only a failed fetch shows that an inherited one is bad.
+    /// Returns the checksum that a bad block should have. Only a failed fetch shows that an inherited one is bad.
     fn expected_checksum(&self, nth: usize) -> Option<u32> {
         let BlockReport {
             state, checksum, ..
         } = self.content(nth)?;
-        let is_bad = state == BlockState::Corrupt
+        let is_bad = matches!(state, BlockState::Corrupt | BlockState::Unreadable)
             || state == BlockState::Unwritten && self.failed.contains(&nth);
         (is_bad && !self.lost.contains(&nth) && checksum != UNKNOWN).then_some(checksum)
     }
@@ -121,6 +121,7 @@ pub(super) enum Verdict {
 pub(super) const OFFLINE: &str = "a replica that may have the block is offline";
 pub(super) const UNSETTLED: &str = "the replicas may still differ in the block";
 pub(super) const NO_COPY: &str = "no other replica can supply the block";
+const UNREADABLE: &str = "another replica cannot read the block at the moment";
 pub(super) const OTHER_GUESSES: &str = "another replica must guess the block first";
 
 /// What is known about a range of blocks. Blocks are numbered from its start.
@@ -302,12 +303,12 @@ impl Evidence {
         Some(Verdict::Copy(index, self.source(&self.peers[index], nth)))
     }
 
-    /// Decides on a block. `has_waited` allows a stale copy although a better one may become available.
+    /// Decides on a block. `has_waited` allows a stale copy or a guess although a better one may become available.
     pub(super) fn verdict(&self, nth: usize, has_waited: bool) -> Verdict {
         if let BlockState::Unverified | BlockState::ChecksumLost =
             self.local.blocks[nth].content.state
         {
-            return self.verdict_without_checksum(nth);
+            return self.verdict_without_checksum(nth, has_waited);
         }
         if self.is_inherited {
             // Any other copy may be a newer version with the same checksum.
@@ -365,7 +366,7 @@ impl Evidence {
         }
     }
 
-    fn verdict_without_checksum(&self, nth: usize) -> Verdict {
+    fn verdict_without_checksum(&self, nth: usize, has_waited: bool) -> Verdict {
         let (local, block) = (&self.local, self.local.blocks[nth]);
         if local.unchecked && block.is_recent && !local.is_snapshot {
             return Verdict::Wait(UNSETTLED); // the client decides (rule I2)
@@ -429,6 +430,8 @@ impl Evidence {
             // A later generation may inherit the block, so it is not guessed. A flatten that keeps the snapshot on this
             // store must be able to record it as lost.
             Verdict::Wait(NO_COPY)
+        } else if !has_waited && current().any(|peer| peer.has(nth, BlockState::Unreadable)) {
+            Verdict::Wait(UNREADABLE)
         } else {
             // A block that never had a checksum has been served all along, so only a dispute is worth a report.
             self.verdict_in_dispute(nth).unwrap_or(Verdict::Keep {

@@ -413,7 +413,6 @@ fn in_sync_replicas_decide_on_blocks_without_a_checksum() {
             [(Unverified, 10), (Unverified, 20), (Unverified, 30)],
             Guessed,
         ),
-        ([(ChecksumLost, 10), (Unreadable, 0), (Lost, 0)], Guessed),
     ] {
         let mut it = Rig::new(blocks);
         assert_eq!(it.run(0), done, "{blocks:?}");
@@ -439,6 +438,17 @@ fn content_that_the_checksum_of_a_corrupt_replica_refutes_becomes_corrupt() {
     let with_corrupt = |content| Rig::new([(ChecksumLost, 10), (Corrupt, content), (Lost, 0)]);
     assert_eq!(with_corrupt(20).degraded(0b101).run(0), Guessed);
     assert_eq!(with_corrupt(0).run(0), Guessed);
+}
+
+#[test]
+fn a_lost_checksum_is_not_guessed_beside_a_replica_that_cannot_read_the_block() {
+    let beside = |content| Rig::new([(ChecksumLost, 10), (Unreadable, content), (Lost, 0)]);
+    let (checksum, is_guess) = (2, false);
+    assert_eq!(beside(20).run(0), Adopted { checksum, is_guess });
+    assert_eq!(beside(10).run(0), Confirmed);
+    let mut without_checksum = beside(0);
+    assert_eq!(without_checksum.run(0), Nothing);
+    assert_eq!(without_checksum.run(IN_SYNC_WAIT_MS), Guessed);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Records the state of each command that the store is executing (`Active`), and what the store must do next when a
 //! journal entry becomes durable (`Waiter`), such as starting a write or sending a response.
 
+use super::confirm::Sender;
 use super::errors::StoreFault;
 use super::freed::Freed;
 use super::io::{CommandId, Response};
@@ -36,6 +37,7 @@ pub(super) struct Inspection {
     pub(super) start: Lba,
     /// Unknown checksums are treated as in a comparison.
     pub(super) learn: bool,
+    pub(super) sender: Sender,
     pub(super) reports: Vec<BlockReport>,
 }
 

@@ -3,6 +3,7 @@
 
 use super::active::{Inspection, Purpose};
 use super::block_states::VerifiedBlock;
+use super::checksum_cache::Span;
 use super::confirm::Sender;
 use super::errors::StoreFault;
 use super::format::checksums::UNKNOWN;
@@ -64,6 +65,7 @@ impl Core {
         let purpose = Purpose::Inspect(Inspection {
             start: range.start(),
             learn: sender == Sender::Client && !slice.has_complete(requested),
+            sender,
             reports,
         });
         self.activate(
@@ -86,21 +88,25 @@ impl Core {
         blocks: &[VerifiedBlock],
         out: &mut Outbox,
     ) {
-        let active = self.active_mut(id);
-        let nsid = active.nsid;
+        let nsid = self.active_mut(id).nsid;
+        let expected = match blocks {
+            [block] => self.checksum_of_unreadable(nsid, block),
+            _ => None,
+        };
         let Kind::Read {
             purpose: Purpose::Inspect(inspection),
             ..
-        } = &mut active.kind
+        } = &mut self.active_mut(id).kind
         else {
             unreachable!("the command is an Inspect")
         };
         let first = usize::try_from(lba.0 - inspection.start.0).expect("within the piece");
+        let expected = expected.filter(|_| inspection.sender == Sender::Healer);
         for (report, block) in inspection.reports[first..].iter_mut().zip(blocks) {
             report.state = block.state;
             report.checksum = match block.state.has_digest() {
                 true => block.read,
-                false => block.stored.unwrap_or(UNKNOWN),
+                false => block.stored.or(expected).unwrap_or(UNKNOWN),
             };
         }
         // The shell repeats a longer read that has failed, block by block.
@@ -109,5 +115,14 @@ impl Core {
         {
             self.suspect(nsid, lba, block.number, Suspicion::Unreadable, out);
         }
+    }
+
+    /// Returns the checksum of a block that the device has failed to read, if it is cached and cannot be outdated. The
+    /// healer of another replica must not guess other content, because the device may recover (rule I7).
+    fn checksum_of_unreadable(&self, nsid: u32, block: &VerifiedBlock) -> Option<u32> {
+        if block.state != BlockState::Unreadable || self.is_block_unchecked(nsid, block.number) {
+            return None;
+        }
+        self.checksums.as_ref()?.known(Span::of_block(block.number))
     }
 }
