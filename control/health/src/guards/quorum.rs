@@ -68,12 +68,14 @@ fn outcome(member: &Member, servers: &[Server]) -> Outcome {
     let same_kernel = servers.iter().filter(|s| s.boot_id == boot_id);
     let (stopping, staying): (Vec<_>, Vec<_>) = same_kernel.partition(|s| s.stops);
     let is_elsewhere = |s: &Server| s.is_apart_from(member);
+    // A new leader counts a server as online before its first report, which may show the member's boot ID too.
+    let may_share_kernel = |s: &Server| s.stops && s.is_online && s.boot_id.is_nil();
     match (stopping.is_empty(), staying.is_empty()) {
         (false, true) => stops_with(&stopping),
-        (true, false) => Outcome::Stays,
+        (true, false) if !servers.iter().any(may_share_kernel) => Outcome::Stays,
         (true, true) if servers.iter().filter(|s| s.stops).all(is_elsewhere) => Outcome::Stays,
         // Containers that stand for machines share a kernel, so the member may be in any of them.
-        (false, false) | (true, true) => Outcome::Unknown,
+        (_, false) | (true, true) => Outcome::Unknown,
     }
 }
 
@@ -209,6 +211,16 @@ mod test {
         }
         let found = answers([(1, 0), (2, 0), (3, 0)], [(1, 0), (5, 0), (6, 0)]);
         assert_eq!(found[0], "yes", "the member of that machine is known");
+    }
+
+    #[test]
+    fn a_server_that_has_not_reported_to_a_new_leader_may_share_the_kernel_of_the_others() {
+        let mut servers = servers(&[(4, 7), (5, 0), (6, 7)], &[2]);
+        let members = members(&[(1, 7), (2, 7)]);
+        let reason = objection(&members, &servers, false).unwrap();
+        assert!(reason.starts_with(COULD), "{reason}");
+        servers[1].is_online = false;
+        assert_eq!(objection(&members, &servers, false), None);
     }
 
     #[test]
