@@ -22,7 +22,7 @@ pub use self::evidence::PeerAnswer;
 pub use self::replicas::{BlockLocation, Replica, Replicas};
 pub use self::steps::{FetchResult, Inspection, Step};
 
-use self::evidence::OTHER_GUESSES;
+use self::evidence::{OTHER_GUESSES, UNREADABLE, Waited};
 use self::repair::{Repair, Results};
 use control_state::CorruptSlice;
 use shardmap::canary::{Mechanism, enabled};
@@ -40,7 +40,7 @@ const EVICTION_AGE_MS: u64 = 2 * UNREADABLE_WAIT_MS.1;
 pub const LEFT_TO_HOST_MS: u64 = 10_000;
 /// The first and the longest delay before a failed repair is retried.
 const BACKOFF_MS: (u64, u64) = (5_000, 300_000);
-/// The longest delay of a block that waits for the healer of another replica, which has its own backoff.
+/// The longest delay of a block that waits for the disk of another replica, or for its healer and that healer's backoff.
 const OTHER_HEALER_WAIT_MS: u64 = 60_000;
 /// How often a bad block is inspected between two repairs. Its volume is degraded until the healer sees that the block
 /// was overwritten or freed.
@@ -137,6 +137,8 @@ struct Finding {
     retry_at: Moment,
     /// The disk has failed to read the block. Such a read can be slow, so only a repair repeats it.
     is_unreadable: bool,
+    /// Since when every attempt has found that the disk of another replica fails to read the block.
+    peer_unreadable_since: Option<Moment>,
     backoff_ms: u64,
     reason: &'static str,
     /// The last attempt has shown that no replica can supply the block.
@@ -160,7 +162,16 @@ impl Finding {
     }
 
     fn is_irreparable(&self, now: Moment) -> bool {
-        self.has_no_source && now >= self.found_at.plus_ms(UNREADABLE_WAIT_MS.1)
+        let since = self.peer_unreadable_since.unwrap_or(self.found_at);
+        self.has_no_source && now >= since.plus_ms(UNREADABLE_WAIT_MS.1)
+    }
+
+    fn waited(&self, now: Moment) -> Waited {
+        let has_outlasted = |since: Moment| now >= since.plus_ms(UNREADABLE_WAIT_MS.1);
+        Waited {
+            for_in_sync: now >= self.found_at.plus_ms(IN_SYNC_WAIT_MS),
+            for_disk: self.peer_unreadable_since.is_some_and(has_outlasted),
+        }
     }
 }
 
@@ -286,6 +297,7 @@ impl Healing {
             not_before: now,
             retry_at: now.plus_ms(wait_ms),
             is_unreadable: false,
+            peer_unreadable_since: None,
             backoff_ms: BACKOFF_MS.0,
             reason: "",
             has_no_source: false,
@@ -470,10 +482,9 @@ impl Healing {
         if attempt.is_recheck {
             return self.keep_finding(now);
         }
-        let has_waited = now >= finding.found_at.plus_ms(IN_SYNC_WAIT_MS);
         let repair = attempt
             .repair
-            .insert(Repair::new(start, local, open, has_waited));
+            .insert(Repair::new(start, local, open, finding.waited(now)));
         if let Some(cached) = &self.cached
             && cached.volume == finding.volume
             && now < cached.at.plus_ms(REPLICAS_AGE_MS)
@@ -626,6 +637,8 @@ impl Healing {
         let finding = self.findings.get_mut(&key).expect("a repair has a finding");
         finding.lost_checksum = None;
         finding.has_no_source = results.has_no_source;
+        let since = finding.peer_unreadable_since.unwrap_or(now);
+        finding.peer_unreadable_since = results.has_unreadable_peer.then_some(since);
         let has_waited =
             !results.has_offline_member && now >= finding.found_at.plus_ms(STALE_WAIT_MS);
         finding.is_lost = finding.is_irreparable(now)
@@ -672,7 +685,7 @@ impl Healing {
     fn postpone(&mut self, now: Moment, reason: &'static str) -> Option<Step> {
         let key @ (scope, location) = self.key();
         let finding = self.findings.get_mut(&key).expect("a repair has a finding");
-        finding.retry_at = now.plus_ms(if reason == OTHER_GUESSES {
+        finding.retry_at = now.plus_ms(if matches!(reason, OTHER_GUESSES | UNREADABLE) {
             finding.backoff_ms.min(OTHER_HEALER_WAIT_MS)
         } else {
             finding.backoff_ms

@@ -121,8 +121,17 @@ pub(super) enum Verdict {
 pub(super) const OFFLINE: &str = "a replica that may have the block is offline";
 pub(super) const UNSETTLED: &str = "the replicas may still differ in the block";
 pub(super) const NO_COPY: &str = "no other replica can supply the block";
-const UNREADABLE: &str = "another replica cannot read the block at the moment";
+pub(super) const UNREADABLE: &str = "another replica cannot read the block at the moment";
 pub(super) const OTHER_GUESSES: &str = "another replica must guess the block first";
+
+/// The waits of a block that have expired.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Waited {
+    /// A stale copy may be used, although a better one may become available.
+    pub(super) for_in_sync: bool,
+    /// The block may be guessed, although a disk fails to read another copy.
+    pub(super) for_disk: bool,
+}
 
 /// What is known about a range of blocks. Blocks are numbered from its start.
 #[derive(Debug)]
@@ -205,6 +214,11 @@ impl Evidence {
     pub(super) fn has_offline_member(&self) -> bool {
         let mut peers = self.peers.iter();
         peers.any(|peer| peer.answer == Some(PeerAnswer::Offline) && self.is_in_sync(peer))
+    }
+
+    pub(super) fn has_unreadable_peer(&self, nth: usize) -> bool {
+        let mut peers = self.peers.iter();
+        peers.any(|peer| peer.has(nth, BlockState::Unreadable))
     }
 
     fn is_local_in_sync(&self) -> bool {
@@ -303,12 +317,12 @@ impl Evidence {
         Some(Verdict::Copy(index, self.source(&self.peers[index], nth)))
     }
 
-    /// Decides on a block. `has_waited` allows a stale copy or a guess although a better one may become available.
-    pub(super) fn verdict(&self, nth: usize, has_waited: bool) -> Verdict {
+    /// Decides on a block.
+    pub(super) fn verdict(&self, nth: usize, waited: Waited) -> Verdict {
         if let BlockState::Unverified | BlockState::ChecksumLost =
             self.local.blocks[nth].content.state
         {
-            return self.verdict_without_checksum(nth, has_waited);
+            return self.verdict_without_checksum(nth, waited.for_disk);
         }
         if self.is_inherited {
             // Any other copy may be a newer version with the same checksum.
@@ -317,7 +331,7 @@ impl Evidence {
                 .or_else(|| self.ask_next())
                 .unwrap_or(Verdict::Wait(NO_COPY));
         }
-        let verdict = self.verdict_without_content(nth, has_waited);
+        let verdict = self.verdict_without_content(nth, waited.for_in_sync);
         if matches!(verdict, Verdict::Wait(NO_COPY)) && self.may_try_inherited(nth) {
             return Verdict::TryInherited;
         }
@@ -409,11 +423,8 @@ impl Evidence {
         let in_sync = || self.peers.iter().filter(|peer| self.is_in_sync(peer));
         if current().any(|peer| is_verified(peer) || is_elsewhere(peer)) {
             Verdict::Wait(NO_COPY)
-        } else if let Some(checksum) = current().find_map(|peer| peer.expected_checksum(nth)) {
-            Verdict::Adopt {
-                checksum,
-                is_guess: false,
-            }
+        } else if let Some(verdict) = self.adopt_checksum(nth) {
+            verdict
         } else if in_sync().any(agrees) {
             Verdict::Keep { is_guess: false }
         } else if self
@@ -430,7 +441,7 @@ impl Evidence {
             // A later generation may inherit the block, so it is not guessed. A flatten that keeps the snapshot on this
             // store must be able to record it as lost.
             Verdict::Wait(NO_COPY)
-        } else if !has_waited && current().any(|peer| peer.has(nth, BlockState::Unreadable)) {
+        } else if !has_waited && self.has_unreadable_peer(nth) {
             Verdict::Wait(UNREADABLE)
         } else {
             // A block that never had a checksum has been served all along, so only a dispute is worth a report.
@@ -454,8 +465,8 @@ impl Evidence {
         self.is_local_in_sync() && self.peers.iter().any(contradicts)
     }
 
-    /// Looks for a proven copy of a block whose checksum is lost. As in a vote, it outranks two equal copies, because
-    /// they can have the same damage, such as a zeroed sector.
+    /// Looks for a proven copy, or else a checksum, of a block that has lost its own. Either outranks two equal copies,
+    /// which can have the same damage, such as a zeroed sector.
     fn find_proven_copy(&self, nth: usize) -> Option<Verdict> {
         if self.local.blocks[nth].content.state != BlockState::ChecksumLost
             || self.awaits_catch_up(nth)
@@ -470,6 +481,16 @@ impl Evidence {
         copy_in(BlockState::Proven)
             .or_else(|| self.ask_next())
             .or_else(|| copy_in(BlockState::Unwritten))
+            .or_else(|| self.adopt_checksum(nth))
+    }
+
+    /// Takes the checksum of a current copy that is corrupt or unreadable.
+    fn adopt_checksum(&self, nth: usize) -> Option<Verdict> {
+        let mut current = self.peers.iter().filter(|peer| self.is_current(peer, nth));
+        Some(Verdict::Adopt {
+            checksum: current.find_map(|peer| peer.expected_checksum(nth))?,
+            is_guess: false,
+        })
     }
 
     /// Guesses among current copies that all differ, in an order that is the same on every replica (rule I7). Returns

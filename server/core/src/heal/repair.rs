@@ -1,7 +1,7 @@
 //! One attempt to repair a bad block, or the blocks of a window that have no checksum. It turns the verdicts on these
 //! blocks into steps.
 
-use super::evidence::{Evidence, NO_COPY, OFFLINE, PeerAnswer, UNSETTLED, Verdict};
+use super::evidence::{Evidence, NO_COPY, OFFLINE, PeerAnswer, UNSETTLED, Verdict, Waited};
 use super::replicas::{BlockLocation, Replicas};
 use super::steps::{FetchResult, Inspection, Step};
 use shardmap::units::{Blocks, Lba};
@@ -38,6 +38,8 @@ pub(super) struct Results {
     pub(super) has_no_online_source: bool,
     /// An in-sync replica did not answer.
     pub(super) has_offline_member: bool,
+    /// The disk of another replica has failed to read a block that is not repaired.
+    pub(super) has_unreadable_peer: bool,
 }
 
 impl Results {
@@ -54,7 +56,7 @@ impl Results {
 pub(super) struct Repair {
     start: BlockLocation,
     evidence: Evidence,
-    has_waited: bool,
+    waited: Waited,
     /// The blocks that are left, numbered from `start`. The first one is being worked on.
     open: VecDeque<usize>,
     stage: Stage,
@@ -66,7 +68,7 @@ impl Repair {
         start: BlockLocation,
         local: ReplicaReport,
         open: VecDeque<usize>,
-        has_waited: bool,
+        waited: Waited,
     ) -> Self {
         Self {
             start: BlockLocation {
@@ -74,7 +76,7 @@ impl Repair {
                 ..start
             },
             evidence: Evidence::new(local),
-            has_waited,
+            waited,
             open,
             stage: Stage::Deciding,
             results: Results::default(),
@@ -116,7 +118,7 @@ impl Repair {
     /// Returns the next step, or `None` if every block is decided.
     pub(super) fn next_step(&mut self) -> Option<Step> {
         while let (Stage::Deciding, Some(&nth)) = (self.stage, self.open.front()) {
-            match self.evidence.verdict(nth, self.has_waited) {
+            match self.evidence.verdict(nth, self.waited) {
                 Verdict::Ask(peer) => self.stage = Stage::Asking(peer),
                 Verdict::Copy(peer, source) => self.stage = Stage::Fetching(peer, source),
                 Verdict::TryInherited => self.stage = Stage::InspectingInherited,
@@ -171,6 +173,7 @@ impl Repair {
         self.results.has_no_online_source |=
             matches!(reason, NO_COPY | OFFLINE) && self.evidence.is_conclusive_online(self.open[0]);
         self.results.has_offline_member |= self.evidence.has_offline_member();
+        self.results.has_unreadable_peer |= self.evidence.has_unreadable_peer(self.open[0]);
         self.results.postponed.get_or_insert((lba, state, reason));
         self.open.pop_front();
     }

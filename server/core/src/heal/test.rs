@@ -446,9 +446,33 @@ fn a_lost_checksum_is_not_guessed_beside_a_replica_that_cannot_read_the_block() 
     let (checksum, is_guess) = (2, false);
     assert_eq!(beside(20).run(0), Adopted { checksum, is_guess });
     assert_eq!(beside(10).run(0), Confirmed);
-    let mut without_checksum = beside(0);
-    assert_eq!(without_checksum.run(0), Nothing);
-    assert_eq!(without_checksum.run(IN_SYNC_WAIT_MS), Guessed);
+
+    // The wait for the disk starts at its first error, however old the finding is.
+    let (first_ms, wait_ms) = (STALE_WAIT_MS, UNREADABLE_WAIT_MS.1);
+    for mut it in [beside(0), beside(0).degraded(0b101)] {
+        assert_eq!(it.run(first_ms), Nothing);
+        assert_eq!(it.run(first_ms + wait_ms - 2 * BACKOFF_MS.0), Nothing);
+        assert_eq!(it.run(first_ms + wait_ms), Guessed);
+    }
+}
+
+#[test]
+fn one_read_error_of_another_replica_does_not_make_an_old_finding_irreparable() {
+    let mut it = Rig::new([(Corrupt, 10), (Unreadable, 0), (Lost, 0)]);
+    assert_eq!(it.run(STALE_WAIT_MS), Nothing);
+    let irreparable = |after_ms| {
+        it.healing
+            .irreparable_blocks(ms(STALE_WAIT_MS + after_ms), 0)
+    };
+    assert_eq!(irreparable(0), []);
+    assert_eq!(irreparable(UNREADABLE_WAIT_MS.1), [rot(5)]);
+}
+
+#[test]
+fn a_checksum_outranks_two_equal_copies_that_have_lost_theirs() {
+    let mut it = Rig::new([(ChecksumLost, 10), (ChecksumLost, 10), (Corrupt, 20)]);
+    let (checksum, is_guess) = (2, false);
+    assert_eq!(it.run(0), Adopted { checksum, is_guess });
 }
 
 #[test]
