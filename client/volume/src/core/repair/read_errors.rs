@@ -3,7 +3,7 @@
 //!
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
-use super::unreadable_blocks::Decision;
+use super::unreadable_blocks::{Decision, TargetCopy};
 use super::{Content, CopyStage};
 use crate::core::{Command, CopyFor, CopyId, Fault, Members, Position, Purpose, Replicator, Step};
 use shardmap::units::{BlockRange, Blocks, Generation};
@@ -22,6 +22,11 @@ fn cannot_heal(target: BlockReport, member: BlockReport) -> bool {
         || [target.state, member.state].contains(&BlockState::Unwritten)
 }
 
+/// Returns whether reads of a block fail although its disk works.
+const fn is_bad(block: BlockReport) -> bool {
+    matches!(block.state, BlockState::Corrupt | BlockState::Lost) || block.state.needs_confirm()
+}
+
 impl Replicator {
     /// Handles a read error on the source by trying another source, if there is one.
     pub(in crate::core) fn on_copy_unreadable(
@@ -35,7 +40,11 @@ impl Replicator {
             return;
         };
         if copy.is_to_target() && copy.targets.has(at) {
-            return self.on_target_read(id, !matches!(fault, Fault::Medium | Fault::Lost), step);
+            // Only an inspection tells a corrupt block from an error of the disk.
+            let can_ask =
+                self.replicas[at].status().tracks_blocks && !copy.reports.contains_key(&at);
+            let is_useless = fault == Fault::Lost || fault == Fault::Medium && !can_ask;
+            return self.on_target_read(id, !is_useless, step);
         }
         if copy.content == Content::Zeroes {
             return self.copy_as_data(id, step);
@@ -117,7 +126,11 @@ impl Replicator {
                 || target.predates_restore(self.membership.seq());
             is_unknown && !target.status().incomplete
         });
-        self.retry_or_record(id, may_have_it, step);
+        let target = match may_have_it {
+            true => TargetCopy::Unknown,
+            false => TargetCopy::Useless,
+        };
+        self.retry_or_record(id, target, step);
     }
 
     /// Continues with a bad block once it is known whether the target has data there. Such data may be stale or the
@@ -126,7 +139,7 @@ impl Replicator {
         if has_data {
             self.inspect_bad_block(id, step);
         } else {
-            self.retry_or_record(id, false, step);
+            self.retry_or_record(id, TargetCopy::Useless, step);
         }
     }
 
@@ -140,8 +153,12 @@ impl Replicator {
         let report_of = |at| copy.reports.get(&at).copied().flatten();
         let target = copy.targets.iter().next().and_then(report_of);
         let mut pairs = copy.unreadable.iter().map(|at| target.zip(report_of(at)));
-        if pairs.all(|pair| pair.is_some_and(|(target, member)| cannot_heal(target, member))) {
-            self.retry_or_record(id, false, step);
+        if pairs.all(|pair| pair.is_some_and(|(target, member)| cannot_heal(target, member)))
+            || target.is_some_and(is_bad)
+        {
+            self.retry_or_record(id, TargetCopy::Useless, step);
+        } else if target.is_some_and(|it| it.state == BlockState::Unreadable) {
+            self.retry_or_record(id, TargetCopy::Unreadable, step);
         } else {
             self.abort_transfer(step);
         }
@@ -206,10 +223,10 @@ impl Replicator {
         self.advance_copy(id, step);
     }
 
-    fn retry_or_record(&mut self, id: CopyId, target_may_have_it: bool, step: &mut Step) {
+    fn retry_or_record(&mut self, id: CopyId, target: TargetCopy, step: &mut Step) {
         let (copy, unreadable) = (&self.copies.all[&id], &mut self.transfer.unreadable);
         let is_corrupt = copy.corrupt.covers(copy.unreadable);
-        match unreadable.on_failed(step.now, copy.range.start(), target_may_have_it, is_corrupt) {
+        match unreadable.on_failed(step.now, copy.range.start(), target, is_corrupt) {
             Decision::RetryLater => {
                 self.copies.steps += 1; // the wait is bounded, so it counts as progress
                 self.report_progress(step);

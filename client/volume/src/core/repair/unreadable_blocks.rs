@@ -32,6 +32,15 @@ pub(super) enum Decision {
     Abort,
 }
 
+/// Whether recording a block as lost could overwrite the copy from which the members would be healed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TargetCopy {
+    Useless,
+    Unknown,
+    /// The target's disk fails to read it, perhaps only for a while.
+    Unreadable,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct UnreadableBlocks {
     blocks: BTreeMap<Lba, Retries>,
@@ -70,14 +79,13 @@ impl UnreadableBlocks {
             .is_some_and(|retries| retries.waited_ms >= UNREADABLE_WAIT_MS.0)
     }
 
-    /// Handles a block that every member has failed to read. `target_may_have_it` says that recording the block as lost
-    /// could overwrite the copy from which it would be healed. `is_corrupt` says that the disks have read the block,
+    /// Handles a block that every member has failed to read. `is_corrupt` says that their disks have read the block,
     /// so that there is no outage to wait for.
     pub(super) fn on_failed(
         &mut self,
         now: Moment,
         lba: Lba,
-        target_may_have_it: bool,
+        target: TargetCopy,
         is_corrupt: bool,
     ) -> Decision {
         if !self.blocks.contains_key(&lba) {
@@ -88,10 +96,10 @@ impl UnreadableBlocks {
         }
         let (short_ms, long_ms) = UNREADABLE_WAIT_MS;
         let retries = self.blocks.entry(lba).or_default();
-        if retries.waited_ms >= short_ms && target_may_have_it {
+        if retries.waited_ms >= short_ms && target == TargetCopy::Unknown {
             return Decision::ReadTarget;
         }
-        let disks_work = self.disks_work || is_corrupt;
+        let disks_work = (self.disks_work || is_corrupt) && target != TargetCopy::Unreadable;
         if retries.waited_ms >= if disks_work { short_ms } else { long_ms } {
             return Decision::RecordAsLost;
         }

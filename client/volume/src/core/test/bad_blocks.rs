@@ -241,6 +241,19 @@ fn a_block_that_only_the_target_can_read_is_not_overwritten() {
 }
 
 #[test]
+fn the_last_good_copy_outlasts_an_outage_of_the_disk_of_the_target() {
+    for (outage_s, joins_at, lost) in [(300, None, vec![]), (u64::MAX, Some(371), vec![5])] {
+        let mut script = super::repair_cost::attached_without_store_1(&[range(0, 40)]);
+        script.stores[1].bad_state = BlockState::Unreadable;
+        let fault = |at, block, seconds| {
+            (block == 5 && (at == 0 || seconds < outage_s)).then_some(Fault::Medium)
+        };
+        assert_eq!(resilver_with(&mut script, fault), joins_at);
+        assert_eq!(recorded_lost(&script), lost);
+    }
+}
+
+#[test]
 fn an_outdated_copy_of_a_corrupt_block_does_not_keep_the_target_out_of_sync() {
     let mut script = super::repair_cost::attached_without_store_1(&[range(0, 40)]);
     let on_source = |at, block, _| (at == 0 && block == OUTDATED).then_some(Fault::Medium);
