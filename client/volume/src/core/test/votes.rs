@@ -333,6 +333,18 @@ fn a_guess_waits_a_minute_for_a_member_that_cannot_read_the_block() {
 }
 
 #[test]
+fn a_read_error_of_a_crash_peer_that_returns_late_does_not_force_a_guess() {
+    let mut cluster = first_to_boot(2);
+    cluster.pass_ms(2 * GUESS_WAIT_MS);
+    cluster.stores[1].unreadable.insert(5);
+    cluster.start(&[1]);
+    cluster.pass_ms(5_000);
+    cluster.stores[1].unreadable.clear();
+    cluster.assert_recovers(5, NEW);
+    assert_eq!(cluster.guessed(), [0; 0]);
+}
+
+#[test]
 fn a_doubtful_block_that_is_unreadable_for_a_moment_does_not_become_corrupt() {
     let mut cluster = overwritten(1);
     cluster.stores[0].unreadable.insert(5);

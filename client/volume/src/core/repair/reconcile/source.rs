@@ -52,7 +52,10 @@ pub(super) enum Choice {
     },
     /// These out-of-sync stores must answer first.
     Ask(Members),
-    Defer,
+    /// A block restarts the wait when a device first fails to read it, because that error may be transient.
+    Defer {
+        restarts_wait: bool,
+    },
     /// No member can read the block.
     NoSource,
 }
@@ -124,8 +127,13 @@ impl Ballot {
         self.stores(|other| other.state.has_digest() && other.digest == own.digest)
     }
 
-    /// Applies the rules.
-    pub(super) fn choose(&self, voters: &Voters, crash_peers: CrashPeers) -> Choice {
+    /// Applies the rules. `is_retry` says that the block has already restarted the wait.
+    pub(super) fn choose(
+        &self,
+        voters: &Voters,
+        crash_peers: CrashPeers,
+        is_retry: bool,
+    ) -> Choice {
         let known = |at| Choice::Source {
             at,
             is_guess: false,
@@ -156,14 +164,17 @@ impl Ballot {
             // Settling would turn a doubtful block that is unreadable for a moment into a corrupt one.
             let may_be_doubtful = !unreadable.and(voters.unchecked).is_empty();
             return match may_be_doubtful && voters.may_wait {
-                true => Choice::Defer,
+                true => Choice::Defer {
+                    restarts_wait: false,
+                },
                 false => Choice::NoSource,
             };
         };
         let lacks_peer = !crash_peers.all.and(voters.missing).is_empty();
         let waits = voters.may_wait && (lacks_peer || !unreadable.is_empty());
-        if waits || lacks_peer && !voters.is_needed {
-            return Choice::Defer;
+        let restarts_wait = !is_retry && !unreadable.is_empty();
+        if waits || restarts_wait || lacks_peer && !voters.is_needed {
+            return Choice::Defer { restarts_wait };
         }
         Choice::Source { at, is_guess: true }
     }

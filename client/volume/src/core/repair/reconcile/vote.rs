@@ -592,10 +592,14 @@ impl Replicator {
             let doubters = ballot.in_state(BlockState::Doubtful).and(members);
             let peers = self.crash_peers(doubters, block, vote.generation);
             let untried = vote.untried_source(&voters, block);
-            let (source, is_guess) = match (ballot.choose(&voters, peers), untried) {
+            let is_retry = self.reconcile.unreadable.intersects(block);
+            let (source, is_guess) = match (ballot.choose(&voters, peers, is_retry), untried) {
                 (Choice::Source { at, is_guess }, _) => (at, is_guess),
                 (Choice::Ask(peers), _) => return Err(Undecided::Ask(peers)),
-                (Choice::Defer, _) => {
+                (Choice::Defer { restarts_wait }, _) => {
+                    if restarts_wait {
+                        plan.unreadable.insert(block);
+                    }
                     plan.deferred.insert(block);
                     plan.awaited = plan.awaited.or(peers.all.and(voters.missing));
                     continue;
@@ -603,7 +607,6 @@ impl Replicator {
                 (Choice::NoSource, _) if may_split => return Err(Undecided::Split),
                 (Choice::NoSource, Some(at)) => (at, false),
                 (Choice::NoSource, None) => {
-                    let is_retry = self.reconcile.unreadable.intersects(block);
                     plan.fall_back(block, ballot.without_source(&voters, is_retry), writable)?;
                     continue;
                 }
