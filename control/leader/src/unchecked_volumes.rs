@@ -1,16 +1,20 @@
-//! Starts an offline resilver for each detached volume that has an unchecked slice after a crash.
+//! Starts an offline resilver for each detached volume that has an unchecked slice after a crash, or a corrupt block
+//! that stays unhealed.
 //!
-//! A store heals no doubtful block, so corruption would otherwise accumulate until a host attaches the volume.
+//! A store heals no doubtful block, and takes no copy of an unsettled write without a checksum. Corruption would
+//! otherwise accumulate until a host attaches the volume.
 
 use crate::LeaderView;
 use control_api::Liveness;
 use control_state::{Command, Phase, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::{Moment, StoreId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// How long a volume must have been ready for a check. Reports from before its last detach are replaced meanwhile.
 const GRACE_MS: u64 = 4_000;
+/// The same for a volume that only has corrupt blocks. The healers usually need no help.
+const HEAL_GRACE_MS: u64 = 60_000;
 /// The first and the longest pause before another attempt. Each attempt costs an epoch and two events.
 const RETRY_MS: (u64, u64) = (30_000, 24 * 3_600_000);
 const CHECKS_PER_ROUND: usize = 64;
@@ -19,35 +23,34 @@ const CHECKS_PER_ROUND: usize = 64;
 struct Wait {
     /// Since when the volume has been ready for a check without interruption.
     ready_since: Option<Moment>,
-    pause_ms: u64,
+    /// The pause before the next check, once there has been one.
+    pause_ms: Option<u64>,
 }
 
-/// The volumes that are reported to have an unchecked slice.
+/// The volumes that are reported to have an unchecked slice or a corrupt block.
 #[derive(Debug, Default)]
 pub(crate) struct CrashChecks(BTreeMap<VolumeId, Wait>);
 
 impl CrashChecks {
     /// Returns the commands that start the checks which are due.
     pub(crate) fn start_due(&mut self, view: LeaderView<'_>) -> Vec<Command> {
-        let unchecked = view.unchecked_volumes();
-        self.0.retain(|id, _| unchecked.contains(id));
+        let reported = view.volumes_to_check();
+        self.0.retain(|id, _| reported.contains_key(id));
         let mut commands = Vec::new();
-        for volume in unchecked {
+        for (volume, grace_ms) in reported {
             let wait = self.0.entry(volume).or_insert(Wait {
                 ready_since: None,
-                pause_ms: GRACE_MS,
+                pause_ms: None,
             });
             if !view.is_ready_for_check(volume) {
                 wait.ready_since = None;
                 continue;
             }
-            let due = wait
-                .ready_since
-                .get_or_insert(view.now)
-                .plus_ms(wait.pause_ms);
+            let pause_ms = wait.pause_ms.unwrap_or(grace_ms);
+            let due = wait.ready_since.get_or_insert(view.now).plus_ms(pause_ms);
             if due <= view.now && commands.len() < CHECKS_PER_ROUND {
                 wait.ready_since = None;
-                wait.pause_ms = (wait.pause_ms * 2).clamp(RETRY_MS.0, RETRY_MS.1);
+                wait.pause_ms = Some((pause_ms * 2).clamp(RETRY_MS.0, RETRY_MS.1));
                 let change = VolumeChange::CheckAfterCrash;
                 commands.push(Command::ChangeVolume { volume, change });
             }
@@ -57,20 +60,30 @@ impl CrashChecks {
 }
 
 impl LeaderView<'_> {
-    fn unchecked_volumes(&self) -> BTreeSet<VolumeId> {
+    /// Returns the volumes that need a check, each with the wait before its first one.
+    fn volumes_to_check(&self) -> BTreeMap<VolumeId, u64> {
         let stores = self.state.stores.iter();
         let reports =
             stores.filter_map(|(id, store)| self.health.reported_store(store.server, *id));
-        let slices = reports.flat_map(|report| {
-            let known = report
-                .unchecked_slices
+        let mut volumes = BTreeMap::new();
+        for report in reports {
+            let corrupt = report
+                .corrupt_slices
                 .iter()
-                .filter_map(|nsid| self.state.slices.get(nsid));
-            known.filter(|slice| slice.store.real_id() == report.store)
-        });
-        let in_sync =
-            slices.filter(|slice| self.state.volumes[&slice.volume].isr.contains(&slice.store));
-        in_sync.map(|slice| slice.volume).collect()
+                .filter(|it| it.corrupt_blocks > 0);
+            let corrupt = corrupt.map(|it| (it.nsid, HEAL_GRACE_MS));
+            let unchecked = report.unchecked_slices.iter().map(|nsid| (*nsid, GRACE_MS));
+            for (nsid, grace_ms) in corrupt.chain(unchecked) {
+                if let Some(slice) = self.state.slices.get(&nsid)
+                    && slice.store.real_id() == report.store
+                    && self.state.volumes[&slice.volume].isr.contains(&slice.store)
+                {
+                    let shortest = volumes.entry(slice.volume).or_insert(grace_ms);
+                    *shortest = grace_ms.min(*shortest);
+                }
+            }
+        }
+        volumes
     }
 
     /// A host can take over an orphaned device only while it is the volume's user. All stores must be online, so that
@@ -98,7 +111,7 @@ mod test {
     use super::*;
     use crate::fixtures::{server_report, view};
     use crate::health_reports::HealthReports;
-    use control_api::StoreReport;
+    use control_api::{CorruptSlice, StoreReport};
     use control_state::fixtures::{TestCluster, VOL};
 
     fn cluster(level: Level) -> TestCluster {
@@ -109,12 +122,19 @@ mod test {
 
     /// The first `online` servers keep reporting unchecked slices. Returns the seconds at which a check ran.
     fn checks(it: &mut TestCluster, online: u32) -> Vec<u64> {
+        let report = StoreReport {
+            unchecked_slices: it.state.slices.keys().copied().collect(),
+            ..StoreReport::default()
+        };
+        checks_after(it, online, &report)
+    }
+
+    fn checks_after(it: &mut TestCluster, online: u32, report: &StoreReport) -> Vec<u64> {
         let (mut health, mut checks) = (HealthReports::new(10, 30), CrashChecks::default());
         for id in 1..=online {
             let report = StoreReport {
                 store: StoreId(id),
-                unchecked_slices: it.state.slices.keys().copied().collect(),
-                ..StoreReport::default()
+                ..report.clone()
             };
             health.on_report(Moment(0), 1, server_report(id, vec![report]));
         }
@@ -135,6 +155,23 @@ mod test {
             checks(&mut cluster(Level::NEWEST), 3),
             [5, 40, 105, 230, 475]
         );
+    }
+
+    #[test]
+    fn a_block_that_stays_corrupt_starts_a_check_after_a_minute_but_a_lost_one_does_not() {
+        for (corrupt_blocks, expected) in [(1, vec![60, 185, 430]), (0, vec![])] {
+            let mut it = cluster(Level::NEWEST);
+            let damage = it.state.slices.keys().map(|nsid| CorruptSlice {
+                nsid: *nsid,
+                corrupt_blocks,
+                lost_blocks: 1,
+            });
+            let report = StoreReport {
+                corrupt_slices: damage.collect(),
+                ..StoreReport::default()
+            };
+            assert_eq!(checks_after(&mut it, 3, &report), expected);
+        }
     }
 
     #[test]

@@ -193,7 +193,7 @@ pub enum VolumeChange {
     },
     /// Clear the record of guessed blocks, if it still has this revision.
     ClearGuesses(u64),
-    /// Start an offline resilver of a detached volume that has an unchecked slice. The leader proposes this.
+    /// Start an offline resilver of a detached volume that has an unchecked slice or stays corrupt. The leader proposes this.
     CheckAfterCrash,
     /// Like [`crate::Command::CompleteRollback`], for a rollback that has recorded unreadable blocks as lost.
     RolledBackWithLoss {

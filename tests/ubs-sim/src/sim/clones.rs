@@ -438,6 +438,7 @@ impl Sim {
         self.wait_briefly("all clones are detached", |sim| {
             sim.clones.attached().is_none()
         });
+        self.check_corruption_is_healed(id);
         if self.finding.is_some() {
             return;
         }
