@@ -95,16 +95,21 @@ impl Step<'_> {
         self.touch(id);
     }
 
-    /// Requires a full backup if a shard has no S3 slice that a healer could have asked before it guessed (rule I7).
+    /// Requires a full backup if a shard has no in-sync S3 slice that a healer could have asked before it guessed (rule I7).
     /// Incremental backups would keep the earlier content, and the S3 replica would differ from the full replicas.
     pub(super) fn outdate_backups_after_guess(&mut self, id: VolumeId) {
         let volume = self.state.volumes.get_mut(&id).expect("checked before");
-        let has_slice = |group| volume.map.stores_of_group(group).next().is_some();
-        let is_placed = volume.s3_groups().all(has_slice);
+        let has_slice = |group| {
+            volume
+                .map
+                .stores_of_group(group)
+                .any(|s| volume.isr.contains(&s))
+        };
+        let is_in_sync = volume.s3_groups().all(has_slice);
         let Some(s3) = volume
             .s3_replica
             .as_mut()
-            .filter(|s3| !is_placed && !s3.removing)
+            .filter(|s3| !is_in_sync && !s3.removing)
         else {
             return;
         };

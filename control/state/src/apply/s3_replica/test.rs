@@ -449,9 +449,14 @@ fn awaits_full_backup(it: &TestCluster) -> bool {
 }
 
 #[test]
-fn a_guess_requires_a_full_backup_only_until_the_s3_slices_exist() {
+fn a_guess_requires_a_full_backup_only_until_the_s3_slices_are_in_sync() {
     let mut it = TestCluster::awaiting_backup(2);
     it.back_up(VOL);
+    report_guess(&mut it);
+    assert!(awaits_full_backup(&it));
+    it.back_up(VOL);
+    it.advance_moves(&PlanInput::default());
+    assert!(!it.disks_of(VOL).1.is_empty() && !awaits_full_backup(&it));
     report_guess(&mut it);
     assert!(awaits_full_backup(&it));
     it.back_up(VOL);
