@@ -474,6 +474,7 @@ struct Command {
     setMember :group {
       member @94 :UInt64; address @95 :Text;  # an empty address removes the member
       over @96 :UInt16;                       # its latest incarnation; the leader overwrites this field
+      ifNotExists @118 :Bool;                 # refuse if the member was added at another address. Level 14
     }
     pauseServer :group {
       server @97 :UInt32; untilUnixMs @98 :UInt64;  # 0: end maintenance mode

@@ -290,6 +290,9 @@ pub enum Command {
         /// The member's latest incarnation. The leader fills this in.
         #[wire(name = over)]
         last_incarnation: u16,
+        /// Refuse the command if an earlier one has added the member at another address.
+        #[serde(with = "Since::<14>")]
+        if_not_exists: bool,
     },
     /// Put a server in maintenance mode, or take it out.
     #[wire(name = PauseServer)]

@@ -260,7 +260,8 @@ methods! {
     set_space_limits(new: NewSpaceLimits) -> () = run(Command::SetSpaceLimits(new));
     /// Adds a metad member at this address. An empty address removes the member.
     set_member(member: u64, address: String) -> () =
-        run(Command::SetMember { member, address, last_incarnation: 0 }); // filled in by the leader
+        // The leader fills in the incarnation.
+        run(Command::SetMember { member, address, last_incarnation: 0, if_not_exists: false });
     /// Raises the cluster's level, even if the listed servers and metad members do not support it.
     set_level(level: Level, without: BTreeSet<ServerId>, without_members: BTreeSet<u64>) -> () =
         run(Command::SetLevel { level, without, without_members });

@@ -337,6 +337,7 @@ impl Node {
             member,
             address,
             last_incarnation: over,
+            ..
         } = command
         else {
             return Ok(());

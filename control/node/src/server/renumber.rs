@@ -22,6 +22,7 @@ impl Node {
                 member,
                 address: address.clone(),
                 last_incarnation: 0,
+                if_not_exists: false,
             };
             if let Err(refusal) = self.check_set_member(&mut command).await {
                 tracing::warn!(member, address, %refusal, "cannot record the configured address of a member");

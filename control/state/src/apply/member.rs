@@ -3,7 +3,7 @@
 
 use super::super::command::{Change, Reply, Subject};
 use super::super::limits;
-use super::super::refusal::Refusal;
+use super::super::refusal::{Refusal, RefusalCode};
 use super::{Step, check_limit};
 use crate::wording::text;
 
@@ -13,6 +13,7 @@ impl Step<'_> {
         member: u64,
         address: String,
         last_incarnation: u16,
+        if_not_exists: bool,
     ) -> Result<Reply, Refusal> {
         if !limits::MEMBER_ID_RANGE.contains(&member) {
             let (first, last) = limits::MEMBER_ID_RANGE.into_inner();
@@ -27,6 +28,20 @@ impl Step<'_> {
         }
         let cluster = self.state.cluster.as_mut().expect("checked by the caller");
         let members = &mut cluster.members;
+        if if_not_exists
+            && let Some(known) = members.get(&member)
+            && !known.address.is_empty()
+            && known.address != address
+        {
+            return Err(Refusal::new(
+                RefusalCode::NameTaken,
+                format!(
+                    "member {member} already exists at {}, not at {address}",
+                    known.address
+                ),
+                "to move it, omit --if-not-exists",
+            ));
+        }
         if !members.contains_key(&member) {
             check_limit("noted member", members.len(), limits::MEMBERS_NOTED_MAX)?;
         }
@@ -70,6 +85,7 @@ fn check_address(address: &str) -> Result<(), Refusal> {
 mod test {
     use crate::test::TestCluster;
     use crate::{Command, DesiredMember, RefusalCode, Reply};
+    use shardmap::level::Level;
 
     fn set(member: u64, address: &str, last_incarnation: u16) -> Command {
         let address = address.to_owned();
@@ -77,7 +93,27 @@ mod test {
             member,
             address,
             last_incarnation,
+            if_not_exists: false,
         }
+    }
+
+    #[test]
+    fn only_the_first_of_two_conditional_additions_sets_the_address() {
+        let add = |address: &str| Command::SetMember {
+            member: 4,
+            address: address.to_owned(),
+            last_incarnation: 0,
+            if_not_exists: true,
+        };
+        assert_eq!(add("a:7700").required_level(), Level(14));
+        assert_eq!(set(4, "a:7700", 0).required_level(), Level(12));
+        let mut it = TestCluster::with_servers(1);
+        assert_eq!(it.run(add("a:7700")), Reply::Done);
+        assert_eq!(it.refused(add("b:7700")), RefusalCode::NameTaken);
+        assert_eq!(it.run(add("a:7700")), Reply::Done);
+        // A removed member may return at any address.
+        assert_eq!(it.run(set(4, "", 0)), Reply::Done);
+        assert_eq!(it.run(add("b:7700")), Reply::Done);
     }
 
     #[test]

@@ -337,7 +337,8 @@ impl Step<'_> {
                 member,
                 address,
                 last_incarnation,
-            } => self.set_member(member, address, last_incarnation),
+                if_not_exists,
+            } => self.set_member(member, address, last_incarnation, if_not_exists),
             Command::SetMaintenanceMode {
                 server,
                 until_unix_ms,

@@ -324,6 +324,7 @@ impl Recorder {
                 member: 4,
                 address: format!("127.0.0.1:{}", 7_700 + step),
                 last_incarnation: 0,
+                if_not_exists: false,
             },
             3 => Command::SetMaintenanceMode {
                 server,

@@ -9,6 +9,7 @@ use control_api::MemberView;
 use control_state::Command;
 use input::Address;
 use serde_json::json;
+use shardmap::level::Level;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -103,8 +104,16 @@ pub(crate) async fn add(context: &Context, args: &Add) -> Result<(), Failure> {
         )));
     }
     let is_leaving = existing.as_ref().is_some_and(is_being_removed);
+    // From level 14, metad also refuses an address that conflicts with a concurrent command.
+    let if_not_exists = args.if_not_exists && context.client.cluster().await?.level >= Level(14);
     // For an existing member, this only cancels a pending removal.
-    context.client.set_member(id, address.clone()).await?;
+    let command = Command::SetMember {
+        member: id,
+        address: address.clone(),
+        last_incarnation: 0,
+        if_not_exists,
+    };
+    context.client.command(command).await?;
     let message = if args.wait {
         wait_for_members(context, |members| has_joined(members, id, &address)).await?;
         format!("member {id} has joined")
@@ -151,6 +160,7 @@ pub(crate) async fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
         member: *id,
         address: String::new(),
         last_incarnation: 0,
+        if_not_exists: false,
     };
     deletions.check(context.check_all(ids.iter().map(remove).collect()).await)?;
     for id in &ids {

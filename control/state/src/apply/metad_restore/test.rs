@@ -68,6 +68,7 @@ fn desired_members_are_cleared_with_the_lost_history() {
         member,
         address,
         last_incarnation: 0,
+        if_not_exists: false,
     };
     assert_eq!(it.run(leaves), Reply::Done);
     assert_eq!(it.run(Command::BeginLineage { lineage: 2 }), Reply::Done);

@@ -123,6 +123,7 @@ fn one_member_is_rebuilt_and_admits_the_others() {
                 member,
                 address: cluster.addresses[i].clone(),
                 last_incarnation: 0,
+                if_not_exists: false,
             };
             client.command(request).await.unwrap();
             let votes =
