@@ -595,6 +595,11 @@ struct VmAttachment {
   requiredStores @6 :List(UInt32);  # a standby must reach these before it creates its device
 }
 
+struct StoreAddress {
+  store @0 :Uuid;
+  address @1 :Text;          # empty: the address of its server
+}
+
 struct DesiredMaintenance {
   volume @0 :Uuid;
   name @1 :Text;
@@ -700,6 +705,7 @@ struct Answer {
       samePolicy @59 :Bool;  # these two are as in the list `known`, and are not sent
       level @64 :UInt16;     # the cluster's level; 0: metad is too old to send it
       address @68 :Text;     # the server's address as metad has recorded it; empty: metad is too old to send it
+      storeAddresses @69 :List(StoreAddress);  # the same for each of its stores
     }
     attachments :group {
       index @25 :UInt64; list @26 :List(DesiredAttachment);

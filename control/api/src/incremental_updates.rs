@@ -66,6 +66,7 @@ impl Incremental for ServerDesiredState {
             host_secrets,
             level: self.level,
             address: self.address,
+            store_addresses: self.store_addresses,
             ..Self::default()
         })
     }

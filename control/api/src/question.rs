@@ -10,7 +10,7 @@ use crate::leftovers::Leftovers;
 use crate::security::{HostSecrets, Issued, NewToken, Secret, SecurityView};
 use control_state::{
     ClientId, Command, DataPathPolicy, DesiredAttachment, DesiredOfflineResilver, DesiredSlice,
-    EventRecord, HostId, KeyId, NewVolume, Refusal, Replication, Reply,
+    EventRecord, HostId, KeyId, NewVolume, Refusal, Replication, Reply, StoreAddress,
 };
 use shardmap::level::Level;
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
@@ -90,6 +90,8 @@ pub struct ServerDesiredState {
     pub level: Level,
     /// The server's address as metad has recorded it. `None` means that metad is too old to send it.
     pub address: Option<SocketAddr>,
+    /// The recorded addresses of all its stores, also in an incremental update. Empty if metad is too old to send them.
+    pub store_addresses: Vec<StoreAddress>,
 }
 
 /// The desired state of a clientd: the volumes that it should attach or detach.
@@ -258,7 +260,8 @@ questions! {
     } -> Slices(
         #[wire(flat(
             index, slices, host_nqns, offline_resilvers = maintenance, token, changes, gone_slices, gone_nqns,
-            gone_offline_resilvers = gone_maintenance, policy, host_secrets, same_policy, level, address
+            gone_offline_resilvers = gone_maintenance, policy, host_secrets, same_policy, level, address,
+            store_addresses
         ))]
         ServerDesiredState
     );

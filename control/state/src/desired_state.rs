@@ -212,6 +212,24 @@ impl DesiredAttachment {
     }
 }
 
+/// The address that metad has recorded for a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
+pub struct StoreAddress {
+    pub store: Uuid,
+    /// `None` stands for the address of the store's server.
+    pub address: Option<SocketAddr>,
+}
+
+/// Returns the recorded address of each store of a server.
+pub fn store_addresses_of_server(state: &State, server: ServerId) -> Vec<StoreAddress> {
+    let stores = state.stores.values().filter(|s| s.server == server);
+    let addresses = stores.map(|s| StoreAddress {
+        store: s.uuid,
+        address: s.address,
+    });
+    addresses.collect()
+}
+
 /// Returns the slices that a server's storaged should hold or remove, ordered by NSID.
 pub fn slices_of_server(state: &State, server: ServerId) -> Vec<DesiredSlice> {
     let stores = state.stores.iter().filter(|(_, s)| s.server == server);

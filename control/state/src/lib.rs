@@ -48,7 +48,8 @@ pub use command::{
 };
 pub use data_path::{DataPathPolicy, ReadNumbers, RevokedCertificate, SliceAccess};
 pub use desired_state::{
-    DesiredAttachment, DesiredOfflineResilver, DesiredSlice, PairRole, SliceParent, VmAttachment,
+    DesiredAttachment, DesiredOfflineResilver, DesiredSlice, PairRole, SliceParent, StoreAddress,
+    VmAttachment,
 };
 pub use fsck::{Finding, fsck};
 pub use guesses::{GuessedRange, Guesses};

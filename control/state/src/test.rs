@@ -521,6 +521,32 @@ fn holders_are_sent_to_the_address_of_a_store_if_it_has_one() {
 }
 
 #[test]
+fn a_new_address_of_a_store_wakes_its_server_from_level_14() {
+    for (level, is_woken) in [(Level(13), false), (Level(14), true)] {
+        let mut it = TestCluster::at_level(level, 2);
+        let index = |it: &TestCluster| it.state.servers[&ServerId(2)].desired_index;
+        let Command::RegisterStore(mut new) = store(2, 2) else {
+            unreachable!()
+        };
+        new.address = Some(([127, 0, 0, 1], 9999).into());
+        let before = index(&it);
+        it.run(Command::RegisterStore(new.clone()));
+        let after = index(&it);
+        assert_eq!(after > before, is_woken);
+        let recorded = StoreAddress {
+            store: new.uuid,
+            address: new.address,
+        };
+        assert_eq!(
+            desired_state::store_addresses_of_server(&it.state, ServerId(2)),
+            [recorded]
+        );
+        it.run(Command::RegisterStore(new));
+        assert_eq!(index(&it), after, "the address is unchanged");
+    }
+}
+
+#[test]
 fn a_retried_command_gets_the_same_reply() {
     let mut it = TestCluster::with_servers(3);
     it.ready_volume();

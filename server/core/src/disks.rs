@@ -274,29 +274,36 @@ impl Server {
         } // otherwise it is already stopping
     }
 
+    /// Returns the registration of a store, if the store is open and can be registered now.
+    pub(crate) fn store_registration(&self, index: usize) -> Option<NewStore> {
+        let disk = &self.disks[index];
+        let open_status = disk.open_status.as_ref()?;
+        let pool = match self.level {
+            Some(level) if level >= POOLS_SINCE => disk.pool.clone(),
+            // The store waits for the level. Without its pool, it could receive slices of the default pool.
+            None if !disk.pool.is_default() => return None,
+            Some(_) | None => Pool::default(),
+        };
+        Some(NewStore {
+            cluster: self.cluster,
+            server: self.id()?,
+            uuid: Uuid::from_bytes(open_status.store),
+            size_bytes: open_status.capacity_bytes,
+            address: self.reactors.address_of(index),
+            pool,
+        })
+    }
+
     /// Registers an open store and its size with metad. For a store that failed to open, looks up its ID instead, so
     /// that it can be reported as faulted rather than missing. Does nothing until the server itself is registered.
     pub(crate) fn register_store(&mut self, index: usize) {
-        let Some(server) = self.id() else { return };
         let disk = &self.disks[index];
-        if let Some(open_status) = &disk.open_status {
-            let pool = match self.level {
-                Some(level) if level >= POOLS_SINCE => disk.pool.clone(),
-                // The store waits for the level. Without its pool, it could receive slices of the default pool.
-                None if !disk.pool.is_default() => return,
-                Some(_) | None => Pool::default(),
-            };
-            let new = NewStore {
-                cluster: self.cluster,
-                server,
-                uuid: Uuid::from_bytes(open_status.store),
-                size_bytes: open_status.capacity_bytes,
-                address: self.reactors.address_of(index),
-                pool,
-            };
+        if let Some(new) = self.store_registration(index) {
             self.metad_queue
                 .push_back(MetadRequest::RegisterStore(index, new));
         } else if let Some(store) = disk.store
+            && self.id().is_some()
+            && disk.open_status.is_none()
             && disk.id.is_none()
             && disk.failure.is_some()
         {

@@ -5,7 +5,7 @@ use crate::access::{AccessRules, AccessUpdate, HostSecrets};
 use crate::offload::{BucketEvent, BucketTask, SavedS3Slice};
 use crate::reopen::Fault;
 use control_state::inventory::InventoryPage;
-use control_state::{Command, DataPathPolicy, DesiredSlice, NewServer, Reply};
+use control_state::{Command, DataPathPolicy, DesiredSlice, NewServer, Reply, StoreAddress};
 use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;
 use shardmap::units::{Generation, MembershipSeq, Nsid, OpenId, ServerId, StoreId, VolumeId};
@@ -45,8 +45,8 @@ pub enum Event {
     Answer(Answer),
     /// The cluster's level. It precedes each [`Event::Desired`].
     Level(Level),
-    /// The address that metad has recorded for this server.
-    RecordedAddress(SocketAddr),
+    /// The addresses that metad has recorded for this server and for its stores.
+    RecordedAddresses(SocketAddr, Vec<StoreAddress>),
     /// The server's complete desired state, from metad.
     Desired {
         /// The index of the last change to the desired state, for the next watch.

@@ -16,7 +16,9 @@ use crate::reopen::ReopenSchedule;
 use crate::revert_reports::RevertReports;
 use control_state::desired_state::{lineage_of, was_restored_between};
 use control_state::inventory::InventoryPage;
-use control_state::{Command, DataPathPolicy, DesiredSlice, NewServer, Pool, Reply, VolumeChange};
+use control_state::{
+    Command, DataPathPolicy, DesiredSlice, NewServer, Pool, Reply, StoreAddress, VolumeChange,
+};
 use shardmap::level::Level;
 use shardmap::units::{Moment, Nsid, OpenId, ServerId, StoreId, VolumeId};
 use slice::wire::OWN_NQN_PREFIX;
@@ -170,7 +172,7 @@ impl Server {
             } => self.on_listening(reactor, registration),
             Event::Answer(answer) => self.on_answer(now, answer, out),
             Event::Level(level) => self.on_level(level, out),
-            Event::RecordedAddress(address) => self.on_recorded_address(address),
+            Event::RecordedAddresses(server, stores) => self.on_recorded_addresses(server, &stores),
             Event::Desired {
                 index,
                 slices,
@@ -441,13 +443,24 @@ impl Server {
         self.inventory_reports.on_desired(lineage_of(index));
     }
 
-    /// Registers again if metad has another address. The registration of the previous process may have arrived late.
-    fn on_recorded_address(&mut self, recorded: SocketAddr) {
+    /// Registers the server or a store again if metad has another address for it. The registration of the previous
+    /// process may have arrived late.
+    fn on_recorded_addresses(&mut self, server: SocketAddr, stores: &[StoreAddress]) {
         if let Some(registration) = &self.registration
-            && registration.address != recorded
+            && registration.address != server
         {
             let request = MetadRequest::RegisterServer(registration.clone());
             self.metad_queue.push_unless_waiting(request);
+        }
+        for index in 0..self.disks.len() {
+            if let Some(new) = self.store_registration(index)
+                && stores
+                    .iter()
+                    .any(|s| s.store == new.uuid && s.address != new.address)
+            {
+                let request = MetadRequest::RegisterStore(index, new);
+                self.metad_queue.push_unless_waiting(request);
+            }
         }
     }
 

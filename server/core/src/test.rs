@@ -13,7 +13,7 @@ use crate::{
     SliceOutcome, SliceUpdate, StoreUpdate,
 };
 use control_state::{
-    Command, DesiredSlice, NewServer, NewStore, Pool, Refusal, RefusalCode, Reply,
+    Command, DesiredSlice, NewServer, NewStore, Pool, Refusal, RefusalCode, Reply, StoreAddress,
 };
 use shardmap::map::Shape;
 use shardmap::units::{Incarnation, Moment, Nsid, OpenId, ServerId, StoreId, VolumeId};
@@ -450,12 +450,52 @@ fn the_server_registers_again_with_a_restored_metad_and_must_get_the_same_id() {
 #[test]
 fn a_server_registers_again_if_metad_has_the_address_of_its_previous_process() {
     let mut fixture = Fixture::serving(5);
-    let effects = fixture.step(Event::RecordedAddress(new_server().address));
+    let effects = fixture.step(Event::RecordedAddresses(new_server().address, Vec::new()));
     assert!(asked(&effects).is_empty());
-    let effects = fixture.step(Event::RecordedAddress("10.0.0.9:4420".parse().unwrap()));
+    let previous = "10.0.0.9:4420".parse().unwrap();
+    let effects = fixture.step(Event::RecordedAddresses(previous, Vec::new()));
     let registration = MetadCall::from(Command::RegisterServer(new_server()));
     assert_eq!(asked(&effects), [&registration]);
     assert!(asked(&fixture.reply(Reply::Server(US))).is_empty());
+}
+
+#[test]
+fn a_store_registers_again_if_metad_has_the_address_of_the_previous_process() {
+    let (mut fixture, _) = Fixture::begin_on(2, 2, SavedState::default());
+    for (index, store) in [(0, A), (1, B)] {
+        fixture.probe(index, Some(store));
+        fixture.open(index, store, 5);
+    }
+    fixture.step(listening(1));
+    fixture.step(listening(0));
+    fixture.reply(Reply::Server(US));
+    fixture.reply(Reply::Store(StoreId(7)));
+    fixture.find(None);
+    fixture.reply(Reply::Store(StoreId(8)));
+    let recorded = |of_second: &str| {
+        let stores = [(A, None), (B, Some(of_second.parse().unwrap()))];
+        let stores = stores.map(|(store, address)| StoreAddress { store, address });
+        Event::RecordedAddresses(new_server().address, stores.into())
+    };
+
+    // The delayed registration arrives while the server still looks up the store's open ID.
+    fixture.step(recorded("10.0.0.9:4421"));
+    fixture.step(recorded("10.0.0.9:4421"));
+    let registration = MetadCall::from(Command::RegisterStore(NewStore {
+        cluster: CLUSTER,
+        server: US,
+        uuid: B,
+        size_bytes: 1 << 30,
+        address: Some("10.0.0.1:4421".parse().unwrap()),
+        pool: Pool::default(),
+    }));
+    assert_eq!(asked(&fixture.find(None)), [&registration]);
+    fixture.reply(Reply::Store(StoreId(8)));
+    assert!(
+        asked(&fixture.find(None)).is_empty(),
+        "one registration is enough"
+    );
+    assert!(asked(&fixture.step(recorded("10.0.0.1:4421"))).is_empty());
 }
 
 #[test]

@@ -366,7 +366,7 @@ impl Control {
                     }
                     saved_state::save_list_index(&self.config.data_dir, self.cluster, desired.index);
                     if let Some(address) = desired.address {
-                        self.step(Event::RecordedAddress(address)).await?;
+                        self.step(Event::RecordedAddresses(address, desired.store_addresses)).await?;
                     }
                     self.step(Event::Level(desired.level)).await?;
                     self.step(Event::Desired {

@@ -7,6 +7,7 @@ use control_leader::HistoryCheck;
 use control_leader::access::Caller;
 use control_leader::data_path::all_host_secrets;
 use control_leader::tickets::Issuer;
+use control_state::desired_state::store_addresses_of_server;
 use control_state::{HostId, Refusal, State};
 use shardmap::units::ServerId;
 use std::rc::Rc;
@@ -96,6 +97,7 @@ impl Node {
                 let mut lists = node.sent_states.borrow_mut();
                 let mut answer = lists.slices(&state, server, watch.known, versions);
                 answer.address = Some(found.address);
+                answer.store_addresses = store_addresses_of_server(&state, server);
                 let issuer = Issuer::new(&state, ring, watch.caller);
                 issuer.sign_offline_resilvers(&mut answer.offline_resilvers);
                 if let Some(ring) = ring.filter(|_| !answer.same_policy) {

@@ -243,6 +243,10 @@ impl Step<'_> {
         if elsewhere {
             self.wake_users_of(id);
         }
+        // As in `update_server`, the running process corrects the delayed registration of one that has exited.
+        if elsewhere && self.state.level() >= Level(14) {
+            self.wake_store(id);
+        }
         self.set_store_pool(id, &new.pool);
         self.retry_offline_resilvers_on(id);
         Ok(Reply::Store(id))

@@ -9,7 +9,9 @@ use crate::sim::metad::{MetadRequest, Purpose, server_index};
 use crate::sim::task::{Party, Task};
 use crate::sim::{SECOND_NS, Sim};
 use control_api::Reporter;
-use control_state::desired_state::{known_hosts, policy_of_server, slices_of_server};
+use control_state::desired_state::{
+    known_hosts, policy_of_server, slices_of_server, store_addresses_of_server,
+};
 use control_state::{Command, NewServer, RefusalCode, Reply};
 use shardmap::units::{Moment, ReplicaId};
 use std::net::SocketAddr;
@@ -353,6 +355,7 @@ impl Sim {
             host_secrets: storaged_core::access::HostSecrets::default(),
         };
         let address = state.servers.get(&id).map(|server| server.address);
+        let store_addresses = store_addresses_of_server(state, id);
         let is_upgraded = self
             .plan
             .damage
@@ -364,7 +367,7 @@ impl Sim {
             self.step_server(index, Event::Level(level));
         }
         if let Some(address) = address {
-            self.step_server(index, Event::RecordedAddress(address));
+            self.step_server(index, Event::RecordedAddresses(address, store_addresses));
         }
         self.step_server(index, desired);
         self.send_resilver_assignments(index, id);
