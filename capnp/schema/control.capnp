@@ -655,6 +655,8 @@ struct Question {
       empty @20 :List(UInt32); even @21 :Bool;
       # unless `replicas` is 0, also plans this change of a volume's replicas
       replicas @25 :UInt8; volume @26 :Uuid; domain @27 :Domain; stride @30 :UInt16;
+      # plans that change as if the volume had first been assigned to `pool`. Level 14
+      changesPool @49 :Bool; pool @50 :Text;
     }
     members @22 :Void;       # as the leader sees them
     handOver :group {        # transfers leadership, if `from` is the leader

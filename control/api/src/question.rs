@@ -10,7 +10,7 @@ use crate::leftovers::Leftovers;
 use crate::security::{HostSecrets, Issued, NewToken, Secret, SecurityView};
 use control_state::{
     ClientId, Command, DataPathPolicy, DesiredAttachment, DesiredOfflineResilver, DesiredSlice,
-    EventRecord, HostId, KeyId, NewVolume, Refusal, Replication, Reply, StoreAddress,
+    EventRecord, HostId, KeyId, NewVolume, Pool, Refusal, Replication, Reply, StoreAddress,
 };
 use shardmap::level::Level;
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
@@ -240,6 +240,9 @@ questions! {
         /// Also plan the moves that this change of a volume's replicas would cause.
         #[wire(flat(replicas, volume, domain, stride))]
         copies: Option<Replication>,
+        /// Plan as if the volume of `copies` had first been assigned to this pool. Earlier releases ignore it.
+        #[wire(flag = changes_pool)]
+        pool: Option<Pool>,
     } -> Moves(Vec<MoveView>);
     /// The inconsistencies of the replicated state.
     Fsck -> Fsck(Vec<String>);

@@ -10,7 +10,8 @@ use control_state::placement::moves::{
 };
 use control_state::placement::replication;
 use control_state::{
-    Command, HostId, NewSpaceLimits, Phase, Refusal, Replication, State, Subject, Volume,
+    Command, HostId, NewSpaceLimits, Phase, Pool, Refusal, Replication, State, Subject, Volume,
+    preview_pool_change,
 };
 use shardmap::level::Level;
 use shardmap::map::FREE_SLOT;
@@ -132,6 +133,26 @@ impl LeaderView<'_> {
             }
         });
         Ok(views.collect())
+    }
+
+    /// Like [`Self::moves`]. With `pool`, it plans as if the volume of `copies` had first been assigned to that pool.
+    pub fn moves_in_pool(
+        &self,
+        empty: &BTreeSet<StoreId>,
+        even: bool,
+        copies: Option<Replication>,
+        pool: Option<Pool>,
+    ) -> Result<Vec<MoveView>, Refusal> {
+        let Some((volume, pool)) = copies.as_ref().map(|c| c.volume).zip(pool) else {
+            return self.moves(empty, even, copies);
+        };
+        let state = preview_pool_change(self.state, volume, pool)?;
+        let view = LeaderView {
+            state: &state,
+            health: self.health,
+            now: self.now,
+        };
+        view.moves(empty, even, copies)
     }
 
     pub(crate) fn plan_input(&self) -> PlanInput {

@@ -391,9 +391,8 @@ pub(super) async fn modify(
     let volume = existing(&client, &id).await?;
     let wanted = &wanted.map_err(Status::invalid_argument)?;
     let changes_pool = modify::new_pool(&volume, wanted).is_some();
-    // metad plans moves only within the volume's current pool.
-    let planned = match modify::copies(&volume, wanted).filter(|_| !changes_pool) {
-        Some(copies) => client.moves_for(copies).await.map_err(infeasible)?,
+    let planned = match modify::change_to_plan(&volume, wanted) {
+        Some((copies, pool)) => client.moves_for(copies, pool).await.map_err(infeasible)?,
         None => Vec::new(),
     };
     modify::check(&volume, wanted, &planned).map_err(Status::invalid_argument)?;

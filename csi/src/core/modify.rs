@@ -26,6 +26,17 @@ pub fn new_pool(volume: &VolumeView, wanted: &Attributes) -> Option<Pool> {
     wanted.pool.clone().filter(|pool| *pool != volume.pool)
 }
 
+/// Returns the change of replicas whose moves [`check`] needs, and the new pool in which metad must plan them.
+pub fn change_to_plan(
+    volume: &VolumeView,
+    wanted: &Attributes,
+) -> Option<(Replication, Option<Pool>)> {
+    let (copies, pool) = (copies(volume, wanted)?, new_pool(volume, wanted));
+    // metad plans the change of pool first, and could refuse it for replicas that the class removes.
+    let adds_replicas = copies.replicas > volume.map.replicas();
+    (adds_replicas || pool.is_none()).then_some((copies, pool))
+}
+
 /// Returns, in order, the remaining changes that need not wait for new replicas.
 pub fn requests(volume: &VolumeView, wanted: &Attributes) -> Vec<VolumeChange> {
     let lower = wanted.min_in_sync.filter(|n| *n < volume.min_in_sync);
@@ -120,4 +131,27 @@ fn first_note<'a>(mut moves: impl Iterator<Item = &'a MoveView>) -> String {
 /// Returns whether a move adds a replica to the volume, as opposed to relocating an existing one.
 fn adds_replica(volume: &VolumeView, part: &MoveView) -> bool {
     part.volume == volume.id && part.from == FREE_SLOT.real_id()
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn added_replicas_are_planned_in_the_new_pool() {
+        let mut volume = VolumeView::default();
+        (volume.map.shape.replicas, volume.map.shape.stride) = (2, 2);
+        let planned = |replicas: u8, pool: &str| {
+            let wanted = Attributes {
+                replicas: Some(replicas),
+                pool: Some(pool.parse().unwrap()),
+                ..Attributes::default()
+            };
+            change_to_plan(&volume, &wanted).map(|(copies, pool)| (copies.replicas, pool))
+        };
+        assert_eq!(planned(3, "hdd"), Some((3, Some("hdd".parse().unwrap()))));
+        assert_eq!(planned(3, "default"), Some((3, None)));
+        assert_eq!(planned(1, "default"), Some((1, None)));
+        assert_eq!(planned(1, "hdd"), None);
+    }
 }

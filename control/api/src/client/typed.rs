@@ -11,7 +11,8 @@ use crate::{
 use control_state::limits::STRIDE_WIDEST;
 use control_state::{
     AdminState, AttachGrant, Command, Content, EventRecord, HostId, NewHost, NewServer,
-    NewSpaceLimits, NewStore, NewVolume, Origin, RefusalCode, Replication, Reply, VolumeChange,
+    NewSpaceLimits, NewStore, NewVolume, Origin, Pool, RefusalCode, Replication, Reply,
+    VolumeChange,
 };
 use shardmap::generations::{SnapshotReport, SnapshotStep};
 use shardmap::grant::{IsrResponse, MembershipRequest};
@@ -107,15 +108,20 @@ impl MetadClient {
     }
 
     /// Lists the moves that a change of a volume's replicas would cause. It is refused in the same cases as
-    /// [`VolumeChange::Replication`].
-    pub async fn moves_for(&self, copies: Replication) -> Result<Vec<MoveView>, MetadError> {
-        if copies.stride == STRIDE_WIDEST {
+    /// [`VolumeChange::Replication`]. With `pool`, a [`VolumeChange::Pool`] precedes the change.
+    pub async fn moves_for(
+        &self,
+        copies: Replication,
+        pool: Option<Pool>,
+    ) -> Result<Vec<MoveView>, MetadError> {
+        if copies.stride == STRIDE_WIDEST || pool.is_some() {
             self.require_level(Level(14)).await?;
         }
         self.query(Question::Moves {
             empty: BTreeSet::new(),
             even: false,
             copies: Some(copies),
+            pool,
         })
         .await
     }
@@ -367,7 +373,7 @@ methods! {
     largest_volume_bytes(new: NewVolume) -> u64 = placement(new, Question::Room);
     /// Lists the current moves, plus those that draining the stores in `empty` or a rebalance (`even`) would add.
     moves(empty: BTreeSet<StoreId>, even: bool) -> Vec<MoveView> =
-        query(Question::Moves { empty, even, copies: None });
+        query(Question::Moves { empty, even, copies: None, pool: None });
     /// Returns the inconsistencies of the replicated state, which are normally none.
     fsck() -> Vec<String> = query(Question::Fsck);
     /// Returns the events after an index, oldest first. With `wait`, waits until there is one.

@@ -4,8 +4,13 @@ use super::running_cluster::RunningCluster;
 use control_api::{MoveStage, SlowReplica, VolumeView};
 use control_state::fixtures::s3_replica::change;
 use control_state::fixtures::{TestCluster, VOL, server, store, stores, volume};
-use control_state::{AdminState, Command, Domain, NewSpaceLimits, NewVolume, Pool, VolumeChange};
+use control_state::{
+    AdminState, Command, Domain, NewSpaceLimits, NewStore, NewVolume, Pool, Replication,
+    VolumeChange,
+};
+use shardmap::map::FREE_SLOT;
 use shardmap::units::{ServerId, StoreId, VolumeId};
+use std::collections::BTreeSet;
 
 fn add_hard_disk(it: &mut TestCluster, number: u32, server: u32) {
     it.run(store(number, server));
@@ -174,4 +179,47 @@ fn the_capacity_for_a_new_volume_is_that_of_its_pool() {
         ..volume_in("hdd")
     }));
     assert_eq!(largest(&lab), [size_bytes, 0, 0]);
+}
+
+#[test]
+fn a_dry_run_plans_an_added_replica_in_the_new_pool() {
+    let mut lab = two_pools(3, 1);
+    let Command::RegisterStore(second) = store(5, 2) else {
+        unreachable!()
+    };
+    lab.send(Command::RegisterStore(NewStore {
+        size_bytes: 1 << 30,
+        pool: "hdd".parse().unwrap(),
+        ..second
+    }));
+    lab.send(Command::CreateVolume(NewVolume {
+        size_bytes: 16 << 30,
+        replicas: 1,
+        stride: Some(1),
+        server: "s1".into(),
+        ..volume("v")
+    }));
+    lab.step();
+    let added = |lab: &RunningCluster, pool: &str| {
+        let copies = Replication {
+            replicas: 2,
+            volume: VOL,
+            domain: Domain::Server,
+            stride: 0,
+        };
+        let pool = Some(pool.parse().unwrap());
+        let moves = lab
+            .view()
+            .moves_in_pool(&BTreeSet::new(), false, Some(copies), pool);
+        let mut moves = moves.unwrap().into_iter();
+        moves.find(|m| m.from == FREE_SLOT.real_id()).unwrap()
+    };
+    assert_eq!(added(&lab, "default").stage, MoveStage::Next);
+    let stuck = added(&lab, "hdd");
+    assert_eq!(stuck.stage, MoveStage::Stuck);
+    assert!(stuck.note.contains("pool hdd"), "{}", stuck.note);
+
+    add_hard_disk(&mut lab.it, 6, 3);
+    lab.step();
+    assert_eq!(added(&lab, "hdd").to, Some(StoreId(6)));
 }

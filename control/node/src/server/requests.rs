@@ -101,10 +101,11 @@ impl Node {
                 empty,
                 even,
                 copies,
+                pool,
             } => {
-                self.answer_from_view(|view| match view.moves(&empty, even, copies.clone()) {
-                    Ok(moves) => Answer::Moves(moves),
-                    Err(refusal) => Answer::Refused(refusal),
+                self.answer_from_view(|view| {
+                    let moves = view.moves_in_pool(&empty, even, copies.clone(), pool.clone());
+                    moves.map_or_else(Answer::Refused, Answer::Moves)
                 })
                 .await
             }

@@ -57,6 +57,7 @@ pub use divergent::recreation_obstacle;
 pub use io_limits::check_io_limits;
 pub use metad_restore::apply_restore;
 pub use nsid_collision::check_slice_replacement;
+pub use pool::preview_pool_change;
 pub use security::list_names;
 pub use unfinished::unfinished_remedy;
 pub use volume::{place_volume, plan_volume};

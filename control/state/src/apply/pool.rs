@@ -3,8 +3,8 @@
 //! A volume, its clones and their views have the same `pool` and `changing_pool`. While that flag is set, the planner
 //! treats the stores of other pools as draining for these volumes.
 
-use super::Step;
 use super::checks::not_verified;
+use super::{Step, Woken};
 use crate::command::{Change, Reply, Subject, VolumeEvent};
 use crate::indexes::VolumeKey;
 use crate::model::{Phase, State, Volume};
@@ -15,6 +15,25 @@ use crate::refusal::{Refusal, RefusalCode};
 use shardmap::map::ShardGroup;
 use shardmap::units::{StoreId, VolumeId, format_bytes};
 use std::collections::BTreeSet;
+
+/// Returns a copy of the state in which the volume is assigned to this pool, for a dry run.
+///
+/// # Errors
+/// Returns the refusal that the change of pool would get.
+pub fn preview_pool_change(state: &State, id: VolumeId, pool: Pool) -> Result<State, Refusal> {
+    let (mut copy, mut woken) = (state.clone(), Woken::default());
+    let mut step = Step {
+        state: &mut copy,
+        index: state.applied_index,
+        at_unix_ms: 0,
+        changes: Vec::new(),
+        woken: &mut woken,
+        touched: BTreeSet::new(),
+    };
+    step.set_pool(id, pool)?;
+    copy.reindex();
+    Ok(copy)
+}
 
 impl Step<'_> {
     pub(super) fn set_pool(&mut self, id: VolumeId, pool: Pool) -> Result<Reply, Refusal> {

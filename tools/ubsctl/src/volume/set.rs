@@ -174,7 +174,7 @@ async fn set_replicas(context: &Context, volume: VolumeView, set: &Set) -> Resul
             print_success(context.format, &sentence);
         }
     } else if changes_copies {
-        planned = context.client.moves_for(copies.clone()).await?;
+        planned = context.client.moves_for(copies.clone(), None).await?;
         planned.retain(|m| m.volume == volume.id);
         if !set.how.may_start(context, &planned)? {
             return Ok(());
