@@ -450,9 +450,10 @@ fn a_lost_checksum_is_not_guessed_beside_a_replica_that_cannot_read_the_block() 
     // The wait for the disk starts at its first error, however old the finding is.
     let (first_ms, wait_ms) = (STALE_WAIT_MS, UNREADABLE_WAIT_MS.1);
     for mut it in [beside(0), beside(0).degraded(0b101)] {
-        assert_eq!(it.run(first_ms), Nothing);
-        assert_eq!(it.run(first_ms + wait_ms - 2 * BACKOFF_MS.0), Nothing);
-        assert_eq!(it.run(first_ms + wait_ms), Guessed);
+        for after_ms in [0, BACKOFF_MS.0, wait_ms - 2 * BACKOFF_MS.0] {
+            assert_eq!(it.run(first_ms + after_ms), Nothing);
+        }
+        assert_eq!(it.run(first_ms + BACKOFF_MS.0 + wait_ms), Guessed);
     }
 }
 
