@@ -339,6 +339,10 @@ fn a_read_error_of_a_crash_peer_that_returns_late_does_not_force_a_guess() {
     cluster.stores[1].unreadable.insert(5);
     cluster.start(&[1]);
     cluster.pass_ms(5_000);
+    cluster.stop(1);
+    cluster.pass_ms(3 * GUESS_WAIT_MS);
+    cluster.start(&[1]);
+    cluster.pass_ms(5_000);
     cluster.stores[1].unreadable.clear();
     cluster.pass_ms(GUESS_WAIT_MS);
     cluster.assert_recovers(5, NEW);

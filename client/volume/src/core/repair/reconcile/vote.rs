@@ -55,6 +55,8 @@ struct Plan {
     /// The deferred blocks that restart the wait, and those whose reads fail (rule C2).
     unreadable: BlockSet,
     conflicts: BlockSet,
+    /// The deferred blocks that only wait for an offline store now. Another read error restarts their wait again.
+    readable: BlockSet,
     /// The offline stores that the deferred blocks wait for.
     awaited: Members,
     /// The S3 slices that may show the data of a deleted snapshot where the source has zeroes (rule X10).
@@ -599,6 +601,9 @@ impl Replicator {
                 (Choice::Defer { restarts_wait }, _) => {
                     if restarts_wait {
                         plan.unreadable.insert(block);
+                    } else if !voters.may_wait && ballot.in_state(BlockState::Unreadable).is_empty()
+                    {
+                        plan.readable.insert(block);
                     }
                     plan.deferred.insert(block);
                     plan.awaited = plan.awaited.or(peers.all.and(voters.missing));
@@ -679,6 +684,7 @@ impl Replicator {
             self.invalidate_resilver(generation, step);
             self.invalidate_catch_up(generation);
         }
+        self.reconcile.unreadable.subtract(&plan.readable);
         if !plan.unreadable.is_empty() {
             self.reconcile.unreadable.merge(&plan.unreadable);
             self.reconcile.deferred_since = Some(step.now);
