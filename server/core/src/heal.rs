@@ -660,7 +660,7 @@ impl Healing {
                 volume,
                 backoff_ms,
             );
-        } else if scope == Scope::Window && backoff_ms == BACKOFF_MS.1 {
+        } else if scope == Scope::Window && backoff_ms == BACKOFF_MS.1 && reason != UNREADABLE {
             // These blocks can be read. They wait for the next scrub, and leave the list to other volumes.
             return self.remove_finding(now);
         }

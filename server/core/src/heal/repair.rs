@@ -192,6 +192,7 @@ impl Repair {
         };
         match inspection {
             Inspection::Report(later) if later.blocks[0].content.state == BlockState::Unwritten => {
+                self.results.has_unreadable_peer |= self.evidence.has_unreadable_peer(self.open[0]);
                 self.evidence.move_to_inherited(later);
             }
             Inspection::Report(_) | Inspection::Freed | Inspection::Busy => self.postpone(NO_COPY),

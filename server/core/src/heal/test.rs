@@ -459,14 +459,30 @@ fn a_lost_checksum_is_not_guessed_beside_a_replica_that_cannot_read_the_block() 
 
 #[test]
 fn one_read_error_of_another_replica_does_not_make_an_old_finding_irreparable() {
-    let mut it = Rig::new([(Corrupt, 10), (Unreadable, 0), (Lost, 0)]);
-    assert_eq!(it.run(STALE_WAIT_MS), Nothing);
-    let irreparable = |after_ms| {
-        it.healing
-            .irreparable_blocks(ms(STALE_WAIT_MS + after_ms), 0)
-    };
-    assert_eq!(irreparable(0), []);
-    assert_eq!(irreparable(UNREADABLE_WAIT_MS.1), [rot(5)]);
+    for is_snapshot in [false, true] {
+        let mut it = Rig::new([(Corrupt, 10), (Unreadable, 0), (Lost, 0)]);
+        let mut later = [(Unwritten, 0); 3].map(report);
+        for (slice, head) in it.slices.iter_mut().zip(&mut later) {
+            (slice.is_snapshot, head.generation) = (is_snapshot, Generation(4));
+        }
+        (it.later, it.fetch_error) = (Some(later), Some(FetchResult::Refused));
+        assert_eq!(it.run(STALE_WAIT_MS), Nothing);
+        let irreparable = |after_ms| {
+            it.healing
+                .irreparable_blocks(ms(STALE_WAIT_MS + after_ms), 0)
+        };
+        assert_eq!(irreparable(0), []);
+        assert_eq!(irreparable(UNREADABLE_WAIT_MS.1), [rot(5)]);
+    }
+}
+
+#[test]
+fn a_block_that_never_had_a_checksum_is_kept_after_the_wait_for_the_disk_of_another_replica() {
+    let mut it = Rig::new([(Unverified, 10), (Unreadable, 0), (Lost, 0)]);
+    for now_ms in (0..UNREADABLE_WAIT_MS.1).step_by(60_000) {
+        assert_eq!(it.run(now_ms), Nothing);
+    }
+    assert_eq!(it.run(UNREADABLE_WAIT_MS.1), Confirmed);
 }
 
 #[test]
