@@ -25,6 +25,8 @@ struct Wait {
     ready_since: Option<Moment>,
     /// The pause before the next check, once there has been one.
     pause_ms: Option<u64>,
+    /// The wait before the first check, according to the previous reports.
+    grace_ms: u64,
 }
 
 /// The volumes that are reported to have an unchecked slice or a corrupt block.
@@ -41,7 +43,11 @@ impl CrashChecks {
             let wait = self.0.entry(volume).or_insert(Wait {
                 ready_since: None,
                 pause_ms: None,
+                grace_ms,
             });
+            if grace_ms < std::mem::replace(&mut wait.grace_ms, grace_ms) {
+                (wait.ready_since, wait.pause_ms) = (None, None); // a store has crashed
+            }
             if !view.is_ready_for_check(volume) {
                 wait.ready_since = None;
                 continue;
@@ -122,15 +128,24 @@ mod test {
 
     /// The first `online` servers keep reporting unchecked slices. Returns the seconds at which a check ran.
     fn checks(it: &mut TestCluster, online: u32) -> Vec<u64> {
-        let report = StoreReport {
-            unchecked_slices: it.state.slices.keys().copied().collect(),
-            ..StoreReport::default()
-        };
-        checks_after(it, online, &report)
+        let report = unchecked(it);
+        checks_after(it, &mut CrashChecks::default(), online, &report)
     }
 
-    fn checks_after(it: &mut TestCluster, online: u32, report: &StoreReport) -> Vec<u64> {
-        let (mut health, mut checks) = (HealthReports::new(10, 30), CrashChecks::default());
+    fn unchecked(it: &TestCluster) -> StoreReport {
+        StoreReport {
+            unchecked_slices: it.state.slices.keys().copied().collect(),
+            ..StoreReport::default()
+        }
+    }
+
+    fn checks_after(
+        it: &mut TestCluster,
+        checks: &mut CrashChecks,
+        online: u32,
+        report: &StoreReport,
+    ) -> Vec<u64> {
+        let mut health = HealthReports::new(10, 30);
         for id in 1..=online {
             let report = StoreReport {
                 store: StoreId(id),
@@ -170,7 +185,10 @@ mod test {
                 corrupt_slices: damage.collect(),
                 ..StoreReport::default()
             };
-            assert_eq!(checks_after(&mut it, 3, &report), expected);
+            let mut checks = CrashChecks::default();
+            assert_eq!(checks_after(&mut it, &mut checks, 3, &report), expected);
+            let after_crash = unchecked(&it);
+            assert_eq!(checks_after(&mut it, &mut checks, 3, &after_crash)[0], 5);
         }
     }
 
