@@ -48,6 +48,8 @@ wait_for 60 "the stores" stores_online 4
 ubsctl volume rename "$data" data
 
 say "the partial contents are accepted"
+is_verified() { ! ubsctl volume accept-unfinished "$partial" 2>&1 | grep 'has not been verified'; }
+wait_for 60 "the verification of the unfinished volume" is_verified
 health_is "$partial" unavailable || fail "the unfinished volume is available"
 manual_exits 3 'ubsctl volume accept-unfinished data' "data=$partial"
 manual 'ubsctl volume accept-unfinished data --yes' "data=$partial"
