@@ -9,6 +9,8 @@ here=$PWD/tests/postgres growth=$PWD/tests/soak/growth.awk limit_s=300
 . tests/postgres/nbd.sh
 . tests/soak/events.sh
 unset UBS_CLIENTD__VOLUME__STABLE_PERIOD_MS # pair.sh sets it, but here write-intent bits must expire as usual
+# metad keeps its log in memory. With the default length, the log would grow for the whole soak, and hide a leak.
+export UBS_METAD__RAFT__SNAPSHOT_ENTRIES=100
 disks=1 cold_mib=32 commits_per_s=100
 # The ledger grows by less than 128 bytes for each commit.
 db_mib=$((192 + SOAK_SECONDS * commits_per_s * 128 / 2 ** 20))
