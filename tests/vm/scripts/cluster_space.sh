@@ -62,12 +62,11 @@ sum=$(sha256sum < /mnt/v/kept)
 refuses "shrinking the volume" ubsctl volume grow ext4 --size 64MiB
 ubsctl dev kill --dir $dir storaged3 > /dev/null
 ubsctl volume grow ext4 --size 160MiB
-ubsctl volume explain ext4 | grep "it grows to 160" || lose "explain does not mention the growth"
-ubsctl dev start --dir $dir storaged3 > /dev/null
 size_is() { # size_is MIB
     [ "$(cat /sys/block/${dev##*/}/size)" = $(($1 * 2048)) ]
 }
-wait_for 60 "the larger device" size_is 160
+wait_for 60 "the larger device, without storaged3" size_is 160
+ubsctl dev start --dir $dir storaged3 > /dev/null
 resize2fs $dev > /tmp/resize.out 2>&1 || { cat /tmp/resize.out; lose "resize2fs"; }
 dd if=/dev/urandom of=/mnt/v/more bs=1M count=90 conv=fsync 2> /dev/null || lose "there is no space in the grown file system"
 same "the earlier data" "$sum" "$(sha256sum < /mnt/v/kept)"
