@@ -179,6 +179,13 @@ pub fn build_programs(workspace: &Path, builds: &[Build]) -> Result<Vec<PathBuf>
     }
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
+    // `cargo test` sets these for the test. The build script of ring watches them, so each change rebuilds most crates.
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(&name);
+        }
+    }
     command.current_dir(workspace).args([
         "build",
         "-q",
