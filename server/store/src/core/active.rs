@@ -1,7 +1,6 @@
 //! Records the state of each command that the store is executing (`Active`), and what the store must do next when a
 //! journal entry becomes durable (`Waiter`), such as starting a write or sending a response.
 
-use super::confirm::Sender;
 use super::errors::StoreFault;
 use super::freed::Freed;
 use super::io::{CommandId, Response};
@@ -39,6 +38,12 @@ pub(super) struct Inspection {
     pub(super) learn: bool,
     pub(super) sender: Sender,
     pub(super) reports: Vec<BlockReport>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sender {
+    Client,
+    Healer,
 }
 
 #[derive(Debug)]

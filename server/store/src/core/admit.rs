@@ -1,8 +1,7 @@
 //! Admits each command that arrives at the store: checks the client's session, the block range and the generation (the
 //! writable head or a snapshot), and passes the command to its handler.
 
-use super::active::Purpose;
-use super::confirm::Sender;
+use super::active::{Purpose, Sender};
 use super::errors::StoreFault;
 use super::format::offload::Offload;
 use super::generations::Change;

@@ -3,6 +3,7 @@
 //!
 //! Each offered checksum is verified like that of a read, so a block that has been written meanwhile stays as it is.
 
+use super::active::Sender;
 use super::block_decisions::AcceptedBlock;
 use super::block_states::VerifiedBlock;
 use super::checksum_cache::{AfterWrite, Check, Requester, Span};
@@ -12,12 +13,6 @@ use super::io::{CommandId, Outbox, Response};
 use super::{Core, Kind, Waiter};
 use shardmap::units::{Generation, Lba, Nsid};
 use slice::recovery::{BlockState, Confirmation, INSPECT_BLOCKS_MAX};
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sender {
-    Client,
-    Healer,
-}
 
 impl Core {
     pub(super) fn confirm(

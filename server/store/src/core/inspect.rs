@@ -1,10 +1,9 @@
 //! Executes one piece of an Inspect command, which reports the state of each block that a generation has written. The
 //! shell splits the command into pieces and adds the digests.
 
-use super::active::{Inspection, Purpose};
+use super::active::{Inspection, Purpose, Sender};
 use super::block_states::VerifiedBlock;
 use super::checksum_cache::Span;
-use super::confirm::Sender;
 use super::errors::StoreFault;
 use super::format::checksums::UNKNOWN;
 use super::format::page::{ABSENT, PRESENT};
