@@ -195,7 +195,7 @@ fn a_small_change_makes_a_small_update() {
     let sent = world.update_server(&it.state, first).unwrap();
     assert_eq!((&sent.host_nqns, &*sent.slices), (&vec![host_nqn], &[][..]));
     let bytes = bytes_of(Answer::Slices(sent));
-    assert!(bytes <= 320, "{bytes} bytes for a host");
+    assert!(bytes <= 272, "{bytes} bytes for a host");
 
     // A change that concerns no daemon wakes none.
     let labels = [("a".to_owned(), "b".to_owned())].into();
