@@ -340,6 +340,7 @@ impl Checksums {
     /// Loads the checksums of a span, and keeps them in memory.
     pub(super) fn pin(&mut self, span: Span, urgent: bool) {
         let checksum_block = span.checksum_block();
+        self.resident.remove_if_unreadable(checksum_block);
         if let Some(resident) = self.resident.get_mut(checksum_block) {
             resident.pins += 1;
             resident.used = true;
@@ -573,6 +574,7 @@ impl Checksums {
             written: 0,
             writing: None,
             is_stored,
+            was_unreadable: loading.failures >= CHECKSUM_READ_TRIES_MAX,
             pins: loading.pins,
             used: false,
         };

@@ -20,6 +20,8 @@ pub(super) struct Resident {
     pub(super) writing: Option<u64>,
     /// A valid block was read from the device or written to it.
     pub(super) is_stored: bool,
+    /// Every attempt to read the block has failed, so its checksums were loaded as unknown.
+    pub(super) was_unreadable: bool,
     /// The number of device operations that need this block to stay in memory.
     pub(super) pins: u32,
     /// The block was used since it was loaded or last considered for eviction.
@@ -82,6 +84,16 @@ impl ResidentBlocks {
         self.order.push_back(block);
     }
 
+    /// Removes a block that could not be read, unless it is in use or has changed since. The disk may have recovered.
+    pub(super) fn remove_if_unreadable(&mut self, block: u32) {
+        let is_obsolete = |r: &Resident| r.was_unreadable && r.version == 0 && r.pins == 0;
+        if self.get(block).is_some_and(is_obsolete) {
+            *self.entry(block) = None;
+            let at = self.order.iter().rposition(|b| *b == block);
+            self.order.remove(at.expect("clean blocks are candidates"));
+        }
+    }
+
     /// Tries to evict one block, and returns whether it did. If not, the blocks that it examined are in use or wait to
     /// be written ([`Self::next_to_write`]), so a later completion leads to another attempt.
     pub(super) fn evict_one(&mut self) -> bool {
@@ -138,6 +150,7 @@ mod test {
                 written: 0,
                 writing: None,
                 is_stored: false,
+                was_unreadable: false,
                 pins: 0,
                 used,
             };

@@ -706,7 +706,7 @@ fn a_scrub_resumes_at_its_position_after_a_clean_stop() {
     assert_eq!(scrub_pass(&mut world).len(), 4);
 }
 
-/// A transient error has no effect. A persistent error leaves the blocks unverified, and is counted.
+/// A transient error has no effect. A persistent error is counted, and leaves the blocks unverified while it lasts.
 #[test]
 fn a_failed_read_of_a_checksum_block_is_retried() {
     use crate::limits::CHECKSUM_READ_TRIES_MAX;
@@ -730,5 +730,11 @@ fn a_failed_read_of_a_checksum_block_is_retried() {
         assert_eq!(corrupt, !retries_exhausted, "{response:?}");
         let damaged = world.core.counts().checksum_blocks_damaged;
         assert_eq!(damaged, u64::from(retries_exhausted));
+
+        let id = world.submit(1, compare(0, 16));
+        world.settle();
+        let response = world.responses.remove(&id).expect("answered");
+        let corrupt = matches!(response, Err(StoreFault::Corrupt { .. }));
+        assert!(corrupt, "after {failures} failures: {response:?}");
     }
 }
