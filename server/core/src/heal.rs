@@ -22,7 +22,7 @@ pub use self::evidence::PeerAnswer;
 pub use self::replicas::{BlockLocation, Replica, Replicas};
 pub use self::steps::{FetchResult, Inspection, Step};
 
-use self::evidence::{OTHER_GUESSES, UNREADABLE, Waited};
+use self::evidence::{BUSY, OTHER_GUESSES, UNREADABLE, Waited};
 use self::repair::{Repair, Results};
 use control_state::CorruptSlice;
 use shardmap::canary::{Mechanism, enabled};
@@ -457,7 +457,7 @@ impl Healing {
             Inspection::Report(report) => report,
             Inspection::Freed => return self.dismiss(now, Outcome::Freed),
             Inspection::Busy if attempt.is_recheck => return self.keep_finding(now),
-            Inspection::Busy => return self.postpone(now, "its store is busy"),
+            Inspection::Busy => return self.postpone(now, BUSY),
         };
         let (scope, start) = attempt.key;
         let state = |nth: usize| local.blocks[nth].content.state;

@@ -120,6 +120,7 @@ pub(super) enum Verdict {
 
 pub(super) const OFFLINE: &str = "a replica that may have the block is offline";
 pub(super) const UNSETTLED: &str = "the replicas may still differ in the block";
+pub(super) const BUSY: &str = "its store is busy";
 pub(super) const NO_COPY: &str = "no other replica can supply the block";
 pub(super) const UNREADABLE: &str = "another replica cannot read the block at the moment";
 pub(super) const OTHER_GUESSES: &str = "another replica must guess the block first";

@@ -1,7 +1,7 @@
 //! One attempt to repair a bad block, or the blocks of a window that have no checksum. It turns the verdicts on these
 //! blocks into steps.
 
-use super::evidence::{Evidence, NO_COPY, OFFLINE, PeerAnswer, UNSETTLED, Verdict, Waited};
+use super::evidence::{BUSY, Evidence, NO_COPY, OFFLINE, PeerAnswer, UNSETTLED, Verdict, Waited};
 use super::replicas::{BlockLocation, Replicas};
 use super::steps::{FetchResult, Inspection, Step};
 use shardmap::units::{Blocks, Lba};
@@ -195,7 +195,8 @@ impl Repair {
                 self.results.has_unreadable_peer |= self.evidence.has_unreadable_peer(self.open[0]);
                 self.evidence.move_to_inherited(later);
             }
-            Inspection::Report(_) | Inspection::Freed | Inspection::Busy => self.postpone(NO_COPY),
+            Inspection::Report(_) | Inspection::Freed => self.postpone(NO_COPY),
+            Inspection::Busy => self.postpone(BUSY),
         }
     }
 

@@ -96,6 +96,8 @@ struct Rig {
     slices: [ReplicaReport; 3],
     /// The same slices in a later generation that inherits the local block.
     later: Option<[ReplicaReport; 3]>,
+    /// The local store's answer if there is no such generation.
+    without_later: Inspection,
     replicas: Replicas,
     /// The answers that replace the reports of some slices.
     answers: BTreeMap<usize, PeerAnswer>,
@@ -120,6 +122,7 @@ impl Rig {
             healing,
             slices: blocks.map(report),
             later: None,
+            without_later: Inspection::Freed,
             replicas: replicas(),
             answers: BTreeMap::new(),
             before_fetch: |_| {},
@@ -173,8 +176,10 @@ impl Rig {
                     .healing
                     .on_inspected(now, Inspection::Report(self.report(0, start, blocks))),
                 Step::InspectInherited(_) => {
-                    let later = self.later.clone();
-                    let local = later.map_or(Inspection::Freed, |[it, ..]| Inspection::Report(it));
+                    let local = match self.later.clone() {
+                        Some([it, ..]) => Inspection::Report(it),
+                        None => self.without_later.clone(),
+                    };
                     self.healing.on_inspected(now, local)
                 }
                 Step::FindReplicas(volume) => {
@@ -473,6 +478,18 @@ fn one_read_error_of_another_replica_does_not_make_an_old_finding_irreparable() 
         };
         assert_eq!(irreparable(0), []);
         assert_eq!(irreparable(UNREADABLE_WAIT_MS.1), [rot(5)]);
+    }
+}
+
+#[test]
+fn a_busy_store_does_not_make_a_block_of_a_snapshot_irreparable() {
+    for (answer, irreparable) in [(Inspection::Freed, 1), (Inspection::Busy, 0)] {
+        let mut it = Rig::new([(Corrupt, 10); 3]);
+        it.slices.iter_mut().for_each(|s| s.is_snapshot = true);
+        it.without_later = answer;
+        assert_eq!(it.run(STALE_WAIT_MS), Nothing);
+        let blocks = it.healing.irreparable_blocks(ms(STALE_WAIT_MS), 0);
+        assert_eq!(blocks.len(), irreparable);
     }
 }
 
