@@ -10,7 +10,7 @@ use crate::{
 };
 use proptest::prelude::*;
 use shardmap::device::Via;
-use shardmap::grant::Equal;
+use shardmap::grant::{Equal, StoreFindings};
 use shardmap::level::Level;
 use shardmap::units::{Epoch, StoreId};
 
@@ -385,6 +385,97 @@ fn a_revert_of_the_last_copy_ends_the_assignments_of_both_hosts() {
         }
         assert!(record(&it).attachment.is_none() && record(&it).equal.is_none());
     }
+}
+
+/// Restores metad while host 1 has a released device. Returns that host's reclaim.
+fn restored() -> (TestCluster, Command) {
+    let mut it = paired();
+    let command = reclaim(VOL, 1, record(&it).epoch, &[]);
+    switch(&mut it, false);
+    done(&mut it, Command::BeginLineage { lineage: 2 });
+    (it, command)
+}
+
+fn report_reverted(it: &mut TestCluster, reverted: &[u32]) {
+    for store in stores(reverted) {
+        let reply = it.run(Command::ReportReverted { store });
+        assert!(matches!(reply, Reply::Kept(_)), "{reply:?}");
+    }
+}
+
+/// Verifies the volume under its current epoch. Returns whether the device of host 1 may continue.
+fn survives_verification(it: &mut TestCluster, isr: &[u32]) -> bool {
+    let (assignment, volume) = (vm(it, 1).assignment, record(it));
+    let command = Command::VerifyMembership {
+        volume: VOL,
+        epoch: volume.epoch,
+        seq: volume.seq,
+        found: StoreFindings {
+            seq: volume.seq,
+            generations: volume.generations(),
+            size_blocks: 0,
+            unfinished: volume.unfinished,
+        },
+        isr: replicas(isr),
+    };
+    let reply = it.run(command.clone());
+    assert!(record(it).verified, "{reply:?}");
+    assert_eq!(it.run(command), reply, "the first reply may be lost");
+    let is_fenced = matches!(reply, Reply::Fenced { .. });
+    assert_eq!(vm(it, 1).assignment != assignment, is_fenced);
+    !is_fenced
+}
+
+#[test]
+fn a_verification_fences_a_reclaimed_device_if_all_members_were_reverted() {
+    for is_reclaimed_first in [false, true] {
+        let (mut it, command) = restored();
+        if is_reclaimed_first {
+            it.granted(command.clone());
+        }
+        report_reverted(&mut it, &[1, 2]);
+        it.granted(command.clone());
+        assert!(!survives_verification(&mut it, &[1, 2]));
+        assert_eq!(it.refused(command), RefusalCode::NotDesired);
+        it.granted(attach(VOL, 1));
+    }
+}
+
+#[test]
+fn a_verification_fences_a_reclaimed_device_if_the_last_slice_was_reverted() {
+    let (mut it, command) = restored();
+    it.granted(command);
+    let nsid = record(&it).slices[0];
+    let StoreId(store) = it.state.slices[&nsid].store.real_id();
+    done(&mut it, change(VolumeChange::SliceReverted(nsid)));
+    assert!(!survives_verification(&mut it, &[store]));
+}
+
+#[test]
+fn a_reclaimed_device_continues_if_a_member_was_not_reverted() {
+    let (mut it, command) = restored();
+    report_reverted(&mut it, &[1, 2]);
+    it.granted(command);
+    assert!(survives_verification(&mut it, &[1, 2, 3]));
+}
+
+#[test]
+fn a_new_device_starts_on_an_unverified_volume_that_was_reverted() {
+    let (mut it, _) = restored();
+    report_reverted(&mut it, &[1, 2, 3]);
+    done(&mut it, attach_for_vm(VOL, 1, false));
+    it.granted(attach(VOL, 1));
+    assert!(survives_verification(&mut it, &[1, 2, 3]));
+}
+
+/// The device may have been created after the revert, in the lineage that the second restore has lost.
+#[test]
+fn a_revert_before_the_last_restore_does_not_fence_a_reclaimed_device() {
+    let (mut it, _) = restored();
+    report_reverted(&mut it, &[1, 2, 3]);
+    done(&mut it, Command::BeginLineage { lineage: 3 });
+    it.granted(reclaim(VOL, 1, Epoch::new(2, 9).unwrap(), &[]));
+    assert!(survives_verification(&mut it, &[1, 2, 3]));
 }
 
 #[test]
