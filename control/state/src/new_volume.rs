@@ -72,6 +72,7 @@ impl Volume {
             assignment: 0,
             released: false,
             force_detached: BTreeSet::new(),
+            reverted_since_restore: BTreeSet::new(),
             equal: None,
             pair: None,
         }

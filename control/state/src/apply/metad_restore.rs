@@ -256,7 +256,7 @@ impl Step<'_> {
             isr,
         });
         self.find_divergent_replicas(id, !declared_lost.is_empty());
-        Ok(Reply::IsrSet(seq))
+        Ok(self.fence_if_reverted(id).unwrap_or(Reply::IsrSet(seq)))
     }
 }
 

@@ -56,6 +56,7 @@ impl Step<'_> {
         }
         for volume in &kept {
             self.note_reverted(*volume);
+            self.note_unverified_revert(*volume, id);
             let record = self.state.volumes.get_mut(volume).expect("it has slices");
             let superseded = superseded_s3_slices(record, id, gateways);
             record.reverted_stores.extend(&superseded);
@@ -96,6 +97,9 @@ impl Step<'_> {
             .filter(|slice| slice.volume == id);
         let volume = self.state.volumes.get(&id).filter(|volume| volume.verified);
         let (Some(slice), Some(volume)) = (slice, volume) else {
+            if let Some(store) = slice.filter(|s| !s.dropped).map(|s| s.store.real_id()) {
+                self.note_unverified_revert(id, store);
+            }
             return Ok(Reply::Done); // a restored metad has yet to adopt or verify it
         };
         if slice.dropped || volume.phase == Phase::Deleting {
@@ -125,6 +129,14 @@ impl Step<'_> {
             self.state.volumes.get_mut(&id).expect("just read").reverted = true;
         }
         self.end_assignments(id);
+    }
+
+    /// Records a revert for [`Self::fence_if_reverted`]. Only the verification shows whether it affects a last copy.
+    fn note_unverified_revert(&mut self, id: VolumeId, store: StoreId) {
+        if self.state.level() >= Level(14) && self.is_outdated(id) {
+            let volume = self.state.volumes.get_mut(&id).expect("just read");
+            volume.reverted_since_restore.insert(store);
+        }
     }
 
     /// Deletes the complete snapshots that a reverted replica lacks. Their generations are never used again: the caller

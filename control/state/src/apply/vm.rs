@@ -6,6 +6,7 @@ use super::attach::check_grantable;
 use super::checks::not_verified;
 use crate::command::{Change, PairEvent, Reply, VmRequest};
 use crate::model::{Content, HostId, Pair, PairHost, State, Volume};
+use crate::query::shard_without;
 use crate::refusal::{Refusal, RefusalCode};
 use shardmap::device::Via;
 use shardmap::units::{Epoch, VolumeId};
@@ -180,12 +181,30 @@ impl Step<'_> {
         self.wake_holders(id);
     }
 
+    /// Applies rule B6 to a volume that was just verified. Fences a reclaimed device if all members of a shard were
+    /// reverted since the restore of metad. Any other holder has served nothing yet, and continues.
+    pub(super) fn fence_if_reverted(&mut self, id: VolumeId) -> Option<Reply> {
+        let volume = self.state.volumes.get_mut(&id).expect("just verified");
+        let reverted = std::mem::take(&mut volume.reverted_since_restore);
+        let held = volume.attachment?;
+        let is_reclaimed = volume.vm && held.since.lineage() < held.epoch.lineage();
+        let mut intact = volume.isr.clone();
+        intact.retain(|store| !reverted.contains(&store.real_id()));
+        if !is_reclaimed || intact == volume.isr || shard_without(&volume.map, &intact).is_none() {
+            return None;
+        }
+        self.end_assignments(id);
+        let epoch = self.state.volumes[&id].epoch;
+        Some(Reply::Fenced { epoch })
+    }
+
     /// Withdraws the requests for a guest's disk after a restore of metad. The guest may have moved since the backup,
     /// and its former host would fence it. A view keeps its request, because its host fences no other.
     pub(super) fn reset_vm(&mut self, id: VolumeId) {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         (volume.pair, volume.equal, volume.released) = (None, None, false);
         volume.force_detached.clear();
+        volume.reverted_since_restore.clear();
         if volume.vm && volume.origin.is_none() && volume.desired.take().is_some() {
             self.emit(Change::DesiredAttachment(id, None));
         }

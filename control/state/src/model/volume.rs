@@ -288,6 +288,9 @@ pub struct Volume {
     /// The hosts that were force-detached between the last restore of metad and the volume's verification.
     #[serde(with = "Since::<14>")]
     pub force_detached: BTreeSet<HostId>,
+    /// The stores that have reported a revert since the last restore of metad. The volume's verification clears it.
+    #[serde(with = "Since::<14>")]
+    pub reverted_since_restore: BTreeSet<StoreId>,
     /// The volume is attached as the disk of a virtual machine. This and the following fields are reset when no host
     /// uses the volume.
     #[serde(with = "Since::<14>")]
