@@ -546,6 +546,14 @@ pub enum TraceEvent {
         lba: Lba,
         generation: Generation,
     },
+    /// A snapshot or a resilver has ended the vote on blocks that no member can read or record as lost. The replicas
+    /// keep different versions of them.
+    LeftUndecided {
+        /// The first such block of the vote.
+        lba: Lba,
+        blocks: u32,
+        generation: Generation,
+    },
     /// A member holds the current stamp. Model: `Stamp`.
     Stamp {
         store: ReplicaId,

@@ -129,6 +129,17 @@ impl Volumes {
             tracing::error!(%volume, offset, %generation,
                 "no replica can read this block, so it was recorded as lost; overwrite it or restore it from a backup");
         }
+        if let TraceEvent::LeftUndecided {
+            lba,
+            blocks,
+            generation,
+        } = what
+        {
+            let offset = lba.0 * u64::from(BLOCK_BYTES);
+            tracing::error!(%volume, offset, blocks, %generation,
+                "no replica can read these blocks or record them as lost, so the replicas may differ in them; \
+                overwrite them or restore them from a backup");
+        }
         if let TraceEvent::AwaitsStore { store, left_ms } = what {
             let seconds = left_ms.div_ceil(1000);
             tracing::warn!(%volume, %store,

@@ -223,6 +223,7 @@ pub(crate) fn critical_moment_of(what: TraceEvent) -> Option<CriticalMoment> {
         | TraceEvent::Full { .. }
         | TraceEvent::NoLongerFull { .. }
         | TraceEvent::Differed { .. }
+        | TraceEvent::LeftUndecided { .. }
         | TraceEvent::AwaitsStore { .. }
         | TraceEvent::Repaired { .. }
         | TraceEvent::Lost { .. }
@@ -848,6 +849,7 @@ impl Sim {
             | TraceEvent::CaughtUp { .. }
             | TraceEvent::ViewSource { .. }
             | TraceEvent::Differed { .. }
+            | TraceEvent::LeftUndecided { .. }
             | TraceEvent::AwaitsStore { .. }
             | TraceEvent::Repaired { .. } => self.note_catch_up(index, what),
         }

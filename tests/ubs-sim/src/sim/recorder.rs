@@ -224,6 +224,7 @@ impl Sim {
             | TraceEvent::Full { .. }
             | TraceEvent::NoLongerFull { .. }
             | TraceEvent::Differed { .. }
+            | TraceEvent::LeftUndecided { .. }
             | TraceEvent::AwaitsStore { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::ReadyToExit { .. }

@@ -316,11 +316,22 @@ fn an_undecidable_block_gets_one_version_when_the_devices_recover() {
 }
 
 #[test]
-fn an_undecidable_block_does_not_stop_a_snapshot() {
+fn an_undecidable_block_is_reported_and_does_not_stop_a_snapshot() {
     let mut cluster = undecidable();
     cluster.snapshot();
     refuse_on_both(&mut cluster);
     assert_eq!(cluster.metad.generations.pending(), None);
+    let is_report = |it: &TraceEvent| {
+        matches!(
+            it,
+            TraceEvent::LeftUndecided {
+                lba: Lba(5),
+                blocks: 1,
+                ..
+            }
+        )
+    };
+    assert!(cluster.client.traced.iter().any(is_report));
     assert_eq!(finish(cluster), [0; 0]);
 }
 

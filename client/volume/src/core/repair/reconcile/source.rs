@@ -74,6 +74,8 @@ pub(super) enum Fallback {
     MarkLost(Members),
     /// Such a copy cannot be recorded as lost, or not yet. The block stays undecided, and its reads fail.
     FailReads,
+    /// The same, but a snapshot or a resilver cannot wait any longer. The copies stay as they are, which is reported.
+    LeaveUndecided,
 }
 
 /// The stores' reports about one block.
@@ -259,10 +261,12 @@ impl Ballot {
             Fallback::Defer(voters.missing)
         } else if !voters.full.covers(others) {
             Fallback::MarkLost(others.minus(voters.full))
-        } else if (may_recover || !voters.missing.is_empty()) && !voters.must_finish {
-            Fallback::FailReads
-        } else {
+        } else if !may_recover && voters.missing.is_empty() {
             Fallback::Leave
+        } else if voters.must_finish {
+            Fallback::LeaveUndecided
+        } else {
+            Fallback::FailReads
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::limits::{COPY_BLOCKS_MAX, IO_BLOCKS_MAX, RECONCILE_COPIES_MAX};
 use offloaded::Written;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Moment};
+use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Moment};
 use slice::recovery::{BlockReport, BlockState, Confirmation, INSPECT_BLOCKS_MAX};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -51,6 +51,8 @@ struct Plan {
     chunks: VecDeque<Chunk>,
     /// The blocks whose source is a guess (rule Q4).
     guessed: BlockSet,
+    /// The first block that keeps different versions, and the number of such blocks.
+    left_undecided: Option<(Lba, u32)>,
     deferred: BlockSet,
     /// The deferred blocks that restart the wait, and those whose reads fail (rule C2).
     unreadable: BlockSet,
@@ -99,6 +101,10 @@ impl Plan {
     ) -> Result<(), Undecided> {
         match fallback {
             Fallback::Leave => return Ok(()),
+            Fallback::LeaveUndecided => {
+                self.left_undecided.get_or_insert((block.start(), 0)).1 += 1;
+                return Ok(());
+            }
             Fallback::Ask(stores) => return Err(Undecided::Ask(stores)),
             Fallback::MarkLost(others) => {
                 self.copy(block, None, others.and(writable));
@@ -665,6 +671,13 @@ impl Replicator {
                     blocks: chunks.map(|chunk| chunk.range.blocks().0).sum(),
                 });
             }
+        }
+        if let Some((lba, blocks)) = plan.left_undecided {
+            step.trace(TraceEvent::LeftUndecided {
+                lba,
+                blocks,
+                generation,
+            });
         }
         // An out-of-sync store may have been resilvered here from a member with other data.
         for at in self.layout.replica_set(vote.range).minus(members).iter() {

@@ -235,6 +235,7 @@ impl World {
             | TraceEvent::Stamp { .. }
             | TraceEvent::Establish { .. }
             | TraceEvent::Differed { .. }
+            | TraceEvent::LeftUndecided { .. }
             | TraceEvent::AwaitsStore { .. }
             | TraceEvent::HeadBegun { .. }
             | TraceEvent::SnapshotDurable { .. }

@@ -241,6 +241,7 @@ impl World {
             | TraceEvent::Full { .. }
             | TraceEvent::NoLongerFull { .. }
             | TraceEvent::Differed { .. }
+            | TraceEvent::LeftUndecided { .. }
             | TraceEvent::AwaitsStore { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::ReadyToExit { .. }

@@ -292,6 +292,7 @@ impl World {
             | TraceEvent::Full { .. }
             | TraceEvent::NoLongerFull { .. }
             | TraceEvent::Differed { .. }
+            | TraceEvent::LeftUndecided { .. }
             | TraceEvent::AwaitsStore { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::Lost { .. }
