@@ -254,6 +254,12 @@ impl TestCluster {
 
     /// Verifies a restored volume, with stores that report this in-sync set.
     pub fn verify(&mut self, volume: VolumeId, isr: &[u32]) {
+        let reply = self.request_verification(volume, isr);
+        assert!(matches!(reply, Reply::IsrSet(_)), "{reply:?}");
+    }
+
+    /// Like [`Self::verify`], but returns the reply instead of checking it.
+    pub fn request_verification(&mut self, volume: VolumeId, isr: &[u32]) -> Reply {
         let epoch = self.attach_volume(volume, 1).epoch;
         let record = &self.state.volumes[&volume];
         let (seq, isr) = (record.seq, replicas(isr));
@@ -263,14 +269,13 @@ impl TestCluster {
             size_blocks: 0,
             unfinished: record.unfinished,
         };
-        let reply = self.run(Command::VerifyMembership {
+        self.run(Command::VerifyMembership {
             volume,
             epoch,
             seq,
             found,
             isr,
-        });
-        assert!(matches!(reply, Reply::IsrSet(_)), "{reply:?}");
+        })
     }
 
     pub fn granted(&mut self, command: Command) -> AttachGrant {

@@ -305,7 +305,8 @@ mod test {
         let nsid = slice_on_store_3(&it, VOL);
         it.run(Command::BeginLineage { lineage: 2 });
         assert_eq!(report_revert(&mut it, nsid), Reply::Done);
-        it.verify(VOL, &[1, 2, 3]);
+        it.request_verification(VOL, &[1, 2, 3]);
+        assert_eq!(it.state.volumes[&VOL].isr, replicas(&[1, 2]));
         assert_eq!(report_revert(&mut it, nsid), Reply::Kept([].into()));
     }
 

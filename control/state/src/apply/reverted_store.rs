@@ -400,6 +400,75 @@ mod test {
         assert_eq!(kept(&mut it, 1), 0);
     }
 
+    /// Restores metad, and then reverts these stores.
+    fn revert_after_restore(it: &mut TestCluster, stores: &[u32]) {
+        it.run(Command::BeginLineage { lineage: 2 });
+        for store in stores {
+            assert_eq!(kept(it, *store), 1, "it may have the last copy");
+        }
+    }
+
+    #[test]
+    fn a_verification_removes_a_reverted_member_if_another_is_intact() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        let slices = it.state.volumes[&VOL].slices.clone();
+        revert_after_restore(&mut it, &[1]);
+        let reply = it.request_verification(VOL, &[1, 2]);
+        let grant = it.attach(1);
+        assert!(grant.verified);
+        let (seq, isr) = (grant.seq, replicas(&[2]));
+        assert_eq!(grant.isr, isr);
+        assert_eq!(reply, Reply::Stale { seq, isr }, "it ends the first attach");
+        assert_eq!(it.state.volumes[&VOL].slices, slices, "none is discarded");
+
+        // The store joins again after its resilver.
+        it.run(requests::set_isr(
+            VOL,
+            grant.epoch,
+            seq.0,
+            replicas(&[1, 2]),
+        ));
+        assert_eq!(it.state.volumes[&VOL].isr, replicas(&[1, 2]));
+    }
+
+    #[test]
+    fn a_verification_keeps_a_reverted_member_below_level_14() {
+        let mut it = TestCluster::at_level(Level(13), 3);
+        it.ready_volume();
+        revert_after_restore(&mut it, &[1]);
+        it.verify(VOL, &[1, 2]);
+        assert_eq!(it.state.volumes[&VOL].isr, replicas(&[1, 2]));
+    }
+
+    /// Store 3 was not reverted, but it is out of sync.
+    #[test]
+    fn a_verification_keeps_all_members_if_all_were_reverted() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        revert_after_restore(&mut it, &[1, 2]);
+        it.verify(VOL, &[1, 2]);
+        assert_eq!(it.state.volumes[&VOL].isr, replicas(&[1, 2]));
+    }
+
+    /// Each shard is on two neighbours in a ring of five stores.
+    #[test]
+    fn a_verification_keeps_only_the_reverted_members_that_a_shard_needs() {
+        let mut it = TestCluster::with_servers(5);
+        it.run(Command::CreateVolume(NewVolume {
+            replicas: 2,
+            stride: Some(5),
+            ..NewVolume::new(VOL, "v", 1 << 30)
+        }));
+        it.confirm_all();
+        let slots = it.state.volumes[&VOL].map.slots();
+        let ring: Vec<u32> = slots.map(|(_, store)| store.0).collect();
+        revert_after_restore(&mut it, &[ring[0], ring[1], ring[3]]);
+        it.request_verification(VOL, &ring);
+        let remaining = replicas(&[ring[0], ring[1], ring[2], ring[4]]);
+        assert_eq!(it.state.volumes[&VOL].isr, remaining);
+    }
+
     /// Builds a volume with snapshots 1 and 2, whose three stores were all reverted.
     fn reverted_with_snapshots(level: Level) -> TestCluster {
         let mut it = TestCluster::at_level(level, 3);

@@ -245,6 +245,23 @@ fn a_volume_that_grew_after_the_backup_is_not_served_at_its_old_size() {
     }
 }
 
+/// metad has removed a member that was reverted, which the stamps do not show.
+#[test]
+fn an_attach_ends_if_metad_verifies_a_smaller_membership() {
+    let mut script = restored(2, &[(4, &[0, 1]), (4, &[0, 1])]);
+    script.open(0);
+    assert_eq!(script.open(1), [verify(4, &[0, 1])]);
+    let verdict = Verdict::Stale {
+        seq: MembershipSeq(2 << 48),
+        isr: members(&[1]),
+    };
+    let request = RequestId(0);
+    assert_eq!(
+        script.step(Event::Metad { request, verdict }),
+        [Effect::AttachFailed(AttachFault::Membership)]
+    );
+}
+
 #[test]
 fn a_slice_that_is_smaller_than_its_volume_gets_no_session() {
     for (missing_blocks, is_open) in [(0, true), (1, false)] {

@@ -455,8 +455,10 @@ fn a_verification_fences_a_reclaimed_device_if_the_last_slice_was_reverted() {
 fn a_reclaimed_device_continues_if_a_member_was_not_reverted() {
     let (mut it, command) = restored();
     report_reverted(&mut it, &[1, 2]);
-    it.granted(command);
+    let since = it.granted(command).held_since;
     assert!(survives_verification(&mut it, &[1, 2, 3]));
+    let grant = it.granted(attach(VOL, 1));
+    assert_eq!((grant.isr, grant.held_since), (replicas(&[3]), since));
 }
 
 #[test]
