@@ -108,6 +108,17 @@ fn check_findings(
     Ok(generations)
 }
 
+/// Returns the reply to a holder that has asked to record `isr` under the version `seq`. `Stale` ends its attach.
+fn verification_reply(volume: &Volume, seq: MembershipSeq, isr: &BTreeSet<ReplicaId>) -> Reply {
+    if volume.verified && volume.seq == seq && volume.isr == *isr {
+        return Reply::IsrSet(seq);
+    }
+    Reply::Stale {
+        seq: volume.seq,
+        isr: volume.isr.clone(),
+    }
+}
+
 /// Returns an unused name for a snapshot whose original name or purpose is not known.
 fn restored_name(volume: &Volume, generation: Generation) -> String {
     let mut names = (0..).map(|n| match n {
@@ -219,15 +230,7 @@ impl Step<'_> {
         // Exceed every stamp of an earlier lineage, including stamps on stores that did not respond.
         let new_seq = MembershipSeq(found_seq.0.saturating_add(1).max(u64::from(lineage) << 48));
         if volume.verified || volume.seq != seq || !is_approved(volume, found_seq, &isr) {
-            let answered = volume.verified && volume.seq == new_seq && volume.isr == isr;
-            return Ok(if answered {
-                Reply::IsrSet(new_seq)
-            } else {
-                Reply::Stale {
-                    seq: volume.seq,
-                    isr: volume.isr.clone(),
-                }
-            });
+            return Ok(verification_reply(volume, new_seq, &isr));
         }
         let generations = check_findings(volume, &found, &isr)?;
         if volume.inventory_check.needs_approval() {
@@ -244,19 +247,21 @@ impl Step<'_> {
         self.adopt_generations(id, &generations);
         self.confirm_in_sync_slices(id);
         self.adopt_size(id, found.size_blocks);
+        self.remove_reverted_members(id); // the adopted size decides which shards exist
         self.adopt_unfinished(id, found.unfinished);
         self.end_reads_of_lost_lineages(id);
-        let isr = isr.into_iter().collect();
-        let seq = new_seq;
+        let volume = &self.state.volumes[&id];
+        let reply = verification_reply(volume, new_seq, &isr);
+        let isr = volume.isr.iter().copied().collect();
         self.wake_stores(id);
         self.finish_growth(id);
         self.emit(Change::MembershipVerified {
             volume: id,
-            seq,
+            seq: new_seq,
             isr,
         });
         self.find_divergent_replicas(id, !declared_lost.is_empty());
-        Ok(self.fence_if_reverted(id).unwrap_or(Reply::IsrSet(seq)))
+        Ok(self.fence_if_reverted(id).unwrap_or(reply))
     }
 }
 

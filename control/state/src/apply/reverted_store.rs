@@ -131,11 +131,22 @@ impl Step<'_> {
         self.end_assignments(id);
     }
 
-    /// Records a revert for [`Self::fence_if_reverted`]. Only the verification shows whether it affects a last copy.
+    /// Records a revert for [`Self::remove_reverted_members`] and [`Self::fence_if_reverted`]. Only the verification
+    /// shows whether it affects a last copy.
     fn note_unverified_revert(&mut self, id: VolumeId, store: StoreId) {
         if self.state.level() >= Level(14) && self.is_outdated(id) {
             let volume = self.state.volumes.get_mut(&id).expect("just read");
             volume.reverted_since_restore.insert(store);
+        }
+    }
+
+    /// Removes the reverted members from the in-sync set of a volume that was just verified, unless a shard needs them
+    /// (rule B10). A vote could otherwise choose their old data. Their slices stay, and are resilvered (rule T11).
+    pub(super) fn remove_reverted_members(&mut self, id: VolumeId) {
+        for store in replaceable_reverted_members(&self.state.volumes[&id]) {
+            let volume = self.state.volumes.get_mut(&id).expect("just verified");
+            volume.isr.remove(&store);
+            self.announce_blank(id, store.real_id());
         }
     }
 
@@ -255,6 +266,19 @@ impl Step<'_> {
             "bring back another store of the clone, or delete the clone",
         ))
     }
+}
+
+/// Returns the members that were reverted since the restore of metad, and whose shards all have a member that was not.
+fn replaceable_reverted_members(volume: &Volume) -> BTreeSet<ReplicaId> {
+    let mut intact = volume.isr.clone();
+    intact.retain(|store| !volume.reverted_since_restore.contains(&store.real_id()));
+    let map = &volume.map;
+    let needed: BTreeSet<ReplicaId> = map
+        .existing_period()
+        .filter(|shard| !map.stores_of(*shard).any(|store| intact.contains(&store)))
+        .flat_map(|shard| map.stores_of(shard))
+        .collect();
+    &(&volume.isr - &intact) - &needed
 }
 
 /// Returns the in-sync S3 slices on the reverted `gateways` whose shards all have an in-sync full replica on the store
