@@ -130,6 +130,45 @@ fn a_power_cut_while_handling_a_revert_does_not_hide_it() {
     }
 }
 
+/// A client that stayed connected after the image was taken knows only the open ID that the image has too.
+#[test]
+fn an_image_of_a_running_store_has_lost_writes_of_its_last_opening() {
+    for completions in 0..40 {
+        let mut world = stopped();
+        world.open_store(&[]);
+        let (running, image) = (world.core.open_id(), world.device.clone());
+        world.step(Event::Stop);
+        world.settle();
+        let stop = world.core.open_id();
+        world.device = image;
+
+        world.begin(&[stop], Some(&[1, 2]));
+        (0..completions).for_each(|_| _ = world.complete(0));
+        world.lose_power(|| false);
+        world.open_store(&[stop]);
+        assert_eq!(world.incomplete(), [3], "after {completions} completions");
+        assert_eq!(
+            [running, world.core.open_id()].map(|id| world.core.match_open_id(id)),
+            [OpenIdMatch::RevertHandled, OpenIdMatch::InHistory],
+            "after {completions} completions"
+        );
+    }
+}
+
+#[test]
+fn an_opening_stays_in_the_history_after_a_crash_or_a_revert_to_its_clean_stop() {
+    let mut world = stopped();
+    world.open_store(&[]);
+    let crashed = world.core.open_id();
+    world.lose_power(|| false);
+    let stop = world.open_and_stop(&[crashed]);
+    world.open_store(&[FOREIGN_ID]);
+    assert!(world.is_reverted());
+    for open_id in [crashed, stop] {
+        assert_eq!(world.core.match_open_id(open_id), OpenIdMatch::InHistory);
+    }
+}
+
 /// A new open ID is durable before the store serves, so a client that has received it never sees a false revert.
 #[test]
 fn a_power_cut_during_an_open_is_not_mistaken_for_a_revert() {
