@@ -727,6 +727,10 @@ impl Core {
         }
         let [random, _] = self.config.revert_check.random;
         let before = number(self.open_history.last());
+        if reverted && !self.was_clean {
+            // Clients may have written under the image's last open ID after the image was taken (rule B6).
+            self.open_history.mark_last_as_foreign(&foreign);
+        }
         self.open_history.begin(random, &foreign);
         self.opening().foreign = foreign;
         if reverted {

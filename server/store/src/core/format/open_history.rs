@@ -22,14 +22,14 @@ pub const OPEN_HISTORY_OFFSETS: [u64; 3] = [256 << 10, 320 << 10, 384 << 10];
 pub const OPEN_IDS_MAX: usize = 252;
 
 const MAGIC: [u8; 4] = *b"UBSV";
-/// Flag: this open ID is known elsewhere, but was not in the store's own history.
+/// Flag: this open ID is known elsewhere, but a revert has lost all or part of its opening.
 const FOREIGN: u32 = 1;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct RawOpenId {
     open_id: U64,
-    flags: U32, // bit 0: the ID was not in the store's own history
+    flags: U32, // bit 0: `FOREIGN`
     reserved: U32,
 }
 
@@ -55,7 +55,7 @@ const _: () = assert!(offset_of!(Raw, store) == 16 && offset_of!(Raw, open_ids) 
 pub enum OpenIdMatch {
     /// The store's current state descends from that opening.
     InHistory,
-    /// The store was reverted to before that opening, and has already accounted for the lost data.
+    /// The store was reverted to before the end of that opening, and has already accounted for the lost data.
     RevertHandled,
     /// The store does not know the ID: it was reverted, and has not accounted for that yet.
     Unknown,
@@ -119,6 +119,16 @@ impl OpenHistory {
     /// than the current one.
     pub fn record_foreign(&mut self, open_id: OpenId) {
         self.insert(open_id, true);
+    }
+
+    /// Marks the last open ID as foreign, because the store was reverted to an image that may lack the end of that
+    /// opening. Does nothing unless all `unknown` IDs are newer: the mark would otherwise make them count as handled
+    /// before the slices are incomplete.
+    pub fn mark_last_as_foreign(&mut self, unknown: &[OpenId]) {
+        if let Some((last, foreign)) = self.all.last_mut() {
+            let last = number(*last);
+            *foreign |= unknown.iter().all(|open_id| number(*open_id) > last);
+        }
     }
 
     fn insert(&mut self, open_id: OpenId, foreign: bool) {
