@@ -11,7 +11,11 @@ use std::time::Duration;
 
 /// Creates an idle volume with an S3 replica that has one backup.
 fn world() -> World {
-    let world = World::new(1, Level(13), 1);
+    world_at(Level(13))
+}
+
+fn world_at(level: Level) -> World {
+    let world = World::new(1, level, 1);
     let bucket = "site".to_owned();
     world.s3_replica.replace(Some(S3ReplicaView {
         bucket: bucket.clone(),
@@ -112,6 +116,22 @@ fn a_lost_object_of_an_idle_volume_causes_an_event_and_a_full_backup() {
             .iter()
             .any(|event| event.text.contains("p7 is missing"))
     );
+}
+
+#[test]
+fn a_lost_object_that_a_backup_finds_is_reported_before_the_hourly_check() {
+    let world = world_at(Level::NEWEST);
+    let loss = "p7 is missing";
+    let lose = async {
+        world.sleep(10 * MINUTE).await;
+        world
+            .check_result
+            .replace(BackupCheck::Damaged(loss.into()));
+        world.edit_replica(|view| view.changed = true);
+    };
+    let machine = world.machine("alpha");
+    world.time.run(join(serve(&machine, 20 * MINUTE), lose));
+    assert_eq!(*world.reported.borrow(), [S3Check::Damaged(loss.into())]);
 }
 
 #[test]
