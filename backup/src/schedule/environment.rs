@@ -97,6 +97,9 @@ pub trait Environment {
     /// Lets the volume's S3 replica offload to a verified backup. Does nothing for an ordinary backup.
     fn publish(&self, backup: &Self::Backup) -> impl Future<Output = Result<(), RunError>>;
 
+    /// Returns whether the backup sent data again because the bucket had lost an object.
+    fn has_found_loss(&self, backup: &Self::Backup) -> bool;
+
     /// Compares the backups of the volume's S3 replica with a listing of the bucket.
     fn check_s3_backups(&self, task: &Task) -> impl Future<Output = Result<BackupCheck, RunError>>;
 

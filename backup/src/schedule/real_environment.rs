@@ -238,6 +238,10 @@ impl<R: Runtime, L: Listener> Environment for RealEnvironment<R, L> {
         Ok(jobs::publish(&self.cluster, &repository.name, created).await?)
     }
 
+    fn has_found_loss(&self, (_, created): &Self::Backup) -> bool {
+        created.repaired.is_some()
+    }
+
     async fn check_s3_backups(&self, task: &Task) -> Result<BackupCheck, RunError> {
         let repository = self.open(task.bucket().expect("the task is a backup"))?;
         let volume = Uuid::from_bytes(task.volume.0);

@@ -266,6 +266,7 @@ impl<E: Environment> Run<'_, E> {
             return Err(RunError::new(error.run_result, message));
         }
         self.env.publish(&backup).await?;
+        self.check_after_loss(&backup).await;
         if task.name.is_none() {
             let (bucket, record) = (bucket.to_owned(), number);
             self.change(VolumeChange::BackedUp {
@@ -280,6 +281,20 @@ impl<E: Environment> Run<'_, E> {
         let pruned = self.env.finish_backup(task, backup, usable).await;
         let retention = policy.and(pruned);
         Ok(RunOutput { number, retention })
+    }
+
+    /// Checks the backups of an S3 replica if the new one has found a lost object. That backup has repaired only
+    /// itself, and the backups of older snapshots may still need the object.
+    async fn check_after_loss(&self, backup: &E::Backup) {
+        let task = &self.job.task;
+        let metad_records_checks = task.has_bucket_failure.is_some();
+        if metad_records_checks
+            && self.env.has_found_loss(backup)
+            && let Err(reason) = self.check().await
+        {
+            let text = format!("cannot check the backups of {task} after a lost object: {reason}");
+            self.env.report(Event::Warning(&text));
+        }
     }
 
     /// Deletes the base snapshot, so that the next backup is full whichever machine or command makes it.

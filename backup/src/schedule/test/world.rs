@@ -414,6 +414,10 @@ impl Environment for Machine<'_> {
         Ok(())
     }
 
+    fn has_found_loss(&self, _: &Backup) -> bool {
+        matches!(*self.world.check_result.borrow(), BackupCheck::Damaged(_))
+    }
+
     async fn check_s3_backups(&self, _: &Task) -> Result<BackupCheck, RunError> {
         self.sleep(Duration::from_secs(1)).await;
         self.world.checks.set(self.world.checks.get() + 1);
