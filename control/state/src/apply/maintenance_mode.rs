@@ -137,9 +137,11 @@ fn fewest_replicas_left(
 #[cfg(test)]
 mod test {
     use crate::test::{TestCluster, VOL, replicas, requests};
-    use crate::{AdminState, Command, RefusalCode, Reply};
+    use crate::{AdminState, ClientId, Command, Envelope, RefusalCode, Reply, apply};
+    use shardmap::level::Level;
     use shardmap::units::{ReplicaId, ServerId, StoreId};
     use std::collections::BTreeSet;
+    use uuid::Uuid;
 
     fn maintenance_mode(server: u32, until_unix_ms: u64, silent: &[u32]) -> Command {
         Command::SetMaintenanceMode {
@@ -191,6 +193,28 @@ mod test {
             .iter()
             .filter(|e| e.text.ends_with("is in maintenance"));
         assert_eq!(reported.count(), 3);
+    }
+
+    #[test]
+    fn maintenance_mode_that_has_already_ended_is_refused_from_level_14() {
+        for (level, until_unix_ms, is_accepted) in [
+            (Level(14), 4_999, false),
+            (Level(14), 5_001, true),
+            (Level(14), 0, true),
+            (Level(13), 4_999, true),
+        ] {
+            let mut it = TestCluster::at_level(level, 3);
+            let envelope = Envelope {
+                level,
+                client: ClientId(Uuid::from_u128(2)),
+                sequence: 1,
+                at_unix_ms: 5_000,
+                command: maintenance_mode(1, until_unix_ms, &[]),
+            };
+            let index = it.state.applied_index + 1;
+            let (reply, _) = apply(&mut it.state, index, envelope);
+            assert_eq!(reply == Reply::Done, is_accepted, "{level:?}: {reply:?}");
+        }
     }
 
     #[test]
