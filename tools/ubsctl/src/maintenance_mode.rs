@@ -9,7 +9,6 @@ use crate::output::{Format, document, print_line, time};
 use crate::volume::parse_seconds;
 use clap::Args;
 use control_api::resolver::resolve;
-use control_api::wall_clock::unix_ms;
 use control_api::{ServerView, VolumeView};
 use control_health::guards::{quorum, stop};
 use control_health::text::some_names;
@@ -48,9 +47,14 @@ pub(crate) struct QuorumOptions {
 }
 
 pub(crate) async fn set_maintenance(context: &Context, args: &Maintenance) -> Result<(), Failure> {
-    let until_unix_ms = args
-        .for_s
-        .map_or(0, |s| unix_ms().saturating_add(s * 1_000));
+    let until_unix_ms = match args.for_s {
+        Some(for_s) => {
+            // The leader's clock ends the mode, and this machine's clock may differ from it.
+            let leader_unix_ms = context.client.schedules().await?.now_unix_ms;
+            leader_unix_ms.saturating_add(for_s * 1_000)
+        }
+        None => 0,
+    };
     let mut all = Vec::new();
     for name in &args.servers {
         all.push(context.server(name).await?);

@@ -9,6 +9,7 @@ use super::super::model::{Phase, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use crate::wording::text;
+use shardmap::level::Level;
 use shardmap::units::{Nsid, ReplicaId, ServerId};
 use std::collections::BTreeSet;
 
@@ -35,6 +36,7 @@ impl Step<'_> {
                     "use a shorter time, or `ubsctl server drain`",
                 ));
             }
+            self.check_maintenance_end(&name, until_unix_ms)?;
             self.may_stop(id, silent, unreadable)?;
         }
         let server = self.state.servers.get_mut(&id).expect("just seen");
@@ -49,6 +51,17 @@ impl Step<'_> {
             self.emit(Change::Noted(Subject::Server(id), text));
         }
         Ok(Reply::Done)
+    }
+
+    /// Refuses an end in the past. The leader would end the mode at once, while the operator stops the server.
+    fn check_maintenance_end(&self, name: &str, until_unix_ms: u64) -> Result<(), Refusal> {
+        if self.state.level() < Level(14) || until_unix_ms >= self.at_unix_ms {
+            return Ok(());
+        }
+        Err(Refusal::invalid(
+            format!("the maintenance mode of server {name} would end in the past"),
+            "use a longer time, or correct the clock of this machine or of metad's leader",
+        ))
     }
 
     /// Refuses if a volume would have too few in-sync replicas without this server, the servers that are not reporting,
