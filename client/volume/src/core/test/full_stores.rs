@@ -375,3 +375,35 @@ fn a_target_does_not_join_without_the_blocks_of_a_vote_that_undoes_a_write() {
     assert!(script.serve(vote).contains(&ask(1, 1, &[0, 1, 2])));
     script.committed(1, 2, &[0, 1, 2]);
 }
+
+#[test]
+fn a_target_copies_a_refused_block_again_if_its_source_is_removed_before_the_vote() {
+    let mut script = attached(3, 1);
+    script.lose(2, (0, 1), &[0, 1]);
+    script.stores[1].differs = vec![0];
+    script.now += 60_000 * MS;
+    let opened = script.open(2);
+    let is_complete = |what: &Command| matches!(what, Command::CompleteSlice(_));
+    let completing = script.serve_except(opened, |_, what| is_complete(what));
+    let sent = script.host(1, write(5, false));
+    let sent = script.serve_except(sent, |to, _| to == 1);
+    let refused = script.fault(command_to(&sent, 1, is_write), Fault::NoSpace);
+
+    // The vote waits for its flush, so the resilver copies the block while the members differ.
+    let flushes = script.serve_except(refused, |_, what| matches!(what, Command::Flush));
+    assert_eq!(script.serve(completing), []);
+    assert_eq!(copied(&script, 2), [(5, 1)]);
+    let read = script.sent.iter().find(|(_, what)| is_read(what));
+    let source = read.expect("the block was copied").0;
+    let other = 1 - source;
+    script.lose(source, (1, 2), &[other]);
+    let join = ask(2, 2, &[other, 2]);
+    let rest = script.serve(flushes);
+    assert!(!rest.contains(&join), "it has the removed member's copy");
+
+    script.step(Event::PathLost(Members::one(at(2))));
+    script.now += 60_000 * MS;
+    let opened = script.open(2);
+    assert_eq!(script.serve(opened), [join]);
+    assert_eq!(copied(&script, 2), [(5, 1), (5, 1)]);
+}
