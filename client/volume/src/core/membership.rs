@@ -336,6 +336,10 @@ impl Replicator {
         for at in before.minus(isr).iter() {
             self.exclude(at, step);
         }
+        if !isr.covers(before) && !self.reconcile.is_empty() {
+            // The target may have the copy of a removed member, which no vote will see (rule C4).
+            self.abort_resilver(step);
+        }
         for at in isr.minus(before).iter() {
             self.on_joined(at, step);
         }

@@ -24,9 +24,6 @@ impl Replicator {
 
     /// Aborts a resilver whose target has not confirmed the volume's size to metad. It is retried later.
     pub(super) fn on_join_rejected(&mut self, step: &mut Step) {
-        self.target()
-            .iter()
-            .for_each(|at| self.note_unreconciled(at));
         self.resilver_mut().cancel_join();
         self.abort_resilver(step);
     }

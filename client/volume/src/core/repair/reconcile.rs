@@ -431,7 +431,7 @@ impl Replicator {
         step.wake_waiting = true;
     }
 
-    /// Records the blocks that are not yet reconciled as missed by a store that is no longer a member.
+    /// Records the blocks that are not yet reconciled as missed by a store that receives no writes.
     pub(in crate::core) fn note_unreconciled(&mut self, at: Position) {
         self.reconcile.failed.remove(&at);
         if !self.reconcile.is_empty() {

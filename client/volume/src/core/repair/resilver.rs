@@ -698,6 +698,7 @@ impl Replicator {
         self.flushes.cancel(FlushFor::Resilver);
         self.drop_session(at, step);
         self.leave_write_set(at, step);
+        self.note_unreconciled(at);
         let store = self.replicas[at].store;
         step.trace(TraceEvent::DropRs { store });
     }
