@@ -42,7 +42,10 @@ impl Step<'_> {
             return Err(Refusal::not_found("store", id));
         }
         let here = self.state.slices.by_key(SliceKey::Store(id));
-        let here = here.filter(|(nsid, s)| s.confirmed || self.has_missed_growth(**nsid));
+        // After a restore, a store may have confirmed its slice to the lost metad.
+        let here = here.filter(|(nsid, s)| {
+            s.confirmed || self.has_missed_growth(**nsid) || self.tracks_reverts_of(s.volume)
+        });
         let volumes: BTreeSet<VolumeId> = here.map(|(_, s)| s.volume).collect();
         let (mut kept, mut lost) = (BTreeSet::new(), BTreeSet::new());
         for volume in volumes {
@@ -131,10 +134,15 @@ impl Step<'_> {
         self.end_assignments(id);
     }
 
+    /// Returns whether the verification of this volume is pending, and will consider the reverts until then.
+    fn tracks_reverts_of(&self, id: VolumeId) -> bool {
+        self.state.level() >= Level(14) && self.is_outdated(id)
+    }
+
     /// Records a revert for [`Self::remove_reverted_members`] and [`Self::fence_if_reverted`]. Only the verification
     /// shows whether it affects a last copy.
     fn note_unverified_revert(&mut self, id: VolumeId, store: StoreId) {
-        if self.state.level() >= Level(14) && self.is_outdated(id) {
+        if self.tracks_reverts_of(id) {
             let volume = self.state.volumes.get_mut(&id).expect("just read");
             volume.reverted_since_restore.insert(store);
         }
@@ -254,6 +262,20 @@ impl Step<'_> {
         else {
             return Ok(());
         };
+        if self.tracks_reverts_of(clone) {
+            let name = &volume.name;
+            return Err(Refusal::new(
+                RefusalCode::LastReplica,
+                format!(
+                    "{id} was reverted to an old image, and may have the only in-sync replica of clone {name}, which \
+                     is not verified yet"
+                ),
+                format!(
+                    "if the clone has another in-sync replica, run `ubsctl store give-up {id} --volume {name}`; \
+                     otherwise delete the clone"
+                ),
+            ));
+        }
         Err(Refusal::new(
             RefusalCode::LastReplica,
             text!(
@@ -422,6 +444,43 @@ mod test {
         it.run(Command::ForceDetach { volume: clone });
         it.run(requests::delete(clone, false));
         assert_eq!(kept(&mut it, 1), 0);
+    }
+
+    #[test]
+    fn a_store_with_an_unverified_clone_opens_when_the_clone_is_verified_without_it() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        let epoch = it.attach(1).epoch;
+        it.run(requests::snapshot(&[VOL], "mon"));
+        it.run(requests::complete(VOL, epoch, 1));
+        let clone = VolumeId([9; 16]);
+        it.run(create(clone, "c", VOL, 1));
+        it.confirm_all();
+        it.run(Command::BeginLineage { lineage: 2 });
+        it.verify(VOL, &[2, 3]);
+        let store = StoreId(1);
+        let Reply::Refused(refusal) = it.run(Command::ReportReverted { store }) else {
+            panic!("the store may have the last copy of the clone")
+        };
+        assert!(refusal.to_string().contains("--volume c`"), "{refusal}");
+
+        let change = VolumeChange::DeclareLost(ReplicaId(1));
+        it.run(Command::ChangeVolume {
+            volume: clone,
+            change,
+        });
+        it.verify(clone, &[2, 3]);
+        assert_eq!(kept(&mut it, 1), 0);
+    }
+
+    #[test]
+    fn a_slice_that_was_created_after_the_backup_of_metad_is_kept() {
+        for (level, slices) in [(Level(13), 0), (Level(14), 1)] {
+            let mut it = TestCluster::at_level(level, 3);
+            it.run(Command::CreateVolume(NewVolume::new(VOL, "v", 1 << 30)));
+            it.run(Command::BeginLineage { lineage: 2 });
+            assert_eq!(kept(&mut it, 1), slices, "{level:?}");
+        }
     }
 
     /// Restores metad, and then reverts these stores.
