@@ -48,12 +48,12 @@ pub(crate) struct QuorumOptions {
 
 pub(crate) async fn set_maintenance(context: &Context, args: &Maintenance) -> Result<(), Failure> {
     let until_unix_ms = match args.for_s {
+        None | Some(0) => 0,
         Some(for_s) => {
             // The leader's clock ends the mode, and this machine's clock may differ from it.
             let leader_unix_ms = context.client.schedules().await?.now_unix_ms;
             leader_unix_ms.saturating_add(for_s * 1_000)
         }
-        None => 0,
     };
     let mut all = Vec::new();
     for name in &args.servers {
