@@ -37,6 +37,9 @@ struct MockFrontEnd {
     /// The number of requests that the gate has not admitted yet.
     waiting: u32,
     iterations: u32,
+    device_blocks: u64,
+    /// The size of the resize that is in progress. As with ublk, there is at most one.
+    growing_to: Option<u64>,
 }
 
 impl FrontEnd for MockFrontEnd {
@@ -79,8 +82,15 @@ impl FrontEnd for MockFrontEnd {
         Ok(())
     }
 
-    fn grow(&mut self, _: VolumeId, _: u64) -> Result<(), String> {
-        panic!("there is no device")
+    fn grow(&mut self, _: VolumeId, size_blocks: u64) -> Result<(), String> {
+        if size_blocks <= self.device_blocks {
+            return Ok(());
+        }
+        if self.growing_to.is_some() {
+            return Err("it is already growing".into());
+        }
+        self.growing_to = Some(size_blocks);
+        Ok(())
     }
 
     fn stop(&mut self, _: &mut dyn Driver, _: &mut Gate, _: VolumeId) -> bool {

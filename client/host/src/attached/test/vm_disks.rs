@@ -159,3 +159,21 @@ fn the_next_attachment_of_a_disk_gets_no_new_burst() {
         fixture.world.run_for(1_000_000);
     }
 }
+
+#[test]
+fn a_device_follows_a_growth_that_arrives_during_its_resize() {
+    let mut fixture = orphan(Some(ASSIGNMENT));
+    fixture.ask(stand_by());
+    fixture.on(|attached, io| {
+        attached.front_end.device_blocks = 512;
+        attached.on_device(io, DeviceEvent::Live(VOLUME, "/dev/ublkb0".into()));
+        attached.request(io, VOLUME, Request::Grow(2048));
+        for size_blocks in [1024, 2048] {
+            assert_eq!(attached.front_end.growing_to.take(), Some(size_blocks));
+            attached.front_end.device_blocks = size_blocks;
+            attached.on_device(io, DeviceEvent::Grown(VOLUME));
+        }
+        assert_eq!(attached.front_end.growing_to, None);
+        assert!(!attached.attached[&VOLUME].has_old_size);
+    });
+}
