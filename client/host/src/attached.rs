@@ -347,6 +347,18 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         }
     }
 
+    /// Handles a finished resize. The device may have refused a larger size meanwhile, which is then requested again.
+    fn on_device_grown(&mut self, volume: VolumeId) {
+        let attached = self.attached.get(&volume);
+        let refused = attached.filter(|a| a.has_old_size && a.stage == Stage::Device);
+        let refused_blocks = refused.map(|a| a.size_blocks);
+        self.notify_size(volume, Ok(()));
+        self.notify_status(volume);
+        if let Some(size_blocks) = refused_blocks {
+            self.grow_device(volume, size_blocks);
+        }
+    }
+
     fn notify_size(&mut self, volume: VolumeId, grown: Result<(), String>) {
         let Some(attached) = self.attached.get_mut(&volume) else {
             return;
@@ -553,10 +565,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                 }
             }
             DeviceEvent::Gone(volume) => self.leave(io, volume),
-            DeviceEvent::Grown(volume) => {
-                self.notify_size(volume, Ok(()));
-                self.notify_status(volume);
-            }
+            DeviceEvent::Grown(volume) => self.on_device_grown(volume),
             DeviceEvent::NotGrown(volume, reason) => self.notify_size(volume, Err(reason)),
             DeviceEvent::Clients(volume, clients) => {
                 self.notify(volume, HostEvent::Clients(clients))
