@@ -4,9 +4,10 @@
 use crate::desired_state::attachments_of_host;
 use crate::model::GroupStep;
 use crate::test::{TestCluster, VOL, requests};
-use crate::{Command, HostId, RefusalCode, Reply};
+use crate::{Command, HostId, RefusalCode, Reply, VolumeChange};
 use shardmap::generations::SnapshotState;
-use shardmap::units::{Epoch, Generation, VolumeId};
+use shardmap::level::Level;
+use shardmap::units::{Epoch, Generation, StoreId, VolumeId};
 use std::collections::BTreeMap;
 
 const SECOND: VolumeId = VolumeId([8; 16]);
@@ -95,6 +96,38 @@ fn a_group_is_cut_when_all_volumes_hold_and_complete_when_all_parts_are() {
         assert_eq!(state(&it, volume), Some(SnapshotState::Complete));
     }
     assert!(it.state.groups.is_empty());
+}
+
+#[test]
+fn a_revert_of_the_last_copy_of_a_finished_part_aborts_the_group() {
+    let (mut it, [first, second]) = begun();
+    it.run(hold(VOL, first));
+    it.run(hold(SECOND, second));
+    it.run(complete(VOL, first, true));
+    for nsid in it.state.volumes[&VOL].slices.clone() {
+        assert!(!is_abandoned(&it, VOL), "another replica has the part");
+        let (volume, change) = (VOL, VolumeChange::SliceReverted(nsid));
+        it.run(Command::ChangeVolume { volume, change });
+    }
+    it.run(complete(SECOND, second, true));
+    assert_eq!([state(&it, VOL), state(&it, SECOND)], [None, None]);
+    assert!(it.state.volumes[&VOL].reverted);
+}
+
+/// A storaged would complete the parts with the data of the images, which may be from different times.
+#[test]
+fn a_revert_of_detached_volumes_aborts_their_group_from_level_14() {
+    for level in [13, 14] {
+        let mut it = TestCluster::at_level(Level(level), 3);
+        it.ready_volume();
+        it.second_volume();
+        assert_eq!(it.run(create()), Reply::Done);
+        for store in [1, 2, 3].map(StoreId) {
+            it.run(Command::ReportReverted { store });
+        }
+        let abandoned = [VOL, SECOND].map(|volume| is_abandoned(&it, volume));
+        assert_eq!(abandoned, [level == 14; 2]);
+    }
 }
 
 #[test]
