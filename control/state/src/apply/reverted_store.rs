@@ -131,7 +131,18 @@ impl Step<'_> {
         if self.state.level() >= Level(13) && volume.verified && volume.head > FIRST_GENERATION {
             self.state.volumes.get_mut(&id).expect("just read").reverted = true;
         }
+        self.abort_group_after_revert(id);
         self.end_assignments(id);
+    }
+
+    /// Aborts the pending group snapshot of a volume whose last replica was reverted (rule G6). The replica may lack
+    /// its finished part, or writes that precede the cut.
+    fn abort_group_after_revert(&mut self, id: VolumeId) {
+        if self.state.level() >= Level(14)
+            && let Some(part) = self.state.volumes[&id].pending_part()
+        {
+            self.abort_group(part.group);
+        }
     }
 
     /// Returns whether the verification of this volume is pending, and will consider the reverts until then.
