@@ -27,7 +27,7 @@ online_stores() { [ "$(ubsctl store ls -o json | grep -c '"state": "online"')" =
 wait_for 120 "six stores" online_stores 6
 for name in v1 v2; do ubsctl volume create $name --size 16MiB --replicas 3 --wait; done
 id=$(ubsctl store ls -o json | awk -v uuid="$uuid" -F'[:,]' '/"id"/ {id = $2 + 0} index($0, uuid) {print id}')
-is_on_victim() { ubsctl volume show "$1" -o json | grep -q "\"store\": $id\$"; }
+is_on_victim() { ubsctl volume show "$1" -o json | grep -q "\"store\": $id,\{0,1\}\$"; }
 if is_on_victim v1; then affected=v1 other=v2; else affected=v2 other=v1; fi
 is_on_victim $affected || lose "store-$id is in neither volume"
 is_on_victim $other && lose "store-$id is in both volumes"

@@ -29,7 +29,7 @@ dev2=$dev
 attach v1 dev
 uuid=$(ubsctl store show $dir/storaged2/store.img -o json | field uuid)
 stuck=$(ubsctl store ls -o json | awk -v uuid="$uuid" -F'[:,]' '/"id"/ {id = $2 + 0} index($0, uuid) {print id}')
-is_on() { ubsctl volume show "$1" -o json | grep -q "\"store\": $2\$"; }
+is_on() { ubsctl volume show "$1" -o json | grep -q "\"store\": $2,\{0,1\}\$"; }
 set -- v1 v2
 is_on v1 "$stuck" || { set -- v2 v1; between=$dev dev=$dev2 dev2=$between; }
 is_on "$1" "$stuck" || lose "store-$stuck is in neither volume"
