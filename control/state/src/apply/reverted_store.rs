@@ -358,7 +358,7 @@ mod test {
     use crate::test::{TestCluster, VOL, replicas, requests};
     use crate::{Command, HostId, NewVolume, RefusalCode, Reply, VolumeChange};
     use shardmap::level::Level;
-    use shardmap::units::{Generation, OpenId, StoreId, VolumeId};
+    use shardmap::units::{Generation, OpenId, ReplicaId, StoreId, VolumeId};
 
     fn kept(it: &mut TestCluster, store: u32) -> usize {
         let store = StoreId(store);
