@@ -398,7 +398,7 @@ fn a_target_copies_a_refused_block_again_if_its_source_is_removed_before_the_vot
     let other = 1 - source;
     script.lose(source, (1, 2), &[other]);
     let join = ask(2, 2, &[other, 2]);
-    let rest = script.serve(flushes);
+    let rest = script.serve_except(flushes, |to, _| to == source);
     assert!(!rest.contains(&join), "it has the removed member's copy");
 
     script.step(Event::PathLost(Members::one(at(2))));

@@ -706,7 +706,7 @@ fn a_scrub_resumes_at_its_position_after_a_clean_stop() {
     assert_eq!(scrub_pass(&mut world).len(), 4);
 }
 
-/// A transient error has no effect. A persistent error is counted, and leaves the blocks unverified while it lasts.
+/// A transient error has no effect. A persistent error leaves the blocks unverified, and is counted.
 #[test]
 fn a_failed_read_of_a_checksum_block_is_retried() {
     use crate::limits::CHECKSUM_READ_TRIES_MAX;
@@ -730,11 +730,25 @@ fn a_failed_read_of_a_checksum_block_is_retried() {
         assert_eq!(corrupt, !retries_exhausted, "{response:?}");
         let damaged = world.core.counts().checksum_blocks_damaged;
         assert_eq!(damaged, u64::from(retries_exhausted));
-
-        let id = world.submit(1, compare(0, 16));
-        world.settle();
-        let response = world.responses.remove(&id).expect("answered");
-        let corrupt = matches!(response, Err(StoreFault::Corrupt { .. }));
-        assert!(corrupt, "after {failures} failures: {response:?}");
     }
+}
+
+#[test]
+fn a_checksum_block_is_read_again_after_an_outage_of_the_disk() {
+    let mut world = old_world();
+    world.ok(1, write(0, 16, true));
+    unmark(&mut world).unwrap();
+    world.lose_power(|| false);
+    world.outstanding.clear();
+    world.reopen();
+    world.open_session(1);
+    world.submit(1, read(0, 16));
+    for _ in 0..crate::limits::CHECKSUM_READ_TRIES_MAX {
+        assert!(world.fail(|p| matches!(p, Pending::MetaRead { .. })));
+    }
+    world.settle();
+    assert_eq!(unknown(&world), 16);
+
+    corrupt_block(&mut world, 7);
+    assert_corrupt(&mut world, read(0, 16), 7);
 }
