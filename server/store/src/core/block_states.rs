@@ -288,16 +288,29 @@ impl Core {
             .iter()
             .zip(lba.0..)
             .find(|(block, _)| !is_served(block));
-        let fault = error
-            .or_else(|| bad.map(|(block, lba)| self.fault_of(Nsid(active.nsid), Lba(lba), block)));
+        let fault = error.or_else(|| {
+            bad.map(|(block, lba)| self.fault_of(Nsid(active.nsid), Lba(lba), block, purpose))
+        });
         self.on_data_done(id, fault.map_or(Ok(()), Err), out);
     }
 
-    fn fault_of(&self, nsid: Nsid, lba: Lba, block: &VerifiedBlock) -> StoreFault {
+    fn fault_of(
+        &self,
+        nsid: Nsid,
+        lba: Lba,
+        block: &VerifiedBlock,
+        purpose: &Purpose,
+    ) -> StoreFault {
         match block.stored.filter(|_| block.state != BlockState::Lost) {
             None => StoreFault::Lost { nsid, lba },
             Some(_) if self.is_block_unchecked(nsid.0, block.number) => {
                 StoreFault::Doubtful { nsid, lba }
+            }
+            // This store will never accept the content, so the healer of another replica must not wait for that.
+            Some(UNKNOWN)
+                if block.state == BlockState::Corrupt && matches!(purpose, Purpose::Replica) =>
+            {
+                StoreFault::Lost { nsid, lba }
             }
             Some(UNKNOWN) => StoreFault::ChecksumLost { nsid, lba },
             Some(written) => StoreFault::Corrupt {

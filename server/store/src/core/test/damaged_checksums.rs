@@ -1,14 +1,15 @@
 //! Tests that a damaged checksum block is reported exactly once, and that an unused one is not.
 
-use super::checksums::snapshot;
+use super::checksums::{corrupt_block, snapshot};
 use super::crash::stop_and_start;
 use super::device::BLOCK;
 use super::doubtful_blocks::{power_cycle, states};
 use super::world::{Pending, World, range, write};
+use crate::core::errors::StoreFault;
 use crate::core::format::checksums::CHECKSUMS;
 use crate::core::io::Command;
-use shardmap::units::Generation;
-use slice::recovery::BlockState::{ChecksumLost, Proven};
+use shardmap::units::{Generation, Lba};
+use slice::recovery::BlockState::{ChecksumLost, Corrupt, Proven};
 
 /// Returns a store with data in two checksum blocks, of which only the second is cached.
 fn two_blocks() -> World {
@@ -79,6 +80,18 @@ fn a_damaged_checksum_block_is_reported_once_until_it_is_rewritten() {
             assert_eq!(world.core.counts().checksum_blocks_damaged, count);
         }
     }
+}
+
+#[test]
+fn a_corrupt_block_that_loses_its_checksum_counts_as_lost_for_other_replicas() {
+    let mut world = two_blocks();
+    corrupt_block(&mut world, 0);
+    assert_eq!(states(&mut world, 0, 0, 1), [Corrupt]);
+    evict_first_block(&mut world);
+    invert(&mut world, IN_CHECKSUMS);
+    let mut fetch = |lba| world.run(1, Command::ReadReplica(Lba(lba), Generation(0)));
+    assert!(matches!(fetch(0), Err(StoreFault::Lost { .. })));
+    assert!(matches!(fetch(16), Err(StoreFault::ChecksumLost { .. })));
 }
 
 #[test]
