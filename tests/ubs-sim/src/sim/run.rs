@@ -339,7 +339,8 @@ impl Sim {
         let stores: Vec<_> = slots.map(|(_, store)| store).collect();
         let store = stores[index(&mut self.fault_prng, stores.len())];
         // If the only other copy is a damaged backup, the leader waits for the old disk or for the operator.
-        let has_last_good_copy = self.volume_view(VOLUME).is_some_and(|view| {
+        let volumes = self.metad.state.volumes.keys();
+        let has_last_good_copy = volumes.filter_map(|id| self.volume_view(*id)).any(|view| {
             view.s3_replica.as_ref().is_some_and(|s3| s3.damaged)
                 && control_health::guards::discard::must_wait_for(&view, store.real_id())
         });
