@@ -422,7 +422,9 @@ pub enum AttachFault {
 pub enum FailReason {
     #[error("a newer attachment holds the volume, or metad has ended this one")]
     Fenced,
-    #[error("every in-sync store of a shard restarted and lost unflushed writes")]
+    #[error(
+        "every in-sync store of a shard has lost writes: it restarted before a flush, or its disk was reverted"
+    )]
     DataLost,
     #[error("the membership in metad changed unexpectedly during this attachment")]
     Membership,
