@@ -106,7 +106,13 @@ pub(crate) fn may_have_diverged(slice: &Slice, newest: &Stamp) -> bool {
         (0, _) => slice.epoch.lineage(),
         _ => slice.stamp.seq.lineage(),
     };
-    lineage < newest.seq.lineage()
+    lineage < newest.seq.lineage() && !awaits_first_stamp(slice, newest)
+}
+
+/// Returns whether the verification that ended that restore has opened a slice and found it in sync, but the holder has
+/// stopped before it stamped the slice. The volume cannot have continued without it under that stamp.
+fn awaits_first_stamp(slice: &Slice, newest: &Stamp) -> bool {
+    newest.seq.0 == slice.epoch.lineage() << 48 && newest.in_sync.contains(&slice.slot)
 }
 
 /// Picks the slice that occupies each replica slot. A slot has several if a store that was removed still has its old

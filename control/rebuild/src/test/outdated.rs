@@ -92,6 +92,28 @@ fn a_last_copy_that_no_holder_has_opened_is_used_if_the_operator_accepts_it() {
 }
 
 #[test]
+fn a_last_copy_that_missed_the_first_stamp_after_a_restore_is_used_if_the_operator_accepts_it() {
+    let mut slices = mirrors();
+    for slice in &mut slices {
+        (slice.shape, slice.epoch) = (shape(3, 1), Epoch::new(65, 1).unwrap());
+        slice.stamp = stamp(65 << 48, &[0, 1, 2], &[0, 1, 2]);
+    }
+    slices[1].stamp.seq.0 = 1;
+    let files = spread(slices.clone());
+    assert_eq!(obstacle(&files, false), missing_members(&[1]));
+    let state = rebuild(&files, &options(false, true)).unwrap().state;
+    assert_eq!(in_sync(&state.unwrap()), [1, 2, 3]);
+
+    // The verification has not seen this slice, so the member may be another one.
+    slices[1].epoch = Epoch::new(1, 5).unwrap();
+    let left_out = obstacle(&spread(slices), true);
+    assert!(
+        matches!(left_out, Obstacle::MissingShard(_)),
+        "{left_out:?}"
+    );
+}
+
+#[test]
 fn a_slice_that_was_replaced_after_an_earlier_rebuild_adds_no_replica() {
     for (replicas, stride) in [(2, 2), (2, 3), (3, 3)] {
         let mut model = model::Model::new(replicas, stride);
