@@ -26,6 +26,8 @@
 (*   PlaceAgain,          apply/creation.rs                                *)
 (*   StartWithout, Ready                                                   *)
 (*   Commit               apply/attach.rs  Step::set_isr                   *)
+(*   Take                 apply/move_replica.rs                            *)
+(*                        Step::cancel_needed_removals, at level 14        *)
 (*   Make, Gone           control/state/src/desired_state.rs,              *)
 (*                        server/store/src/core/clones.rs                         *)
 (*   Fill, Ask            client/volume/src/core/replica_slots.rs, repair/        *)
@@ -55,11 +57,12 @@ VARIABLES
   sl,     \* slices that metad knows or knew, by NSID: volume, store, position, "seat" "drop" "gone"
   isr,    \* of each volume, the slices that are in sync
   lv,     \* the slices that are to leave
-  want,   \* the stores that are draining
+  want,   \* the stores that are draining, or are being replaced because they are offline
   md,     \* slices on the medium: "none" "part" "stale" "whole", and "blank": partial, but claims to be complete
   hold,   \* for each volume, the in-sync set as its holder knows it
   rq,     \* the in-sync set that the holder has requested; {}: none
-  b       \* budgets; whether "v" is still new, and the stores that died meanwhile
+  b       \* budgets; whether "v" is still new, and the stores that died meanwhile;
+          \* the stores in want that are known to be draining, or to be only offline (see Take)
 
 vars == <<sl, isr, lv, want, md, hold, rq, b>>
 
@@ -74,7 +77,8 @@ Init ==
   /\ md   = [n \in DOMAIN sl |-> IF Creating THEN "none" ELSE "whole"]
   /\ hold = isr
   /\ rq   = [v \in Vols |-> {}]
-  /\ b    = [drain |-> 0, back |-> 0, lose |-> 0, new |-> Creating, dead |-> {}]
+  /\ b    = [drain |-> 0, back |-> 0, lose |-> 0, new |-> Creating, dead |-> {},
+             draining |-> {}, offline |-> {}]
 
 -----------------------------------------------------------------------------
 Seats(S, v)      == {n \in DOMAIN S : S[n].v = v /\ S[n].st = "seat"}
@@ -224,10 +228,24 @@ GiveUp(v) ==
   /\ rq' = [rq EXCEPT ![v] = {}]
   /\ UNCHANGED <<sl, isr, lv, want, md, hold, b>>
 
-\* Another holder takes the volume, and the pending request arrives too late.
+\* The leaving slices that are in sync while no replacement is. A slice is excluded if its store has
+\* a second slice of the volume at that position, because clones cannot move between the two.
+Unreplaced(v) ==
+  {n \in lv[v] \cap isr[v] :
+     /\ Heirs(v, n) \cap isr[v] = {}
+     /\ \A m \in Seats(sl, v) : Beside(sl, n, m) => sl[m].s # sl[n].s}
+
+\* Another holder takes the volume, and the pending request arrives too late. metad cancels the
+\* removal of each unreplaced slice, unless its store is draining. A store that is only offline keeps
+\* its slice. No other action depends on why a store is in want. To save states, the first Take that
+\* needs the reason chooses it, and the choice holds until Undrain.
 Take(v) ==
+  LET undecided == ({sl[n].s : n \in Unreplaced(v)} \cap want) \ (b.draining \cup b.offline) IN
+  \E offline \in SUBSET undecided : \E draining \in {b.draining \cup (undecided \ offline)} :
+  /\ Ended(sl, v, isr[v], lv[v] \ {n \in Unreplaced(v) : sl[n].s \notin draining})
   /\ rq' = [rq EXCEPT ![v] = {}] /\ hold' = [hold EXCEPT ![v] = isr[v]]
-  /\ UNCHANGED <<sl, isr, lv, want, md, b>>
+  /\ b' = [b EXCEPT !.draining = draining, !.offline = @ \cup offline]
+  /\ UNCHANGED <<want, md>>
 
 -----------------------------------------------------------------------------
 (* Stores *)
@@ -262,7 +280,8 @@ Drain(s) ==
 
 Undrain(s) ==
   /\ s \in want /\ b.back < MaxBack
-  /\ want' = want \ {s} /\ b' = [b EXCEPT !.back = @ + 1]
+  /\ want' = want \ {s}
+  /\ b' = [b EXCEPT !.back = @ + 1, !.draining = @ \ {s}, !.offline = @ \ {s}]
   /\ UNCHANGED <<sl, isr, lv, md, rq, hold>>
 
 \* The conditions before the actions repeat what those require, so that TLC skips them early.
