@@ -57,7 +57,8 @@ wait_for 600 "all volumes to be online with one reactor" all_online
 say "clientd takes over after all storage servers have restarted without it"
 ubsctl dev kill --dir $dir clientd > /dev/null
 for server in storaged1 storaged2 storaged3; do
-    ubsctl dev kill --dir $dir $server > /dev/null
+    # Only a clean stop proves that no write was lost. After a crash of all servers, clientd removes the devices.
+    ubsctl dev stop --dir $dir $server > /dev/null
     ubsctl dev start --dir $dir $server > /dev/null
 done
 ubsctl dev start --dir $dir clientd > /dev/null
