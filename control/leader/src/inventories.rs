@@ -26,6 +26,8 @@ pub(crate) struct Inventories {
 pub(crate) struct AdoptionStatus {
     /// The recorded volumes that are held back, each with the check that its record had at the time.
     pub(crate) holds: BTreeMap<VolumeId, (Hold, InventoryCheck)>,
+    /// The held volumes whose slices have changed since the planning.
+    outdated: BTreeSet<VolumeId>,
     /// See [`Holdings::absent_members`].
     pub(crate) absent: BTreeSet<Nsid>,
     /// The volumes that may still adopt leftovers on each store.
@@ -41,10 +43,24 @@ impl AdoptionStatus {
             .count()
     }
 
-    /// Returns why a volume is held back, unless the operator has decided about it since the planning.
+    /// Returns why a volume is held back, unless its slices have changed or the operator has decided about it since the
+    /// planning.
     pub(crate) fn hold(&self, state: &State, id: VolumeId) -> Option<&Hold> {
         let (hold, check) = self.holds.get(&id)?;
-        (state.volumes.get(&id)?.inventory_check == *check).then_some(hold)
+        let is_undecided = state.volumes.get(&id)?.inventory_check == *check;
+        (is_undecided && !self.outdated.contains(&id)).then_some(hold)
+    }
+
+    /// Notes the held volumes whose slices differ between two versions of a page.
+    fn note_changes(&mut self, before: &[Slice], after: &[Slice]) {
+        for (page, other) in [(before, after), (after, before)] {
+            for slice in page {
+                let id = VolumeId(slice.volume.into_bytes());
+                if self.holds.contains_key(&id) && !other.contains(slice) {
+                    self.outdated.insert(id);
+                }
+            }
+        }
     }
 }
 
@@ -72,7 +88,7 @@ impl Inventories {
             if let Some(page) = page.filter(is_current) {
                 let key = (id, page.store);
                 let mut pages = before.remove(&key).unwrap_or_default();
-                has_changed |= insert(&mut pages, page);
+                has_changed |= insert(&mut pages, page, &mut self.status);
                 stores.insert(key, pages);
             } else if state.lineage() == 1
                 && reported.unknown_slices == 0
@@ -114,10 +130,15 @@ impl Inventories {
 }
 
 /// Returns whether the page differs from the one that it replaces.
-fn insert(pages: &mut Pages, page: InventoryPage) -> bool {
+fn insert(pages: &mut Pages, page: InventoryPage, status: &mut AdoptionStatus) -> bool {
     if pages.len() != usize::from(page.pages) {
         *pages = vec![None; page.pages.into()];
     }
     let known = &mut pages[usize::from(page.page)];
-    known.replace(page.slices) != *known
+    if known.as_ref() == Some(&page.slices) {
+        return false;
+    }
+    status.note_changes(known.as_deref().unwrap_or_default(), &page.slices);
+    *known = Some(page.slices);
+    true
 }

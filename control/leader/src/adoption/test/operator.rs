@@ -58,3 +58,19 @@ fn a_missing_member_is_named_by_its_store() {
         );
     }
 }
+
+#[test]
+fn the_advice_to_accept_stale_data_ends_as_soon_as_the_late_stamp_is_reported() {
+    let advice = |lab: &Lab| lab.listed().unverified.unwrap().adoption;
+    let mut lab = Lab::restored();
+    lab.put(VOL, 5, &[(1, 1, 0), (2, 2, 1), (3, 3, 2)]);
+    lab.disks[0].1.stamp.seq = MembershipSeq(1);
+    lab.report(&ALL);
+    lab.put(NEW, 1, &[(1, 10, 0)]);
+    lab.send(1, |_| ());
+    assert!(advice(&lab).contains("--accept-stale"), "{}", advice(&lab));
+
+    lab.disks[0].1.stamp.seq = MembershipSeq(5);
+    lab.send(1, |_| ());
+    assert!(!advice(&lab).contains("--accept-stale"), "{}", advice(&lab));
+}
