@@ -19,7 +19,7 @@ impl Step<'_> {
                 return Err(Refusal::new(
                     RefusalCode::NotFound,
                     format!("no matching leftover slice of volume {volume} is reported"),
-                    "`ubsctl store leftovers` lists them",
+                    "`ubsctl store leftovers` lists them, and `ubsctl doctor` says if a volume still needs them",
                 ));
             }
             RecoveryChange::KeepRecords(approvals) => {
