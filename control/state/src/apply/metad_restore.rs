@@ -180,6 +180,7 @@ impl Step<'_> {
             volume.offline_resilver = None;
             volume.unfenced = true; // its holder in the lost lineage may still write
             volume.reads.lowest = 0; // and its views may still be read
+            volume.reverted_since_restore.clear();
             // A view has no membership to verify.
             volume.verified = volume.origin.is_some();
         }

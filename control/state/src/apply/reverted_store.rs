@@ -303,9 +303,7 @@ impl Step<'_> {
 
 /// Returns the members that were reverted since the restore of metad, and whose shards all have a member that was not.
 fn replaceable_reverted_members(volume: &Volume) -> BTreeSet<ReplicaId> {
-    let mut intact = volume.isr.clone();
-    intact.retain(|store| !volume.reverted_since_restore.contains(&store.real_id()));
-    let map = &volume.map;
+    let (map, intact) = (&volume.map, volume.members_not_reverted_since_restore());
     let needed: BTreeSet<ReplicaId> = map
         .existing_period()
         .filter(|shard| !map.stores_of(*shard).any(|store| intact.contains(&store)))

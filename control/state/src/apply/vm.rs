@@ -185,11 +185,10 @@ impl Step<'_> {
     /// reverted since the restore of metad. Any other holder has served nothing yet, and continues.
     pub(super) fn fence_if_reverted(&mut self, id: VolumeId) -> Option<Reply> {
         let volume = self.state.volumes.get_mut(&id).expect("just verified");
-        let reverted = std::mem::take(&mut volume.reverted_since_restore);
+        let intact = volume.members_not_reverted_since_restore();
+        volume.reverted_since_restore.clear();
         let held = volume.attachment?;
         let is_reclaimed = volume.vm && held.since.lineage() < held.epoch.lineage();
-        let mut intact = volume.isr.clone();
-        intact.retain(|store| !reverted.contains(&store.real_id()));
         if !is_reclaimed || intact == volume.isr || shard_without(&volume.map, &intact).is_none() {
             return None;
         }
@@ -204,7 +203,6 @@ impl Step<'_> {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         (volume.pair, volume.equal, volume.released) = (None, None, false);
         volume.force_detached.clear();
-        volume.reverted_since_restore.clear();
         if volume.vm && volume.origin.is_none() && volume.desired.take().is_some() {
             self.emit(Change::DesiredAttachment(id, None));
         }

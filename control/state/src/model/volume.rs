@@ -586,6 +586,13 @@ impl Volume {
             && self.leaving.is_disjoint(&self.isr)
     }
 
+    /// Returns the in-sync set without the stores in [`Self::reverted_since_restore`].
+    pub(crate) fn members_not_reverted_since_restore(&self) -> BTreeSet<ReplicaId> {
+        let mut intact = self.isr.clone();
+        intact.retain(|store| !self.reverted_since_restore.contains(&store.real_id()));
+        intact
+    }
+
     /// Iterates over the volume's stores that are not in the in-sync set.
     pub fn out_of_sync(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         let stores = self.map.slots().map(|(_, store)| store);
