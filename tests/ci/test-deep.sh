@@ -19,7 +19,7 @@ names() { rows | cut -d' ' -f1; }
 unit_tests() { # unit_tests ARGUMENTS_OF_THE_TEST_PROGRAMS...
     local log code=0
     log=$(mktemp)
-    "$cargo" test --workspace --lib -- "$@" 2>&1 | tee "$log" || code=1
+    "$cargo" test --workspace --lib --no-fail-fast -- "$@" 2>&1 | tee "$log" || code=1
     grep -q '^test result: .* [1-9][0-9]* passed' "$log" || { echo "no test passed that matches: $*"; code=1; }
     rm -f "$log"
     return $code
