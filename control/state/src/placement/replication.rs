@@ -217,7 +217,11 @@ impl Volume {
 
     /// Returns whether a store's shards have enough other full replicas, for a given set of leaving stores. Only
     /// replicas with the requested stride count, because the others may share a failure domain with them.
-    fn is_surplus_without(&self, leaving: &BTreeSet<ReplicaId>, store: ReplicaId) -> bool {
+    pub(super) fn is_surplus_without(
+        &self,
+        leaving: &BTreeSet<ReplicaId>,
+        store: ReplicaId,
+    ) -> bool {
         let Some(shard_group) = self.map.group_of_store(store) else {
             return false;
         };

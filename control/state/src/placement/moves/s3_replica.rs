@@ -99,11 +99,10 @@ impl S3Plan {
                     false => MoveReason::Joining { to, piece_of },
                 }
             });
-        let leaving = volume
-            .leaving
-            .iter()
-            .copied()
-            .filter(|store| volume.awaits_s3_replica(*store));
+        // A leaving replica that is needed again keeps its failure domain (rule V10).
+        let leaving = volume.leaving.iter().copied().filter(|store| {
+            volume.awaits_s3_replica(*store) && volume.is_surplus_without(&volume.leaving, *store)
+        });
         let missing = volume.missing_s3_groups();
         let missing = missing.map(|shard_group| MoveReason::Missing {
             shard_group,
@@ -160,7 +159,19 @@ pub(super) fn would_join_both_kinds(
         true => is_misplaced(state, volume, store, yielding, kept),
         false => is_beside_s3_slice(state, volume, store),
     };
-    volume.wanted_s3_replica().is_some() && conflicts(to) && !conflicts(from)
+    volume.wanted_s3_replica().is_some()
+        && (conflicts(to) && !conflicts(from) || loses_second_domain(state, volume, from, to))
+}
+
+/// Returns whether an S3 shard group is in sync outside the failure domain of the full replica `from`, but not yet
+/// outside that of its successor `to`.
+fn loses_second_domain(state: &State, volume: &Volume, from: ReplicaId, to: ReplicaId) -> bool {
+    let is_apart = |group, full| {
+        let mut slices = volume.map.stores_of_group(group);
+        slices.any(|s3| volume.stays_in_sync(s3) && !shares_domain(state, volume, full, s3))
+    };
+    let mut groups = volume.s3_groups();
+    !volume.map.is_s3_store(from) && groups.any(|it| is_apart(it, from) && !is_apart(it, to))
 }
 
 /// Returns whether an S3 slice has no failure domain, or shares it with a full replica that stays.

@@ -305,14 +305,7 @@ impl Model {
     /// Counts the in-sync replicas on different servers for each shard of each volume, up to the requested number.
     fn copies(&self) -> Vec<usize> {
         let of_volume = |volume: &Volume| -> Vec<usize> {
-            let of_shard = |shard| {
-                let in_sync = volume
-                    .map
-                    .stores_of(shard)
-                    .filter(|s| volume.isr.contains(s));
-                let servers: BTreeSet<StoreId> = in_sync.map(ReplicaId::real_id).collect();
-                count_groups(volume, shard, |s| volume.isr.contains(&s)).min(servers.len())
-            };
+            let of_shard = |shard| count_copies(volume, shard, |_| true);
             let wanted = |has: usize| has.min(volume.map.replicas().into());
             volume.map.period().map(of_shard).map(wanted).collect()
         };
@@ -355,10 +348,9 @@ impl Model {
                 continue;
             };
             for shard in clone.map.period() {
-                let can_have =
-                    count_groups(parent, shard, |s| parent.isr.contains(&s) && self.takes(s));
+                let can_have = count_copies(parent, shard, |s| self.takes(s));
                 let can_have = can_have.min(clone.map.replicas().into());
-                let has = count_groups(clone, shard, |s| clone.isr.contains(&s));
+                let has = count_copies(clone, shard, |_| true);
                 assert!(has >= can_have, "{shard} of a clone lacks a copy{self}");
             }
         }
@@ -462,6 +454,14 @@ impl fmt::Display for Model {
 fn count_groups(volume: &Volume, shard: ShardIndex, is: impl Fn(ReplicaId) -> bool) -> usize {
     let has = |shard_group| volume.map.stores_of_group(shard_group).any(&is);
     volume.map.replicas_in_distinct_domains(shard, has)
+}
+
+/// Counts the in-sync replicas of a shard for which `is` holds. Those of one shard group or server count once.
+fn count_copies(volume: &Volume, shard: ShardIndex, is: impl Fn(ReplicaId) -> bool) -> usize {
+    let counts = |store: ReplicaId| volume.isr.contains(&store) && is(store);
+    let stores = volume.map.stores_of(shard).filter(|store| counts(*store));
+    let servers: BTreeSet<StoreId> = stores.map(ReplicaId::real_id).collect();
+    count_groups(volume, shard, counts).min(servers.len())
 }
 
 /// Returns how many of these shard groups can each be given a different server on which it is in sync, other than those
@@ -610,6 +610,60 @@ fn the_replacement_of_a_lost_store_stays_during_a_rebalance() {
     years.perform(&Operation::Work(vec![0, 0]));
     let moves_off = |m: &Move| m.from.real_id() == StoreId(5);
     assert!(!years.plan().iter().any(moves_off), "{years}");
+    years.end();
+}
+
+#[test]
+fn a_leaving_replica_does_not_stay_on_a_server_that_has_got_another_one() {
+    let mut years = rebalancing(3);
+    years.lose(StoreId(1));
+    years.change_admin_state(StoreId(4), AdminState::Cordoned);
+    years.perform(&Operation::Work(vec![0, 0]));
+    years.lose(StoreId(3));
+    assert!(years.to_string().contains("@4-leaves"), "{years}");
+    years.end();
+}
+
+#[test]
+fn a_full_replica_stays_until_the_s3_slice_that_moves_beside_it_is_in_sync() {
+    let mut years = Model::new(2, 1);
+    years.perform(&Operation::S3Replica(0, 1, true));
+    years.perform(&Operation::Clone(0));
+    years.perform(&Operation::Clone(0));
+    years.lose(StoreId(2));
+    years.change_admin_state(StoreId(1), AdminState::Draining);
+    years.add();
+    years.perform(&Operation::Work(vec![0; 10]));
+    years.change_admin_state(StoreId(1), AdminState::Cordoned);
+    years.end();
+}
+
+#[test]
+fn a_full_replica_stays_until_every_s3_slice_of_its_shards_is_apart_from_its_successor() {
+    let mut years = Model::new(3, 2);
+    years.perform(&Operation::S3Replica(0, 1, true));
+    years.lose(StoreId(1));
+    years.perform(&Operation::Clone(0));
+    for store in [2, 3] {
+        years.change_admin_state(StoreId(store), AdminState::Draining);
+    }
+    years.work(20);
+    years.add();
+    years.rest();
+    years.lose(StoreId(3));
+    years.change_admin_state(StoreId(2), AdminState::Cordoned);
+    years.end();
+}
+
+#[test]
+fn an_s3_slice_does_not_move_beside_a_leaving_replica_that_is_needed_again() {
+    let mut years = Model::new(5, 2);
+    years.perform(&Operation::S3Replica(0, 1, true));
+    years.perform(&Operation::Work(vec![0, 0, 0, 50, 0, 10, 39]));
+    years.change_admin_state(StoreId(3), AdminState::Draining);
+    years.perform(&Operation::Replicas(0, 2));
+    years.lose(StoreId(5));
+    assert!(years.to_string().contains("@2-leaves"), "{years}");
     years.end();
 }
 
