@@ -82,9 +82,8 @@ impl Device {
 
     /// Discards a range so that it reads as zeroes.
     pub(crate) fn zero(&self, range: BlockRange) -> Result<(), Errno> {
-        let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         match &self.target {
-            Target::File(file) => fallocate(file, how, range.offset_bytes(), range.len_bytes()),
+            Target::File(file) => zero_file(file, range),
             Target::Nbd(export) => export.request(Command::WriteZeroes, Some(range), &[], &mut []),
         }
     }
@@ -94,6 +93,16 @@ impl Device {
             Target::File(file) => rustix::fs::fdatasync(file),
             Target::Nbd(export) => export.request(Command::Flush, None, &[], &mut []),
         }
+    }
+}
+
+/// Punches a hole, or lets the kernel write zeroes if the device cannot, like an NBD device of Linux 6.1.
+fn zero_file(file: &File, range: BlockRange) -> Result<(), Errno> {
+    let (offset, len) = (range.offset_bytes(), range.len_bytes());
+    let zero = |how: FallocateFlags| fallocate(file, how | FallocateFlags::KEEP_SIZE, offset, len);
+    match zero(FallocateFlags::PUNCH_HOLE) {
+        Err(Errno::OPNOTSUPP) => zero(FallocateFlags::ZERO_RANGE),
+        result => result,
     }
 }
 
