@@ -1,10 +1,9 @@
 //! Answers questions about a volume's *replica slots*, the numbered positions that determine which shards each of its
 //! stores holds: which store is in a slot, which store replaces it during a move, and how many bytes it may need.
 
-use super::domain_of;
 use crate::indexes::SliceKey;
 use crate::limits::S3_RESERVATION_DIVISOR;
-use crate::model::{AdminState, Slice, State, Volume};
+use crate::model::{Slice, State, Volume};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::level::Level;
 use shardmap::map::{SLOTS_MAX, ShardGroup, VolumeMap};
@@ -17,35 +16,6 @@ impl State {
     pub fn slices_awaiting_stamp(&self, id: VolumeId) -> impl Iterator<Item = (&Nsid, &Slice)> {
         let dropped = self.slices.by_key(SliceKey::LeftBy(id));
         dropped.filter(|(_, slice)| slice.awaited_stamp.0 > 0)
-    }
-
-    /// Returns whether the volume's next holder keeps a leaving store (rules V3 and V10). Clones can then return to it.
-    pub(crate) fn is_needed_again(&self, volume: &Volume, store: ReplicaId) -> bool {
-        let is_active = self
-            .store(store.real_id())
-            .is_some_and(|record| self.admin_state_of(record) == AdminState::Active);
-        let may_stay = is_active && self.level() >= Level(14) && !self.is_displaced(volume, store);
-        let lacks_replacement =
-            successor(volume, store).is_none_or(|to| may_stay && !volume.isr.contains(&to));
-        volume.isr.contains(&store) && lacks_replacement && !volume.can_spare(store)
-    }
-
-    /// Returns whether another replica has taken the place of a leaving one: its disk in the same shard group, or its
-    /// failure domain in another.
-    fn is_displaced(&self, volume: &Volume, store: ReplicaId) -> bool {
-        let Some(shard_group) = volume.map.group_of_store(store) else {
-            return false;
-        };
-        let own: Vec<ReplicaId> = volume.map.stores_of_group(shard_group).collect();
-        // Two staying replicas on one disk would wait for each other: clones cannot move from one to the other.
-        let is_twin = |other: &ReplicaId| *other != store && other.real_id() == store.real_id();
-        // An S3 slice gives way by itself (rule V15).
-        let domain = |replica: ReplicaId| {
-            let is_full = !volume.map.is_s3_store(replica);
-            domain_of(self, self.domain_of(volume)?, replica.real_id()).filter(|_| is_full)
-        };
-        let mut taken = conflicting_stores(volume, shard_group, &own).filter_map(domain);
-        own.iter().any(is_twin) || domain(store).is_some_and(|ours| taken.any(|it| it == ours))
     }
 
     /// Returns whether a slice of a volume is one of its [divergent](Volume::divergent) replicas.
