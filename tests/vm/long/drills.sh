@@ -22,6 +22,7 @@ for drill in ${UBS_TEST_DRILLS:-disk server small_cluster}; do
     mkdir "$DRILL_DIR"
     say "drill: $drill"
     sh "tests/drills/$drill.sh"
+    rm -r "$DRILL_DIR/cluster" # the disk cannot hold the stores of several drills
 done
 tail -n 1 /mnt/cluster/*/summary
 umount /mnt/cluster
