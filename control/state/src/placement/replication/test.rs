@@ -319,6 +319,8 @@ fn replicas_move_until_they_are_in_different_failure_domains() {
 }
 
 mod capacity;
+mod interrupted_moves;
+mod model;
 mod pools;
 mod random_runs;
 mod rebalance;

@@ -1,0 +1,145 @@
+//! Tests that moves finish although a drain or the loss of a store interrupts them.
+
+use super::cloned_as;
+use super::model::{Model, Operation, rebalancing};
+use crate::placement::moves::Move;
+use crate::test::{TestCluster, VOL, volume};
+use crate::{AdminState, Command, NewVolume, Reply, Volume, VolumeChange};
+use shardmap::level::Level;
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
+use std::collections::BTreeSet;
+
+/// A volume is moving to another store. One of its two clones has followed it when both stores begin to drain.
+fn with_split_clones(level: Level) -> Model {
+    let mut it = TestCluster::at_level(level, 3);
+    it.run(Command::CreateVolume(NewVolume {
+        replicas: 1,
+        stride: Some(1),
+        ..volume("v")
+    }));
+    it.confirm_all();
+    let clones = [1, 2].map(|id| VolumeId([id; 16]));
+    cloned_as(&mut it, &clones);
+    let from = it.state.volumes[&VOL].map.stores[0];
+    let to = ReplicaId(from.0 % 3 + 1);
+    let mut run_move = |volume| {
+        let change = VolumeChange::Move { from, to };
+        let reply = it.run(Command::ChangeVolume { volume, change });
+        assert_eq!(reply, Reply::Done);
+        it.confirm_all();
+        let leaving = it.state.volumes[&volume].leaving.clone();
+        it.run_offline_resilver(volume, |isr| {
+            *isr = &(&*isr | &BTreeSet::from([to])) - &leaving
+        });
+    };
+    [VOL, clones[0], clones[0]]
+        .into_iter()
+        .for_each(&mut run_move);
+    let lost = BTreeSet::new();
+    let mut model = Model { it, lost };
+    for store in [from, to] {
+        model.change_admin_state(store.real_id(), AdminState::Draining);
+    }
+    model
+}
+
+#[test]
+fn a_drain_finishes_although_clones_are_split_between_two_draining_stores() {
+    let mut model = with_split_clones(Level(13));
+    model.rest();
+    assert!(model.plan().is_empty(), "{model}");
+    model.end();
+}
+
+#[test]
+fn at_level_12_split_clones_are_reported() {
+    let mut model = with_split_clones(Level(12));
+    model.rest();
+    assert!(model.to_string().contains("are split between"), "{model}");
+}
+
+#[test]
+fn clones_return_to_the_store_that_their_parent_was_leaving_if_the_target_is_lost() {
+    let mut model = rebalancing(2);
+    model.perform(&Operation::Clone(2));
+    model.perform(&Operation::Work(vec![0; 8]));
+    model.lose(StoreId(4));
+    let is_leaving = |volume: &Volume| !volume.leaving.is_empty();
+    assert!(model.it.state.volumes.values().any(is_leaving), "{model}");
+    model.end();
+}
+
+#[test]
+fn a_rebalance_ends_although_a_store_is_lost_while_the_clone_follows() {
+    let mut model = rebalancing(2);
+    model.perform(&Operation::Work(vec![0; 6]));
+    model.perform(&Operation::Lose(19));
+    model.perform(&Operation::Work(vec![20]));
+    model.end();
+}
+
+#[test]
+fn the_replacement_of_a_lost_store_stays_during_a_rebalance() {
+    let mut model = rebalancing(3);
+    model.add();
+    model.perform(&Operation::Work(vec![0; 7]));
+    model.perform(&Operation::Lose(5));
+    model.perform(&Operation::Work(vec![0, 0]));
+    let moves_off = |m: &Move| m.from.real_id() == StoreId(5);
+    assert!(!model.plan().iter().any(moves_off), "{model}");
+    model.end();
+}
+
+#[test]
+fn a_leaving_replica_does_not_stay_on_a_server_that_has_got_another_one() {
+    let mut model = rebalancing(3);
+    model.lose(StoreId(1));
+    model.change_admin_state(StoreId(4), AdminState::Cordoned);
+    model.perform(&Operation::Work(vec![0, 0]));
+    model.lose(StoreId(3));
+    assert!(model.to_string().contains("@4-leaves"), "{model}");
+    model.end();
+}
+
+#[test]
+fn a_full_replica_stays_until_the_s3_slice_that_moves_beside_it_is_in_sync() {
+    let mut model = Model::new(2, 1);
+    model.perform(&Operation::S3Replica(0, 1, true));
+    model.perform(&Operation::Clone(0));
+    model.perform(&Operation::Clone(0));
+    model.lose(StoreId(2));
+    model.change_admin_state(StoreId(1), AdminState::Draining);
+    model.add();
+    model.perform(&Operation::Work(vec![0; 10]));
+    model.change_admin_state(StoreId(1), AdminState::Cordoned);
+    model.end();
+}
+
+#[test]
+fn a_full_replica_stays_until_every_s3_slice_of_its_shards_is_apart_from_its_successor() {
+    let mut model = Model::new(3, 2);
+    model.perform(&Operation::S3Replica(0, 1, true));
+    model.lose(StoreId(1));
+    model.perform(&Operation::Clone(0));
+    for store in [2, 3] {
+        model.change_admin_state(StoreId(store), AdminState::Draining);
+    }
+    model.work(20);
+    model.add();
+    model.rest();
+    model.lose(StoreId(3));
+    model.change_admin_state(StoreId(2), AdminState::Cordoned);
+    model.end();
+}
+
+#[test]
+fn an_s3_slice_does_not_move_beside_a_leaving_replica_that_is_needed_again() {
+    let mut model = Model::new(5, 2);
+    model.perform(&Operation::S3Replica(0, 1, true));
+    model.perform(&Operation::Work(vec![0, 0, 0, 50, 0, 10, 39]));
+    model.change_admin_state(StoreId(3), AdminState::Draining);
+    model.perform(&Operation::Replicas(0, 2));
+    model.lose(StoreId(5));
+    assert!(model.to_string().contains("@2-leaves"), "{model}");
+    model.end();
+}
