@@ -1,8 +1,9 @@
 //! Reads a snapshot, and lists its changes, directly from the storage servers.
 //!
 //! The reader does not attach the volume, so the host that uses it is not disturbed and may even be offline. When a
-//! request stalls, the reader asks metad where the volume is now and reconnects if it has moved. A request fails only
-//! if it gets no answer for the whole timeout, if no replica can read its data, or if the snapshot is deleted.
+//! request stalls or gets a medium error, the reader asks metad where the volume is now and reconnects if its replicas
+//! have changed. A request fails only if it gets no answer for the whole timeout, if no replica can read its data, or
+//! if the snapshot is deleted.
 
 mod connector;
 mod incremental_set;
@@ -67,6 +68,8 @@ pub struct SnapshotReader {
     /// Stalled requests share their lookups through this time, not through a lock: a request in a buffered stream may
     /// not be polled for a long time, and must not block the others meanwhile.
     next_lookup: Cell<Instant>,
+    /// Until this time, a medium error needs no new lookup. A snapshot may have many unreadable blocks.
+    replicas_known_until: Cell<Instant>,
     /// The volume's snapshots at the last lookup.
     snapshots: RefCell<Option<BTreeSet<Generation>>>,
     /// The changed blocks that were listed as discarded or zeroed, and so need not be read.
@@ -102,6 +105,7 @@ impl SnapshotReader {
             stall_timeout: timeout.max(Duration::from_millis(VIEW_TIMEOUT_MS)),
             session: watch::Sender::new(Rc::new(session)),
             next_lookup: Cell::new(Instant::now()),
+            replicas_known_until: Cell::new(Instant::now()),
             snapshots: RefCell::new(None),
             zeroed: RefCell::default(),
         })
@@ -160,20 +164,37 @@ impl SnapshotReader {
         let mut stalled = Duration::ZERO;
         loop {
             let session = Rc::clone(&sessions.borrow_and_update());
-            tokio::select! {
+            let answer = tokio::select! {
                 biased;
-                answer = session.send(&request) => match answer? {
-                    Ok(answer) => return Ok(Some(answer)),
-                    Err(HostFault::Medium) => return Ok(None),
-                    // The session has timed out waiting for a store; send the request again.
-                    Err(HostFault::Failed) => {}
-                    Err(fault) => return Err(Fault::StorageServers(fault.to_string())),
-                },
-                _ = sessions.changed() => {}
+                answer = session.send(&request) => answer?,
+                _ = sessions.changed() => continue,
                 // Boxed, because the future of a lookup is large and that of a request is moved around.
                 fault = async { Box::pin(self.watch_stall(base, &mut stalled)).await } => return Err(fault),
+            };
+            match answer {
+                Ok(answer) => return Ok(Some(answer)),
+                Err(HostFault::Medium) => {
+                    if Box::pin(self.has_all_replicas(&session)).await {
+                        return Ok(None);
+                    }
+                }
+                // The session has timed out waiting for a store; send the request again.
+                Err(HostFault::Failed) => {}
+                Err(fault) => return Err(Fault::StorageServers(fault.to_string())),
             }
         }
+    }
+
+    /// Returns whether a session still has the volume's replicas. One that was added since may have the data.
+    async fn has_all_replicas(&self, session: &Rc<Session>) -> bool {
+        if Instant::now() >= self.replicas_known_until.get() {
+            if let Err(why) = self.try_to_follow_volume().await {
+                tracing::warn!(volume = self.volume_name, %why, "cannot look for new replicas of unreadable blocks");
+            }
+            self.replicas_known_until
+                .set(Instant::now() + LOOKUP_INTERVAL);
+        }
+        Rc::ptr_eq(session, &self.session.borrow())
     }
 
     /// Tracks the volume's location while a request is unanswered. Returns when the request must fail.
@@ -184,11 +205,8 @@ impl SnapshotReader {
             sleep(LOOKUP_INTERVAL).await;
             if Instant::now() >= self.next_lookup.get() {
                 self.next_lookup.set(Instant::now() + LOOKUP_INTERVAL);
-                lookup_error = match timeout(LOOKUP_TIMEOUT, self.follow_volume()).await {
-                    Ok(Ok(())) => String::new(),
-                    Ok(Err(fault)) => format!(" ({fault})"),
-                    Err(_) => " (metad does not answer either)".to_owned(),
-                };
+                let fault = self.try_to_follow_volume().await.err();
+                lookup_error = fault.map_or_else(String::new, |fault| format!(" ({fault})"));
             }
             if let Some(fault) = self.check_deleted(base) {
                 return fault;
@@ -202,6 +220,12 @@ impl SnapshotReader {
             self.snapshot_name,
             self.stall_timeout.as_secs()
         ))
+    }
+
+    async fn try_to_follow_volume(&self) -> Result<(), Fault> {
+        let silent = |_| Fault::StorageServers("metad does not answer".to_owned());
+        let lookup = timeout(LOOKUP_TIMEOUT, self.follow_volume());
+        lookup.await.map_err(silent)?
     }
 
     /// Asks metad where the volume is, and replaces the session if the volume has moved. The stall may also come from a

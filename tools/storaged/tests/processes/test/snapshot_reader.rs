@@ -2,6 +2,7 @@
 //! and are drained.
 
 use super::client::{CHUNK_BLOCKS, Client, content};
+use super::healing::{corrupt, flipped};
 use super::offline_resilver::{Cluster, VOLUME, in_sync};
 use backup::snapshot_reader::{ChangedBlocks, SnapshotReader, runs};
 use control_api::{Filter, Liveness, StoreView, VolumeView};
@@ -96,6 +97,17 @@ fn the_reader_follows_a_volume_that_is_drained_twice() {
             ubsctl(&it, &["server", "drain", server, "--wait"]).await;
             check_contents(&reader).await;
         }
+    });
+}
+
+#[test]
+fn the_reader_gets_a_corrupt_block_from_a_replica_that_was_added_after_it_was_opened() {
+    run_in_dir(async |dir| {
+        let (it, reader, server) = single_replica(dir).await;
+        let add = ["volume", "set", "single", "--replicas", "2", "--wait"];
+        ubsctl(&it, &add).await;
+        corrupt(dir, server, (0, 1), &flipped(0, 1));
+        check_contents(&reader).await;
     });
 }
 
