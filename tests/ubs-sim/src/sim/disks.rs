@@ -128,6 +128,8 @@ pub(crate) struct Disk {
     pub(crate) is_reverted: bool,
     /// The version of the main volume's membership when the disk was last reverted.
     pub(crate) reverted_at_seq: Option<MembershipSeq>,
+    /// The disk was reverted, or replaced by a blank one with the same UUID, so its store may report a revert.
+    pub(crate) has_lost_history: bool,
     /// The last attempt to open the store was made while its disk might fail.
     pub(crate) may_fail: bool,
     /// Set while every operation on the disk fails.

@@ -3,6 +3,7 @@
 
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
+use crate::sim::metad::VOLUME;
 use crate::sim::task::Task;
 use control_api::VolumeView;
 use control_health::assessment::{Health, assess};
@@ -18,6 +19,8 @@ const CHECK_EVERY_NS: u64 = 3_000_000_000;
 /// The leader may notice this much later than `suspect_after_ms` that a server is down, because it commits a batch of
 /// commands before it checks its timeouts.
 const LATE_MS: u64 = 2_000;
+/// Within this time, the leader has new reports from all daemons.
+const RECOVERY_REPORTED_S: u64 = 45;
 
 impl Sim {
     /// Returns the health that `ubsctl volume ls` would show, or `None` while metad is down or the volume is being
@@ -71,6 +74,18 @@ impl Sim {
                     ));
                 }
             }
+        }
+    }
+
+    /// Checks that the leader withdraws every warning about the main volume, which has recovered and has no data left.
+    pub(crate) fn check_is_reported_as_healthy(&mut self) {
+        let is_healthy = |sim: &Self| sim.reported_health(VOLUME) == Some(Health::Healthy);
+        if self.finding.is_none() && !self.run_to(RECOVERY_REPORTED_S, is_healthy) {
+            self.log_reported_health(VOLUME);
+            let assessment = self.volume_view(VOLUME).as_ref().and_then(assess);
+            self.fail(format!(
+                "the volume has recovered, and the leader reports {assessment:?}"
+            ));
         }
     }
 

@@ -10,8 +10,9 @@ use crate::sim::task::Task;
 use control_api::{MoveStage, MoveView};
 use control_state::{AdminState, Command, Domain, NewSpaceLimits, Reply, VolumeChange};
 use reactor::sim::Prng;
-use shardmap::units::{ReplicaId, StoreId, VolumeId};
+use shardmap::units::{Nsid, ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
+use store::Store;
 
 /// Salts that give moves and drains random streams of their own.
 const MOVE_SALT: u64 = 0x6d6f_7665_7300_0000;
@@ -190,6 +191,26 @@ impl Sim {
         self.check_pools_at_end();
         self.cordon_after_moves();
         was_pending
+    }
+
+    /// Checks that the stores of a quiet cluster have deleted the slices that were moved, or whose volume was deleted.
+    pub(crate) fn check_no_slice_is_left_behind(&mut self) {
+        let state = &self.metad.state;
+        let is_left = |nsid: &Nsid| match state.slices.get(nsid) {
+            Some(slice) => slice.dropped,
+            None => !self.may_have_leftovers(),
+        };
+        let find = |store: &Store| store.slices().map(|it| it.spec.nsid).find(is_left);
+        let stores = state.stores.keys().copied();
+        let left = stores
+            .filter(|store| !self.has_slice_left_by_revert(*store))
+            .find_map(|store| Some((store, self.with_store(store, find)??)));
+        if let Some((store, nsid)) = left.filter(|_| self.finding.is_none()) {
+            let record = state.slices.get(&nsid);
+            self.fail(format!(
+                "{store} keeps {nsid:?}, which no volume uses; metad has {record:?}"
+            ));
+        }
     }
 
     /// Keeps the leader from moving replicas during the final checks.

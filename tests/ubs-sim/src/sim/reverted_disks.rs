@@ -9,7 +9,7 @@ use crate::sim::bay::Bay;
 use crate::sim::task::Task;
 use control_state::Volume;
 use reactor::sim::{Image, Prng};
-use shardmap::units::{MembershipSeq, ReplicaId};
+use shardmap::units::{MembershipSeq, ReplicaId, StoreId};
 use std::collections::BTreeMap;
 use store::Store;
 
@@ -58,11 +58,12 @@ impl Sim {
 
     /// Returns whether a revert has brought back a slice that had been moved or deleted. The store keeps it, because it
     /// never deletes a slice that metad does not know.
-    pub(crate) fn has_slice_left_by_revert(&self, store: ReplicaId) -> bool {
+    pub(crate) fn has_slice_left_by_revert(&self, store: StoreId) -> bool {
         let is_unknown = |nsid| !self.metad.state.slices.contains_key(&nsid);
         let has_unknown = |it: &Store| it.slices().any(|slice| is_unknown(slice.spec.nsid));
-        self.disk(self.bay_of(store)).reverted_at_seq.is_some()
-            && self.with_store(store.real_id(), has_unknown) == Some(true)
+        let was_reverted = |bay| self.disk(bay).reverted_at_seq.is_some();
+        self.find_bay(store).is_some_and(was_reverted)
+            && self.with_store(store, has_unknown) == Some(true)
     }
 
     /// Drops the image of a bay that has received another disk, which may be smaller.
@@ -132,6 +133,7 @@ impl Sim {
         self.disk_mut(bay).ledger.on_reverted();
         self.disk_mut(bay).capacity_bytes = 0;
         self.disk_mut(bay).is_reverted = true;
+        self.disk_mut(bay).has_lost_history = true;
         self.disk_mut(bay).reverted_at_seq = Some(self.main_volume().seq);
         // To the clients that have written to the store, this is like a crash.
         self.disk_mut(bay).lost_at_ns = Some(self.world.now_ns());

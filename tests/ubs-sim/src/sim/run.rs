@@ -173,6 +173,8 @@ fn run_and_check(sim: &mut Sim, disasters: Disasters) {
     sim.recover_if(disasters.rebuilds && !rebuilds_early, Sim::rebuild_metad);
     sim.check_space_is_reclaimed();
     sim.check_log_is_quiet();
+    sim.check_no_slice_is_left_behind();
+    sim.check_is_reported_as_healthy();
     sim.recover_if(disasters.reverts_last_replica, Sim::check_accept_reverted);
     sim.note_handshakes();
     sim.bays().into_iter().for_each(|bay| sim.note_counts(bay));

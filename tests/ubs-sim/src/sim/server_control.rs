@@ -209,7 +209,11 @@ impl Sim {
             StoreUpdate::Failed(fault, reason) => {
                 self.rare.note(Rare::StoreNotOpened);
                 self.disk_mut(bay).is_reverted &= *fault != Fault::Reverted;
-                if *fault != Fault::Reverted && !self.disk(bay).may_fail {
+                let has_cause = match *fault == Fault::Reverted {
+                    true => self.disk(bay).has_lost_history,
+                    false => self.disk(bay).may_fail,
+                };
+                if !has_cause {
                     self.fail(format!("server {bay} cannot open its store: {reason}"));
                 }
             }

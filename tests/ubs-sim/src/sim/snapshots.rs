@@ -513,7 +513,7 @@ impl Sim {
         self.wait_briefly("the space of all deleted data is reclaimed", |sim| {
             let mut slots = sim.main_volume().map.slots();
             slots.all(|(_, store)| {
-                sim.used_extents(store) == Some(0) || sim.has_slice_left_by_revert(store)
+                sim.used_extents(store) == Some(0) || sim.has_slice_left_by_revert(store.real_id())
             })
         });
         if self.finding.is_some() {

@@ -165,8 +165,12 @@ impl Sim {
         postponed.map(|(id, _)| *id).collect()
     }
 
+    pub(crate) fn may_have_leftovers(&self) -> bool {
+        self.backups.as_ref().is_some_and(|b| b.may_have_leftovers)
+    }
+
     fn restore_is_complete(&self) -> bool {
-        self.backups.as_ref().is_none_or(|b| !b.may_have_leftovers)
+        !self.may_have_leftovers()
             && self.all_are_verified()
             && self
                 .metad
