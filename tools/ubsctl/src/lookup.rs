@@ -57,6 +57,20 @@ impl Context {
         find("volume", name, fetch, uuid).await
     }
 
+    /// Returns the volume whose snapshot a view shows, and the name of that snapshot. A new volume may have taken the
+    /// name of a deleted one, so the slices that the view reads decide.
+    pub(crate) async fn shown_by<'v>(
+        &self,
+        view: &'v VolumeView,
+    ) -> Result<(VolumeView, &'v str), Failure> {
+        let none = || Failure::not_found("snapshot", &view.shows);
+        let (name, snapshot) = view.shows.split_once('@').ok_or_else(none)?;
+        let is_read = |nsid| view.slices.iter().any(|slice| slice.nsid == nsid);
+        let mut all = self.client.volumes(named(name)).await?.list.into_iter();
+        let shown = all.find(|v| v.shows.is_empty() && v.slices.iter().any(|s| is_read(s.nsid)));
+        Ok((shown.ok_or_else(none)?, snapshot))
+    }
+
     /// Looks up several volumes and removes duplicates. An unknown name thus fails a command before it changes any
     /// volume.
     pub(crate) async fn volumes(&self, names: &[String]) -> Result<Vec<VolumeView>, Failure> {

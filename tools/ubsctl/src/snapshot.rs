@@ -17,7 +17,7 @@ use clap::Subcommand;
 use control_api::{SnapshotView, VolumeView};
 use control_state::{Command, Origin};
 pub(crate) use name::SnapshotName;
-use name::snapshot;
+use name::{own_snapshot, snapshot};
 use serde_json::{Value, json};
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
@@ -479,7 +479,12 @@ async fn view(
     let find = async || context.live_volume(&name).await;
     let (id, changed) = match create_or_find(if_not_exists, create, find).await? {
         None => (id, true),
-        Some(existing) if existing.shows == full_name(&s) => (existing.id, false),
+        Some(existing)
+            if existing.shows == full_name(&s)
+                && context.shown_by(&existing).await?.0.id == s.volume =>
+        {
+            (existing.id, false)
+        }
         Some(_) => return Err(not_derived(&name, "view", &s)),
     };
     let pairs = [("view", name.clone()), ("shows", full_name(&s))];
@@ -525,7 +530,8 @@ async fn rm(context: &Context, all: &[SnapshotName], if_exists: IfExists) -> Res
     let mut deletions = Deletions::new(context, "snapshot", if_exists);
     let mut steps = Vec::new();
     for wanted in all {
-        let Some(s) = deletions.found(&wanted.to_string(), snapshot(context, wanted).await)? else {
+        let found = own_snapshot(context, wanted).await;
+        let Some(s) = deletions.found(&wanted.to_string(), found)? else {
             continue;
         };
         let delete = Command::DeleteSnapshot {

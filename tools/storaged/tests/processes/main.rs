@@ -31,6 +31,7 @@ mod test {
     mod resilver_with_snapshots;
     mod restarts;
     mod restore;
+    mod reused_names;
     mod reverted;
     mod rollback;
     mod s3_replica;

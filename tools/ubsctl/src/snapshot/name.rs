@@ -2,7 +2,8 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::lookup::named;
+use crate::lookup::{named, optional};
+use crate::output::eprint_line;
 use control_api::SnapshotView;
 
 #[derive(Clone)]
@@ -33,25 +34,64 @@ impl std::fmt::Display for SnapshotName {
     }
 }
 
+/// The result of a lookup. The name of a deleted volume is free, so several volumes can have it.
+enum Found {
+    /// A snapshot of the volume that all commands mean by that name.
+    Own(SnapshotView),
+    /// That volume lacks the snapshot, but an earlier one of the same name has it.
+    OfEarlierVolume(SnapshotView),
+}
+
+/// Finds a snapshot. After `volume delete --keep-snapshots`, it is still found by name if a new volume has that name.
 pub(super) async fn snapshot(
     context: &Context,
     wanted: &SnapshotName,
 ) -> Result<SnapshotView, Failure> {
-    let fetch = async |wanted: &SnapshotName| {
-        let found = context.client.snapshots(named(&wanted.to_string())).await;
+    let earlier = match find(context, wanted).await? {
+        Found::Own(found) => return Ok(found),
+        Found::OfEarlierVolume(found) => found,
+    };
+    let volume = context.volume_by_id(earlier.volume).await?;
+    if !volume.is_some_and(|volume| volume.retired) {
+        return Err(only_earlier_volume_has(&earlier));
+    }
+    eprint_line(&format!(
+        "ubsctl: {wanted} is a snapshot of the deleted volume {}, not of the volume that has this name now",
+        earlier.volume
+    ));
+    Ok(earlier)
+}
+
+/// Finds a snapshot in order to delete it. A repeated command must not reach an earlier volume of the same name.
+pub(super) async fn own_snapshot(
+    context: &Context,
+    wanted: &SnapshotName,
+) -> Result<SnapshotView, Failure> {
+    match find(context, wanted).await? {
+        Found::Own(found) => Ok(found),
+        Found::OfEarlierVolume(found) => Err(only_earlier_volume_has(&found)),
+    }
+}
+
+async fn find(context: &Context, wanted: &SnapshotName) -> Result<Found, Failure> {
+    let fetch = async |volume: String| {
+        let filter = named(&format!("{volume}@{}", wanted.name));
+        let found = context.client.snapshots(filter).await;
         found.map(|found| found.list.into_iter().next())
     };
-    if let Some(found) = fetch(wanted).await? {
-        return Ok(found);
-    }
     let none = || Failure::not_found("snapshot", &wanted.to_string());
-    // The volume may have been named by a UUID prefix.
-    let volume = match context.volume(&wanted.volume).await {
-        Err(Failure::NotFound(_)) => return Err(none()),
-        found => found?.id.to_string(),
-    };
-    let name = wanted.name.clone();
-    fetch(&SnapshotName { volume, name })
-        .await?
-        .ok_or_else(none)
+    let volume = optional(context.volume(&wanted.volume).await)?.ok_or_else(none)?;
+    if let Some(found) = fetch(volume.id.to_string()).await? {
+        return Ok(Found::Own(found));
+    }
+    let earlier = fetch(wanted.volume.clone()).await?;
+    let earlier = earlier.filter(|found| found.volume != volume.id);
+    earlier.map(Found::OfEarlierVolume).ok_or_else(none)
+}
+
+fn only_earlier_volume_has(found: &SnapshotView) -> Failure {
+    Failure::NotFound(format!(
+        "there is no snapshot {0}@{1}, except in a deleted volume of that name; to use that one, give {2}@{1}",
+        found.volume_name, found.name, found.volume
+    ))
 }

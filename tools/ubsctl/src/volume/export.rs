@@ -77,23 +77,24 @@ async fn resolve(
     context: &Context,
     wanted: &str,
 ) -> Result<(VolumeView, Option<SnapshotView>), Failure> {
-    let wanted = if wanted.contains('@') {
-        wanted.to_owned()
-    } else {
-        let volume = context.volume(wanted).await?;
-        if volume.shows.is_empty() {
-            return Ok((volume, None));
+    let (volume, name) = match wanted.split_once('@') {
+        Some((_, "")) => {
+            return Err(Failure::usage(format!(
+                "{wanted:?} does not name a snapshot; use VOLUME or VOLUME@SNAPSHOT"
+            )));
         }
-        volume.shows
+        Some((volume, name)) => (context.volume(volume).await?, name.to_owned()),
+        None => {
+            let volume = context.volume(wanted).await?;
+            if volume.shows.is_empty() {
+                return Ok((volume, None));
+            }
+            let (shown, name) = context.shown_by(&volume).await?;
+            (shown, name.to_owned())
+        }
     };
-    let parts = wanted.split_once('@').filter(|(_, name)| !name.is_empty());
-    let Some((volume, name)) = parts else {
-        return Err(Failure::usage(format!(
-            "{wanted:?} does not name a snapshot; use VOLUME or VOLUME@SNAPSHOT"
-        )));
-    };
-    let volume = context.volume(volume).await?;
-    match context.cluster().snapshot(volume.id, name).await? {
+    let wanted = format!("{}@{name}", volume.name);
+    match context.cluster().snapshot(volume.id, &name).await? {
         None => Err(Failure::not_found("snapshot", &wanted)),
         Some(snapshot) if snapshot.pending => Err(Failure::error(format!(
             "snapshot {wanted} is pending; wait until `ubsctl snapshot show` reports it as complete"

@@ -57,6 +57,32 @@ fn a_repeated_creation_or_deletion_changes_nothing() {
 }
 
 #[test]
+fn a_repeated_snapshot_deletion_spares_a_deleted_volume_of_the_same_name() {
+    let lab = Lab::start();
+    for (name, how, is_readable_by_name) in [
+        ("trashed", "--with-snapshots --keep-for 7d", false),
+        ("retired", "--keep-snapshots", true),
+    ] {
+        let create = || {
+            ok(&lab, &format!("volume create {name} --size 1GiB --wait"));
+            json(&lab, &format!("snapshot create {name}@s"))["items"][0]["volumeId"].clone()
+        };
+        let old = create();
+        let by_uuid = format!("{}@s", old.as_str().unwrap());
+        ok(&lab, &format!("volume delete {name} --yes {how}"));
+        create();
+        changes_once(&lab, &format!("snapshot rm {name}@s --if-exists"));
+        refused(&lab, &format!("snapshot rm {name}@s"), 5, &by_uuid);
+        let show = format!("snapshot show {name}@s");
+        match is_readable_by_name {
+            true => assert_eq!(json(&lab, &show)["volumeId"], old),
+            false => _ = refused(&lab, &show, 5, &by_uuid),
+        }
+        changes_once(&lab, &format!("snapshot rm {by_uuid} --if-exists"));
+    }
+}
+
+#[test]
 fn an_existing_object_must_agree_with_the_given_options() {
     let lab = Lab::start();
     ok(
