@@ -22,6 +22,8 @@ use std::time::Duration;
 const LISTED_MAX: usize = 5;
 /// A member whose name does not resolve in this time is identified only by its boot ID.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The duration of the mode in a dry run, which must outlast the request.
+const TRIAL_S: u64 = 3600;
 
 /// The arguments of `server maintenance`.
 #[derive(Args)]
@@ -47,14 +49,6 @@ pub(crate) struct QuorumOptions {
 }
 
 pub(crate) async fn set_maintenance(context: &Context, args: &Maintenance) -> Result<(), Failure> {
-    let until_unix_ms = match args.for_s {
-        None | Some(0) => 0,
-        Some(for_s) => {
-            // The leader's clock ends the mode, and this machine's clock may differ from it.
-            let leader_unix_ms = context.client.schedules().await?.now_unix_ms;
-            leader_unix_ms.saturating_add(for_s * 1_000)
-        }
-    };
     let mut all = Vec::new();
     for name in &args.servers {
         all.push(context.server(name).await?);
@@ -69,6 +63,17 @@ pub(crate) async fn set_maintenance(context: &Context, args: &Maintenance) -> Re
             return Err(Failure::Unsafe(format!("{reason}; nothing was changed")));
         }
     }
+    let until_unix_ms = match args.for_s {
+        None => 0,
+        // The mode ends at once, but the exit code must still say whether the servers may stop.
+        Some(0) => {
+            let until = leader_time_after(context, TRIAL_S).await?;
+            let trial = all.iter().map(|server| set_mode(server, until));
+            context.dry_run(trial.collect()).await?;
+            0
+        }
+        Some(for_s) => leader_time_after(context, for_s).await?,
+    };
     let what = match until_unix_ms {
         0 => "is no longer in maintenance mode".into(),
         until => format!(
@@ -77,16 +82,26 @@ pub(crate) async fn set_maintenance(context: &Context, args: &Maintenance) -> Re
         ),
     };
     let steps = all.iter().map(|server| {
-        // The leader fills in `silent` and `unreadable`.
-        let pause = Command::SetMaintenanceMode {
-            server: server.id,
-            until_unix_ms,
-            silent: [].into(),
-            unreadable: [].into(),
-        };
-        (pause, format!("server {} {what}", server.name))
+        let sentence = format!("server {} {what}", server.name);
+        (set_mode(server, until_unix_ms), sentence)
     });
     context.run_all(steps.collect()).await
+}
+
+/// The leader's clock ends the mode, and this machine's clock may differ from it.
+async fn leader_time_after(context: &Context, seconds: u64) -> Result<u64, Failure> {
+    let now_unix_ms = context.client.schedules().await?.now_unix_ms;
+    Ok(now_unix_ms.saturating_add(seconds * 1_000))
+}
+
+/// The leader fills in `silent` and `unreadable`.
+fn set_mode(server: &ServerView, until_unix_ms: u64) -> Command {
+    Command::SetMaintenanceMode {
+        server: server.id,
+        until_unix_ms,
+        silent: [].into(),
+        unreadable: [].into(),
+    }
 }
 
 async fn quorum_objection(

@@ -15,6 +15,7 @@ use jiff::{Span, SpanRelativeTo};
 use shardmap::units::VolumeId;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Duration;
 use uuid::Uuid;
 
 /// The arguments of `volume delete`.
@@ -52,8 +53,9 @@ pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
     let wrong = || format!("{text:?} is not a duration; use a value such as 12h, 7d or 4w");
     let span: Span = text.parse().map_err(|_| wrong())?;
     let length = span.to_duration(SpanRelativeTo::days_are_24_hours());
-    let s = length.map(|length| u64::try_from(length.as_secs()));
-    s.map_err(|_| wrong())?.map_err(|_| wrong())
+    let length = Duration::try_from(length.map_err(|_| wrong())?).map_err(|_| wrong())?;
+    // A fraction is rounded up, because zero often means "at once" or "never".
+    Ok(length.as_secs() + u64::from(length.subsec_nanos() > 0))
 }
 
 pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure> {
@@ -329,6 +331,7 @@ mod test {
             ("24h", 86_400, "1 day"),
             ("1w 12h", 648_000, "180 h"),
             ("90s", 90, "90 s"),
+            ("500ms", 1, "1 s"),
         ] {
             assert_eq!(parse_seconds(text), Ok(s), "{text}");
             assert_eq!(seconds(s), formatted);

@@ -92,6 +92,16 @@ fn servers_and_stores_in_use_cannot_be_removed() {
 }
 
 #[test]
+fn maintenance_of_no_duration_is_refused_for_a_server_that_is_needed() {
+    let lab = Lab::start();
+    let create = "volume create v --size 1GiB --min-in-sync 3 --wait";
+    lab.ok(&Vec::from_iter(create.split(' ')));
+    let (code, message) = lab.fails(&["server", "maintenance", "s1", "--for", "0s"]);
+    assert_eq!(code, 3, "{message}");
+    assert!(message.contains("in-sync replicas"), "{message}");
+}
+
+#[test]
 fn a_server_cannot_stop_if_it_is_needed_while_others_are_in_maintenance() {
     let lab = Lab::start();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
