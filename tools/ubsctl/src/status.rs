@@ -190,6 +190,9 @@ fn print(summary: &Summary) {
     let s = &summary.listings;
     let c = &s.cluster;
     let members = c.members.len();
+    // A member that was just removed may still answer.
+    let mut answering = current_members(&summary.members);
+    answering.retain(|status| c.members.iter().any(|m| m.id == status.info.id));
     print_line(&format!("cluster   {} ({})", c.name, c.uuid));
     print_line(&format!(
         "health    {}",
@@ -197,7 +200,7 @@ fn print(summary: &Summary) {
     ));
     print_line(&format!(
         "metad     {} of {members} members answer, member {} leads",
-        current_members(&summary.members).len(),
+        answering.len(),
         c.leader.id
     ));
     let policy = &summary.policy;

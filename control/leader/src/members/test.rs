@@ -338,6 +338,8 @@ fn the_transfer_target_has_the_longest_log_and_enough_votes() {
     );
     view.answers.clear();
     assert!(transfer_target(&view, None).is_err());
+    let refused = transfer_target(&view, Some(3)).unwrap_err().to_string();
+    assert!(refused.contains("3 of metad does not answer"), "{refused}");
 
     let mut four = three();
     four.voters[0].insert(4);

@@ -56,8 +56,10 @@ pub fn transfer_target(view: &MembershipView, member: Option<u64>) -> Result<u64
         )
     };
     let Some(to) = others.iter().copied().filter(is_meant).max_by_key(fitness) else {
-        let who = member.map_or("no other member".into(), |m| format!("member {m}"));
-        return Err(later(format!("{who} of metad answers")));
+        return Err(later(match member {
+            Some(member) => format!("member {member} of metad does not answer"),
+            None => "no other member of metad answers".into(),
+        }));
     };
     Ok(to)
 }
