@@ -26,7 +26,7 @@ use self::evidence::{BUSY, OTHER_GUESSES, UNREADABLE, Waited};
 use self::repair::{Repair, Results};
 use control_state::CorruptSlice;
 use shardmap::canary::{Mechanism, enabled};
-use shardmap::units::{Blocks, Lba, Moment, VolumeId};
+use shardmap::units::{Blocks, Generation, Lba, Moment, Nsid, VolumeId};
 use slice::recovery::{BlockState, INSPECT_BLOCKS_MAX};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::{BadBlock, HealOutcome, HealSource};
@@ -159,6 +159,10 @@ impl Finding {
             true => self.retry_at.min(now.plus_ms(RECHECK_MS)),
             false => self.retry_at,
         };
+    }
+
+    const fn counts_as_lost(&self) -> bool {
+        self.is_lost || self.is_marked_lost
     }
 
     fn is_irreparable(&self, now: Moment) -> bool {
@@ -361,7 +365,7 @@ impl Healing {
         self.outvoted.get(&store_index).copied().unwrap_or(0)
     }
 
-    /// Returns the slices of a store that have blocks which are known to be corrupt.
+    /// Returns the slices of a store that have blocks which are known to be corrupt, in the order of their NSIDs.
     pub fn damage_of(&self, store_index: usize) -> Vec<CorruptSlice> {
         let here = self
             .findings
@@ -369,7 +373,7 @@ impl Healing {
             .filter(|((_, at), _)| at.store_index == store_index);
         let blocks: BTreeSet<_> = here
             .filter_map(|((scope, at), finding)| match scope {
-                Scope::Block => Some((at.nsid, at.lba, finding.is_lost || finding.is_marked_lost)),
+                Scope::Block => Some((at.nsid, at.lba, finding.counts_as_lost())),
                 Scope::Window => finding.lost_checksum.map(|lba| (at.nsid, lba, false)),
             })
             .collect();
@@ -384,6 +388,16 @@ impl Healing {
             damage.corrupt_blocks += u32::from(!is_lost);
         }
         slices.into_values().collect()
+    }
+
+    /// Returns the blocks of a store that no replica can supply at present.
+    pub fn blocks_without_source(&self, store_index: usize) -> BTreeSet<(Nsid, Generation, Lba)> {
+        let lost = self.findings.iter().filter(|((scope, at), finding)| {
+            (*scope, at.store_index) == (Scope::Block, store_index)
+                && (finding.has_no_source || finding.counts_as_lost())
+        });
+        lost.map(|((_, at), _)| (at.nsid, at.generation, at.lba))
+            .collect()
     }
 
     /// Returns a number that changes whenever the result of [`Self::damage_of`] may have changed.

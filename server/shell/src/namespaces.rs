@@ -269,10 +269,10 @@ impl Slices {
     }
 
     pub(crate) fn publish_all(&self, healing: Option<&Healing>) {
-        for (index, _) in self.stores() {
+        for (index, store) in self.stores() {
             self.publish(index);
             if let Some(healing) = healing {
-                self.store_stats[index].publish_corrupt(healing, index);
+                self.store_stats[index].publish_corrupt(healing, index, store);
             }
             let outvoted = healing.map_or(0, |h| h.outvoted_blocks(index));
             self.store_stats[index].publish_outvoted(outvoted);

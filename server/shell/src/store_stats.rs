@@ -1,12 +1,36 @@
 //! The usage and scrub statistics of a store, which the reactor shares with the control thread.
 
 use control_state::{CorruptSlice, SliceCounters};
+use shardmap::units::{Generation, Lba, Nsid};
 use slice::StoreSpace;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use storaged_core::RecentCounters;
-use storaged_core::heal::Healing;
-use store::{ScrubCounters, StoreUsage};
+use storaged_core::heal::{FINDINGS_MAX, Healing};
+use store::{ScrubCounters, Store, StoreUsage};
+
+/// Counts one lost block for each clone that inherits any. metad limits the length of the list.
+fn add_clones(
+    damage: &mut Vec<CorruptSlice>,
+    store: &Store,
+    lost: &BTreeSet<(Nsid, Generation, Lba)>,
+) {
+    if lost.is_empty() {
+        return;
+    }
+    let own = damage.len();
+    for nsid in store.clones_that_inherit(lost).take(FINDINGS_MAX) {
+        match damage[..own].binary_search_by_key(&nsid, |slice| slice.nsid) {
+            Ok(at) => damage[at].lost_blocks = damage[at].lost_blocks.max(1),
+            Err(_) => damage.push(CorruptSlice {
+                nsid,
+                corrupt_blocks: 0,
+                lost_blocks: 1,
+            }),
+        }
+    }
+}
 
 /// A store's usage statistics. The reactor publishes them as they change, and the control thread reads them for its
 /// reports without waking the reactor.
@@ -85,13 +109,18 @@ impl StoreStats {
     }
 
     /// Publishes the corrupt blocks that are not healed yet. Called by the reactor.
-    pub(crate) fn publish_corrupt(&self, healing: &Healing, store_index: usize) {
+    pub(crate) fn publish_corrupt(&self, healing: &Healing, store_index: usize, store: &Store) {
         self.corrupt_blocks
             .store(healing.findings_of(store_index) as u64, Ordering::Relaxed);
         if self.damage_revision.load(Ordering::Relaxed) != healing.revision() {
             self.damage_revision
                 .store(healing.revision(), Ordering::Relaxed);
-            let damage = healing.damage_of(store_index);
+            let mut damage = healing.damage_of(store_index);
+            add_clones(
+                &mut damage,
+                store,
+                &healing.blocks_without_source(store_index),
+            );
             *self.damage.lock().unwrap_or_else(PoisonError::into_inner) = damage;
         }
     }

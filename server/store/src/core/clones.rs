@@ -18,8 +18,12 @@ use super::slice::Slice;
 use super::status::{Parent, SliceSpec};
 use crate::limits::PARENTS_MAX;
 use shardmap::canary::{Mechanism, enabled};
-use shardmap::units::{Lba, Nsid};
+use shardmap::units::{Generation, Lba, Nsid};
 use smallvec::SmallVec;
+use std::collections::BTreeSet;
+
+/// How many blocks [`Core::clones_that_inherit`] looks up for each clone. The reactor serves no IO meanwhile.
+const INHERITED_LOOKUPS_MAX: usize = 64;
 
 /// A slice and its chain of parents in lookup order, each with the generation to read.
 pub(super) type ParentChain<'a> = SmallVec<[(&'a Slice, u32); 2]>;
@@ -75,6 +79,36 @@ impl Core {
         let mut slices = self.slices.values();
         let clone = slices.find(|s| s.spec.parent.is_some_and(depends));
         clone.map(|s| s.spec.nsid)
+    }
+
+    /// Returns the clones that read one of these blocks from a parent, in any of their generations.
+    pub(crate) fn clones_that_inherit(
+        &self,
+        blocks: &BTreeSet<(Nsid, Generation, Lba)>,
+    ) -> impl Iterator<Item = Nsid> {
+        let clones = self.slices.values().filter(|s| s.spec.parent.is_some());
+        let heirs = clones.filter(move |clone| self.inherits_any(clone, blocks));
+        heirs.map(|clone| clone.spec.nsid)
+    }
+
+    fn inherits_any(&self, clone: &Slice, blocks: &BTreeSet<(Nsid, Generation, Lba)>) -> bool {
+        // A later generation inherits no more than the oldest one.
+        let chain = self.parent_chain(clone.spec.nsid.0, clone.generations.owner_of(0));
+        let source_of = |lba| {
+            chain.iter().find_map(|(slice, upto)| {
+                let wrote = self.generation_that_wrote(slice.spec.nsid, lba, Generation(*upto))?;
+                Some((slice.spec.nsid, slice.owner_of(wrote)))
+            })
+        };
+        let candidates = chain[1..].iter().flat_map(|&(parent, upto)| {
+            let nsid = parent.spec.nsid;
+            let visible = (nsid, Generation(1), Lba(0))..=(nsid, Generation(upto), Lba(u64::MAX));
+            blocks.range(visible).map(move |block| (parent, block))
+        });
+        let mut candidates = candidates.take(INHERITED_LOOKUPS_MAX);
+        candidates.any(|(parent, &(nsid, generation, lba))| {
+            source_of(lba) == Some((nsid, parent.owner_of(generation)))
+        })
     }
 
     /// Fails if a clone depends on the slice or, if `generation` is given, on that snapshot of it.

@@ -4,6 +4,7 @@ use super::Store;
 use shardmap::units::{BlockRange, Generation, Lba, Nsid};
 use slice::inspect_replica::ReplicaReport;
 use slice::recovery::BlockReport;
+use std::collections::BTreeSet;
 
 impl Store {
     /// Returns the generation that wrote the block that `generation` shows, if the slice itself has the block.
@@ -24,6 +25,14 @@ impl Store {
         snapshot: Generation,
     ) -> Option<Generation> {
         self.core.newest_to_inherit(nsid, lba, snapshot)
+    }
+
+    /// Returns the clones that read one of these blocks from a parent, in any of their generations.
+    pub fn clones_that_inherit(
+        &self,
+        blocks: &BTreeSet<(Nsid, Generation, Lba)>,
+    ) -> impl Iterator<Item = Nsid> {
+        self.core.clones_that_inherit(blocks)
     }
 
     /// Completes the result of an inspection that has just ended. Returns `None` if the slice has been deleted.

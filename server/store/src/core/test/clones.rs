@@ -7,7 +7,7 @@ use crate::core::errors::StoreFault;
 use crate::core::io::{Command, Local, Response};
 use crate::core::status::SliceSpec;
 use crate::limits::PARENTS_MAX;
-use shardmap::units::{Generation, Nsid, RegionIndex};
+use shardmap::units::{Generation, Lba, Nsid, RegionIndex};
 use slice::Presence;
 
 const BLOCKS: u64 = 1100;
@@ -50,6 +50,28 @@ fn a_clone_allocates_space_only_for_its_own_writes() {
     world.crash(false, 9);
     read_all(&mut world);
     world.check_merged();
+}
+
+#[test]
+fn a_clone_inherits_a_block_until_none_of_its_generations_shows_it() {
+    let mut world = with_clone();
+    let heirs = |world: &World, generation, lba| -> Vec<u32> {
+        let blocks = [(Nsid(1), Generation(generation), Lba(lba))].into();
+        let heirs = world.core.clones_that_inherit(&blocks);
+        heirs.map(|nsid| nsid.0).collect()
+    };
+    world.ok(1, write(4, 1, false));
+    world.ok(CLONE, write(5, 1, false));
+    assert_eq!(heirs(&world, 1, 4), [CLONE]);
+    assert!(heirs(&world, 2, 4).is_empty(), "newer than the snapshot");
+    assert!(heirs(&world, 1, 5).is_empty(), "overwritten");
+
+    snapshot(&mut world, CLONE);
+    world.ok(CLONE, write(4, 1, false));
+    let second = snapshot(&mut world, CLONE);
+    world.ok(4, create(clone_of(4, BLOCKS, (CLONE, second))));
+    assert_eq!(heirs(&world, 1, 4), [CLONE], "in its first snapshot");
+    assert_eq!(heirs(&world, 1, 6), [CLONE, 4]);
 }
 
 #[test]

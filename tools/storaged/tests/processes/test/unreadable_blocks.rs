@@ -98,7 +98,7 @@ fn an_unreadable_block_is_skipped_only_on_request_and_is_always_reported() {
 }
 
 #[test]
-fn a_corrupt_block_degrades_its_volume_and_the_last_copy_is_not_wiped() {
+fn a_corrupt_block_degrades_its_volume_and_clone_and_the_last_copy_is_not_wiped() {
     run_in_dir(async |dir| {
         let mut it = Programs::new(dir);
         it.start().await;
@@ -108,6 +108,7 @@ fn a_corrupt_block_degrades_its_volume_and_the_last_copy_is_not_wiped() {
         it.ctl(&format!("volume import v --from {at}/image --replicas 3"))
             .await;
         it.ctl("snapshot create v@s").await;
+        it.ctl("snapshot clone v@s clone --wait").await;
         for number in 1..=3 {
             corrupt(dir, number, (LOST, 1), &flipped(LOST, 1));
         }
@@ -120,6 +121,11 @@ fn a_corrupt_block_degrades_its_volume_and_the_last_copy_is_not_wiped() {
         until_async("the corrupt block is explained", async || {
             let text = it.ctl("volume explain v").await;
             text.contains("v is degraded") && text.contains("has 1 corrupt block")
+        })
+        .await;
+        until_async("the clone that inherits it is degraded", async || {
+            let text = it.ctl("volume explain clone").await;
+            text.contains("clone is degraded") && text.contains("no replica can read")
         })
         .await;
 
