@@ -79,6 +79,9 @@ impl Sim {
 
     /// Checks that the leader withdraws every warning about the main volume, which has recovered and has no data left.
     pub(crate) fn check_is_reported_as_healthy(&mut self) {
+        if self.lacks_a_replica(self.main_volume()) {
+            return; // the operator has drained the targets of a requested replica
+        }
         let is_healthy = |sim: &Self| sim.reported_health(VOLUME) == Some(Health::Healthy);
         if self.finding.is_none() && !self.run_to(RECOVERY_REPORTED_S, is_healthy) {
             self.log_reported_health(VOLUME);
