@@ -155,7 +155,7 @@ impl Replicator {
             let leaving = replica.eviction() == Some(Eviction::Leaving);
             let lost = replica.is_suspect() || self.may_remove_offline(*at);
             match replica.eviction() {
-                // No stamp is sent during a change, and writes wait for the stamps.
+                // Stamps wait for a change, and writes wait for the stamps.
                 Some(reason) if reason.is_optional() => {
                     self.membership.is_stamped() && self.can_spare(*at, reason, relied_on)
                 }

@@ -13,7 +13,7 @@ impl Replicator {
     /// Model: `Stamp`.
     pub(in crate::core) fn send_stamps(&mut self, step: &mut Step) {
         let now = &self.membership;
-        if now.is_stamped() || now.pending.is_some() || !now.verified {
+        if now.is_stamped() || self.change_delays_stamps() || !now.verified {
             return; // a restored membership must not look like a newer one
         }
         let stamp = now.stamp(self.layout.occupied());
@@ -28,6 +28,14 @@ impl Replicator {
                 self.replicas.send(at, purpose, Command::Stamp(stamp), step);
             }
         }
+    }
+
+    /// Returns whether the stamps wait for a pending change. A removal that must be repeated needs them first if its
+    /// remaining members no longer vouch (rule T5).
+    fn change_delays_stamps(&self) -> bool {
+        let needs_stamps = |isr| !self.is_vouched(self.replicas.usable(isr));
+        let pending = self.membership.pending;
+        pending.is_some_and(|pending| !(pending.due && needs_stamps(pending.isr)))
     }
 
     /// Returns the members to stamp, which are normally the usable ones. If none of those vouches, a member that does

@@ -72,6 +72,34 @@ fn a_store_that_joined_stays_alone_if_the_older_member_has_lost_its_medium() {
     assert_eq!(script.answer_pings(asked), [ask(0, 3, &[1])]);
 }
 
+#[test]
+fn an_unanswered_removal_is_repeated_although_the_older_members_have_lost_their_media() {
+    let grant = Grant {
+        seq: MembershipSeq(3),
+        ..grant(3, 1)
+    };
+    let mut script = Script::with(crate::core::Config::default(), grant);
+    for scripted in &mut script.stores {
+        scripted.stamp = (2, members(&[0, 1]));
+    }
+    script.step(Event::Start);
+    assert_eq!(stamped(&script.open(1)), [1], "and never answered");
+    let removal = ask(0, 3, &[1, 2]);
+    assert!(attach_with_only(2, &mut script).contains(&removal));
+
+    script.step(Event::PathLost(Members::one(at(1))));
+    for store in [0, 1] {
+        let scripted = &mut script.stores[store];
+        (scripted.incomplete, scripted.incarnation) = (true, 2);
+        scripted.stamp = (0, Members::EMPTY);
+        let opened = script.open(store);
+        script.serve(opened);
+    }
+    let due = script.timer(Timer::Metad);
+    assert_eq!(stamped(&due), [2], "no other store vouches");
+    assert!(script.serve(due).contains(&removal));
+}
+
 /// The previous host crashed right after the join, and the gateway then lost its disk.
 #[test]
 fn a_late_refusal_of_a_blank_s3_slice_ends_the_wait_for_an_older_member() {

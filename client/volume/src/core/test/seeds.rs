@@ -384,6 +384,7 @@ fn no_seed_violates_a_guarantee() {
 /// * 550, with moves: the last store of one shard failed a write to another shard.
 /// * 400, with corruption: a held write kept a member unchecked, so it never healed a block that the resilver needed.
 /// * 260, with an S3 replica: IO waited for a blank S3 slice after the only full replica had lost its cache.
+/// * 7000637, with switchovers: an unanswered removal was never repeated after the vouching member lost its disk.
 #[test]
 fn seeds_that_once_found_something_stay_clean() {
     for seed in [22, 109, 199, 839, 1708, 1714, 57, 898, 949] {
@@ -392,6 +393,7 @@ fn seeds_that_once_found_something_stay_clean() {
     run(plan_with_moves(550), false).unwrap_or_else(|e| panic!("a move, seed 550: {e}"));
     run(plan_with_corruption(400), false).unwrap_or_else(|e| panic!("corruption, seed 400: {e}"));
     run(plan_with_s3_replica(260), false).unwrap_or_else(|e| panic!("S3, seed 260: {e}"));
+    run(plan_with_switchovers(7_000_637), false).unwrap_or_else(|e| panic!("seed 7000637: {e}"));
 }
 
 /// Prints one-block runs for `cargo xtask trace`, which replays them in `tla/TraceResilver.tla`.
