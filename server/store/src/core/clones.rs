@@ -87,8 +87,8 @@ impl Core {
         blocks: &BTreeSet<(Nsid, Generation, Lba)>,
     ) -> impl Iterator<Item = Nsid> {
         let clones = self.slices.values().filter(|s| s.spec.parent.is_some());
-        let heirs = clones.filter(move |clone| self.inherits_any(clone, blocks));
-        heirs.map(|clone| clone.spec.nsid)
+        let inheriting = clones.filter(move |clone| self.inherits_any(clone, blocks));
+        inheriting.map(|clone| clone.spec.nsid)
     }
 
     fn inherits_any(&self, clone: &Slice, blocks: &BTreeSet<(Nsid, Generation, Lba)>) -> bool {

@@ -55,23 +55,26 @@ fn a_clone_allocates_space_only_for_its_own_writes() {
 #[test]
 fn a_clone_inherits_a_block_until_none_of_its_generations_shows_it() {
     let mut world = with_clone();
-    let heirs = |world: &World, generation, lba| -> Vec<u32> {
+    let inheriting = |world: &World, generation, lba| -> Vec<u32> {
         let blocks = [(Nsid(1), Generation(generation), Lba(lba))].into();
-        let heirs = world.core.clones_that_inherit(&blocks);
-        heirs.map(|nsid| nsid.0).collect()
+        let inheriting = world.core.clones_that_inherit(&blocks);
+        inheriting.map(|nsid| nsid.0).collect()
     };
     world.ok(1, write(4, 1, false));
     world.ok(CLONE, write(5, 1, false));
-    assert_eq!(heirs(&world, 1, 4), [CLONE]);
-    assert!(heirs(&world, 2, 4).is_empty(), "newer than the snapshot");
-    assert!(heirs(&world, 1, 5).is_empty(), "overwritten");
+    assert_eq!(inheriting(&world, 1, 4), [CLONE]);
+    assert!(
+        inheriting(&world, 2, 4).is_empty(),
+        "newer than the snapshot"
+    );
+    assert!(inheriting(&world, 1, 5).is_empty(), "overwritten");
 
     snapshot(&mut world, CLONE);
     world.ok(CLONE, write(4, 1, false));
     let second = snapshot(&mut world, CLONE);
     world.ok(4, create(clone_of(4, BLOCKS, (CLONE, second))));
-    assert_eq!(heirs(&world, 1, 4), [CLONE], "in its first snapshot");
-    assert_eq!(heirs(&world, 1, 6), [CLONE, 4]);
+    assert_eq!(inheriting(&world, 1, 4), [CLONE], "in its first snapshot");
+    assert_eq!(inheriting(&world, 1, 6), [CLONE, 4]);
 }
 
 #[test]
