@@ -61,7 +61,8 @@ impl Replicator {
         if !self.membership.is_verified() {
             return self.advance_verify(step);
         }
-        if self.store_has_newer_stamp() || self.store_has_newer_head() {
+        let is_settled = self.membership.pending().is_none();
+        if is_settled && self.store_has_newer_stamp() || self.store_has_newer_head() {
             return self.fail_attach(AttachFault::MetadBehind, step);
         }
         self.choose_unfinished();
@@ -86,11 +87,11 @@ impl Replicator {
 
     /// Returns whether a store has a newer membership than metad. metad commits a membership before any store is
     /// stamped with it, so a newer stamp means that metad has silently lost commits.
-    fn store_has_newer_stamp(&self) -> bool {
+    pub(super) fn store_has_newer_stamp(&self) -> bool {
         let seq = self.membership.seq();
         let newer = |r: &Replica| r.is_open() && r.status().stamp_seq > seq;
         let newer = self.replicas.filter(self.layout.occupied(), newer);
-        self.membership.pending().is_none() && !newer.is_empty()
+        !newer.is_empty()
     }
 
     /// Returns the error that ends the attach if a required member is not usable.

@@ -31,9 +31,10 @@ impl Replicator {
     }
 
     /// Returns whether the stamps wait for a pending change. A removal that must be repeated needs them first if its
-    /// remaining members no longer vouch (rule T5).
+    /// remaining members no longer vouch (rule T5). A newer stamp must stay, because it shows that metad has lost commits.
     fn change_delays_stamps(&self) -> bool {
-        let needs_stamps = |isr| !self.is_vouched(self.replicas.usable(isr));
+        let needs_stamps =
+            |isr| !self.is_vouched(self.replicas.usable(isr)) && !self.store_has_newer_stamp();
         let pending = self.membership.pending;
         pending.is_some_and(|pending| !(pending.due && needs_stamps(pending.isr)))
     }

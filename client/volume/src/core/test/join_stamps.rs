@@ -100,6 +100,15 @@ fn an_unanswered_removal_is_repeated_although_the_older_members_have_lost_their_
     assert!(script.serve(due).contains(&removal));
 }
 
+#[test]
+fn an_unanswered_removal_does_not_lead_to_the_loss_of_a_newer_stamp() {
+    let mut script = granted([(3, &[0, 1]), (4, &[1])]);
+    assert_eq!(attach_with_only(0, &mut script), [ask(0, 3, &[0])]);
+    script.step(Event::PathLost(Members::one(at(0))));
+    script.timer(Timer::Metad);
+    assert_eq!(stamped(&script.open(1)), []);
+}
+
 /// The previous host crashed right after the join, and the gateway then lost its disk.
 #[test]
 fn a_late_refusal_of_a_blank_s3_slice_ends_the_wait_for_an_older_member() {
