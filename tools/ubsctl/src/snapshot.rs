@@ -17,7 +17,7 @@ use clap::Subcommand;
 use control_api::{SnapshotView, VolumeView};
 use control_state::{Command, Origin};
 pub(crate) use name::SnapshotName;
-use name::{own_snapshot, snapshot};
+use name::{snapshot, snapshot_to_delete};
 use serde_json::{Value, json};
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
@@ -530,7 +530,7 @@ async fn rm(context: &Context, all: &[SnapshotName], if_exists: IfExists) -> Res
     let mut deletions = Deletions::new(context, "snapshot", if_exists);
     let mut steps = Vec::new();
     for wanted in all {
-        let found = own_snapshot(context, wanted).await;
+        let found = snapshot_to_delete(context, wanted, if_exists.is_set).await;
         let Some(s) = deletions.found(&wanted.to_string(), found)? else {
             continue;
         };

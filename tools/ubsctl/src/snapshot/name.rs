@@ -36,10 +36,13 @@ impl std::fmt::Display for SnapshotName {
 
 /// The result of a lookup. The name of a deleted volume is free, so several volumes can have it.
 enum Found {
-    /// A snapshot of the volume that all commands mean by that name.
+    /// A snapshot of the volume that has the name now, or of one that was given by its UUID.
     Own(SnapshotView),
-    /// That volume lacks the snapshot, but an earlier one of the same name has it.
-    OfEarlierVolume(SnapshotView),
+    /// The matching snapshots of deleted volumes with that name. There is at least one.
+    OfDeletedVolumes {
+        all: Vec<SnapshotView>,
+        is_name_reused: bool,
+    },
 }
 
 /// Finds a snapshot. After `volume delete --keep-snapshots`, it is still found by name if a new volume has that name.
@@ -49,7 +52,11 @@ pub(super) async fn snapshot(
 ) -> Result<SnapshotView, Failure> {
     let earlier = match find(context, wanted).await? {
         Found::Own(found) => return Ok(found),
-        Found::OfEarlierVolume(found) => found,
+        Found::OfDeletedVolumes {
+            all,
+            is_name_reused: false,
+        } => return only_one(all),
+        Found::OfDeletedVolumes { all, .. } => only_one(all)?,
     };
     let volume = context.volume_by_id(earlier.volume).await?;
     if !volume.is_some_and(|volume| volume.retired) {
@@ -63,30 +70,59 @@ pub(super) async fn snapshot(
 }
 
 /// Finds a snapshot in order to delete it. A repeated command must not reach an earlier volume of the same name.
-pub(super) async fn own_snapshot(
+pub(super) async fn snapshot_to_delete(
     context: &Context,
     wanted: &SnapshotName,
+    if_exists: bool,
 ) -> Result<SnapshotView, Failure> {
     match find(context, wanted).await? {
         Found::Own(found) => Ok(found),
-        Found::OfEarlierVolume(found) => Err(only_earlier_volume_has(&found)),
+        Found::OfDeletedVolumes {
+            all,
+            is_name_reused,
+        } => match is_name_reused || if_exists {
+            true => Err(only_earlier_volume_has(&all[0])),
+            false => only_one(all),
+        },
     }
 }
 
 async fn find(context: &Context, wanted: &SnapshotName) -> Result<Found, Failure> {
-    let fetch = async |volume: String| {
-        let filter = named(&format!("{volume}@{}", wanted.name));
-        let found = context.client.snapshots(filter).await;
-        found.map(|found| found.list.into_iter().next())
-    };
     let none = || Failure::not_found("snapshot", &wanted.to_string());
     let volume = optional(context.volume(&wanted.volume).await)?.ok_or_else(none)?;
-    if let Some(found) = fetch(volume.id.to_string()).await? {
-        return Ok(Found::Own(found));
+    let is_by_name = volume.name == wanted.volume.trim();
+    let of = if is_by_name {
+        volume.name.clone()
+    } else {
+        volume.id.to_string()
+    };
+    let filter = named(&format!("{of}@{}", wanted.name));
+    let mut all = context.client.snapshots(filter).await?.list;
+    let own = all.iter().position(|found| found.volume == volume.id);
+    match own.filter(|_| !(is_by_name && volume.is_deleted())) {
+        Some(own) => Ok(Found::Own(all.swap_remove(own))),
+        None if all.is_empty() => Err(none()),
+        None => Ok(Found::OfDeletedVolumes {
+            all,
+            is_name_reused: !volume.is_deleted(),
+        }),
     }
-    let earlier = fetch(wanted.volume.clone()).await?;
-    let earlier = earlier.filter(|found| found.volume != volume.id);
-    earlier.map(Found::OfEarlierVolume).ok_or_else(none)
+}
+
+fn only_one(mut all: Vec<SnapshotView>) -> Result<SnapshotView, Failure> {
+    if all.len() == 1 {
+        return Ok(all.swap_remove(0));
+    }
+    let choices: Vec<String> = all
+        .iter()
+        .map(|s| format!("{}@{}", s.volume, s.name))
+        .collect();
+    Err(Failure::usage(format!(
+        "several deleted volumes have the snapshot {}@{}; select one of {}",
+        all[0].volume_name,
+        all[0].name,
+        choices.join(", ")
+    )))
 }
 
 fn only_earlier_volume_has(found: &SnapshotView) -> Failure {

@@ -130,6 +130,9 @@ async fn find_all(
     let (mut names, mut volumes) = (Vec::new(), Vec::<VolumeView>::new());
     for wanted in &args.volumes {
         if let Some(volume) = deletions.found(wanted, context.volume(wanted).await)? {
+            if volume.retired && args.with_snapshots && !args.if_exists.is_set {
+                find_deleted(context, wanted).await?;
+            }
             names.push(wanted);
             if volumes.iter().all(|other| other.id != volume.id) {
                 volumes.push(volume);
@@ -144,7 +147,9 @@ async fn find_all(
 
 /// Returns whether an earlier command has deleted the volume, and these arguments ask for no more than that.
 fn is_already_deleted(args: &Delete, volume: &VolumeView) -> bool {
-    let asks_for_more = args.now || volume.retired && args.with_snapshots;
+    // By name, a repeated command could reach an earlier volume of that name.
+    let by_uuid = args.volumes.iter().any(|wanted| is_uuid(wanted, volume.id));
+    let asks_for_more = by_uuid && (args.now || volume.retired && args.with_snapshots);
     volume.phase == Phase::Deleting || volume.is_restorable() && !asks_for_more
 }
 
@@ -269,7 +274,8 @@ pub(super) async fn restore(
     context.run_all(steps.collect()).await
 }
 
-async fn find_deleted(context: &Context, wanted: &str) -> Result<VolumeView, Failure> {
+/// Finds a volume that can be restored. Fails if several have that name.
+pub(super) async fn find_deleted(context: &Context, wanted: &str) -> Result<VolumeView, Failure> {
     let matching = context.client.volumes(named(wanted)).await?.list;
     let mut kept: Vec<VolumeView> = matching
         .into_iter()

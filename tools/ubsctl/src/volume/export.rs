@@ -1,5 +1,6 @@
 //! `ubsctl volume export`: writes a volume or a snapshot as a raw disk image.
 
+use super::delete::find_deleted;
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -83,7 +84,12 @@ async fn resolve(
                 "{wanted:?} does not name a snapshot; use VOLUME or VOLUME@SNAPSHOT"
             )));
         }
-        Some((volume, name)) => (context.volume(volume).await?, name.to_owned()),
+        Some((volume, name)) => match context.volume(volume).await? {
+            found if found.is_restorable() => {
+                (find_deleted(context, volume).await?, name.to_owned())
+            }
+            found => (found, name.to_owned()),
+        },
         None => {
             let volume = context.volume(wanted).await?;
             if volume.shows.is_empty() {

@@ -78,8 +78,32 @@ fn a_repeated_snapshot_deletion_spares_a_deleted_volume_of_the_same_name() {
             true => assert_eq!(json(&lab, &show)["volumeId"], old),
             false => _ = refused(&lab, &show, 5, &by_uuid),
         }
+        let delete = format!("volume delete {name} --yes --with-snapshots --wait --if-exists");
+        changes_once(&lab, &delete);
+        let repeated = json(&lab, &format!("snapshot rm {name}@s --if-exists"));
+        assert_eq!(repeated["changed"], false);
         changes_once(&lab, &format!("snapshot rm {by_uuid} --if-exists"));
     }
+}
+
+#[test]
+fn a_name_that_several_deleted_volumes_have_is_refused() {
+    let lab = Lab::start();
+    for own in ["first", "second"] {
+        ok(&lab, "volume create v --size 1GiB --wait");
+        ok(&lab, "snapshot create v@s");
+        ok(&lab, &format!("snapshot create v@{own}"));
+        ok(&lab, "volume delete v --yes --keep-snapshots");
+    }
+    for line in [
+        "snapshot clone v@s clone",
+        "snapshot rm v@s",
+        "volume export v@s --to -",
+        "volume delete v --yes --with-snapshots",
+    ] {
+        refused(&lab, line, 2, "several deleted volumes");
+    }
+    ok(&lab, "snapshot show v@first v@second");
 }
 
 #[test]
