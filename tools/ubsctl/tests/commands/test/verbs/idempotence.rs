@@ -76,7 +76,7 @@ fn a_repeated_snapshot_deletion_spares_a_deleted_volume_of_the_same_name() {
         let show = format!("snapshot show {name}@s");
         match is_readable_by_name {
             true => assert_eq!(json(&lab, &show)["volumeId"], old),
-            false => _ = refused(&lab, &show, 5, &by_uuid),
+            false => refused(&lab, &show, 5, &by_uuid),
         }
         let delete = format!("volume delete {name} --yes --with-snapshots --wait --if-exists");
         changes_once(&lab, &delete);
