@@ -63,7 +63,12 @@ fn checked_record(state: &State, adoption: &Adoption, now_unix_ms: u64) -> Resul
         "some of the volume's data is in no usable in-sync slice",
     )?;
     if let Some(origin) = adoption.clone_of {
-        let fits = |parent: &Volume| parent.phase != Phase::Deleting && volume.is_beside(parent);
+        let fits = |parent: &Volume| {
+            // The holder may remove a leaving replica at any time, without regard to clones (rule V8).
+            let is_needed = |store: &ReplicaId| parent.alias_in(*store, &volume).is_some();
+            let leaves = parent.verified && parent.leaving.iter().any(is_needed);
+            parent.phase != Phase::Deleting && volume.is_beside(parent) && !leaves
+        };
         let has_parent =
             snapshot_of(state, origin).is_some() && fits(&state.volumes[&origin.volume]);
         ensure(

@@ -165,6 +165,37 @@ fn a_new_clone_whose_snapshot_was_deleted_or_has_moved_is_adopted_and_flattened(
 }
 
 #[test]
+fn a_new_clone_is_flattened_if_its_parent_is_leaving_one_of_its_stores() {
+    for is_leaving in [false, true] {
+        let mut lab = with_clone_of(1);
+        lab.it.verify(VOL, &[1, 2, 3]);
+        let record = &lab.it.state.volumes[&VOL];
+        let (epoch, generation) = (record.epoch, record.head);
+        lab.it.run(requests::snapshot(&[VOL], "s"));
+        lab.it.run(requests::complete(VOL, epoch, generation.0));
+        let (from, to) = (ReplicaId(3), ReplicaId(4));
+        let step = || Command::ChangeVolume {
+            volume: VOL,
+            change: VolumeChange::Move { from, to },
+        };
+        lab.it.run(step());
+        lab.it.confirm_all();
+        let seq = lab.it.state.volumes[&VOL].seq.0;
+        let all = (1..=4).map(ReplicaId).collect();
+        lab.it.run(requests::set_isr(VOL, epoch, seq, all));
+        if is_leaving {
+            lab.it.run(step());
+            assert!(lab.it.state.volumes[&VOL].leaving.contains(&from));
+        }
+        let parents = lab.disks.iter_mut().filter_map(|(_, s)| s.parent.as_mut());
+        parents.for_each(|parent| parent.generation = generation);
+        lab.report(&ALL);
+        assert!(lab.members(NEW).is_some() || lab.adopt(NEW, false));
+        assert_eq!(lab.it.state.volumes[&NEW].clone_of.is_none(), is_leaving);
+    }
+}
+
+#[test]
 fn a_new_clone_is_adopted_before_its_parent_only_with_accept_stale() {
     let mut lab = with_clone_of(1);
     assert!(!lab.adopt(NEW, false) && lab.adopt(NEW, true));
