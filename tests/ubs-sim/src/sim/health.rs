@@ -79,7 +79,11 @@ impl Sim {
 
     /// Checks that the leader withdraws every warning about the main volume, which has recovered and has no data left.
     pub(crate) fn check_is_reported_as_healthy(&mut self) {
-        if self.lacks_a_replica(self.main_volume()) {
+        let map = &self.main_volume().map;
+        let is_placed = |group| map.stores_of_group(group).next().is_some();
+        let has_places =
+            |shard| map.replicas_in_distinct_domains(shard, is_placed) >= map.replicas().into();
+        if self.lacks_a_replica(self.main_volume()) || !map.existing_period().all(has_places) {
             return; // the operator has drained the targets of a requested replica
         }
         let is_healthy = |sim: &Self| sim.reported_health(VOLUME) == Some(Health::Healthy);
