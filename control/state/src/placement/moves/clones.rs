@@ -37,8 +37,8 @@ impl CloneMoves<'_> {
             let is_unwanted = |store| is_unwanted(input, drained, &left, store);
             let has_replacement = |from: &ReplicaId| {
                 let to = target_of_clones(state, id, parent, *from, is_unwanted).or_else(|| {
-                    let disk = gathering_disk(state, input, drained, id, *from)?;
-                    successor(parent, *from).filter(|to| to.real_id() == disk)
+                    successor(parent, *from)
+                        .filter(|to| gathers_on(state, input, drained, id, *from, to.real_id()))
                 });
                 to.is_some_and(|to| parent.isr.contains(&to))
             };
@@ -73,6 +73,12 @@ pub(super) fn target_of_clones(
     is_unwanted: impl Fn(ReplicaId) -> bool,
 ) -> Option<ReplicaId> {
     let to = successor(volume, from).filter(|to| !is_unwanted(*to))?;
+    (is_unwanted(from) || has_clones_ahead(state, id, from, to)).then_some(to)
+}
+
+/// Returns whether `to` is the newer of two replicas of a volume, and some clones have already moved there.
+fn has_clones_ahead(state: &State, id: VolumeId, from: ReplicaId, to: ReplicaId) -> bool {
+    let volume = &state.volumes[&id];
     let came = |store| {
         let ours = volume.slices_by_slot().find(|(_, s, _)| *s == store);
         ours.map(|(.., nsid)| nsid)
@@ -81,49 +87,61 @@ pub(super) fn target_of_clones(
         let replica = volume.alias_in(to, clone);
         replica.is_some_and(|replica| !clone.leaving.contains(&replica))
     };
-    let are_split = || came(from) < came(to) && clones_on(state, id, to).any(stays);
-    (is_unwanted(from) || are_split()).then_some(to)
+    came(from) < came(to) && clones_on(state, id, to).any(stays)
 }
 
-/// Returns the disk to which a clone moves from `from` even if its family must leave that disk afterwards.
+/// Returns whether a clone moves from `from` to `disk` even if its family must leave that disk afterwards.
 ///
 /// A volume cannot leave a store before its clones. If its move between two stores has left clones on both, and both
 /// are draining, all clones therefore gather on the later store, and the whole family then moves on from there. The
-/// family's first volume decides the direction, so that clones of clones agree with it.
+/// family's first volume decides the direction, so that clones of clones agree with it. That volume may
+/// have a third replica already, but a clone that is on both stores cannot follow it there.
 ///
 /// The same applies if both stores violate the failure domain.
 ///
 /// The clones also gather on the replacement of a divergent replica, because that move cannot be reversed.
-pub(super) fn gathering_disk(
+pub(super) fn gathers_on(
     state: &State,
     input: &PlanInput,
     drained: &BTreeSet<StoreId>,
     id: VolumeId,
     from: ReplicaId,
-) -> Option<StoreId> {
-    if state.level() < Level(13) {
-        return None;
+    disk: StoreId,
+) -> bool {
+    if state.level() < Level(13) || input.lost.contains(&disk) {
+        return false;
     }
     let (volume, is_drained) = (&state.volumes[&id], drained.contains(&from.real_id()));
     if !is_drained && replaced_divergent(volume).any(|store| store == from) {
-        let to = successor(volume, from)?.real_id();
-        return (!input.lost.contains(&to) && !input.full.contains(&to)).then_some(to);
+        let is_replacement = successor(volume, from).is_some_and(|to| to.real_id() == disk);
+        return is_replacement && !input.full.contains(&disk);
     }
     if let Some(origin) = volume.clone_of {
-        let below = volume.alias_in(from, state.volumes.get(&origin.volume)?)?;
-        return gathering_disk(state, input, drained, origin.volume, below);
+        let parent = state.volumes.get(&origin.volume);
+        let below = parent.and_then(|parent| volume.alias_in(from, parent));
+        return below.is_some_and(|s| gathers_on(state, input, drained, origin.volume, s, disk));
     }
-    let to = target_of_clones(state, id, volume, from, |_| false)?;
-    let can_take = volume.isr.contains(&to) && !input.lost.contains(&to.real_id());
-    let misplaced = misplaced(state, input, id, volume);
-    let leaves_both = is_drained && drained.contains(&to.real_id())
-        || [from, to].iter().all(|store| misplaced.contains(store))
-            && !drained.contains(&to.real_id());
-    (leaves_both && can_take && volume.isr.contains(&from)).then_some(to.real_id())
+    let leaves_both = |to| match drained.contains(&disk) {
+        true => is_drained,
+        false => {
+            let misplaced = misplaced(state, input, id, volume);
+            misplaced.contains(&from) && misplaced.contains(&to)
+        }
+    };
+    let shard_group = volume.map.group_of_store(from).into_iter();
+    let mut replicas = shard_group.flat_map(|group| volume.map.stores_of_group(group));
+    volume.isr.contains(&from)
+        && replicas.any(|to| {
+            to.real_id() == disk
+                && volume.isr.contains(&to)
+                && !volume.leaving.contains(&to)
+                && has_clones_ahead(state, id, from, to)
+                && leaves_both(to)
+        })
 }
 
 /// Returns the error for a volume whose clones are split between two draining stores and cannot
-/// [gather](gathering_disk) on one.
+/// [gather](gathers_on) on one.
 pub(super) fn split_clones(
     state: &State,
     id: VolumeId,

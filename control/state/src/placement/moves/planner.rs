@@ -1,7 +1,7 @@
 //! Chooses the target store of each move, and decides whether the move can begin now.
 
 use super::capacity::{Capacity, Need, no_capacity_for_clone, no_target};
-use super::clones::{clones_at, gathering_disk, split_clones, target_of_clones};
+use super::clones::{clones_at, gathers_on, split_clones, target_of_clones};
 use super::creation::{Substitute, has_failed, should_start_without, substitutes};
 use super::drained::Drained;
 use super::loads::RebalanceMove;
@@ -423,7 +423,7 @@ impl<'a> Planner<'a> {
 
     /// Returns whether the clones in the volume's family move from `from` to `to` even if `to` is draining.
     fn gathers_on(&self, id: VolumeId, from: ReplicaId, to: ReplicaId) -> bool {
-        gathering_disk(self.state, self.input, self.drained, id, from) == Some(to.real_id())
+        gathers_on(self.state, self.input, self.drained, id, from, to.real_id())
     }
 
     /// Returns the move that cancels a stuck move whose target is full, to free the space that it has used there.
@@ -480,11 +480,10 @@ impl<'a> Planner<'a> {
             .get(&from.real_id())
             .copied()
             .unwrap_or_default();
+        let can_receive = |target: &Capacity| target.receiving < CONCURRENT_MOVES_MAX;
+        // Clones gather on a draining store even if no store is a regular target.
         sending < CONCURRENT_MOVES_MAX
-            && self
-                .targets
-                .iter()
-                .any(|target| target.receiving < CONCURRENT_MOVES_MAX)
+            && (self.targets.is_empty() || self.targets.iter().any(can_receive))
     }
 
     /// Moves a clone to `below`, a store that has its parent.

@@ -1,7 +1,7 @@
 //! Tests that moves finish although a drain or the loss of a store interrupts them.
 
 use super::cloned_as;
-use super::model::{Model, Operation, rebalancing};
+use super::model::{Model, Operation, rebalancing, with_family};
 use crate::placement::moves::Move;
 use crate::test::{TestCluster, VOL, volume};
 use crate::{AdminState, Command, NewVolume, Reply, Volume, VolumeChange};
@@ -48,6 +48,32 @@ fn a_drain_finishes_although_clones_are_split_between_two_draining_stores() {
     let mut model = with_split_clones(Level(13));
     model.rest();
     assert!(model.plan().is_empty(), "{model}");
+    model.end();
+}
+
+#[test]
+fn clones_gather_although_every_store_is_draining() {
+    let mut model = with_split_clones(Level(13));
+    for store in 1..=3 {
+        model.change_admin_state(StoreId(store), AdminState::Draining);
+    }
+    model.rest();
+    assert_eq!(model.it.state.volumes[&VOL].isr.len(), 1, "{model}");
+}
+
+#[test]
+fn split_clones_of_a_clone_gather_although_the_first_volume_has_a_third_replica() {
+    let mut model = with_family(4, 1, &[0, 1, 1, 1]);
+    let history = [
+        Operation::SetAdminState(0, AdminState::Draining),
+        Operation::Work(vec![0; 7]),
+        Operation::Outage(4, 3),
+        Operation::SetAdminState(3, AdminState::Draining),
+        Operation::Work(vec![5, 20, 18, 5, 8]),
+    ];
+    history.iter().for_each(|step| model.perform(step));
+    let replicas = model.it.state.volumes[&VOL].map.slots().count();
+    assert_eq!(replicas, 3, "{model}");
     model.end();
 }
 

@@ -5,7 +5,7 @@ use super::{change, cloned_as, lab, lab_of, remove_dropped_slices};
 use crate::fixtures::s3_replica::BUCKET;
 use crate::placement::moves::{Move, MoveStatus, PlanInput, moves};
 use crate::query::{is_beside_s3_slice, successor};
-use crate::test::{TestCluster, requests, server, store, volume};
+use crate::test::{TestCluster, VOL, requests, server, store, volume};
 use crate::{
     AdminState, Command, Domain, NewSpaceLimits, NewStore, NewVolume, Origin, Reply, Volume,
     VolumeChange,
@@ -29,6 +29,8 @@ pub(super) enum Operation {
     Rest,
     SetAdminState(usize, AdminState),
     Lose(usize),
+    /// The holder of this volume removes its replicas on this store from the in-sync set. They can rejoin.
+    Outage(usize, usize),
     Add,
     Replicas(usize, u8),
     Clone(usize),
@@ -73,6 +75,9 @@ impl Model {
                 self.change_admin_state(self.store_at(at), admin_state)
             }
             Operation::Lose(at) => self.lose(self.store_at(at)),
+            Operation::Outage(volume, store) => {
+                self.remove_from_isr(self.volume_at(volume), self.store_at(store));
+            }
             Operation::Add => self.add(),
             Operation::Rebalance(is_on) => {
                 self.it.run(Command::SetSpaceLimits(NewSpaceLimits {
@@ -84,7 +89,8 @@ impl Model {
                 let volume = self.volume_at(at);
                 self.it.run(change(volume, replicas, Domain::Server));
             }
-            Operation::Clone(at) => self.make_clone(self.volume_at(at)),
+            Operation::Clone(_) if self.it.state.volumes.len() > CLONES_MAX => {}
+            Operation::Clone(at) => _ = self.make_clone(self.volume_at(at)),
             Operation::Flatten(at) => {
                 let volume = self.volume_at(at);
                 for nsid in self.it.state.volumes[&volume].slices.clone() {
@@ -131,16 +137,7 @@ impl Model {
 
     /// Loses a store, unless it has the last in-sync replica of a shard or the only one that is not leaving.
     pub(super) fn lose(&mut self, store: StoreId) {
-        let is_spared = |volume: &Volume| {
-            let stays = |s: ReplicaId| s.real_id() != store && !volume.leaving.contains(&s);
-            let mut shards = volume.map.period();
-            shards.all(|shard| {
-                volume
-                    .map
-                    .stores_of(shard)
-                    .any(|s| stays(s) && volume.isr.contains(&s))
-            })
-        };
+        let is_spared = |volume| can_do_without(volume, store);
         if self.it.state.volumes.values().all(is_spared) {
             assert_eq!(
                 self.it.run(Command::DeclareStoreLost { store }),
@@ -151,6 +148,19 @@ impl Model {
         }
     }
 
+    /// Removes a volume's replicas on a store from the in-sync set, unless the volume needs them.
+    pub(super) fn remove_from_isr(&mut self, id: VolumeId, store: StoreId) {
+        if !can_do_without(&self.it.state.volumes[&id], store) {
+            return;
+        }
+        let epoch = self.it.attach_volume(id, 1).epoch;
+        let Volume { seq, mut isr, .. } = self.it.state.volumes[&id].clone();
+        isr.retain(|replica| replica.real_id() != store);
+        let reply = self.it.run(requests::set_isr(id, epoch, seq.0, isr));
+        assert!(matches!(reply, Reply::IsrSet(_)), "{reply:?}{self}");
+        self.it.run(Command::ForceDetach { volume: id });
+    }
+
     pub(super) fn add(&mut self) {
         let number = u32::try_from(self.it.state.stores.len()).unwrap() + 1;
         self.it.run(server(number));
@@ -158,7 +168,7 @@ impl Model {
     }
 
     /// Creates a clone and snapshots it, so that it can be cloned in turn.
-    fn make_clone(&mut self, parent: VolumeId) {
+    pub(super) fn make_clone(&mut self, parent: VolumeId) -> Option<VolumeId> {
         let count = self.it.state.volumes.len();
         let id = VolumeId([u8::try_from(count).unwrap(); 16]);
         let clone = Command::CreateClone {
@@ -170,8 +180,8 @@ impl Model {
             },
             avoid: self.lost.clone(),
         };
-        if count > CLONES_MAX || self.it.run(clone) != Reply::Volume(id) {
-            return;
+        if self.it.run(clone) != Reply::Volume(id) {
+            return None;
         }
         self.it.confirm_all();
         let generation = self.it.state.volumes[&id].head.0;
@@ -179,6 +189,7 @@ impl Model {
         self.it.run(requests::snapshot(&[id], "s"));
         self.it.run(requests::complete(id, epoch, generation));
         self.it.run(Command::ForceDetach { volume: id });
+        Some(id)
     }
 
     /// Returns the thorough plan, which the operator sees.
@@ -414,6 +425,13 @@ impl fmt::Display for Model {
     }
 }
 
+/// Returns whether each shard has an in-sync replica on another store that is not leaving.
+fn can_do_without(volume: &Volume, store: StoreId) -> bool {
+    let serves = |s: ReplicaId| s.real_id() != store && volume.stays_in_sync(s);
+    let mut shards = volume.map.period();
+    shards.all(|shard| volume.map.stores_of(shard).any(serves))
+}
+
 /// Counts the shard groups of a shard that have a store for which `is` holds.
 fn count_groups(volume: &Volume, shard: ShardIndex, is: impl Fn(ReplicaId) -> bool) -> usize {
     let has = |shard_group| volume.map.stores_of_group(shard_group).any(&is);
@@ -464,6 +482,24 @@ fn may_leave(volume: &Volume, store: ReplicaId) -> bool {
         .filter(|s| volume.map.holds(shard_group, *s));
     let is_paused = successor(volume, store).is_none() && volume.awaits_s3_replica(store);
     volume.isr.contains(&store) && !is_paused && shards.all(is_spared)
+}
+
+/// A volume with the smallest stride has a tree of clones. `parents` selects the parent of each clone.
+pub(super) fn with_family(servers: u32, replicas: u8, parents: &[usize]) -> Model {
+    let new = NewVolume {
+        replicas,
+        stride: Some(replicas.into()),
+        ..volume("v")
+    };
+    let mut it = lab_of(servers, new);
+    cloned_as(&mut it, &[]);
+    let lost = BTreeSet::new();
+    let mut model = Model { it, lost };
+    let mut family = vec![VOL];
+    for parent in parents {
+        family.extend(model.make_clone(family[parent % family.len()]));
+    }
+    model
 }
 
 /// A volume with one clone has begun to move to a fourth store.

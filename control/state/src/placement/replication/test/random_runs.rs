@@ -1,7 +1,7 @@
 //! Random histories of a small cluster. Servers are added, drained, uncordoned and lost, and replica counts change, all
 //! during moves.
 
-use super::model::{Model, Operation, REPLICAS_MAX, rebalancing};
+use super::model::{Model, Operation, REPLICAS_MAX, rebalancing, with_family};
 use crate::AdminState;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -39,6 +39,19 @@ fn any_operation_with_rebalance() -> impl Strategy<Value = Operation> {
     prop_oneof![6 => any_operation(), 1 => prop::bool::weighted(0.7).prop_map(Operation::Rebalance)]
 }
 
+/// Drains overtake each other here, because the cluster never rests.
+fn any_operation_with_outage() -> impl Strategy<Value = Operation> {
+    let which = || 0..60usize;
+    prop_oneof![
+        8 => prop::collection::vec(which(), 1..8).prop_map(Operation::Work),
+        5 => which().prop_map(|at| Operation::SetAdminState(at, AdminState::Draining)),
+        2 => which().prop_map(|at| Operation::SetAdminState(at, AdminState::Active)),
+        6 => (which(), which()).prop_map(|(volume, store)| Operation::Outage(volume, store)),
+        1 => which().prop_map(Operation::Lose),
+        1 => Just(Operation::Add),
+    ]
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: HISTORIES, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
@@ -49,6 +62,18 @@ proptest! {
         history in prop::collection::vec(any_operation(), 1..24),
     ) {
         let mut model = Model::new(servers, replicas);
+        history.iter().for_each(|operation| model.perform(operation));
+        model.end();
+    }
+
+    #[test]
+    fn no_history_with_outages_in_a_tree_of_clones_ends_in_waiting(
+        servers in 3..=4u32,
+        replicas in 1..=2u8,
+        parents in prop::collection::vec(0..60usize, 2..=4),
+        history in prop::collection::vec(any_operation_with_outage(), 8..40),
+    ) {
+        let mut model = with_family(servers, replicas, &parents);
         history.iter().for_each(|operation| model.perform(operation));
         model.end();
     }
