@@ -128,12 +128,17 @@ pub(super) fn gathers_on(
             misplaced.contains(&from) && misplaced.contains(&to)
         }
     };
-    let shard_group = volume.map.group_of_store(from).into_iter();
-    let mut replicas = shard_group.flat_map(|group| volume.map.stores_of_group(group));
-    volume.isr.contains(&from)
-        && replicas.any(|to| {
+    let Some(shard_group) = volume.map.group_of_store(from) else {
+        return false;
+    };
+    let in_sync = || {
+        let replicas = volume.map.stores_of_group(shard_group);
+        replicas.filter(|store| volume.isr.contains(store))
+    };
+    // With only one in-sync replica, the volume moves on from that store at once.
+    in_sync().count() > 1
+        && in_sync().any(|to| {
             to.real_id() == disk
-                && volume.isr.contains(&to)
                 && !volume.leaving.contains(&to)
                 && has_clones_ahead(state, id, from, to)
                 && leaves_both(to)

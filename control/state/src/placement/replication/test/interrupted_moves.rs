@@ -78,6 +78,26 @@ fn split_clones_of_a_clone_gather_although_the_first_volume_has_a_third_replica(
 }
 
 #[test]
+fn a_clone_whose_target_was_lost_gathers_on_a_draining_store() {
+    let mut model = with_family(4, 2, &[0, 0, 1, 1]);
+    let history = [
+        Operation::Add,
+        Operation::SetAdminState(0, AdminState::Draining),
+        Operation::Work(vec![0, 0, 0, 0, 0, 0, 2, 0, 0, 0]),
+        Operation::Add,
+        Operation::Outage(0, 0),
+        Operation::Work(vec![0, 0, 2]),
+        Operation::Lose(4),
+        Operation::Work(vec![0; 3]),
+        Operation::SetAdminState(4, AdminState::Draining),
+    ];
+    history.iter().for_each(|step| model.perform(step));
+    let is_leaving = |volume: &Volume| !volume.leaving.is_empty();
+    assert!(model.it.state.volumes.values().any(is_leaving), "{model}");
+    model.end();
+}
+
+#[test]
 fn at_level_12_split_clones_are_reported() {
     let mut model = with_split_clones(Level(12));
     model.rest();

@@ -49,6 +49,9 @@ fn any_operation_with_outage() -> impl Strategy<Value = Operation> {
         6 => (which(), which()).prop_map(|(volume, store)| Operation::Outage(volume, store)),
         1 => which().prop_map(Operation::Lose),
         1 => Just(Operation::Add),
+        1 => (which(), 1..=REPLICAS_MAX).prop_map(|(at, n)| Operation::Replicas(at, n)),
+        1 => which().prop_map(Operation::Flatten),
+        1 => any::<bool>().prop_map(Operation::Rebalance),
     ]
 }
 
