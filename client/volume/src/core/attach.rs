@@ -61,8 +61,8 @@ impl Replicator {
         if !self.membership.is_verified() {
             return self.advance_verify(step);
         }
-        let is_settled = self.membership.pending().is_none();
-        if is_settled && self.store_has_newer_stamp() || self.store_has_newer_head() {
+        let has_no_proposal = self.membership.pending().is_none();
+        if has_no_proposal && self.store_has_newer_stamp() || self.store_has_newer_head() {
             return self.fail_attach(AttachFault::MetadBehind, step);
         }
         self.choose_unfinished();
