@@ -21,6 +21,8 @@ const STEP_S: u64 = 300;
 const GATEWAY_RETRY_S: u64 = 45;
 /// The virtual seconds within which the operator deletes an unreadable snapshot, and a gateway frees its space.
 const SNAPSHOT_DELETION_S: u64 = 60;
+/// The virtual seconds after which a corrupt block that no replica can supply counts as lost.
+const CORRUPT_UNTIL_LOST_S: u64 = 600;
 /// The number of writes that are in flight when the client is killed.
 const WRITES: usize = 8;
 
@@ -104,7 +106,8 @@ impl Sim {
             return;
         }
         self.set_s3_replica(false);
-        self.wait_for(STEP_S, "the S3 replica is removed as advised", |sim| {
+        let seconds = self.s3_removal_s();
+        self.wait_for(seconds, "the S3 replica is removed as advised", |sim| {
             sim.main_volume().s3_replica.is_none()
         });
         let reply = self.set_s3_replica(true);
@@ -155,12 +158,21 @@ impl Sim {
         if let Reply::Refused(refusal) = self.set_s3_replica(false) {
             return self.fail(format!("cannot remove the S3 replica: {refusal}"));
         }
-        self.wait_for(STEP_S, "the S3 replica is removed", |sim| {
+        self.wait_for(self.s3_removal_s(), "the S3 replica is removed", |sim| {
             sim.main_volume().s3_replica.is_none() && sim.all_members_are_in_sync()
         });
         self.wait_for(STEP_S, "the gateways remove their pins", |sim| {
             sim.pins().iter().all(|pin| !slices.contains(&pin.nsid))
         });
+    }
+
+    /// Returns the virtual seconds within which the S3 replica must be removed. The leader keeps it while it may have a
+    /// block that is corrupt on the full replica.
+    fn s3_removal_s(&self) -> u64 {
+        match self.has_reportable_corruption(VOLUME) {
+            true => STEP_S + CORRUPT_UNTIL_LOST_S,
+            false => STEP_S,
+        }
     }
 
     /// Waits for the running job, and starts no other.
