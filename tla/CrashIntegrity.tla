@@ -405,13 +405,14 @@ MayDecide(b) == /\ op[b].kind = "inspect" /\ isr \subseteq op[b].done /\ (Stampe
                 /\ Consulted(b) \cap Usable \subseteq op[b].done
 MustGuess(b) == Sources(b) = {} /\ Guessable(b) # {}
 
+\* A store that is being resilvered may have the content from before the damage, so it gets a guess too.
 Plan(b, r, guess) ==
   LET equal == Equal(From(b, isr) \cup {r}, r)
       to    == isr \ Of(equal)
   IN /\ op' = [op EXCEPT ![b].kind = "plan", ![b].reports = {}, ![b].source = IF to = {} THEN {} ELSE {r.store},
                          ![b].guess = guess, ![b].confirm = Of(In(equal, "doubtful")), ![b].to = to,
                          ![b].chosen = r.digest]
-     /\ rep' = Missing(IF to = {} THEN {} ELSE Stores \ isr, b)
+     /\ rep' = Missing(IF to = {} /\ ~guess THEN {} ELSE Stores \ isr, b)
 
 \* A block that is corrupt on every member is left to the healer.
 Decide(b) ==
@@ -596,8 +597,11 @@ NoRevert == \A b \in Blocks : \A s \in Readers(b) : IsProven(s, b) => Copy(s, b)
 \* A read fails only on a copy that the disk has corrupted.
 NoFalseError == \A b \in Blocks : \A s \in Readers(b) : IsProven(s, b) \/ Copy(s, b).data = Bad
 
-\* Corrupt data never overwrites a member's proven copy.
-ProvenKept == \A b \in Blocks : op[b].value = Bad => \A s \in Awaited(b) \cap isr : IsProven(s, b) => Copy(s, b).data = Bad
+\* Corrupt data never overwrites a member's proven copy. But a crash of the host may undo a write that was not flushed,
+\* even if the content before it was a guess.
+MayUndoToGuess(b) == host[b].guessed /\ Cardinality(host[b].now) > 1
+ProvenKept == \A b \in Blocks : op[b].value = Bad /\ ~MayUndoToGuess(b) =>
+                \A s \in Awaited(b) \cap isr : IsProven(s, b) => Copy(s, b).data = Bad
 
 \* The client does not guess if two members have settled the block, or if two hold the same intact content. Crash
 \* peers count as members, unless they may have lost the block or the wait for one has expired.
