@@ -18,6 +18,17 @@ fn full_members(volume: &Volume) -> BTreeSet<Nsid> {
     members.map(|(.., nsid)| nsid).collect()
 }
 
+/// Returns the members that the last holder has opened. A rebuild may resilver the others, because it cannot tell them
+/// from reverted disks.
+fn opened_last(members: &BTreeSet<Nsid>, files: &[InventoryFile]) -> BTreeSet<Nsid> {
+    let stores = files.iter().flat_map(|file| &file.inventory.stores);
+    let slices = stores.flat_map(|store| &store.slices);
+    let slices: Vec<_> = slices.filter(|s| members.contains(&s.nsid)).collect();
+    let newest = slices.iter().map(|slice| slice.epoch).max();
+    let behind = slices.iter().filter(|slice| Some(slice.epoch) < newest);
+    members - &behind.map(|slice| slice.nsid).collect()
+}
+
 impl Sim {
     /// Must be called while the volume is fully replicated and detached. The result is not installed.
     pub(crate) fn check_rebuild(&mut self) {
@@ -106,7 +117,13 @@ impl Sim {
             let found = state
                 .as_ref()
                 .and_then(|state| state.volumes.get(id).map(essence));
-            if found != Some(essence(&self.metad.state.volumes[id])) {
+            let (size_blocks, members) = essence(&self.metad.state.volumes[id]);
+            let is_right = found.as_ref().is_some_and(|(found_blocks, in_sync)| {
+                *found_blocks == size_blocks
+                    && in_sync.is_subset(&members)
+                    && in_sync.is_superset(&opened_last(&members, &files))
+            });
+            if !is_right {
                 self.fail(format!(
                     "a rebuild would find {found:?} of {id}: {}",
                     rebuilt.report
