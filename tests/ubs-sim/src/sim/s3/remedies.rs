@@ -41,6 +41,21 @@ impl Sim {
                 self.s3_mut().runner.request(job);
             }
         }
+        self.remove_damaged_s3_replica_if_advised();
+    }
+
+    /// Removes an S3 replica that has lost its backup and cannot get another one. Its slices cannot be resilvered, so
+    /// this remedy must not wait until the volume has recovered.
+    fn remove_damaged_s3_replica_if_advised(&mut self) {
+        if !self.faults_ended || !self.s3().is_removal_advised || !self.wants_s3_replica() {
+            return;
+        }
+        let volume = self.main_volume();
+        let is_in_sync = volume.out_of_sync().all(|s| volume.map.is_s3_store(s));
+        let view = self.volume_view(VOLUME).and_then(|view| view.s3_replica);
+        if is_in_sync && view.is_some_and(|view| view.damaged) {
+            self.set_s3_replica(false);
+        }
     }
 
     /// Removes the S3 replica if a rollback does not fit into the small store of its gateway. The volume has one full
