@@ -55,6 +55,26 @@ impl Sim {
         })
     }
 
+    /// Returns whether a slice has a bad copy of a block, or inherits one. Its store knows the parent, because a
+    /// flatten can end there later than in metad.
+    fn reads_bad_copy(
+        &self,
+        slice @ (store, nsid): (ReplicaId, Nsid),
+        block: u64,
+        generation: Generation,
+    ) -> bool {
+        let inherited_from = |it: &Store| {
+            let is_own = it
+                .generation_that_wrote(nsid, Lba(block), generation)
+                .is_some();
+            it.slice(nsid)?.spec.parent.filter(|_| !is_own)
+        };
+        match self.with_store(store.real_id(), inherited_from).flatten() {
+            Some(parent) => self.reads_bad_copy((store, parent.nsid), block, parent.generation),
+            None => self.has_bad_copy(slice, block, generation),
+        }
+    }
+
     /// Returns whether corruption must make a volume degraded after a scrub. storaged's findings count only if the
     /// volume has a bad copy that a store cannot be required to detect.
     pub(crate) fn has_reportable_corruption(&self, id: VolumeId) -> bool {
@@ -70,7 +90,7 @@ impl Sim {
         }
         let is_corrupt = |slice, block, generation| match is_reported {
             true => {
-                self.has_bad_copy(slice, block, generation)
+                self.reads_bad_copy(slice, block, generation)
                     || self.has_failed_in_chain(volume, slice, block, generation) == Ok(true)
             }
             false => self.is_provably_corrupt(slice, block, generation),
