@@ -31,7 +31,7 @@ impl Level {
     /// The level of the first release.
     pub const FIRST: Self = Self(11);
     /// The level that this release adds.
-    pub const NEWEST: Self = Self(14);
+    pub const NEWEST: Self = Self(15);
 
     /// Returns the level to which a cluster at this level can be raised.
     pub const fn next(self) -> Self {

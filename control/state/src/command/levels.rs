@@ -16,6 +16,11 @@ const VOLUME_CHANGES_AT_12: u8 = 19;
 const COMMANDS_AT_13: u8 = 50;
 const VOLUME_CHANGES_AT_13: u8 = 35;
 const SECURITY_CHANGES_AT_13: u8 = 13;
+/// The numbers of variants of [`Command`], `VolumeChange`, `SecurityChange` and `RecoveryChange` at level 14.
+const COMMANDS_AT_14: u8 = 52;
+const VOLUME_CHANGES_AT_14: u8 = 56;
+const SECURITY_CHANGES_AT_14: u8 = 14;
+const RECOVERY_CHANGES_AT_14: u8 = 7;
 
 /// Returns the index of an enum's variant, which is the first byte of its encoding. Returns `None` if a field has a
 /// value that cannot be encoded at this level.
@@ -47,7 +52,17 @@ impl Command {
                 variant_at(level, change).is_some_and(|change| change < SECURITY_CHANGES_AT_13)
             }
             (13, _) => variant < COMMANDS_AT_13,
-            (14.., _) => true,
+            (14, Self::ChangeVolume { change, .. }) => {
+                variant_at(level, change).is_some_and(|change| change < VOLUME_CHANGES_AT_14)
+            }
+            (14, Self::Security(change)) => {
+                variant_at(level, change).is_some_and(|change| change < SECURITY_CHANGES_AT_14)
+            }
+            (14, Self::Recovery(change)) => {
+                variant_at(level, change).is_some_and(|change| change < RECOVERY_CHANGES_AT_14)
+            }
+            (14, _) => variant < COMMANDS_AT_14,
+            (15.., _) => true,
         }
     }
 

@@ -151,7 +151,7 @@ fn the_level_is_raised_only_when_every_daemon_supports_it() {
         let without = |id| client.set_level(Level(12), [id].into(), BTreeSet::new());
         let refused = without(s1).await.unwrap_err().to_string();
         assert!(
-            refused.contains("server s1 (test) supports level 14 and is online"),
+            refused.contains("server s1 (test) supports level 15 and is online"),
             "{refused}"
         );
         without(s2).await.unwrap();

@@ -23,6 +23,11 @@ fn one_finish_upgrades_from_level_13() {
 }
 
 #[test]
+fn one_finish_upgrades_from_level_14() {
+    finish_from(Level(14));
+}
+
+#[test]
 fn the_level_is_not_raised_while_a_host_supports_only_the_intermediate_level() {
     let lab = Lab::start_at(Level(11));
     lab.run(async |client| {
@@ -58,7 +63,7 @@ fn finish_from(level: Level) {
     let state = lab.json(&["upgrade", "check"]);
     assert_eq!(
         (&state["level"], &state["goal"]),
-        (&level.0.into(), &14.into())
+        (&level.0.into(), &15.into())
     );
     assert_eq!(state["ready"], false);
     // The running daemons report eventually, but the host `absent` never does.
@@ -91,15 +96,15 @@ fn finish_from(level: Level) {
     );
     assert_eq!(
         lab.ok(&["upgrade", "finish"]),
-        "the cluster is at level 14\n"
+        "the cluster is at level 15\n"
     );
     assert_eq!(
         lab.ok(&["upgrade", "finish"]),
-        "the cluster is at level 14 already\n"
+        "the cluster is at level 15 already\n"
     );
     assert_eq!(
         message(),
-        "level 14; all programs support level 14\nnext: nothing to do\n"
+        "level 15; all programs support level 15\nnext: nothing to do\n"
     );
-    assert!(lab.ok(&["events"]).contains("the cluster is at level 14"));
+    assert!(lab.ok(&["events"]).contains("the cluster is at level 15"));
 }
