@@ -84,7 +84,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: driver
-          image: registry.example/ublkstor/csi:0.4.0-dev
+          image: registry.example/ublkstor/csi:0.5.0-dev
           imagePullPolicy: IfNotPresent
           command:
             - ubs-csi-controller

@@ -46,7 +46,7 @@ spec:
         - operator: Exists
       initContainers:
         - name: module
-          image: registry.example/ublkstor/csi:0.4.0-dev
+          image: registry.example/ublkstor/csi:0.5.0-dev
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -64,7 +64,7 @@ spec:
               readOnly: true
       containers:
         - name: clientd
-          image: registry.example/ublkstor/csi:0.4.0-dev
+          image: registry.example/ublkstor/csi:0.5.0-dev
           imagePullPolicy: IfNotPresent
           command:
             - clientd
