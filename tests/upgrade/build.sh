@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
 # Builds the programs of an earlier release, unless they are cached in target/upgrade/COMMIT, and prints that directory.
-#   tests/upgrade/build.sh 0.1 | 0.2 | 0.3
+#   tests/upgrade/build.sh 0.1 | 0.2 | 0.3 | 0.4
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 case $* in
     0.1) commit=1f686ed8b7e77eeb87b01130ac8b75181cf3d249 ;;
     0.2) commit=6d34ba63744c1d0bff4e3e6a449ee831eea59c91 ;;
     0.3) commit=bfe984acc8c1a3ba65b70e5f43c4cd59851ae53e ;;
-    *) echo "upgrade: '$*' is not a release; use 0.1, 0.2 or 0.3" >&2; exit 2 ;;
+    0.4) commit=d8635bde30f6bdd3f321c8bc0eb87670757b628a ;;
+    *) echo "upgrade: '$*' is not a release; use 0.1, 0.2, 0.3 or 0.4" >&2; exit 2 ;;
 esac
 programs=(metad storaged ubsctl ubs-bench)
 # Since 0.3, clientd runs without ublk, and there is a Helm chart, whose image needs the other programs.

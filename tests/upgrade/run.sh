@@ -2,27 +2,30 @@
 # Upgrades a cluster from an earlier release to this tree, rolls it back, and upgrades it again, one daemon at a time
 # and under a load that verifies what it reads. Then it raises the level and checks that the old programs are refused.
 # Finally it enables security under load, and prints the longest pause.
-#   tests/upgrade/run.sh [0.1 | 0.2 | 0.3 [plain | secure]]      [default: all]
+#   tests/upgrade/run.sh [0.1 | 0.2 | 0.3 [plain | secure] | 0.4 [plain | secure]]      [default: all]
 # From 0.3, a clientd is upgraded too. With `secure`, the old release has already enabled security.
 # PROFILE: cargo profile of the programs of this tree.
 # The old programs are built once and cached in target/upgrade/COMMIT.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+. tests/lib.sh
 case $* in
     0.1) old_level=11 ;;
     0.2) old_level=12 ;;
     '0.3 plain' | '0.3 secure') old_level=13 ;;
-    0.3)
-        tests/upgrade/run.sh 0.3 secure
-        exec tests/upgrade/run.sh 0.3 plain
+    '0.4 plain' | '0.4 secure') old_level=14 ;;
+    0.3 | 0.4)
+        tests/upgrade/run.sh "$1" secure
+        exec tests/upgrade/run.sh "$1" plain
         ;;
     '')
+        tests/upgrade/run.sh 0.4
         tests/upgrade/run.sh 0.3
         tests/upgrade/run.sh 0.2
         exec tests/upgrade/run.sh 0.1
         ;;
     *)
-        echo "upgrade: '$*' is not a release; use 0.1, 0.2, 0.3, or no argument for all" >&2
+        echo "upgrade: '$*' is not a release; use 0.1, 0.2, 0.3, 0.4, or no argument for all" >&2
         exit 2
         ;;
 esac
@@ -37,14 +40,8 @@ mkdir -p "$work"
 work=$(cd "$work" && pwd)
 cluster=$work/cluster bin=$work/bin
 
-say() { printf '\n== %s\n' "$*"; }
-fail() {
-    for log in "$cluster"/*.log; do
-        [ ! -e "$log" ] || { echo "--- $log" >&2; tail -n 8 "$log" >&2; }
-    done
-    echo "upgrade from $from: FAILED: $*" >&2
-    exit 1
-}
+show_logs() { tail_logs 8 "$cluster"/*.log && echo "--- the upgrade from $from, $security"; }
+wait_pause() { sleep 0.2; }
 
 # ---- the programs of both releases -------------------------------------------------------------
 
@@ -71,14 +68,6 @@ trap finish EXIT
 trap 'exit 130' INT TERM
 
 ctl() { "$new/ubsctl" "$@"; }
-wait_for() { # wait_for SECONDS WHAT COMMAND...
-    local limit=$((SECONDS + $1)) what=$2
-    shift 2
-    until "$@"; do
-        [ "$SECONDS" -lt "$limit" ] || fail "timed out waiting for $what"
-        sleep 0.2
-    done
-}
 is_whole() { # every in-sync set is complete
     local shown
     shown=$(ctl volume show load -o json && ctl volume show still -o json) || return 1
@@ -98,7 +87,7 @@ exchange() { # exchange DAEMON old|new: restarts the daemon with the program of 
     ctl dev start --dir "$cluster" "$1" | sed "s/\$/, the $2 program/"
     case $1 in
         metad*) wait_for 60 "three members of metad" has_metads ;;
-        clientd) wait_for 60 "clientd to serve its volume" quietly qemu-img info -f raw "$served" ;;
+        clientd) wait_for 60 "clientd to serve its volume" qemu-img info -f raw "$served" ;;
         *) wait_for 120 "all replicas to be in sync" is_whole ;;
     esac
     use_served
@@ -111,7 +100,7 @@ use_served() { # through clientd, if there is one: verifies the pattern of the p
         fail "the volume of clientd failed in round $round"
     round=$((round + 1))
 }
-same() { # same RELEASE WHEN: an export must contain the data that was written at the start
+check_export() { # check_export RELEASE WHEN: an export must contain the data that was written at the start
     "$1/ubsctl" snapshot export still@was --to "$work/export" --timeout 120 > "$work/export.log" 2>&1 ||
         fail "export $2: $(cat "$work/export.log")"
     "$new/ubsctl" snapshot import --from "$work/export" --to "$work/image" > "$work/export.log" 2>&1 ||
@@ -155,7 +144,7 @@ fi
 ctl volume create load --size 64MiB --wait # the new ubsctl, the old metad
 "$old/ubs-bench" volume "${identity[@]}" --metad "$UBS_METAD" --volume still --host before --rw write --bs 128k --once > /dev/null
 "$old/ubsctl" snapshot create still@was
-same "$old" "at first"
+check_export "$old" "at first"
 ctl upgrade check
 [ "$(level level)" = "$old_level" ] || fail "release $from began at level $(level level), not $old_level"
 new_level=$(level goal)
@@ -184,14 +173,14 @@ say "upgrade"
 for daemon in "${metads[@]}"; do exchange "$daemon" new; done
 refused "server storaged1 (storaged/.*) supports level $old_level" ctl upgrade finish
 for daemon in "${storageds[@]}" "${clientds[@]}"; do exchange "$daemon" new; done
-same "$old" "with the old ubsctl and new servers"
+check_export "$old" "with the old ubsctl and new servers"
 "$old/ubsctl" volume create by-old --size 32MiB --wait
 "$old/ubs-bench" volume "${identity[@]}" --metad "$UBS_METAD" --volume by-old --host before --rw randrw --runtime 1 > /dev/null
 "$old/ubsctl" volume delete by-old --yes --wait
 
 say "rollback"
 for daemon in "${clientds[@]}" "${storageds[@]}" "${metads[@]}"; do exchange "$daemon" old; done
-same "$new" "with the new ubsctl and old servers"
+check_export "$new" "with the new ubsctl and old servers"
 refused "not \(know \|support \)\?level $new_level" ctl upgrade finish
 [ "$(level level)" = "$old_level" ] || fail "a refused upgrade changed the level"
 
@@ -233,7 +222,7 @@ load=
 ctl snapshot create load@end
 ctl snapshot compare load@end
 ctl snapshot compare still@was
-same "$new" "after the upgrade"
+check_export "$new" "after the upgrade"
 use_served
 [ -z "$served" ] || ctl volume detach served --wait
 served=
@@ -276,7 +265,7 @@ ctl security begin --data-dir "$cluster/metad1" > /dev/null
 export UBS_IDENTITY=$cluster/metad1/cluster.key
 for member in 2 3; do ctl join "$(ctl token metad --for "$member")" --data-dir "$cluster/metad$member" > /dev/null; done
 wait_for 120 "the host to authenticate to all servers" has_associations clear
-wait_for 120 "plaintext to end" quietly ctl security require
+wait_for 120 "plaintext to end" ctl security require
 ctl security wire encrypted
 wait_for 120 "the host to encrypt all associations" has_associations encrypted
 wait_for 120 "all replicas to be in sync" is_whole
@@ -290,7 +279,7 @@ echo "the longest pause while security was enabled: $((pause_us / 1000)) ms"
 ctl snapshot create load@secure
 ctl volume detach load --wait
 ctl snapshot compare load@secure
-same "$new" "with security required"
+check_export "$new" "with security required"
 ctl meta fsck
 ctl upgrade check
 echo "upgrade from $from: ok"
