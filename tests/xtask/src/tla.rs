@@ -12,6 +12,7 @@ mod outcome;
 mod recording;
 pub(crate) mod trace;
 
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,9 +42,13 @@ pub(crate) struct TlaArgs {
     /// Check only configurations whose module or name contains this text.
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
-    /// Check this many configurations in parallel. Each uses one core.
+    /// Check this many configurations in parallel.
     #[arg(long, value_name = "N", default_value_t = JOBS_MAX)]
     jobs: usize,
+    /// Use this many TLC threads for each configuration. By default, the parallel configurations share all cores.
+    /// Liveness checks and expected violations use one thread, and a resumed run keeps its number.
+    #[arg(long, value_name = "N")]
+    workers: Option<NonZeroUsize>,
     /// Limit each configuration to this many seconds.
     #[arg(long, value_name = "S")]
     limit_s: Option<u64>,
@@ -70,10 +75,16 @@ pub(crate) fn run(root: &Path, args: &TlaArgs) -> Result<bool> {
         Set::Small => (SMALL_HEAP_MB, args.limit_s.unwrap_or(SMALL_LIMIT_S)),
         Set::Long => (LONG_HEAP_MB, args.limit_s.unwrap_or(LONG_LIMIT_S)),
     };
-    let jobs = jobs_that_fit(args.jobs, heap_mb)?;
+    let jobs = jobs_that_fit(args.jobs.min(checks.len()), heap_mb)?;
+    let cores = std::thread::available_parallelism()?.get();
+    let workers = args.workers.map_or(cores / jobs, NonZeroUsize::get);
     let checker = Checker::find(root, heap_mb, Duration::from_secs(limit_s))?;
     println!("{}", Report::HEADING);
-    let reports = run_all(root, &checker, &checks, jobs)?;
+    let reports = run_in_parallel(jobs, &checks, |check| {
+        let report = run_one(root, &checker, check, workers)?;
+        println!("{report}");
+        Ok(report)
+    })?;
     let failed: Vec<_> = reports.iter().filter(|r| !r.as_expected()).collect();
     for report in &failed {
         report.explain();
@@ -90,14 +101,6 @@ pub(crate) fn run(root: &Path, args: &TlaArgs) -> Result<bool> {
         println!("the table of the finished runs is in {}", path.display());
     }
     Ok(failed.is_empty())
-}
-
-fn run_all(root: &Path, checker: &Checker, checks: &[Check], jobs: usize) -> Result<Vec<Report>> {
-    run_in_parallel(jobs, checks, |check| {
-        let report = run_one(root, checker, check)?;
-        println!("{report}");
-        Ok(report)
-    })
 }
 
 /// Runs `work` on the items in order, on `jobs` threads. Returns the results in order of completion.
@@ -129,7 +132,7 @@ fn run_in_parallel<T: Sync, R: Send>(
         .expect("no worker panics while it holds the lock"))
 }
 
-fn run_one(root: &Path, checker: &Checker, check: &Check) -> Result<Report> {
+fn run_one(root: &Path, checker: &Checker, check: &Check, workers: usize) -> Result<Report> {
     let name = format!("{}-{}", check.module, check.name);
     let dir = output_dir(root).join(&name);
     let base = root.join("tla").join(format!("{}.cfg", check.module));
@@ -139,7 +142,8 @@ fn run_one(root: &Path, checker: &Checker, check: &Check) -> Result<Report> {
     let model = std::fs::read_to_string(&model).with_context(|| model.display().to_string())?;
     let long = check.set == Set::Long;
     // Resumption has been verified only for invariants, not for the graph of a liveness check.
-    let resumable = long && !config.contains("PROPERTIES");
+    let resumable = long && !checks::has_liveness(&config);
+    let mut workers = check.usable_workers(&config, workers);
     let mut resumes = false;
     if long && checkpoint::has_same_input(&dir, &check.module, &model, &config)? {
         let earlier = TlcRun::load(&dir)?;
@@ -148,6 +152,14 @@ fn run_one(root: &Path, checker: &Checker, check: &Check) -> Result<Report> {
         }
         resumes = resumable
             && checkpoint::latest(&earlier.output).is_some_and(|path| dir.join(path).is_dir());
+        if resumes {
+            workers = checkpoint::workers(&earlier.output).with_context(|| {
+                format!(
+                    "cannot resume {}: tlc.out lacks the number of workers; delete the directory",
+                    dir.display()
+                )
+            })?;
+        }
     }
     if !resumes {
         fresh_dir(root, &name)?;
@@ -160,6 +172,7 @@ fn run_one(root: &Path, checker: &Checker, check: &Check) -> Result<Report> {
         // In a small configuration, an expected violation appears within the first states.
         short: check.set == Set::Small && check.expected != Expected::Pass,
         resumable,
+        workers,
     })?;
     Ok(Report::new(check, &dir, &done))
 }

@@ -38,6 +38,8 @@ pub(super) struct Job {
     pub(super) short: bool,
     /// Write checkpoints, and continue from the one in the working directory, if there is one.
     pub(super) resumable: bool,
+    /// The number of threads that explore states.
+    pub(super) workers: usize,
 }
 
 /// The result of a TLC run.
@@ -122,15 +124,21 @@ impl Checker {
     }
 
     fn command(&self, job: &Job, resume_from: Option<&str>) -> Command {
+        let collector = match job.workers {
+            1 => "-XX:+UseSerialGC",
+            _ => "-XX:+UseParallelGC",
+        };
         let mut tlc = Command::new("nice");
         tlc.current_dir(&job.dir)
-            .args(["-n", "10", "java", "-XX:+UseSerialGC"])
+            .args(["-n", "10", "java", collector])
+            .arg(format!("-XX:ParallelGCThreads={}", job.workers))
             .args(job.short.then_some("-XX:TieredStopAtLevel=1"))
             .args(job.resumable.then_some(FREQUENT_CHECKPOINTS))
             .arg(format!("-Xmx{}m", self.heap_mb))
             .args(["-Djava.io.tmpdir=.", "-cp"])
             .arg(&self.jar)
-            .args(["tlc2.TLC", "-workers", "1", "-nowarning", "-deadlock"])
+            .args(["tlc2.TLC", "-nowarning", "-deadlock", "-workers"])
+            .arg(job.workers.to_string())
             .args(job.keep_going.then_some("-continue"))
             // TLC would choose a random fingerprint function, and a checkpoint does not record which.
             .args(["-fp", "0", "-metadir", STATES]);

@@ -57,6 +57,14 @@ pub(super) fn latest(output: &str) -> Option<&str> {
         .find_map(|line| line.strip_prefix("Checkpointing of run "))
 }
 
+/// Returns the number of workers with which the run began. A checkpoint has a file for each worker, so a resumed run
+/// needs the same number.
+pub(super) fn workers(output: &str) -> Option<usize> {
+    let line = output.lines().find(|line| line.starts_with("Running "))?;
+    let (before, _) = line.split_once(" worker")?;
+    before.split_whitespace().next_back()?.parse().ok()
+}
+
 pub(super) fn load_seconds(dir: &Path) -> Result<f64> {
     let path = dir.join(SECONDS);
     match read_or_empty(&path)?.as_str() {
@@ -83,6 +91,14 @@ mod test {
         assert_eq!(latest(&format!("{completed}{begun}")), Some("states/1"));
         let violated = format!("Error: Invariant ReadOK is violated.\n{completed}");
         assert_eq!(latest(&violated), None);
+    }
+
+    #[test]
+    fn the_number_of_workers_is_read_from_the_output() {
+        let start = "TLC2\nRunning breadth-first search Model-Checking with fp 0 and seed 7 with";
+        assert_eq!(workers(&format!("{start} 1 worker on 2 cores")), Some(1));
+        assert_eq!(workers(&format!("{start} 12 workers on 2 cores")), Some(12));
+        assert_eq!(workers(start), None);
     }
 
     #[test]

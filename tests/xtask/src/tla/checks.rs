@@ -98,7 +98,24 @@ fn parse_line(words: &[&str]) -> Result<Check> {
 /// The sections of a `.cfg` file that list their names on the same line as the keyword.
 const SECTIONS: &[&str] = &["SPECIFICATION", "INVARIANTS", "PROPERTIES", "SYMMETRY"];
 
+/// Returns true if the text of a `.cfg` file names temporal properties.
+pub(super) fn has_liveness(config: &str) -> bool {
+    config.contains("PROPERTIES")
+}
+
 impl Check {
+    /// Returns how many of the `available` TLC workers this configuration may use.
+    ///
+    /// Several workers visit the states in a varying order, so they could find another violation before the expected
+    /// one. Their results have been compared with those of one worker only for invariants, not for liveness.
+    pub(super) fn usable_workers(&self, config: &str, available: usize) -> usize {
+        if self.expected == Expected::Pass && !has_liveness(config) {
+            available
+        } else {
+            1
+        }
+    }
+
     /// Applies this configuration's overrides to `base`, the module's `.cfg` file. `KEY` is a constant or a section. An
     /// empty value removes the section.
     pub(super) fn config(&self, base: &str) -> Result<String> {
@@ -154,6 +171,13 @@ mod test {
         let want =
             "SPECIFICATION Spec\nINVARIANTS A\nCONSTANTS\n  X = 1\n  Y = {a, b}\nPROPERTIES P\n";
         assert_eq!(got, want);
+    }
+
+    #[test]
+    fn liveness_checks_and_expected_violations_use_one_worker() {
+        let checks = parse("M long pass a\nM long A b\nM long pass c PROPERTIES=P").unwrap();
+        let workers = |check: &Check| check.usable_workers(&check.config(BASE).unwrap(), 4);
+        assert_eq!(checks.iter().map(workers).collect::<Vec<_>>(), [4, 1, 1]);
     }
 
     #[test]

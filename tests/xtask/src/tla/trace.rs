@@ -585,6 +585,8 @@ fn validate(
         keep_going: true,
         short: false,
         resumable: false,
+        // The trace modules keep their progress in `TLCSet` registers, which workers do not share.
+        workers: 1,
     })?;
     let out = dir.join("tlc.out");
     ensure!(
