@@ -1,0 +1,1 @@
+"""The modules of tests/ci/deep_runner.py."""

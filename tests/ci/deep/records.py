@@ -1,0 +1,69 @@
+"""Reads and appends to the file of results."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+RESULTS = Path("tests/ci/deep-results.txt")
+FAILURES = ("failed", "timeout")
+LINE = re.compile(
+    r"(\S+) +(\S+) +(\S+) +(full|short|custom) +(passed|failed|timeout|skipped|interrupted|edited) +(\d+)(?: +(.*))?"
+)
+
+
+class Record(NamedTuple):
+    """One run of a part."""
+
+    ended: str
+    tree: str
+    part: str
+    length: str
+    result: str
+    seconds: int
+    settings: str
+
+    def save(self) -> None:
+        line = f"{self.ended} {self.tree} {self.part:44} {self.length:6} {self.result:11} {self.seconds:7} {self.settings}"
+        with RESULTS.open("a") as file:
+            file.write(line.rstrip() + "\n")
+
+
+class History:
+    """All recorded runs."""
+
+    def __init__(self) -> None:
+        self.records: list[Record] = []
+        for number, line in enumerate(RESULTS.read_text().splitlines(), 1):
+            if not line or line.startswith("#"):
+                continue
+            match = LINE.fullmatch(line)
+            if not match:
+                raise ValueError(f"{RESULTS}:{number}: '{line}' is not a record; correct or delete the line")
+            ended, tree, part, length, result, seconds, settings = match.groups("")
+            self.records.append(Record(ended, tree, part, length, result, int(seconds), settings))
+        # A merge of two branches leaves the lines out of order.
+        self.records.sort(key=lambda record: record.ended)
+
+    def of(self, part: str) -> list[Record]:
+        return [record for record in self.records if record.part == part]
+
+    def has_passed(self, part: str, tree: str, length: str) -> bool:
+        """Returns true if the part has passed on the tree at this length or in full, and has not failed there since."""
+        for record in reversed(self.of(part)):
+            if record.tree == tree and record.result in FAILURES:
+                return False
+            if record.tree == tree and record.result == "passed" and record.length in (length, "full"):
+                return True
+        return False
+
+    def durations(self, part: str, length: str) -> list[int]:
+        """Returns the seconds of the part's passes on all trees, oldest first."""
+        return [record.seconds for record in self.of(part) if (record.result, record.length) == ("passed", length)]
+
+    def by_urgency(self, parts: list[str]) -> list[str]:
+        """Puts the most recently failed parts first, and then those that have not run for the longest time."""
+        failed = {record.part: at for at, record in enumerate(self.records, 1) if record.result in FAILURES}
+        ran = {record.part: at for at, record in enumerate(self.records, 1)}
+        return sorted(parts, key=lambda part: (-failed.get(part, 0), ran.get(part, 0)))
