@@ -5,30 +5,20 @@
 #   tests/conform/backups.sh [PROGRAMS]      [default: target/debug]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+. tests/lib.sh
 programs=$(realpath "${1:-${CARGO_TARGET_DIR:-target}/debug}")
 : "${UBS_TEST_BUCKET:?run tests/conform/s3.sh}"
 work=$(mktemp -d)
 ubsctl() { "$programs/ubsctl" --config "$work/ubsctl.toml" "$@"; }
 trap 'ubsctl dev down --dir "$work/dev" --wipe > /dev/null 2>&1 || true; rm -rf "$work"' EXIT
 
-say() { printf 'backups: %s\n' "$*"; }
-fail() { say "$*"; exit 1; }
 refused() { # refused CODE PART VERB...
     local code=0 wanted=$1 part=$2
     shift 2
     ubsctl "$@" > "$work/said" 2>&1 || code=$?
     [ "$code" = "$wanted" ] && grep -qF -- "$part" "$work/said" || fail "$*: exit code $code, $(cat "$work/said")"
 }
-field() { python3 -c 'import json, sys; print(json.load(sys.stdin)[sys.argv[1]])' "$1"; }
-waits_for() { # waits_for WHAT COMMAND...: 60 s at most
-    local what=$1
-    shift
-    for _ in $(seq 600); do
-        if "$@" > /dev/null 2>&1; then return; fi
-        sleep 0.1
-    done
-    fail "timed out waiting for $what"
-}
+top_field() { python3 -c 'import json, sys; print(json.load(sys.stdin)[sys.argv[1]])' "$1"; }
 digest() { sha256sum < "$1" | cut -d ' ' -f 1; }
 load() { # load SEED SIZE
     "$programs/ubs-bench" volume --metad "$UBS_METAD" --volume data --rw randwrite --bs 16k --iodepth 8 --size "$2" \
@@ -71,14 +61,14 @@ one=$(shown data@backup-b-1)
 
 load 2 8MiB
 ubsctl backup create data --bucket b -o json > "$work/second"
-[ "$(field since < "$work/second")" = 1 ] || fail "the second backup is not based on the first: $(cat "$work/second")"
-sent=$(field sentBytes < "$work/second")
+[ "$(top_field since < "$work/second")" = 1 ] || fail "the second backup is not based on the first: $(cat "$work/second")"
+sent=$(top_field sentBytes < "$work/second")
 [ "$sent" -lt $((10 << 20)) ] || fail "8 MiB changed, but $sent bytes were sent"
 two=$(shown data@backup-b-2)
 [ "$one" != "$two" ] || fail 'nothing has changed'
 [ "$(kept data@1) $(kept data@2)" = "$one $two" ] || fail 'the backups differ from their snapshots'
 [ "$(ubsctl snapshot ls data -o name)" = data@backup-b-2 ] || fail 'the older snapshot was not deleted'
-say "two backups; $(field sentBytes < "$work/first") and $sent bytes were sent"
+say "two backups; $(top_field sentBytes < "$work/first") and $sent bytes were sent"
 
 # An interrupted backup does not block the next one.
 load 3 64MiB
@@ -90,7 +80,7 @@ wait $! 2> /dev/null || true
 ubsctl backup create data --bucket b -o json > "$work/third"
 three=$(kept data)
 ubsctl backup verify data --bucket b > /dev/null
-[ "$(ubsctl backup show data --bucket b -o json | field point)" = "$(field point < "$work/third")" ] ||
+[ "$(ubsctl backup show data --bucket b -o json | top_field point)" = "$(top_field point < "$work/third")" ] ||
     fail 'the newest backup is not the one that was made last'
 
 refused 3 'add --yes' backup delete data@1 --bucket b
@@ -111,7 +101,7 @@ ubsctl backup prune data --bucket b --keep 2 > /dev/null
 # A killed restore leaves a volume and a host. Remove them as docs/operating/restore.md describes.
 "$programs/ubsctl" --config "$work/ubsctl.toml" backup restore data --bucket b --to killed > /dev/null 2>&1 &
 begun() { ubsctl volume show restoring-killed -o json | grep -q '"attachedOn": "restore-'; }
-waits_for 'the restore to write' begun
+wait_for 60 'the restore to write' begun
 kill -9 $!
 wait $! 2> /dev/null || true
 ubsctl volume force-detach restoring-killed --yes > /dev/null && ubsctl volume delete restoring-killed --yes > /dev/null
@@ -121,9 +111,9 @@ if ubsctl volume ls -o name | grep killed || ubsctl host ls -o name | grep ^rest
 # Delete every daemon's directory. Volumes with clones must still be deletable afterwards.
 ubsctl snapshot create data@cloned > /dev/null
 ubsctl snapshot clone data@cloned data-cloned --wait > /dev/null
-cluster=$(ubsctl backup show data --bucket b -o json | field cluster)
-old=$(ubsctl backup show data --bucket b -o json | field volumeId)
-waits_for 'an up-to-date metadata backup' all_is_sent
+cluster=$(ubsctl backup show data --bucket b -o json | top_field cluster)
+old=$(ubsctl backup show data --bucket b -o json | top_field volumeId)
+wait_for 60 'an up-to-date metadata backup' all_is_sent
 for daemon in metad1 storaged1 storaged2 storaged3; do
     ubsctl dev stop $daemon --dir "$work/dev" > /dev/null
     rm -r "$work/dev/$daemon"
@@ -149,7 +139,7 @@ ubsctl store rm $(ubsctl store ls -o name) > /dev/null
 ubsctl server rm $(ubsctl server ls -o name) > /dev/null
 for n in 1 2 3; do ubsctl dev start storaged$n --dir "$work/dev" > /dev/null; done
 three_stores() { [ "$(ubsctl store ls -o name | wc -l)" = 3 ]; }
-waits_for 'three new stores' three_stores
+wait_for 60 'three new stores' three_stores
 ubsctl backup restore data --bucket b > /dev/null
 ubsctl snapshot create data@now > /dev/null
 [ "$(shown data@now)" = "$three" ] || fail 'the restored volume has different data'
@@ -161,7 +151,7 @@ ubsctl snapshot create older@now > /dev/null
 [ "$(shown older@now)" = "$two" ] || fail 'the older restored volume has different data'
 ubsctl backup create older --bucket b --keep 1 > /dev/null
 ubsctl backup create older --bucket b --keep 1 -o json > "$work/fourth"
-[ "$(field deleted < "$work/fourth")" = "['older@1']" ] || fail "the first backup was not deleted: $(cat "$work/fourth")"
+[ "$(top_field deleted < "$work/fourth")" = "['older@1']" ] || fail "the first backup was not deleted: $(cat "$work/fourth")"
 [ "$(kept older)" = "$two" ] || fail 'the retained backup lacks data that it shared with the deleted one'
 
 # The scheduler makes each backup that is due exactly once.
@@ -190,7 +180,7 @@ done
 ubsctl snapshot create again@now > /dev/null
 [ "$(shown again@now)" = "$two" ] || fail 'the data differs during the instant restore'
 has_all() { ubsctl volume show again -o json | grep -q '"restoresFrom": null'; }
-waits_for 'the end of the instant restore' has_all
+wait_for 60 'the end of the instant restore' has_all
 [ "$(shown again@now)" = "$two" ] || fail 'the data differs after the instant restore'
 [ "$(ubsctl snapshot ls again -o name)" = again@now ] || fail 'the snapshot that the restore used was not deleted'
 

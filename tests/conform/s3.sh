@@ -7,6 +7,7 @@
 # Exit code 77: a server cannot be installed here.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+. tests/lib.sh
 cargo=${CARGO:-cargo}
 servers=${UBS_S3_SERVERS:-${XDG_CACHE_HOME:-$HOME/.cache}/ublkstor/s3}
 mkdir -p "$servers"
@@ -22,20 +23,17 @@ trap 'end; rm -rf "$work"' EXIT
 for name in $(compgen -e | grep '^AWS_' || true); do unset "$name"; done
 export AWS_EC2_METADATA_DISABLED=true
 
-say() { printf 's3: %s\n' "$*"; }
-skipped() { say "$*"; exit 77; }
+# A server that is starting can take long to refuse one request.
+wait_clock=pauses
+show_logs() { cat "$work/log"; }
+skipped() { echo "s3: $*"; exit 77; }
 free_port() { python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
-answers() { # answers PORT: waits up to 60 s for the server
-    local port=$1
-    for _ in $(seq 600); do
-        (exec 3<> "/dev/tcp/127.0.0.1/$port") 2> /dev/null && return
-        kill -0 "$server" 2> /dev/null || break
-        sleep 0.1
-    done
-    cat "$work/log" >&2
-    say "the server did not start"
-    exit 1
+is_listening() {
+    (exec 3<> "/dev/tcp/127.0.0.1/$1") && return
+    is_running "$server" || fail "the S3 server ended during its start"
+    return 1
 }
+answers() { wait_for 60 "the S3 server" is_listening "$1"; } # answers PORT
 bucket_file() { # bucket_file ENDPOINT KEY SECRET
     mkdir -p "$work/buckets"
     (umask 077 && printf '%s\n' "endpoint = \"$1\"" 'region = "garage"' 'bucket = "ublkstor"' 'prefix = "test"' \
@@ -127,17 +125,8 @@ from_conda() { # from_conda PACKAGE PROGRAM
 make_bucket() { # make_bucket KEY SECRET: retries until the server can create the bucket and store an object
     local put=(curl -fsS -m 60 --aws-sigv4 aws:amz:garage:s3 --user "$1:$2" -o /dev/null)
     head -c 9M /dev/zero > "$work/first"
-    retry "${put[@]}" -X PUT "http://127.0.0.1:$port/ublkstor"
-    retry "${put[@]}" -T "$work/first" "http://127.0.0.1:$port/ublkstor/first"
-}
-retry() {
-    for _ in $(seq 100); do
-        "$@" 2>> "$work/log" && return
-        sleep 0.2
-    done
-    cat "$work/log" >&2
-    say "timeout: $*"
-    exit 1
+    wait_for 20 "the bucket" "${put[@]}" -X PUT "http://127.0.0.1:$port/ublkstor"
+    wait_for 20 "the first object" "${put[@]}" -T "$work/first" "http://127.0.0.1:$port/ublkstor/first"
 }
 
 begin_minio() {
@@ -180,11 +169,11 @@ begin_seaweedfs() {
 for name in "$@"; do
     case $name in
         moto | tls | s3s | garage | minio | seaweedfs) ;;
-        *) say "$name is not a known server; use moto, tls, s3s, garage, minio or seaweedfs"; exit 2 ;;
+        *) echo "s3: $name is not a known server; use moto, tls, s3s, garage, minio or seaweedfs"; exit 2 ;;
     esac
 done
 for name in "$@"; do
-    say "$name"
+    echo "s3: $name"
     (
         trap end EXIT
         "begin_$name"

@@ -5,6 +5,8 @@
 # TMPDIR is where the cluster is created (default /var/tmp). DEMO_FRONT_END=ublk makes the demo fail on NBD.
 # This is POSIX sh, because the VM of `make demo-vm` runs it too.
 set -eu
+# shellcheck source=tests/lib.sh
+. "$(dirname "$0")/../lib.sh"
 PATH=$PATH:/usr/sbin:/sbin
 export LC_ALL=C
 unset UBS_METAD # never act on the user's own cluster
@@ -18,28 +20,15 @@ limit_s=120
 
 # ---- helpers -----------------------------------------------------------------------------------
 
-now() { cut -d' ' -f1 /proc/uptime | tr -d . | sed 's/^0*//'; } # hundredths of a second
-hundredths() { printf '%d.%02d' $(($1 / 100)) $(($1 % 100)); }
+in_seconds() { printf '%d.%02d' $(($1 / 1000)) $(($1 % 1000 / 10)); } # in_seconds MILLISECONDS
 step() { printf '\n== %s\n' "$*"; }
-fail() {
-    echo "demo: $*" >&2
-    exit 1
-}
 show() { # prints a command and runs it
     echo "\$ $*"
     "$@" || fail "exit code $? from: $*"
 }
-field() { # field NAME: the first value of a JSON field, from standard input
-    sed -n "s/.*\"$1\" *: *\"\{0,1\}\([^\",]*\).*/\1/p" | head -n 1
-}
-wait_for() { # wait_for WHAT COMMAND...
-    deadline=$(($(now) + limit_s * 100)) what=$1
-    shift
-    until "$@" > wait.out 2>&1; do
-        [ -z "$load" ] || kill -0 "$load" 2> /dev/null || fail "fio ended while the demo was waiting for $what"
-        [ "$(now)" -lt "$deadline" ] || fail "timed out after $limit_s s waiting for $what: $(cat wait.out)"
-        sleep 0.1
-    done
+wait_pause() {
+    [ -z "$load" ] || is_running "$load" || fail "fio ended while the demo was waiting for $1"
+    sleep 0.1
 }
 
 state_is() { [ "$(ubsctl volume ls -o json | field state)" = "$1" ]; }
@@ -84,8 +73,8 @@ written_kib() { load_figure 47; }
 has_written_more() { [ "$(written_kib)" -gt "$1" ]; }
 # Waits for two increases of fio's counter, because the first one can report writes from before the call.
 wait_for_writes() {
-    wait_for "writes $1" has_written_more "$(written_kib)"
-    wait_for "writes $1" has_written_more "$(written_kib)"
+    wait_for $limit_s "writes $1" has_written_more "$(written_kib)"
+    wait_for $limit_s "writes $1" has_written_more "$(written_kib)"
     echo "fio is writing $1: $(written_kib) KiB so far"
 }
 
@@ -102,9 +91,7 @@ clean_up() {
     trap '' INT TERM HUP PIPE
     set +e
     if [ "$code" != 0 ] && [ -z "$interrupted" ]; then
-        for log in cluster/*.log fio.err; do
-            [ ! -s "$log" ] || { echo "--- ${log##*/}"; tail -n 20 "$log"; } >&2
-        done
+        tail_logs 20 cluster/*.log fio.err >&2
         echo "demo: FAILED; the reason is above the logs" >&2
     fi
     [ -z "$load" ] || kill -KILL "$load" 2> /dev/null
@@ -119,7 +106,7 @@ clean_up() {
 for program in ubsctl fio qemu-img mke2fs e2fsck; do
     command -v $program > /dev/null || fail "$program is not installed; \`make demo\` installs it"
 done
-began=$(now)
+began=$(uptime_ms)
 load='' front_end='' interrupted=''
 # Not in the checkout: the path of a Unix socket is limited to 107 bytes.
 work=$(mktemp -d "${TMPDIR:-/var/tmp}/ublkstor-demo.XXXXXX")
@@ -130,9 +117,7 @@ trap 'interrupted=yes; exit 130' INT TERM HUP PIPE
 
 step "Start a cluster in $work: 3 metad, 3 storaged, 1 clientd"
 show ubsctl dev up --dir cluster --store-bytes 128MiB --timeout $limit_s
-UBS_METAD=$(ubsctl dev status --dir cluster | sed -n 's/^export UBS_METAD=//p')
-[ -n "$UBS_METAD" ] || fail "\`ubsctl dev status\` did not print the addresses of metad"
-export UBS_METAD
+export_metad ubsctl dev status --dir cluster
 io=io_uring
 if grep -qx 'io = "poll"' cluster/storaged1.toml; then io=poll; fi
 
@@ -148,7 +133,7 @@ attach
 show qemu-img compare -f raw -F raw original.img "$device"
 
 step "Start fio, which writes past the end of the file system and verifies what it wrote"
-wait_for "three replicas" state_is online
+wait_for $limit_s "three replicas" state_is online
 : > fio.log
 # It runs until the trigger file appears. With --time_based, fio would not check the blocks' sequence numbers.
 exec_fio --loops=1000000 --verify=crc32c --verify_backlog=1024 --verify_fatal=1 --trigger-file=stop \
@@ -157,37 +142,36 @@ load=$!
 wait_for_writes "to three replicas"
 
 step "Kill a storaged under load"
-killed=$(now)
+killed=$(uptime_ms)
 show ubsctl dev kill --dir cluster storaged2
-wait_for "the volume to become degraded" state_is degraded
-to_degraded=$(($(now) - killed))
+wait_for $limit_s "the volume to become degraded" state_is degraded
+to_degraded=$(($(uptime_ms) - killed))
 wait_for_writes "to two replicas"
 show ubsctl volume ls
 
 step "Kill the metad leader as well"
-wait_for "a leader" find_leader
-killed_leader=$leader killed=$(now)
+wait_for $limit_s "a leader" find_leader
+killed_leader=$leader killed=$(uptime_ms)
 show ubsctl dev kill --dir cluster "metad$killed_leader"
-wait_for "a new leader" has_new_leader
-to_leader=$(($(now) - killed))
+wait_for $limit_s "a new leader" has_new_leader
+to_leader=$(($(uptime_ms) - killed))
 echo "metad$leader is the new leader"
 wait_for_writes "after the election"
 
 step "Restart both; the storaged receives the writes that it missed"
 show ubsctl dev start --dir cluster "metad$killed_leader"
-restarted=$(now)
+restarted=$(uptime_ms)
 show ubsctl dev start --dir cluster storaged2
-wait_for "the resilver" state_is online
-to_online=$(($(now) - restarted))
-wait_for "the report of the resilver" has_resilvered 0 1
+wait_for $limit_s "the resilver" state_is online
+to_online=$(($(uptime_ms) - restarted))
+wait_for $limit_s "the report of the resilver" has_resilvered 0 1
 resilvered_under_load=$resilvered
 show ubsctl resilver ls
 show ubsctl volume ls
 wait_for_writes "to three replicas again"
 pid=$load
 touch stop
-has_ended() { ! kill -0 "$pid" 2> /dev/null; }
-wait_for "fio to stop" has_ended
+wait_for $limit_s "fio to stop" has_ended "$pid"
 load=
 wait "$pid" || fail "fio failed with exit code $?"
 errors=$(load_figure 5)
@@ -218,11 +202,11 @@ step "A resilver copies only what a replica missed: write 512 scattered blocks w
 # The detach above flushed everything. Unflushed writes of a killed server would be copied and counted too.
 scattered=$((512 * 4096)) since=$(($(date +%s) * 1000))
 show ubsctl dev kill --dir cluster storaged3
-wait_for "the volume to become degraded" state_is degraded
+wait_for $limit_s "the volume to become degraded" state_is degraded
 (exec_fio --io_size=$scattered > fio.err 2>&1) || fail "fio failed with exit code $?"
 show ubsctl dev start --dir cluster storaged3
-wait_for "the resilver" state_is online
-wait_for "the report of the resilver" has_resilvered "$since" $scattered
+wait_for $limit_s "the resilver" state_is online
+wait_for $limit_s "the report of the resilver" has_resilvered "$since" $scattered
 show ubsctl resilver ls
 [ $((resilvered * 100)) -le $((scattered * 105)) ] || fail "$resilvered bytes were resilvered for $scattered bytes written"
 
@@ -242,12 +226,12 @@ row "read back and verified by fio" "$(($(load_figure 6) / 1024)) MiB"
 row "IO errors and verification errors" "$errors"
 row "write IOPS (4 KiB, depth 16, with kills)" "$(load_figure 49)"
 row "longest write" "$(($(load_figure 56) / 1000)) ms"
-row "storaged killed, until degraded" "$(hundredths $to_degraded) s"
-row "leader killed, until a new leader" "$(hundredths $to_leader) s"
-row "storaged restarted, until in sync" "$(hundredths $to_online) s"
+row "storaged killed, until degraded" "$(in_seconds $to_degraded) s"
+row "leader killed, until a new leader" "$(in_seconds $to_leader) s"
+row "storaged restarted, until in sync" "$(in_seconds $to_online) s"
 row "resilvered under load" "$((resilvered_under_load / 1024)) KiB"
 row "resilvered for $((scattered / 1024)) KiB of scattered writes" "$((resilvered / 1024)) KiB"
-row "total time" "$(hundredths $(($(now) - began))) s"
+row "total time" "$(in_seconds $(($(uptime_ms) - began))) s"
 echo
 [ $io = io_uring ] || echo "demo: io_uring is not available here, so the daemons used io = \"poll\", which is slower"
 echo "demo: ok"

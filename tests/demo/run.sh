@@ -48,10 +48,11 @@ unprivileged() {
     trap 'rm -rf "$copy"' EXIT
     # With a trap, bash waits for the demo, which needs ubsctl to stop its daemons.
     trap 'exit 130' INT TERM HUP
-    cp "${programs[@]/#/$bin/}" tests/demo/demo.sh "$work/tree.tar" "$copy"
+    cp "${programs[@]/#/$bin/}" "$work/tree.tar" "$copy"
+    cp --parents tests/lib.sh tests/demo/demo.sh "$copy"
     chmod -R a+rX "$copy"
     env -i -C "$copy" PATH="$copy:/usr/bin:/bin" "$(command -v prlimit)" --memlock=$((8 << 20)) --nofile=1024: \
-        setpriv --reuid=65534 --regid=65534 --clear-groups sh demo.sh tree.tar
+        setpriv --reuid=65534 --regid=65534 --clear-groups sh tests/demo/demo.sh tree.tar
 }
 
 vm() {
@@ -65,11 +66,12 @@ front_end=ublk
 mkfs.ext4 -q -F /dev/disk/by-serial/demo
 mkdir -p /mnt/demo
 mount /dev/disk/by-serial/demo /mnt/demo
-TMPDIR=/mnt/demo DEMO_FRONT_END=$front_end exec sh /usr/share/ubs/demo.sh /usr/share/ubs/tree.tar
+TMPDIR=/mnt/demo DEMO_FRONT_END=$front_end exec sh /usr/share/ubs/demo/demo.sh /usr/share/ubs/tree.tar
 GUEST
     tests/vm/kernels.sh "$bin/vmtest" run --script "$work/in_vm.sh" --timeout 900 --mem 3G --disk 4G,serial=demo \
         --bin "${programs[@]/#/$bin/}" --tool qemu-img \
-        --file tests/demo/demo.sh:/usr/share/ubs/demo.sh "$work/tree.tar:/usr/share/ubs/tree.tar"
+        --file tests/lib.sh:/usr/share/ubs/lib.sh tests/demo/demo.sh:/usr/share/ubs/demo/demo.sh \
+        "$work/tree.tar:/usr/share/ubs/tree.tar"
 }
 
 case $mode in

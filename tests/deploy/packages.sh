@@ -5,13 +5,13 @@
 # Exit code 77: the user is not root, or mmdebstrap is missing.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+. tests/lib.sh
 packages=("${CARGO_TARGET_DIR:-target}"/packages/ublkstor-{metad,storage,client,tools,rescue}_*.deb)
 # These depend on a hypervisor, so they are unpacked instead of installed.
 plugins=("${CARGO_TARGET_DIR:-target}"/packages/ublkstor-{libvirt,proxmox}_*.deb)
 [ "$(id -u)" = 0 ] || { echo "needs root"; exit 77; }
 [ -n "${DEBIAN:-}" ] || command -v mmdebstrap > /dev/null || { echo "mmdebstrap is not installed"; exit 77; }
 
-fail() { echo "packages: $*"; exit 1; }
 if command -v lintian > /dev/null; then
     lintian --allow-root --fail-on error,warning "${packages[@]}" "${plugins[@]}"
 else

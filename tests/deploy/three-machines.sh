@@ -6,6 +6,7 @@
 # PROGRAMS: the directory of the programs [default: target/debug]. Exit code 77: the user is not root.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+. tests/lib.sh
 [ "$(id -u)" = 0 ] || { echo "needs root"; exit 77; }
 # All processes of the test end with the first process of this PID namespace. Only then can their files be removed.
 if [ $$ != 1 ]; then
@@ -22,11 +23,8 @@ export HOME=$work PATH=$work/bin:$programs:$PATH
 machines=()
 commands_max=10
 
-fail() {
-    tail -n 12 "$work"/node*/lib/*.log >&2 || true
-    echo "three-machines: $*" >&2
-    exit 1
-}
+show_logs() { tail_logs 12 "$work"/node*/lib/*.log; }
+wait_pause() { sleep 0.3; }
 on() { nsenter --target "${machines[$1]}" --net --mount --uts --wd=. bash -o pipefail -c "$2"; } # on MACHINE COMMAND
 manual() { # manual MACHINE COMMAND: runs a command, which must appear verbatim in the manual
     grep -qF -- "$2" docs/install.md || fail "the manual does not contain the command: $2"
@@ -38,13 +36,6 @@ expect() { # expect MACHINE COMMAND EXIT_CODE TEXT
     on "$1" "$2" > "$work/said" 2>&1 || code=$?
     [ $code = "$3" ] && grep -qF -- "$4" "$work/said" && return
     fail "node$1: $2: expected exit code $3 and '$4', got $code and: $(cat "$work/said")"
-}
-wait_for() { # wait_for WHAT COMMAND...
-    local deadline=$((SECONDS + 120))
-    until "${@:2}" > "$work/wait.out" 2>&1; do
-        [ $SECONDS -lt $deadline ] || { cat "$work/wait.out"; fail "timed out waiting for $1"; }
-        sleep 0.3
-    done
 }
 has_logged() { grep -qF -- "$2" "$work/node$1/lib/metad.log"; }
 key_of() { cat "$work/node$1/lib/ublkstor/metad/cluster.key"; }
@@ -90,14 +81,14 @@ for n in 1 2 3; do
         [ ! -d /sys/module ] || mount --bind $root/modules /sys/module
         mount --bind $root/etc /etc; touch /run/booted; exec sleep infinity" &
     machines[n]=$!
-    wait_for "node$n" test -e "$root/run/booted"
+    wait_for 120 "node$n" test -e "$root/run/booted"
     ip link add "node$n" master cluster up type veth peer name eth0 netns "${machines[n]}"
     on $n "ip address add 192.0.2.$n/24 dev eth0 && ip link set eth0 up && ip link set lo up"
 done
 
 stop_daemons() {
     on "$1" 'systemctl stop clientd && systemctl stop storaged && systemctl stop metad'
-    wait_for "the daemons to exit" on "$1" '! ss -Hltn | grep .'
+    wait_for 120 "the daemons to exit" on "$1" '! ss -Hltn | grep .'
 }
 reinstall() {
     stop_daemons "$1"
@@ -157,7 +148,7 @@ echo "== all machines restart, and a disk gets another name"
 for n in 1 2 3; do stop_daemons $n; done
 on 3 'mv /dev/sdb /dev/sdc && ln -sf ../../sdc /dev/disk/by-id/wwn-3'
 for n in 1 2 3; do on $n 'systemctl enable metad && systemctl enable storaged && systemctl enable clientd'; done
-wait_for "a healthy volume" has_health 1 healthy
+wait_for 120 "a healthy volume" has_health 1 healthy
 
 echo "== node1 is reinstalled with an empty disk"
 init='ubsctl init --members node1,node2,node3 --store /dev/sdb'
@@ -166,16 +157,16 @@ reinstall 1
 erase_disk 1
 expect 1 "$init" 3 'node2:7700 accepts connections'
 expect 1 'ubsctl --metad node2:7700 volume ls' 1 'this machine has no cluster key'
-wait_for "the other stores to report" has_two_replicas 2
+wait_for 120 "the other stores to report" has_two_replicas 2
 expect 1 "ubsctl join $(on 2 'ubsctl token metad --for 3')" 2 'does not belong to this machine'
 grep -qF 'used up the token' "$work/said" || fail "the refusal does not say that the token is used up"
 ! key_of 1 2> /dev/null || fail "node1 stored the key that was meant for node3"
 expect 1 "ubsctl join $(on 2 'ubsctl token metad --for 1') --store /dev/sdb" 0 'to replace the missing store-1'
-wait_for "the resilver" has_health 1 healthy
+wait_for 120 "the resilver" has_health 1 healthy
 
 echo "== node2 is reinstalled with its disk, and its join is repeated after failures"
 reinstall 2
-wait_for "the other stores to report" has_two_replicas 1
+wait_for 120 "the other stores to report" has_two_replicas 1
 join="ubsctl join $(on 1 'ubsctl token metad -o name') --store /dev/sdb"
 for daemon in metad clientd; do
     touch "$work/node2/run/$daemon.fails"
@@ -183,14 +174,14 @@ for daemon in metad clientd; do
     rm "$work/node2/run/$daemon.fails"
 done
 expect 2 "$join" 0 'kept /dev/sdb'
-wait_for "a healthy volume" has_health 1 healthy
-wait_for "three stores and three hosts" is_serving
+wait_for 120 "a healthy volume" has_health 1 healthy
+wait_for 120 "three stores and three hosts" is_serving
 has_three_voters || fail "the reinstalled members do not vote"
 check_data
 
 echo "== node3 is reinstalled and joins without --store, and the operator follows each remedy"
 reinstall 3
-wait_for "node3 to be offline" on 1 'ubsctl token storage,client --for node3'
+wait_for 120 "node3 to be offline" on 1 'ubsctl token storage,client --for node3'
 join="ubsctl join $(on 1 'ubsctl token metad --for 3' | fold -w 70 | tr '\n' ' ')"
 remedy='ubsctl token storage,client --for node3 | ubsctl join - --store'
 expect 3 "$join" 0 "$remedy DEVICE"
@@ -202,7 +193,7 @@ expect 3 "$join" 2 'ubsctl store prepare DEVICE'
 on 3 'rm /etc/ublkstor/storaged.toml'
 expect 3 "$join" 3 'ubsctl token storage --for NAME'
 on 3 'systemctl stop storaged'
-wait_for "storaged to be offline" on 3 'ubsctl token storage --for node3'
+wait_for 120 "storaged to be offline" on 3 'ubsctl token storage --for node3'
 expect 3 "${join/storage/storage --for node3} --again" 0 'prepared /dev/sdd as a store'
 check_data
 
@@ -244,7 +235,7 @@ for n in 1 2 3; do
     sed -i "s/^node_id = 1/node_id = $n/" "$work/node$n/etc/ublkstor/metad.toml"
     manual $n 'systemctl enable --now metad'
 done
-wait_for "the cluster key" has_logged 1 "created the cluster key"
+wait_for 120 "the cluster key" has_logged 1 "created the cluster key"
 for n in 2 3; do has_logged $n "on member 1 (192.0.2.1:7700)" || fail "member $n does not say where to get a token"; done
 mapfile -t joins < <(manual 1 'ubsctl token metad' | grep 'ubsctl join')
 [ ${#joins[@]} = 2 ] || fail "expected two join commands, found ${#joins[@]}"
@@ -256,12 +247,12 @@ check_cluster
 
 echo "== the first member loses its disk"
 on 1 'systemctl stop metad && rm -r /var/lib/ublkstor/metad'
-wait_for "the member to exit" on 1 '! ss -Hltn sport = 7700 | grep .'
+wait_for 120 "the member to exit" on 1 '! ss -Hltn sport = 7700 | grep .'
 on 1 'systemctl enable --now metad'
-wait_for "the request for a token" has_logged 1 "ubsctl token metad --for 1"
+wait_for 120 "the request for a token" has_logged 1 "ubsctl token metad --for 1"
 ! key_of 1 2> /dev/null || fail "member 1 created a second key"
 on 1 "ubsctl join $(on 2 'ubsctl token metad --for 1')"
 [ "$(key_of 1)" = "$(key_of 2)" ] || fail "member 1 has another key"
 on 2 'ubsctl meta add 1 192.0.2.1:7700 --wait'
-wait_for "member 1 to serve" on 1 'ubsctl volume show data'
+wait_for 120 "member 1 to serve" on 1 'ubsctl volume show data'
 echo "three-machines: the manual's $count commands build a secure cluster"

@@ -5,6 +5,7 @@
 # which ubsctl finds only that machine's key or identity. Commands run on the administrator's workstation, unless `on`
 # names another machine. The operator's commands must appear verbatim in the manual.
 set -eu
+. tests/lib.sh
 work=${DRILL_DIR:?run tests/drills/run.sh}
 dir=$work/cluster
 via=${DRILL_VIA:-nbd}
@@ -19,30 +20,8 @@ is_secure() { [ "${DRILL_PLAIN:-0}" = 0 ]; }
 is_secure || disks=1
 needs_security() { is_secure || { echo "needs a secure cluster"; exit 77; }; }
 
-now() { cut -d. -f1 /proc/uptime; }
-started=$(now)
-say() { printf '\n== %s s: %s\n' $(($(now) - started)) "$*"; }
-fail() {
-    for _log in "$dir"/*.log; do
-        [ ! -e "$_log" ] || { echo "--- $_log"; tail -n 12 "$_log"; }
-    done
-    printf 'FAILED: %s\n' "$*"
-    exit 1
-} >&2
-wait_for() { # wait_for SECONDS WHAT COMMAND...
-    _since=$(now) _limit=$1 _what=$2 _waited=0
-    shift 2
-    until "$@" > "$work/waits.out" 2>&1; do
-        _waited=$(($(now) - _since))
-        [ $_waited -lt "$_limit" ] || { cat "$work/waits.out" >&2; fail "timed out waiting for $_what"; }
-        if [ $_waited -lt 2 ]; then sleep 0.3; else sleep 1; fi
-    done
-    _waited=$(($(now) - _since))
-    [ $_waited -lt 5 ] || echo "waited $_waited s for $_what" >&2
-}
-field() { # field NAME: the first value of a JSON field, from standard input
-    sed -n "s/.*\"$1\" *: *\"\{0,1\}\([^\",}]*\).*/\1/p" | sed -n 1p
-}
+show_logs() { tail_logs 12 "$dir"/*.log; }
+wait_pause() { if [ "$2" -lt 2 ]; then sleep 0.3; else sleep 1; fi; }
 
 # One kernel worker closes the files of all killed daemons. If it also had to free a deleted disk, the ports of other
 # drills would stay in use meanwhile, for minutes on a file system that is mounted with `discard`.

@@ -10,6 +10,8 @@ if [ -z "${UBS_S3_RUN:-}" ]; then
     UBS_S3_RUN="tests/install/volume.sh $bin" exec tests/conform/s3.sh moto
 fi
 
+# shellcheck source=tests/lib.sh
+. "$(dirname "$0")/../lib.sh"
 work=$(mktemp -d "${TMPDIR:-/var/tmp}/ublkstor-installed.XXXXXX")
 clean_up() {
     local code=$? daemon
@@ -29,15 +31,13 @@ cd "$work"
 for program in metad storaged clientd ubsctl ubs-rescue ubs-bench ubs-verify ubs-csi-controller ubs-csi-node ubs-enroll; do
     "$bin/$program" --version
     if [[ $program != ubs-csi-* ]] && grep -qaF 'built without S3 support' "$bin/$program"; then
-        echo "install: $program lacks the S3 client; enable the feature bucket/s3 in its Cargo.toml" >&2
-        exit 1
+        fail "$program lacks the S3 client; enable the feature bucket/s3 in its Cargo.toml"
     fi
 done
 
 export UBS_IDENTITY=none
 dev up --metads 1 --store-bytes 128MiB
-UBS_METAD=$(dev status | sed -n 's/^export UBS_METAD=//p')
-export UBS_METAD=${UBS_METAD:?}
+export_metad dev status
 mv buckets cluster
 touch cluster/ubsctl.toml
 sed -i '1i bucket = "site"' cluster/metad1.toml
@@ -55,11 +55,7 @@ ctl backup create data --bucket site
 ctl backup restore data --bucket site --to restored --instant
 ctl volume export restored --to - | cmp image -
 has_metadata_backup() { ctl meta images --bucket site -o name | grep . > /dev/null; }
-limit=$((SECONDS + 300))
-until has_metadata_backup; do
-    [ $SECONDS -lt $limit ] || { echo "install: metad has sent no metadata backup" >&2; exit 1; }
-    sleep 1
-done
+wait_for 300 "a metadata backup" has_metadata_backup
 
 "$bin/ubs-bench" volume --metad "$UBS_METAD" --volume data --rw read --bs 128k --once
 uuid=$(ctl volume show data -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["id"])')

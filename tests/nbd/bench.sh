@@ -21,7 +21,7 @@ beside_a_stalled_client() { # beside_a_stalled_client URI RW
     local stalled
     python3 tests/nbd/never_reads.py "$cluster/clientd/run/nbd.sock" stalled > "$work/stalled" &
     stalled=$!
-    wait_for "the stalled client" grep stalled "$work/stalled"
+    wait_for $limit_s "the stalled client" grep stalled "$work/stalled"
     with_fio "$@"
     kill "$stalled" || fail "the stalled client ended early"
     : > "$work/stalled"

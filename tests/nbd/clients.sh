@@ -21,12 +21,12 @@ despite_a_kill() { # despite_a_kill VOLUME COMMAND...
     before=$(connections)
     "${@:2}" > "$work/load.out" 2>&1 &
     pid=$!
-    wait_for "the client to connect" has_more_connections "$before"
+    wait_for $limit_s "the client to connect" has_more_connections "$before"
     dev kill storaged2
-    wait_for "the volume to become degraded" state_is "$1" degraded
+    wait_for $limit_s "the volume to become degraded" state_is "$1" degraded
     dev start storaged2
     wait "$pid" || fail "exit code $? from ${*:2}: $(cat "$work/load.out")"
-    wait_for "the resilver" state_is "$1" online
+    wait_for $limit_s "the resilver" state_is "$1" online
 }
 
 # A qemu-io that stays connected, reconnects, and never flushes unless it is told to.
@@ -38,7 +38,7 @@ qemu_start() { # qemu_start EXPORT
     qemu=$! prompts=1
     exec 3> "$work/commands"
     rm "$work/commands"
-    wait_for "qemu-io to connect" qemu_is_ready
+    wait_for $limit_s "qemu-io to connect" qemu_is_ready
 }
 qemu_is_ready() { [ "$(grep -o 'qemu-io> ' "$work/qemu.out" | wc -l)" -ge "$prompts" ]; }
 qemu_send() {
@@ -46,7 +46,7 @@ qemu_send() {
     prompts=$((prompts + 1))
 }
 qemu_wait() {
-    wait_for "qemu-io" qemu_is_ready
+    wait_for $limit_s "qemu-io" qemu_is_ready
     ! grep -i 'fail\|error' "$work/qemu.out" || fail "qemu-io reported an error"
 }
 qemu_do() { qemu_send "$@" && qemu_wait; }
@@ -184,12 +184,12 @@ idle_client_keeps_its_export() {
     uri=$(new_volume kept 16MiB)
     qemu_start kept
     qemu_do write -P 1 0 1M
-    wait_for "the client to be listed" shows kept "\"pid\": $qemu\b"
+    wait_for $limit_s "the client to be listed" shows kept "\"pid\": $qemu\b"
     dev stop clientd
     dev start clientd
-    wait_for "the export" nbdinfo "$uri"
+    wait_for $limit_s "the export" nbdinfo "$uri"
     must ubsctl volume detach kept
-    wait_for "the detach to be refused" shows kept "in use by process $qemu"
+    wait_for $limit_s "the detach to be refused" shows kept "in use by process $qemu"
     dev kill clientd
     dev start clientd
     qemu_do read -P 1 0 1M
@@ -204,10 +204,10 @@ client_of_an_ended_attachment_is_refused() {
     dev kill clientd
     must ubsctl volume force-detach ended --yes
     dev start clientd
-    wait_for "clientd to notice the detach" grep -rx --include='*.export' 'detached = true' "$cluster/clientd/run/nbd"
+    wait_for $limit_s "clientd to notice the detach" grep -rx --include='*.export' 'detached = true' "$cluster/clientd/run/nbd"
     must qemu-io -f raw -c 'write -P 2 0 1M' "$(attach ended)"
     qemu_send read 0 1M
-    wait_for "the client to be refused" grep "since process $qemu last used it" "$cluster/clientd.log"
+    wait_for $limit_s "the client to be refused" grep "since process $qemu last used it" "$cluster/clientd.log"
     qemu_kill
     detach ended
 }
@@ -219,10 +219,10 @@ guest_is_the_only_writer_and_its_old_size_is_reported() {
     qemu_start guest
     must nbdinfo --is read-only "$uri"
     must ubsctl volume grow guest --size 32MiB --wait
-    wait_for "the client with the old size" explains guest qemu-io
+    wait_for $limit_s "the client with the old size" explains guest qemu-io
     dev kill clientd
     dev start clientd
-    wait_for "the export" nbdinfo --is read-only "$uri"
+    wait_for $limit_s "the export" nbdinfo --is read-only "$uri"
     qemu_do write -P 1 0 1M
     qemu_kill
     must qemu-io -f raw -c 'write -P 2 0 1M' "$uri"
@@ -238,8 +238,8 @@ lost_writes_close_the_export() {
     qemu_do write -P 2 1M 1M
     for daemon in clientd storaged1 storaged2 storaged3; do dev kill $daemon; done
     for daemon in storaged1 storaged2 storaged3 clientd; do dev start $daemon; done
-    wait_for "the export to be refused" explains lost "the export stays closed"
-    wait_for "the volume to be unavailable" shows lost '"overallHealth": "unavailable"'
+    wait_for $limit_s "the export to be refused" explains lost "the export stays closed"
+    wait_for $limit_s "the volume to be unavailable" shows lost '"overallHealth": "unavailable"'
     refused "server replied with error" nbdinfo "$uri"
     qemu_kill
     detach lost
@@ -270,7 +270,7 @@ uri_on_tcp_reaches_only_its_own_attachment() {
     must qemu-io -f raw -c 'write -P 1 0 1M' "$first"
     dev kill clientd
     dev start clientd
-    wait_for "the export" qemu-io -f raw -c 'read -P 1 0 1M' "$first"
+    wait_for $limit_s "the export" qemu-io -f raw -c 'read -P 1 0 1M' "$first"
     detach far
     second=$(attach far nbd-tcp)
     refused "server replied with error" nbdinfo "$first"
@@ -286,7 +286,7 @@ guest_on_tcp_reaches_only_its_own_attachment() {
     must qemu-io -f raw -c 'write -P 1 0 1M' "$first"
     dev kill clientd
     dev start clientd
-    wait_for "the export" qemu-io -f raw -c 'read -P 1 0 1M' "$first"
+    wait_for $limit_s "the export" qemu-io -f raw -c 'read -P 1 0 1M' "$first"
     detach distant
     second=$(attach distant nbd-tcp --vm)
     refused "server replied with error" nbdinfo "$first"
@@ -302,7 +302,7 @@ views_and_growth() {
     must qemu-io -f raw -c 'write -P 8 0 1M' "$uri"
     must ubsctl snapshot create growing@before
     must ubsctl volume grow growing --size 32MiB --wait
-    wait_for "the larger export" size_is "$uri" $((32 << 20))
+    wait_for $limit_s "the larger export" size_is "$uri" $((32 << 20))
     must qemu-io -f raw -c 'write -P 9 0 1M' -c 'write -P 9 31M 1M' "$uri"
     must ubsctl snapshot view growing@before before
     view=$(attach before)
@@ -329,8 +329,8 @@ reactors_share_the_volumes() {
         dev kill clientd
         set_reactors "${step%:*}"
         dev start clientd
-        wait_for "the volumes to be on reactors $expected" placement_is "$expected"
-        wait_for "the export" nbdinfo "$right"
+        wait_for $limit_s "the volumes to be on reactors $expected" placement_is "$expected"
+        wait_for $limit_s "the export" nbdinfo "$right"
         qemu_do read -P $round ${round}M 1M
         must qemu-io -f raw -c "read -P 2$round ${round}M 1M" "$right"
     done

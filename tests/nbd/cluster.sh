@@ -1,6 +1,7 @@
 # shellcheck shell=bash
 # Sourced by the scripts of this directory: a cluster on loopback that serves volumes over NBD, and is removed at exit.
 # UBS_PROGRAMS is the directory of the programs (default: target/debug).
+. tests/lib.sh
 programs=$(cd "${UBS_PROGRAMS:-${CARGO_TARGET_DIR:-target}/debug}" && pwd)
 PATH=$programs:$PATH
 export LC_ALL=C
@@ -9,10 +10,6 @@ cluster=$work/cluster
 # Every wait is for an event. This limit only ends a run that hangs.
 limit_s=120
 
-fail() {
-    echo "FAILED: $*" >&2
-    exit 1
-}
 clean_up() {
     local code=$? daemon pid
     set +e
@@ -33,20 +30,12 @@ refused() {
     ! quietly "${@:2}" || fail "this succeeded: ${*:2}"
     grep -qF -- "$1" "$work/out" || fail "no '$1' in the output of: ${*:2}"
 }
-wait_for() { # wait_for WHAT COMMAND...
-    local deadline=$((SECONDS + limit_s))
-    until quietly "${@:2}"; do
-        [ $SECONDS -lt $deadline ] || fail "timed out waiting for $1"
-        sleep 0.05
-    done
-}
+wait_pause() { sleep 0.05; }
 
 dev() { ubsctl dev "$1" --dir "$cluster" "${@:2}" > /dev/null; }
 start_cluster() { # start_cluster STORE_SIZE
     dev up --metads 1 --store-bytes "$1" --timeout $limit_s
-    UBS_METAD=$(ubsctl dev status --dir "$cluster" | sed -n 's/^export UBS_METAD=//p')
-    [ -n "$UBS_METAD" ] || fail "the cluster has no address"
-    export UBS_METAD
+    export_metad ubsctl dev status --dir "$cluster"
 }
 explains() { grep -F -- "$2" <<< "$(ubsctl volume explain "$1")"; }
 attach() { # attach VOLUME [FRONT_END [OPTION...]]: prints the URI

@@ -1,7 +1,7 @@
 # shellcheck shell=sh disable=SC2154 # The caller sets $here, $limit_s and $device.
 # PostgreSQL on the volume `db`, its load and its checks. All files are in the current directory.
-# The caller sets $here to this file's directory, sources nbd.sh or ublk.sh, and defines `fail`, `await`,
-# `attach_device` and `detach_device`.
+# The caller sets $here to this file's directory, sources tests/lib.sh and either nbd.sh or ublk.sh, and defines
+# `ctl` and `attach_device`.
 
 # Never act on the user's own database.
 for name in $(env | sed -n 's/^\(PG[A-Z_]*\)=.*/\1/p'); do unset "$name"; done
@@ -9,12 +9,14 @@ for name in $(env | sed -n 's/^\(PG[A-Z_]*\)=.*/\1/p'); do unset "$name"; done
 user=65534
 pgbench='' server=''
 
-is_running() { kill -0 "$1" 2> /dev/null; }
-has_ended() { ! is_running "$1"; }
 has_started() { # has_started PID COMMAND...: the command tests whether the process is ready
     is_running "$1" || fail "a process ended during its start"
     shift
     "$@"
+}
+detach_device() {
+    close_device
+    ctl volume detach "$1" --wait
 }
 
 install_postgres() { # install_postgres ARCHIVE
@@ -39,11 +41,11 @@ start_postgres() {
         -c fsync=on -c synchronous_commit=on -c restart_after_crash=off -c recovery_init_sync_method=syncfs \
         -c shared_buffers=1MB -c min_wal_size=2MB -c max_wal_size=4MB -c checkpoint_warning=0 >> postgres.log 2>&1 &
     server=$!
-    await "PostgreSQL to start" has_started $server pg_isready --quiet --timeout="$limit_s"
+    wait_for "$limit_s" "PostgreSQL to start" has_started $server pg_isready --quiet --timeout="$limit_s"
 }
 stop_postgres() { # stop_postgres SIGNAL: INT writes a checkpoint, and QUIT writes nothing
     kill "-$1" "$server"
-    await "PostgreSQL to stop" has_ended "$server"
+    wait_for "$limit_s" "PostgreSQL to stop" has_ended "$server"
     wait "$server" || fail "PostgreSQL exited with code $?"
     server=''
 }
@@ -51,7 +53,7 @@ stop_postgres() { # stop_postgres SIGNAL: INT writes a checkpoint, and QUIT writ
 acknowledged() { sed -n 's/^committed //p' pgbench.out; }
 has_commits() { [ "$(acknowledged | wc -l)" -ge "$1" ]; }
 wait_for_commits() {
-    await "commits $1" has_commits $(($(acknowledged | wc -l) + 100))
+    wait_for "$limit_s" "commits $1" has_commits $(($(acknowledged | wc -l) + 100))
     # pgbench continues as long as one of its clients is left.
     [ ! -s pgbench.log ] || fail "pgbench reported an error $1"
     echo "pgbench commits $1: $(acknowledged | wc -l) so far"
@@ -106,7 +108,7 @@ crash_database() { # leaves `db` ready for `verify`
     mountpoint -q mnt || fail "the volume is not mounted"
     xfs_io -x -c shutdown mnt
     ! touch mnt/probe 2> /dev/null || fail "the file system was not shut down"
-    await "pgbench to end" has_ended "$ending"
+    wait_for "$limit_s" "pgbench to end" has_ended "$ending"
     acknowledged > db.acknowledged
     umount mnt
     detach_device db

@@ -13,10 +13,10 @@ open_device() { # open_device URI: sets $device
         --blockdev "driver=nbd,node-name=disk,server.type=unix,server.path=${1#*socket=},export=${export_name%%\?*},reconnect-delay=${limit_s:?},discard=unmap" \
         --export type=nbd,id=disk,node-name=disk,name=disk,writable=on >> qemu.log 2>&1 &
     qemu=$!
-    await "qemu-storage-daemon" has_started $qemu test -s qemu.pid
+    wait_for "$limit_s" "qemu-storage-daemon" has_started $qemu test -s qemu.pid
     nbdfuse --connections 1 --pidfile nbdfuse.pid fuse/disk 'nbd+unix:///disk?socket=qemu.sock' >> nbdfuse.log 2>&1 &
     nbdfuse=$!
-    await "nbdfuse" has_started $nbdfuse test -s nbdfuse.pid
+    wait_for "$limit_s" "nbdfuse" has_started $nbdfuse test -s nbdfuse.pid
     device=$(losetup --find --show --sector-size 4096 fuse/disk)
 }
 close_device() {

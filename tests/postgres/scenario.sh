@@ -11,27 +11,16 @@ here=$(dirname "$(realpath "$0")")
 front_end=$1 archive=$(realpath "$2") bucket_file=$(realpath "$4")
 # Every wait is for an event. This limit only ends a run that hangs.
 limit_s=600
+# shellcheck source=tests/lib.sh
+. "$here/../lib.sh"
 # shellcheck source=tests/postgres/database.sh
 . "$here/database.sh"
 # shellcheck source=tests/postgres/nbd.sh
 . "$here/$front_end.sh"
 
-# ---- waiting and failing -----------------------------------------------------------------------
-
-now() { cut -d. -f1 /proc/uptime; }
-step() { printf '\n== %d s: %s\n' $(($(now) - began)) "$*"; }
-fail() {
-    echo "postgres: FAILED: $*" >&2
-    exit 1
-}
-await() { # await WHAT COMMAND...
-    deadline=$(($(now) + limit_s)) what=$1
-    shift
-    until "$@"; do
-        [ -z "$pgbench" ] || is_running "$pgbench" || fail "pgbench ended while the test was waiting for $what"
-        [ "$(now)" -lt $deadline ] || fail "timed out after $limit_s s waiting for $what"
-        sleep 0.5
-    done
+wait_pause() {
+    [ -z "$pgbench" ] || is_running "$pgbench" || fail "pgbench ended while the test was waiting for $1"
+    sleep 0.5
 }
 
 # ---- the cluster -------------------------------------------------------------------------------
@@ -47,10 +36,6 @@ has_leader_other_than() { # sets $leader
 attach_device() {
     ctl volume attach "$1" --on dev --via "$front_end" --wait
     open_device "$(volume_field "$1" device)"
-}
-detach_device() {
-    close_device
-    ctl volume detach "$1" --wait
 }
 
 clean_up() {
@@ -72,7 +57,6 @@ clean_up() {
 
 # ---- the scenario ------------------------------------------------------------------------------
 
-began=$(now)
 # Not in the checkout, which the database user may be unable to enter.
 work=$(mktemp -d "${TMPDIR:-/var/tmp}/ublkstor-postgres.XXXXXX")
 cd "$work"
@@ -82,43 +66,41 @@ trap 'exit 130' INT TERM HUP PIPE
 install_postgres "$archive"
 prepare_directory
 
-step "Start a cluster, and create a volume with three replicas"
+say "Start a cluster, and create a volume with three replicas"
 dev up --store-bytes 512MiB
-UBS_METAD=$(dev status | sed -n 's/^export UBS_METAD=//p')
-[ -n "$UBS_METAD" ] || fail "\`ubsctl dev status\` did not print the addresses of metad"
-export UBS_METAD
+export_metad dev status
 touch cluster/ubsctl.toml
 mkdir -p cluster/buckets
 cp "$bucket_file" cluster/buckets/site.toml
 ctl volume create db --size 192MiB --replicas 3 --wait
 attach_device db
 
-step "Create ext4 and a database with data checksums on $device: $(postgres --version)"
+say "Create ext4 and a database with data checksums on $device: $(postgres --version)"
 create_database
-await "three replicas" state_is online
+wait_for $limit_s "three replicas" state_is online
 start_pgbench 200
 wait_for_commits "on three replicas"
 
-step "Kill a storaged, and then the metad leader"
+say "Kill a storaged, and then the metad leader"
 dev kill storaged2
-await "the volume to become degraded" state_is degraded
+wait_for $limit_s "the volume to become degraded" state_is degraded
 wait_for_commits "on two replicas"
-await "a leader" has_leader_other_than none
+wait_for $limit_s "a leader" has_leader_other_than none
 killed_leader=$leader
 dev kill "metad$killed_leader"
-await "a new leader" has_leader_other_than "$killed_leader"
+wait_for $limit_s "a new leader" has_leader_other_than "$killed_leader"
 wait_for_commits "after the election"
 
-step "Kill clientd while both are down, and restart all three"
+say "Kill clientd while both are down, and restart all three"
 dev kill clientd
 dev start clientd
 wait_for_commits "after the restart of clientd"
 dev start "metad$killed_leader"
 dev start storaged2
-await "the resilver" state_is online
+wait_for $limit_s "the resilver" state_is online
 wait_for_commits "on three replicas again"
 
-step "Take a snapshot and a backup under load"
+say "Take a snapshot and a backup under load"
 acknowledged > clone.acknowledged
 ctl snapshot create db@loaded
 wait_for_commits "after the snapshot"
@@ -126,24 +108,24 @@ acknowledged > restored.acknowledged
 ctl backup create db --bucket site
 wait_for_commits "after the backup"
 
-step "Crash PostgreSQL under load, and discard what the file system has not written"
+say "Crash PostgreSQL under load, and discard what the file system has not written"
 crash_database
 
-step "Verify the volume, and compare the replicas of its snapshot"
+say "Verify the volume, and compare the replicas of its snapshot"
 verify db
 ctl snapshot compare db@loaded
 
-step "Verify a clone of the snapshot"
+say "Verify a clone of the snapshot"
 ctl snapshot clone db@loaded clone --wait
 verify clone
 # The clone is what a volume would be that has lost its latest writes, so the check must fail for it.
 ! has_all_commits clone db.acknowledged || fail "the check did not detect that the clone lacks the later commits"
 echo "the check detects the $(wc -l < lost) commits that followed the snapshot as missing"
 
-step "Verify the restored backup"
+say "Verify the restored backup"
 ctl backup restore db --bucket site --to restored
 verify restored
 
-step "Stop the cluster"
+say "Stop the cluster"
 dev down --wipe
 echo "postgres: ok ($front_end)"

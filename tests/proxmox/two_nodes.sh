@@ -13,7 +13,6 @@ configure_node() { # configure_node NODE DAEMON
 }
 writes() { qemu-io -f raw -c "write -q -P $1 512 1M" -c flush "$(pve "$2" path "$3")"; } # writes BYTE NODE DISK
 reads() { qemu-io -r -f raw -c "read -q -P $1 512 1M" "$(pve "$2" path "$3" "${4:--}")"; } # ... [SNAPSHOT]
-expect() { [ "$2" = "$3" ] || fail "$1 is '$2' instead of '$3'"; }
 refused() { # refused TEXT NODE FUNCTION [ARGUMENT...]
     _text=$1
     shift
@@ -43,19 +42,19 @@ configure_node dev clientd
 configure_node clientd2 clientd2
 
 say "disks"
-expect "the capacity" "$(pve dev storage_info | field total)" $(($(ubsctl pool ls -o json | field sizeBytes) / 2))
+same "the capacity" $(($(ubsctl pool ls -o json | field sizeBytes) / 2)) "$(pve dev storage_info | field total)"
 disk=$(pve dev vdisk_alloc fast 100 raw - 32768)
 volume=fast.vm-100-disk-0
-expect "the sector size" "$(volume_field $volume sectorSize)" 512
+same "the sector size" 512 "$(volume_field $volume sectorSize)"
 efi=$(pve dev vdisk_alloc fast 100 raw - 528)
-expect "the size of an EFI disk" "$(pve dev volume_size_info "$efi")" 4194304
+same "the size of an EFI disk" 4194304 "$(pve dev volume_size_info "$efi")"
 efi=$(pve dev rename_volume "$efi" 102)
-expect "the reassigned disk" "$(pve dev vdisk_list fast 102 | field volid)" fast:vm-102-disk-0
+same "the reassigned disk" fast:vm-102-disk-0 "$(pve dev vdisk_list fast 102 | field volid)"
 refused '63 bytes' dev vdisk_alloc fast 100 raw "vm-100-$(printf %060d 0)" 4096
 pve dev activate_volumes "[$disk]"
 writes 1 dev "$disk"
 pve dev volume_resize "$disk" 67108864 0
-expect "the new size" "$(pve dev volume_size_info "$disk")" 67108864
+same "the new size" 67108864 "$(pve dev volume_size_info "$disk")"
 
 say "snapshots, and a rollback of an active disk"
 pve dev volume_snapshot "$disk" __first__
@@ -73,7 +72,7 @@ stdbuf -oL qemu-io -f raw -c 'read 0 512' -c 'sleep 600000' "$(pve dev path "$di
 background=$!
 wait_for 60 "the guest" grep '^read' "$work/guest"
 refused 'still in use on dev' clientd2 activate_volumes "[$disk]"
-expect "the desired host" "$(volume_field $volume desiredOn)" dev
+same "the desired host" dev "$(volume_field $volume desiredOn)"
 
 say "live migration"
 migrated_from=dev
@@ -85,7 +84,7 @@ background=''
 wait_for 60 "the export to accept another writer" writes 3 dev "$disk"
 reads 3 clientd2 "$disk"
 pve dev deactivate_volumes "[$disk]"
-expect "the migration" "$(volume_field $volume migration)" null
+same "the migration" null "$(volume_field $volume migration)"
 writes 4 clientd2 "$disk"
 
 say "HA starts the guest after its node has died"
@@ -101,9 +100,9 @@ wait_for 60 "the second host" is_online
 
 say "a template and its linked clone"
 template=$(pve dev vdisk_create_base "$disk" 2> "$work/warnings") || fail "$(cat "$work/warnings")"
-expect "the warnings" "$(cat "$work/warnings")" ''
+same "the warnings" '' "$(cat "$work/warnings")"
 clone=$(pve dev vdisk_clone "$template" 101)
-expect "the clone" "$(pve dev vdisk_list fast 101 | field volid)" fast:base-100-disk-0/vm-101-disk-0
+same "the clone" fast:base-100-disk-0/vm-101-disk-0 "$(pve dev vdisk_list fast 101 | field volid)"
 pve dev activate_volumes "[$clone]"
 reads 4 dev "$clone"
 writes 5 dev "$clone"
@@ -118,5 +117,5 @@ for image in "$efi" "$clone" "$template"; do pve dev vdisk_free "$image"; done
 for kind in volume snapshot; do wait_for 120 "the deletion of every $kind" is_empty $kind; done
 
 dev kill metad1
-expect "the activity without metad" "$(pve dev storage_info | field active)" 0
+same "the activity without metad" 0 "$(pve dev storage_info | field active)"
 echo "two nodes read the data that they had written; the HA start took $seconds s"

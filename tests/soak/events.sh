@@ -27,7 +27,7 @@ make_leader() { leader_is "$1" || { ubsctl meta transfer --to "$1" && leader_is 
 kill_daemons() {
     local victim member=$((2 + round % 2))
     victim=$(servers_of db | comm -12 - <(servers_of data) | grep -vx storaged1 | in_rotation)
-    await "metad$member to lead" make_leader $member
+    wait_for "$limit_s" "metad$member to lead" make_leader $member
     dev kill "$victim"
     dev kill metad$member
     dev kill clientd2
@@ -36,10 +36,10 @@ kill_daemons() {
     loads_advance "without $victim and metad$member"
     dev start metad$member
     dev start "$victim"
-    await "the stores" stores_online 4
+    wait_for "$limit_s" "the stores" stores_online 4
     wait_until_healthy db data
     marked_io read 48 1m
-    await "metad1 to lead" make_leader 1
+    wait_for "$limit_s" "metad1 to lead" make_leader 1
 }
 
 move_replicas() {
@@ -67,7 +67,7 @@ fill_store() {
     filler=$(ctl volume attach filler --on dev --via nbd --wait)
     fio --name=filler --thread --ioengine=nbd --uri="$filler" --rw=write --bs=1m > filler.log 2>&1 &
     background=$!
-    await "$store to be full" free_space_is "$store" full
+    wait_for "$limit_s" "$store to be full" free_space_is "$store" full
     marked_io write 52 2m
     loads_advance "while $store is full"
     # The filler's last write still waits for space, or has failed by now.
@@ -76,7 +76,7 @@ fill_store() {
     background=''
     ctl volume detach filler --wait
     ctl volume delete filler --now --yes --wait
-    await "free space on $store" free_space_is "$store" ample
+    wait_for "$limit_s" "free space on $store" free_space_is "$store" ample
     ctl store uncordon "$store"
     wait_until_healthy db data
     marked_io read 52 2m
@@ -100,8 +100,8 @@ corrupt_block() { # on two of its three replicas
     done
     marked_io read 56 4k
     # A comparison reads all replicas, so both stores find the block. It fails until they have repaired it.
-    await "equal replicas" ctl snapshot compare data@corrupt
-    for target in "${!healed[@]}"; do await "a repair on $target" has_healed "$target" "${healed[$target]}"; done
+    wait_for "$limit_s" "equal replicas" ctl snapshot compare data@corrupt
+    for target in "${!healed[@]}"; do wait_for "$limit_s" "a repair on $target" has_healed "$target" "${healed[$target]}"; done
     marked_io read 56 4k
     ctl snapshot rm data@corrupt
 }

@@ -17,16 +17,11 @@ db_mib=$((192 + SOAK_SECONDS * commits_per_s * 128 / 2 ** 20))
 # A store may hold the database, its snapshot, its restored backup, and `data`.
 store_mib=$((3 * db_mib))
 
-await() { wait_for $limit_s "$@"; }
 ctl() { ubsctl --timeout $limit_s "$@"; }
 attach_device() {
     local address
     address=$(ctl volume attach "$1" --on "$host" --via nbd --wait)
     open_device "$address"
-}
-detach_device() {
-    close_device
-    ctl volume detach "$1" --wait
 }
 abort_on_failure() { # returns the exit code of the previous command
     local code=$?

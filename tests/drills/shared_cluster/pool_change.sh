@@ -10,10 +10,10 @@ for clone in data1 data2; do ubsctl snapshot clone data@base $clone --wait; done
 expect_pool default data
 check_pools "before the change"
 
-is_running() { [ ! -e "$work/moved" ] && kill -0 $$; }
+is_moving() { [ ! -e "$work/moved" ] && kill -0 $$; }
 verify() { # verify VOLUME URI: each round has its own pattern, so that stale data is detected
     local round=0
-    while is_running; do
+    while is_moving; do
         round=$((round + 1))
         fio --thread --name="$1" --ioengine=nbd --uri="$2" --rw=randwrite --bs=16k --size=4M --iodepth=4 --rate_iops=100 \
             --verify=pattern --verify_pattern="\"$1-$round\"%o" --verify_fatal=1 --aux-path="$work" --eta=never > "$work/$1.fio"
@@ -22,7 +22,7 @@ verify() { # verify VOLUME URI: each round has its own pattern, so that stale da
 }
 # Each slice has all the data of its volume, so its in-sync servers are its independent replicas.
 sample_redundancy() {
-    while is_running; do
+    while is_moving; do
         query '[.items[] | [.slices[] | select(.inSync) | .server] | unique | length] | min' volume ls \
             >> "$work/redundancy" || echo "metad did not answer"
         sleep 0.2

@@ -5,6 +5,7 @@
 # vm: file=docs/operating/servers.md:/usr/lib/ubs/tree/docs/operating/servers.md
 # vm: file=docs/operating/snapshots.md:/usr/lib/ubs/tree/docs/operating/snapshots.md
 # vm: file=docs/operating/identities.md:/usr/lib/ubs/tree/docs/operating/identities.md
+# vm: file=tests/lib.sh:/usr/lib/ubs/tree/tests/lib.sh
 # vm: file=tests/drills/words.sh:/usr/lib/ubs/tree/tests/drills/words.sh
 # vm: file=tests/drills/disk.sh:/usr/lib/ubs/tree/tests/drills/disk.sh
 # vm: file=tests/drills/server.sh:/usr/lib/ubs/tree/tests/drills/server.sh
