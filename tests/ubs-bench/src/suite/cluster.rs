@@ -26,9 +26,10 @@ const IDLE_TIME: Duration = Duration::from_millis(100);
 /// The `ubsctl dev up` options for three storage servers without clientd.
 pub(super) const SERVERS: [&str; 5] = ["--metads", "1", "--storageds", "3", "--no-clientd"];
 
-/// A local cluster whose daemons are pinned to the target CPU.
+/// A local cluster whose daemons are pinned to the target CPU, unless [`Self::unpinned`] has started it.
 pub(super) struct Cluster {
-    ubsctl: PathBuf,
+    pub(super) ubsctl: PathBuf,
+    is_pinned: bool,
     pub(super) dir: PathBuf,
     pub(super) metad: String,
     /// The cluster key, if the cluster requires security.
@@ -45,13 +46,32 @@ impl Cluster {
     }
 
     pub(super) fn with_stores_of(store_bytes: u64, dir: &Path, shape: &[&str]) -> Result<Self> {
+        Self::create(None, true, store_bytes, dir, shape)
+    }
+
+    /// Starts a cluster with small stores, whose daemons and loads run on any CPU. `programs` selects another build.
+    pub(super) fn unpinned(programs: Option<&Path>, dir: &Path, shape: &[&str]) -> Result<Self> {
+        Self::create(programs, false, UNUSED_STORE_BYTES, dir, shape)
+    }
+
+    fn create(
+        programs: Option<&Path>,
+        is_pinned: bool,
+        store_bytes: u64,
+        dir: &Path,
+        shape: &[&str],
+    ) -> Result<Self> {
         super::progress(&format!("a cluster: {}", shape.join(" ")));
-        let ubsctl = std::env::current_exe()?.with_file_name("ubsctl");
+        let ubsctl = match programs {
+            Some(programs) => programs.join("ubsctl"),
+            None => std::env::current_exe()?.with_file_name("ubsctl"),
+        };
         if !ubsctl.exists() {
             bail!("{} is not built", ubsctl.display());
         }
         let mut cluster = Self {
             ubsctl,
+            is_pinned,
             dir: dir.to_owned(),
             metad: String::new(),
             key: None,
@@ -88,8 +108,12 @@ impl Cluster {
         let size = store_bytes.to_string();
         let options = ["--store-bytes", &size, "--timeout", TIMEOUT_S];
         let up = [&["dev", "up"], shape, &options[..]].concat();
-        // The daemons inherit the CPU affinity that this process has when it starts them.
-        crate::cpu::pinned(processors().0, || self.ctl_with_dir(&up))??;
+        if self.is_pinned {
+            // The daemons inherit the CPU affinity that this process has when it starts them.
+            crate::cpu::pinned(processors().0, || self.ctl_with_dir(&up))??;
+        } else {
+            self.ctl_with_dir(&up)?;
+        }
         let status = self.daemons()?;
         self.metad = members(&status, "metad", "address").join(",");
         let first_member = self.dir.join("metad1");
@@ -193,7 +217,9 @@ impl Cluster {
     pub(super) fn ubs_bench(&self, verb: &str) -> Result<Command> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args([verb, "--json", "--metad", &self.metad]);
-        command.args(["--cpu", &processors().1.to_string()]);
+        if self.is_pinned {
+            command.args(["--cpu", &processors().1.to_string()]);
+        }
         if let Some(key) = &self.key {
             command.arg("--identity").arg(key);
         }
@@ -369,7 +395,7 @@ impl Drop for Cluster {
 }
 
 /// Returns `field`, as text, for each daemon that runs `program`.
-fn members(status: &Value, program: &str, field: &str) -> Vec<String> {
+pub(super) fn members(status: &Value, program: &str, field: &str) -> Vec<String> {
     let items = status["items"].as_array().map_or(&[][..], Vec::as_slice);
     let ours = items.iter().filter(|item| item["program"] == program);
     ours.map(|item| {

@@ -1,11 +1,14 @@
-//! Runs fio on the load CPU, and parses its report.
+//! Runs fio, and parses its report.
 
 use super::child::processors;
+use super::cluster::TIMEOUT_S;
+use super::interrupt;
 use super::report::Figures;
 use crate::outcome::float;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 /// The result of a job that only reads or only writes.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -33,13 +36,56 @@ impl FioResult {
     }
 }
 
-/// Runs one job, and fails if any of its IOs has failed.
+/// Runs one job on the load CPU, and fails if any of its IOs has failed.
 pub(super) fn run(options: &[&str]) -> Result<FioResult> {
+    crate::cpu::pinned(processors().1, || {
+        complete(&mut Command::new("fio"), options)
+    })?
+}
+
+/// Runs one job on any CPU, and kills it after the timeout.
+pub(super) fn run_unpinned(options: &[&str]) -> Result<FioResult> {
+    let mut command = Command::new("timeout");
+    command.args([
+        "--foreground",
+        "--verbose",
+        "--signal=KILL",
+        TIMEOUT_S,
+        "fio",
+    ]);
+    complete(&mut command, options)
+}
+
+/// Runs a job on any CPU, calls `action` after `delay`, and then kills the job.
+pub(super) fn run_until(
+    options: &[&str],
+    delay: Duration,
+    action: impl FnOnce() -> Result<()>,
+) -> Result<()> {
     let mut command = Command::new("fio");
+    command
+        .args(["--name=bench", "--time_based", "--runtime", TIMEOUT_S])
+        .args(options);
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    let mut child = command.spawn().context("cannot start fio")?;
+    std::thread::sleep(delay);
+    if let Some(status) = child.try_wait()? {
+        bail!("fio {} ended early, with {status}", options.join(" "));
+    }
+    let result = action();
+    child.kill()?;
+    child.wait()?;
+    result
+}
+
+fn complete(command: &mut Command, options: &[&str]) -> Result<FioResult> {
     command.args(["--name=bench", "--output-format=json"]);
     command.args(options).stdin(Stdio::null());
-    let done = crate::cpu::pinned(processors().1, || command.output())?;
-    let done = done.context("cannot start fio")?;
+    let done = command.output().context("cannot start fio")?;
+    interrupt::check()?;
     let errors = String::from_utf8_lossy(&done.stderr);
     ensure!(
         done.status.success(),

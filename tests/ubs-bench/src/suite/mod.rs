@@ -1,4 +1,4 @@
-//! `ubs-bench suite`: measures the performance targets (budgets) T1 to T22 and T24 to T27, as far as this machine
+//! `ubs-bench suite`: measures the performance targets (budgets) T1 to T22 and T24 to T31, as far as this machine
 //! allows. docs/internals/benchmarks.md describes them.
 
 mod backups;
@@ -13,6 +13,7 @@ mod first_writes;
 mod flushes;
 mod guest;
 mod idle;
+mod interrupt;
 mod large_volume;
 mod native;
 mod nbd;
@@ -68,13 +69,13 @@ pub(crate) fn run(options: &SuiteOptions) -> Result<()> {
     let spdk = Spdk::find()?;
     let sampling = if options.quick {
         Sampling {
-            pairs_count: 1,
+            pairs_count: options.pairs.map_or(1, usize::from),
             runtime: 0.5,
             ramp_time: 0.2,
         }
     } else {
         Sampling {
-            pairs_count: 5,
+            pairs_count: options.pairs.map_or(5, usize::from),
             runtime: 1.0,
             ramp_time: 0.3,
         }
@@ -127,7 +128,7 @@ fn measure(plan: &Plan, into: &Path) -> Result<native::Native> {
     let (sampling, size) = (plan.sampling, plan.quick_or(128 << 20, 512 << 20));
     let mut found = native::run(plan, size)?;
     found.budgets.extend(replication::run(plan));
-    let independent: [(&str, &dyn Fn() -> Budget); 14] = [
+    let independent: [(&str, &dyn Fn() -> Budget); 13] = [
         ("T5", &|| idle::run(sampling, &plan.scratch)),
         ("T11", &|| commits::run(sampling, &plan.disk)),
         ("T15", &|| reactors::run(sampling, &plan.scratch, size / 2)),
@@ -135,7 +136,6 @@ fn measure(plan: &Plan, into: &Path) -> Result<native::Native> {
         ("T17", &|| flushes::run(plan)),
         ("T18", &|| first_writes::run(plan)),
         ("T19", &|| rotation::run(plan)),
-        ("T20", &|| nbd::run(plan)),
         ("T21", &|| store::memory(&plan.scratch, plan.options.quick)),
         ("T22", &|| poll_driver::run(plan)),
         ("T24", &|| security::run(plan)),
@@ -145,6 +145,7 @@ fn measure(plan: &Plan, into: &Path) -> Result<native::Native> {
     ];
     let wanted = independent.into_iter().filter(|(key, _)| plan.wants(key));
     found.budgets.extend(wanted.map(|(_, run)| run()));
+    found.budgets.extend(nbd::run(plan)?);
     if plan.wants_any(&["T7", "T8"]) {
         let both = in_guest(&plan.options, into).into_iter();
         found

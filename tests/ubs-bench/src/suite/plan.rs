@@ -6,10 +6,13 @@ use clap::Args;
 use std::path::PathBuf;
 
 /// The keys of all benchmarks of the suite.
-const KEYS: [&str; 26] = [
+const KEYS: [&str; 30] = [
     "T1", "T2", "T3", "T4", "T5", "T6", "T7", "T8", "T9", "T10", "T11", "T12", "T13", "T14", "T15",
-    "T16", "T17", "T18", "T19", "T20", "T21", "T22", "T24", "T25", "T26", "T27",
+    "T16", "T17", "T18", "T19", "T20", "T21", "T22", "T24", "T25", "T26", "T27", "T28", "T29",
+    "T30", "T31",
 ];
+/// The benchmarks that run only if `--only` names them, because they need another build or much space.
+const ON_REQUEST: [&str; 3] = ["T29", "T30", "T31"];
 
 /// The options of `ubs-bench suite`.
 #[derive(Clone, Debug, Args)]
@@ -23,12 +26,25 @@ pub(crate) struct SuiteOptions {
     /// Skip the benchmarks that need a VM
     #[arg(long)]
     pub(super) no_vm: bool,
-    /// Run only these benchmarks
+    /// Run only these benchmarks [default: all except T29, T30 and T31]
     #[arg(long, value_name = "KEY", value_delimiter = ',', value_parser = KEYS)]
     pub(super) only: Vec<String>,
     /// In T1, T2, T3, T6 and T24, run only the cases whose names contain this text
     #[arg(long, value_name = "TEXT")]
     pub(super) case: Option<String>,
+    /// Take this many pairs of samples, or rounds of T30 [default: 5, or 1 with --quick]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..))]
+    pub(super) pairs: Option<u8>,
+    /// In T28 and T29, run each sample for this many seconds
+    // A shorter sample would end before the store journals its checksums. clientd closes a stalled client after 30 s.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=25))]
+    pub(super) seconds: u8,
+    /// In T28 to T31, measure the ubsctl and the daemons in this directory [default: the directory of ubs-bench]
+    #[arg(long, value_name = "DIR")]
+    pub(super) programs: Option<PathBuf>,
+    /// In T29 and T31, compare with the ubsctl and the daemons in this directory, of release 0.3 or later
+    #[arg(long, value_name = "DIR", required_if_eq("only", "T29"))]
+    pub(super) baseline: Option<PathBuf>,
     /// Put the files of the benchmarks that need a disk in this directory [default: the directory of the report]
     #[arg(long, value_name = "DIR")]
     pub(super) disk: Option<PathBuf>,
@@ -50,7 +66,7 @@ pub(crate) struct Plan {
 impl Plan {
     pub(super) fn wants(&self, key: &str) -> bool {
         let only = &self.options.only;
-        only.is_empty() || only.iter().any(|wanted| wanted == key)
+        (only.is_empty() && !ON_REQUEST.contains(&key)) || only.iter().any(|wanted| wanted == key)
     }
 
     pub(super) fn wants_any(&self, keys: &[&str]) -> bool {

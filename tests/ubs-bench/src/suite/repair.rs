@@ -9,6 +9,8 @@ mod slow_server;
 
 use super::plan::Plan;
 use super::report::Budget;
+pub(super) use application::Application;
+pub(super) use fixture::poll;
 
 pub(super) fn resilver_rate(plan: &Plan) -> Budget {
     let against = "an idle host; the same load without a resilver";

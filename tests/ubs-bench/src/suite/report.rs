@@ -315,6 +315,8 @@ fn brief(figures: &Figures) -> String {
     add("p50_us", &|v| format!("p50 {v:.0} µs"));
     add("p99_us", &|v| format!("p99 {v:.0} µs"));
     add("value", &|v| format!("{v:.3}"));
+    add("value_min", &|v| format!("min {v:.3}"));
+    add("value_max", &|v| format!("max {v:.3}"));
     parts.join(", ")
 }
 

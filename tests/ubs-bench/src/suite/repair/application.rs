@@ -56,14 +56,14 @@ impl Timings {
     }
 }
 
-pub(super) struct Application {
+pub(crate) struct Application {
     socket: BufReader<UnixStream>,
     prng: Prng,
 }
 
 impl Application {
     /// Connects to an export with a URI of the form `nbd+unix:///NAME?socket=PATH`.
-    pub(super) fn connect(uri: &str) -> Result<Self> {
+    pub(crate) fn connect(uri: &str) -> Result<Self> {
         let parts = uri.strip_prefix("nbd+unix:///");
         let parts = parts.and_then(|rest| rest.split_once("?socket="));
         let (name, path) = parts.with_context(|| format!("{uri} names no Unix socket"))?;
@@ -95,6 +95,15 @@ impl Application {
 
     pub(super) fn flush(&mut self) -> Result<()> {
         self.run(Command::Flush, 0, 1, [0].into_iter()).map(drop)
+    }
+
+    /// Requests 100 reads of 1 MiB, and does not read their replies.
+    pub(crate) fn stall(mut self) -> Result<Self> {
+        let reads = (0..100).flat_map(|cookie| encode(Command::Read, cookie, 0, 1 << 20, &[]));
+        self.socket
+            .get_mut()
+            .write_all(&reads.collect::<Vec<u8>>())?;
+        Ok(self)
     }
 
     /// Runs a load on the load CPU for as long as `meanwhile` takes.
@@ -138,17 +147,10 @@ impl Application {
         let mut data = vec![0; length_for(Command::Read)];
         let (mut timings, mut outstanding) = (Timings(Vec::new()), 0);
         for (cookie, offset) in (0_u64..).zip(offsets) {
-            let request = [
-                &REQUEST_MAGIC.to_be_bytes()[..],
-                &(command as u32).to_be_bytes(),
-                &cookie.to_be_bytes(),
-                &offset.to_be_bytes(),
-                &bytes.to_be_bytes(),
-                &payload,
-            ];
+            let request = encode(command, cookie, offset, bytes, &payload);
             let now = Instant::now();
             timings.0.push(now..now);
-            self.socket.get_mut().write_all(&request.concat())?;
+            self.socket.get_mut().write_all(&request)?;
             outstanding += 1;
             if outstanding == depth {
                 self.receive(&mut data, &mut timings)?;
@@ -174,6 +176,18 @@ impl Application {
         request.context("an NBD reply names no request")?.end = Instant::now();
         Ok(())
     }
+}
+
+fn encode(command: Command, cookie: u64, offset: u64, bytes: u32, payload: &[u8]) -> Vec<u8> {
+    [
+        &REQUEST_MAGIC.to_be_bytes()[..],
+        &(command as u32).to_be_bytes(),
+        &cookie.to_be_bytes(),
+        &offset.to_be_bytes(),
+        &bytes.to_be_bytes(),
+        payload,
+    ]
+    .concat()
 }
 
 /// Sleeps, and returns the period of the sleep.

@@ -91,7 +91,7 @@ impl Fixture {
 }
 
 /// Calls `check` at an interval until it returns a value.
-pub(super) fn poll<T>(
+pub(crate) fn poll<T>(
     what: &str,
     interval: Duration,
     mut check: impl FnMut() -> Result<Option<T>>,
