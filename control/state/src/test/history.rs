@@ -5,6 +5,7 @@
 //! Make such a change conditional on the newest level.
 
 mod level_13;
+mod level_14;
 
 use super::{CLUSTER, any_command, host, requests, server, store, volume};
 use crate::*;
@@ -19,6 +20,16 @@ use uuid::Uuid;
 
 /// Each command as it was encoded in the log, with a checksum of the reply and the resulting state.
 type Recorded = Vec<(Vec<u8>, u32)>;
+
+/// Marks an entry that stands for `metad --restore`, which changes more than the same command in a log.
+const RESTORE_CLIENT: ClientId = ClientId(Uuid::max());
+
+fn apply_entry(state: &mut State, index: u64, envelope: Envelope) -> Reply {
+    match envelope.client == RESTORE_CLIENT {
+        true => apply_restore(state, index, envelope).0,
+        false => apply(state, index, envelope).0,
+    }
+}
 
 fn write(level: Level, value: &impl Serialize) -> Vec<u8> {
     level::at(level, || postcard::to_stdvec(value)).unwrap()
@@ -44,7 +55,7 @@ fn replay(level: Level, histories: &[u8]) {
             assert_eq!(&write(envelope.level, &envelope), record);
             let command = envelope.command.clone();
             assert!(command.is_known_at(envelope.level), "{command:?}");
-            let (reply, _) = apply(&mut state, index, envelope);
+            let reply = apply_entry(&mut state, index, envelope);
             assert_eq!(
                 digest(&state, &reply),
                 *expected,
@@ -74,6 +85,12 @@ fn level_13_behaves_and_encodes_like_release_0_3() {
     replay(Level(13), include_bytes!("level-13.histories"));
 }
 
+/// Recorded by the state machine of commit d8635bde.
+#[test]
+fn level_14_behaves_and_encodes_like_release_0_4() {
+    replay(Level(14), include_bytes!("level-14.histories"));
+}
+
 /// Records command histories of a small cluster. It also plays the daemons, so that operations complete.
 #[derive(Default)]
 struct Recorder {
@@ -87,22 +104,29 @@ impl Recorder {
         self.run_at(self.state.level(), command);
     }
 
-    fn run_at(&mut self, level: Level, command: Command) {
-        if !command.is_known_at(level) {
-            return;
-        }
+    fn run_at(&mut self, level: Level, command: Command) -> Option<Reply> {
+        let client = ClientId(Uuid::from_u128(u128::from(
+            (self.state.applied_index + 1) % 3,
+        )));
+        command
+            .is_known_at(level)
+            .then(|| self.run_as(client, level, command))
+    }
+
+    fn run_as(&mut self, client: ClientId, level: Level, command: Command) -> Reply {
         let index = self.state.applied_index + 1;
         let envelope = Envelope {
             level,
-            client: ClientId(Uuid::from_u128(u128::from(index % 3))),
+            client,
             sequence: index,
             at_unix_ms: 1_000 * index,
             command,
         };
         let record = write(level, &envelope);
-        let (reply, _) = apply(&mut self.state, index, envelope);
+        let reply = apply_entry(&mut self.state, index, envelope);
         let digest = digest(&self.state, &reply);
         self.recorded.push((record, digest));
+        reply
     }
 
     /// Plays the daemons: creates and removes slices, attaches volumes and completes snapshots.
@@ -403,12 +427,13 @@ impl Recorder {
 fn record() {
     let mut runner = TestRunner::deterministic();
     let mut kinds = std::collections::BTreeMap::new();
-    let histories: Vec<Recorded> = (0..14)
+    let histories: Vec<Recorded> = (0..14 + level_14::SCENARIOS.len())
         .map(|number| {
-            let level = [Level::NEWEST, Level::NEWEST, Level::FIRST][number as usize % 3];
+            let level = [Level::NEWEST, Level::NEWEST, Level::FIRST][number % 3];
             let it = match number {
-                0..12 => Recorder::history(level, number, &mut runner),
-                _ => Recorder::history_of_level_13(number == 12, &mut runner),
+                0..12 => Recorder::history(level, number.try_into().unwrap(), &mut runner),
+                12..14 => Recorder::history_of_level_13(number == 12, &mut runner),
+                _ => Recorder::history_of_level_14(level_14::SCENARIOS[number - 14], &mut runner),
             };
             for e in &it.state.events {
                 *kinds.entry(e.kind.clone()).or_insert(0) += 1;

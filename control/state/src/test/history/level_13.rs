@@ -63,7 +63,7 @@ impl Recorder {
         }
     }
 
-    fn use_s3_replica(&mut self) {
+    pub(super) fn use_s3_replica(&mut self) {
         self.operate(Command::CreateVolume(new_volume()));
         for name in ["first", "second"] {
             let generation = self.state.volumes[&VOL].head;
