@@ -9,8 +9,10 @@ use super::secure_cluster::SecureCluster;
 use bucket::config::BucketConfig;
 use control_api::client::{ClientConfig, MetadClient, ReportHandle};
 use control_api::{
-    Filter, Reporter, ResilverOutcome, ResilverReport, VolumeHealth, VolumeReport, VolumeView,
+    ExportClient, Filter, Reporter, ResilverOutcome, ResilverReport, VolumeHealth, VolumeRates,
+    VolumeReport, VolumeView,
 };
+use control_state::{GuessedRange, HostId, VmRequest, VolumeChange};
 use interface::{Lines, assert_compatible, assert_config_accepted, keys, metrics};
 use shardmap::units::{ReplicaId, VolumeId};
 use std::io::{BufRead as _, BufReader};
@@ -19,7 +21,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 use store::{PrepareOptions, Store};
 use testcluster::programs::{Programs, STORE_BYTES};
-use testcluster::{TIMEOUT, program, run_in_dir};
+use testcluster::{TIMEOUT, mock, program, run_in_dir, until_async};
 
 #[test]
 fn daemons_accept_configurations_with_all_keys() {
@@ -91,17 +93,22 @@ impl Reader {
     }
 }
 
-/// Reports, as the host's clientd would, that the volume has a device and a running resilver. The reports continue
-/// until the handle is dropped.
-async fn report(it: &Programs, volume: VolumeId) -> ReportHandle {
-    let host = it.metad.client.hosts(Filter::default()).await.unwrap().list;
-    // metad lists the resilver only while the host is online. This metad suspects a host after 3 s without a report,
-    // which is less than the default heartbeat interval.
+/// Sends the reports of a host until the handle is dropped.
+fn keep_online(it: &Programs, host: HostId) -> ReportHandle {
+    // This metad suspects a host after 3 s without a report, which is less than the default heartbeat interval.
     let client = MetadClient::new(ClientConfig {
         heartbeat_ms: 100,
         ..ClientConfig::new(vec![it.metad.address.clone()], "test")
     });
-    let reports = client.reporter(Reporter::Host(host[0].id));
+    client.reporter(Reporter::Host(host))
+}
+
+/// Reports, as the host's clientd would, that the volume has a device and a running resilver. The reports continue
+/// until the handle is dropped.
+async fn report(it: &Programs, volume: VolumeId) -> ReportHandle {
+    let host = it.metad.client.hosts(Filter::default()).await.unwrap().list;
+    // metad lists the resilver only while the host is online.
+    let reports = keep_online(it, host[0].id);
     reports.change(|all| {
         all.volumes = vec![VolumeReport {
             volume,
@@ -109,9 +116,17 @@ async fn report(it: &Programs, volume: VolumeId) -> ReportHandle {
             device: "/dev/ublkb0".into(),
             note: "a note".into(),
             full_stores: [].into(),
-            rates: None,
+            rates: Some(VolumeRates {
+                read_iops: 1,
+                ..VolumeRates::default()
+            }),
             standby: false,
-            clients: Vec::new(),
+            clients: vec![ExportClient {
+                pid: 7,
+                name: "qemu".into(),
+                size_bytes: 8 << 20,
+                connected: true,
+            }],
         }];
         all.resilvers = vec![ResilverReport {
             volume,
@@ -178,6 +193,11 @@ async fn populated(dir: &Path) -> (Reader, Client, ReportHandle) {
     host.resilvered(ReplicaId(3)).await;
     corrupt(dir, 2, (of(6), 1), &flipped(of(6), 1));
     let reports = report(&reader.it, volume).await;
+    reader
+        .it
+        .metad
+        .stores_until(|all| !all[0].largest.is_empty())
+        .await;
     (reader, host, reports)
 }
 
@@ -187,6 +207,7 @@ fn documents_have_all_keys() {
         let (mut reader, host, _reports) = populated(dir).await;
         reader.read(1, "status").await;
         reader.read(1, "version").await;
+        reader.read(1, "top").await;
         reader.read(1, "events").await;
         reader.read_followed().await;
         let path = |name: &str| dir.join(name).display().to_string();
@@ -197,7 +218,7 @@ fn documents_have_all_keys() {
             "volume attach data --on h1 --wait",
             "server ls", "server show s1", "host ls",
             "host add web1 --nqn nqn.2014-08.org.nvmexpress:uuid:00000000-0000-4000-8000-000000000001",
-            "store ls", "store show store-1", "store space", "resilver ls",
+            "store ls", "store show store-1", "store space", "resilver ls", "pool ls",
             "snapshot ls", "snapshot show data@mon", "snapshot diff data@mon",
             &format!("snapshot export data@mon --to {stream}"),
             &format!("snapshot import --from {stream} --to {image}"),
@@ -404,6 +425,101 @@ fn documents_of_security_have_all_keys() {
 }
 
 #[test]
+fn documents_of_idempotent_commands_have_all_keys() {
+    run_in_dir(async |dir| {
+        let mut it = Programs::new(dir);
+        it.write_bucket_file("site", it.start_s3_server(), None);
+        it.start().await;
+        std::fs::write(it.path("image"), vec![7; 4 << 20]).unwrap();
+        let at = dir.display();
+        let import = format!("volume import data --from {at}/image --shard 4MiB --replicas 1");
+        it.ctl(&import).await;
+        it.ctl("backup create data --bucket site").await;
+        let there = Lines::new();
+        let mut reader = Reader { it, there };
+        for line in [
+            &import,
+            "volume create more --size 4MiB --shard 4MiB --wait",
+            "snapshot create data@s",
+            "snapshot clone data@s copy",
+            "snapshot view data@s look",
+            "schedule create hourly --volume data --snapshots --every 1h --keep-last 2",
+            "backup restore data --bucket site --to restored",
+            &format!("backup new-key {at}/key"),
+            &format!("store prepare {at}/new.img --size 32MiB"),
+            "host add web1 --nqn nqn.2014-08.org.nvmexpress:uuid:00000000-0000-4000-8000-000000000001",
+            &format!("meta add 1 {}", reader.it.metad.address),
+        ] {
+            reader.read(2, &format!("{line} --if-not-exists")).await;
+        }
+        for line in [
+            "volume delete more missing --yes",
+            "snapshot rm data@missing",
+            "schedule delete hourly",
+            "backup delete data@9 --bucket site --yes",
+            "host rm web1",
+            "server rm missing",
+            "store rm store-9",
+            "meta rm 9",
+        ] {
+            reader.read(2, &format!("{line} --if-exists")).await;
+        }
+        assert_compatible("documents-idempotent.txt", &reader.there);
+    });
+}
+
+#[test]
+fn documents_of_guesses_limits_and_migrations_have_all_keys() {
+    run_in_dir(async |dir| {
+        let mut it = Programs::new(dir);
+        it.start().await;
+        let limits = "--iops-max 500 --bytes-per-s-max 16MiB --reserve full";
+        it.ctl(&format!(
+            "volume create data --size 4MiB --shard 4MiB {limits} --wait"
+        ))
+        .await;
+        let volume = it.metad.one_until("data", "listed", |_| true).await;
+        let guess = VolumeChange::ReportGuesses {
+            nsid: volume.slices[0].nsid,
+            ranges: vec![GuessedRange {
+                start: 5,
+                blocks: 2,
+                is_approximate: false,
+            }],
+        };
+        it.metad
+            .client
+            .command(control_state::Command::ChangeVolume {
+                volume: volume.id,
+                change: guess,
+            })
+            .await
+            .unwrap();
+        let mut reports = Vec::new();
+        for (number, name) in [(1, "source"), (2, "target")] {
+            let host = mock::register_host(&it.metad.client, number, name).await;
+            reports.push(keep_online(&it, host));
+            mock::until_host_is_online(&it.metad.client, name).await;
+            let attach = VolumeChange::AttachForVm(VmRequest {
+                migrate: true,
+                ..VmRequest::new(host)
+            });
+            it.metad
+                .client
+                .change_volume(volume.id, attach)
+                .await
+                .unwrap();
+        }
+        let there = Lines::new();
+        let mut reader = Reader { it, there };
+        reader
+            .all(&["volume guesses data", "volume show data"])
+            .await;
+        assert_compatible("documents-volumes.txt", &reader.there);
+    });
+}
+
+#[test]
 fn the_list_of_leftovers_has_all_keys() {
     run_in_dir(async |dir| {
         let it = with_pending_adoption(dir).await;
@@ -431,6 +547,12 @@ fn metrics_have_all_names_and_labels() {
             host.write(chunk, 1).await;
         }
         host.detach().await;
+        let mut there = Lines::new();
+        until_async("metad reports the degraded volume", async || {
+            there = metrics("metad", &it.metrics(0).await);
+            there.contains("metad ubs_metad_findings{check,kind=\"warning\"}")
+        })
+        .await;
         it.start_server(3);
         let is_resilvering = |v: &VolumeView| !v.resilver_server.is_empty() && v.report.is_some();
         let view = it
@@ -449,7 +571,7 @@ fn metrics_have_all_names_and_labels() {
                 "server {number} is not resilvering:\n{text}"
             );
         };
-        let mut there = metrics("metad", &it.metrics(0).await);
+        there.extend(metrics("metad", &it.metrics(0).await));
         there.extend(metrics("storaged", &text));
         assert_compatible("metrics.txt", &there);
     });

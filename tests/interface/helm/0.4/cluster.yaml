@@ -1,0 +1,46 @@
+image: {repository: "localhost:5000/ublkstor", pullSecrets: [pull]}
+kubeletDir: /data/kubelet
+metad:
+  storage: {nodes: [node1, node2, node3]}
+  extraConfig: |
+    [raft]
+    heartbeat_ms = 300
+storaged:
+  autoSize: true
+  extraConfig: scrub_days = 14.0
+  nodes:
+    node1:
+      labels: {rack: a}
+      advertise: 192.0.2.1
+      reactors: 2
+      stores:
+        - {device: /dev/disk/by-id/kept, checksumCache: 256MiB}
+        - {device: /dev/disk/by-id/wiped, wipe: true, pool: hdd}
+    node2:
+      stores:
+        - {device: /dev/sdb, wipe: false}
+    node3:
+      stores:
+        - {file: store.img, size: 100GiB}
+clientd: {nbdDevices: true}
+csi: {seLinuxMount: true, localVolumes: true, node: {trimIntervalSeconds: 3600}}
+drainGuard:
+  withoutRedundancy: allow
+  tolerations:
+    - {key: storage, operator: Exists}
+snapshotClass: {enabled: true, default: true}
+groupSnapshotClass: {enabled: true}
+changedBlocks: {enabled: true, caCert: Y2E=}
+backups:
+  secretName: buckets
+  metadataBucket: site
+  tokenAudience: sts.example
+  schedules:
+    nightly: {bucket: site, at: "02:30", selector: {namespace: shop}, keep: {daily: 7}}
+    hourly: {snapshots: true, every: 1h, keep: {hourly: 24}}
+networkPolicy:
+  enabled: true
+  nodeCIDRs: [192.0.2.0/24]
+  metricsPeers:
+    - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
+prometheus: {rules: true, podMonitor: true, labels: {release: prometheus}}
