@@ -99,6 +99,7 @@ fn replace(path: &Path, record: &Record) -> io::Result<()> {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::stored::{new_runtime_dir, runtime_dirs_since};
 
     #[test]
     fn a_new_ticket_is_saved_only_for_the_disk_of_a_virtual_machine() {
@@ -112,5 +113,20 @@ mod test {
         grants.forget(volume);
         grants.on_request(volume, &renewal);
         assert_eq!(grants.load(volume), None);
+    }
+
+    #[test]
+    fn grants_of_earlier_releases_are_read() {
+        for dir in runtime_dirs_since("0.4") {
+            let (epoch, via, ticket) = (Epoch(5), Via::Nbd, vec![1, 255]);
+            let grant = LastGrants::new(&dir).load(VolumeId([9; 16]));
+            assert_eq!(grant, Some(LastGrant { epoch, via, ticket }));
+        }
+    }
+
+    #[test]
+    #[ignore = "makes the data of a release: tests/stored/make.sh"]
+    fn stored_data() {
+        LastGrants::new(&new_runtime_dir()).save(VolumeId([9; 16]), Epoch(5), Via::Nbd, &[1, 255]);
     }
 }

@@ -17,6 +17,8 @@ mod nbd_front_end;
 mod nbd_pieces;
 mod owners;
 mod settings;
+#[cfg(test)]
+mod stored;
 mod takeover_state;
 mod ublk_front_end;
 mod ublk_leftovers;

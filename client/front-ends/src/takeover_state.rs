@@ -192,6 +192,7 @@ pub(crate) fn delete(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::stored::{new_runtime_dir, runtime_dirs_since};
 
     const VOLUME: VolumeId = VolumeId([9; 16]);
 
@@ -268,14 +269,10 @@ mod test {
     /// A later release must be able to read the takeover state of earlier ones (`tests/stored`).
     #[test]
     fn records_of_earlier_releases_are_trusted() {
-        let all = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/stored");
-        let releases = std::fs::read_dir(all)
-            .unwrap()
-            .map(|entry| entry.unwrap().path());
-        let kept = releases.map(|release| release.join("clientd"));
-        let kept: Vec<PathBuf> = kept.filter(|dir| dir.exists()).collect();
-        assert!(!kept.is_empty());
-        for dir in kept {
+        for dir in runtime_dirs_since("0.4") {
+            assert_eq!(TakeoverStore::new(&dir).released(VOLUME), Some(u64::MAX));
+        }
+        for dir in runtime_dirs_since("0.1") {
             let takeover = TakeoverStore::new(&dir);
             assert_eq!(takeover.volumes().unwrap(), [VOLUME]);
             assert_eq!(takeover.load(VOLUME, Epoch(5)), stores());
@@ -285,14 +282,9 @@ mod test {
     #[test]
     #[ignore = "makes the data of a release: tests/stored/make.sh"]
     fn stored_data() {
-        let into = std::env::var_os("UBS_STORED_INTO").map(PathBuf::from);
-        let dir = into
-            .expect("UBS_STORED_INTO: a directory for the data")
-            .join("clientd");
-        std::fs::create_dir_all(&dir).unwrap();
-        TakeoverStore::new(&dir)
-            .save(VOLUME, Epoch(5), &stores())
-            .unwrap();
+        let takeover = TakeoverStore::new(&new_runtime_dir());
+        takeover.save(VOLUME, Epoch(5), &stores()).unwrap();
+        takeover.set_released(VOLUME, Some(u64::MAX)).unwrap();
     }
 
     #[test]

@@ -334,6 +334,7 @@ fn read(path: &Path, boot_id: &str) -> Record {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::stored::{new_runtime_dir, runtime_dirs_since};
 
     const ONE: VolumeId = VolumeId([1; 16]);
     const TWO: VolumeId = VolumeId([2; 16]);
@@ -495,5 +496,32 @@ mod test {
         records.set_in_use(ONE, true).unwrap();
         assert!(load("first").is_in_use(ONE));
         assert!(!load("second").is_in_use(ONE));
+    }
+
+    fn stored_record() -> Record {
+        let process = |pid| Process { pid, started: 900 };
+        Record {
+            name: "data".into(),
+            in_use: true,
+            boot_id: "boot".into(),
+            detached: true,
+            clients: vec![process(7)],
+            stale_clients: vec![process(8)],
+        }
+    }
+
+    #[test]
+    fn records_of_earlier_releases_are_read() {
+        for dir in runtime_dirs_since("0.4") {
+            let loaded = Records::load(&dir, "boot".into()).unwrap();
+            assert_eq!(loaded.records[&ONE], stored_record());
+        }
+    }
+
+    #[test]
+    #[ignore = "makes the data of a release: tests/stored/make.sh"]
+    fn stored_data() {
+        let records = Records::load(&new_runtime_dir(), "boot".into()).unwrap();
+        write(&path(&records.dir, ONE), &stored_record()).unwrap();
     }
 }

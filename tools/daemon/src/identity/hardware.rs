@@ -76,6 +76,7 @@ mod test {
     use super::FILE;
     use crate::identity::Identity;
     use std::fs;
+    use std::path::Path;
     use tempfile::TempDir;
 
     const ORIGINAL: &str = "01020304-0506-0708-090a-0b0c0d0e0f10\n";
@@ -116,5 +117,41 @@ mod test {
         fs::write(dir.path().join(FILE), "identity = 5").unwrap();
         let error = start(&dir, ORIGINAL).unwrap_err();
         assert!(error.contains("delete the file"), "{error}");
+    }
+
+    /// The directory of a release in `tests/stored` with an identity that is bound to [`ORIGINAL`].
+    const STORED: &str = "bound-identity";
+
+    fn copy_identity(from: &Path, to: &Path) {
+        fs::create_dir_all(to).unwrap();
+        for name in [FILE, "identity.toml"] {
+            fs::copy(from.join(name), to.join(name)).unwrap();
+        }
+    }
+
+    #[test]
+    fn identities_of_earlier_releases_stay_bound() {
+        let all = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/stored");
+        let paths = fs::read_dir(all)
+            .unwrap()
+            .map(|entry| entry.unwrap().path().join(STORED));
+        let paths: Vec<_> = paths.filter(|path| path.exists()).collect();
+        assert!(!paths.is_empty());
+        for path in paths {
+            let dir = TempDir::new().unwrap();
+            copy_identity(&path, dir.path());
+            start(&dir, OTHER).unwrap_err();
+            start(&dir, ORIGINAL).unwrap();
+        }
+    }
+
+    #[test]
+    #[ignore = "makes the data of a release: tests/stored/make.sh"]
+    fn stored_data() {
+        let into = std::env::var_os("UBS_STORED_INTO");
+        let into = into.expect("UBS_STORED_INTO: a directory for the data");
+        let dir = TempDir::new().unwrap();
+        start(&dir, ORIGINAL).unwrap();
+        copy_identity(dir.path(), &Path::new(&into).join(STORED));
     }
 }

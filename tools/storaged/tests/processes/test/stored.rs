@@ -2,6 +2,7 @@
 
 mod contents;
 mod make;
+mod packed;
 mod secure;
 mod with_bucket;
 

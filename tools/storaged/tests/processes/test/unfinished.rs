@@ -29,7 +29,7 @@ struct Interrupted {
     before_rollback: Vec<u8>,
 }
 
-fn spawn(it: &Programs, line: &str) -> Child {
+pub(super) fn spawn(it: &Programs, line: &str) -> Child {
     let mut command = Command::new(program("ubsctl"));
     command
         .env("UBS_METAD", &it.metad.address)
@@ -38,7 +38,7 @@ fn spawn(it: &Programs, line: &str) -> Child {
     command.stdin(Stdio::piped()).spawn().unwrap()
 }
 
-async fn kill_writer(it: &Programs, mut writer: Child, volume: &str) -> VolumeId {
+pub(super) async fn kill_writer(it: &Programs, mut writer: Child, volume: &str) -> VolumeId {
     writer.kill().unwrap();
     writer.wait().unwrap();
     it.ctl(&format!("volume force-detach {volume} --yes")).await;

@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 use testcluster::programs::Programs;
 use testcluster::{run_in_dir, until_async};
 
-const LOST: u64 = 37;
-const LOST_OFFSET: &str = "offset 151552";
+pub(super) const LOST: u64 = 37;
+pub(super) const LOST_OFFSET: &str = "offset 151552";
 
 /// Runs a command that must exit with 1 and print these texts on standard error. Returns its standard output.
-async fn fails(it: &Programs, line: &str, texts: &[&str]) -> Vec<u8> {
+pub(super) async fn fails(it: &Programs, line: &str, texts: &[&str]) -> Vec<u8> {
     let output = it.try_ctl(line).await;
     let message = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{line}: {message}");
@@ -21,7 +21,7 @@ async fn fails(it: &Programs, line: &str, texts: &[&str]) -> Vec<u8> {
     output.stdout
 }
 
-async fn lists_the_block(it: &Programs, line: &str) {
+pub(super) async fn lists_the_block(it: &Programs, line: &str) {
     let printed = fails(
         it,
         &format!("{line} -o json"),

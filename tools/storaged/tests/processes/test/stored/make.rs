@@ -5,10 +5,11 @@ use super::super::client::Client;
 use super::contents::{Content, Stores, known};
 use super::{ARCHIVE, EXPORTS, STATES, is_idle};
 use control_api::{Filter, VolumeView};
-use shardmap::units::{BlockRange, Blocks, Lba, VolumeId};
+use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba, VolumeId};
+use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use testcluster::programs::{Programs, SERVERS, STORE_BYTES};
+use std::process::{Command, Stdio};
+use testcluster::programs::{HOST, Programs, SERVERS, STORE_BYTES};
 use testcluster::run_in_dir;
 
 /// The environment variable that names the output directory.
@@ -115,6 +116,42 @@ async fn kill_all(it: &mut Programs) {
     SERVERS.for_each(|number| it.kill(&format!("s{number}")));
 }
 
+/// Kills all daemons while qemu-io fills one block after the other with its byte, with FUA. Returns the number of
+/// acknowledged writes.
+pub(super) fn crash_under_writes(
+    it: &mut Programs,
+    mut qemu_io: Command,
+    writes: impl Iterator<Item = (usize, u8)>,
+    writes_before_crash: usize,
+) -> usize {
+    let script: Vec<_> = writes
+        .map(|(block, byte)| {
+            format!(
+                "write -f -P {byte} {} {BLOCK_BYTES}\n",
+                block * BLOCK_BYTES as usize
+            )
+        })
+        .collect();
+    std::fs::write(it.path("script"), script.concat()).unwrap();
+    qemu_io.stdin(std::fs::File::open(it.path("script")).unwrap());
+    let mut writer = qemu_io.stdout(Stdio::piped()).spawn().unwrap();
+    let lines = BufReader::new(writer.stdout.take().unwrap()).lines();
+    let mut written = lines
+        .map(Result::unwrap)
+        .filter(|line| line.contains("wrote "));
+    written.nth(writes_before_crash - 1).unwrap();
+    it.kill("metad");
+    SERVERS.for_each(|number| it.kill(&format!("s{number}")));
+    it.kill(HOST);
+    let acknowledged = writes_before_crash + written.count();
+    writer.wait().unwrap();
+    assert!(
+        acknowledged < script.len(),
+        "the writes ended before the crash"
+    );
+    acknowledged
+}
+
 /// Restarts the killed cluster with frequent Raft snapshots, uses it and stops it cleanly. Returns its volumes and
 /// snapshots.
 async fn continue_and_stop(it: &mut Programs) -> Vec<Content> {
@@ -176,6 +213,7 @@ pub(super) fn empty_directory(path: &str) {
 pub(super) fn pack(directory: &str, names: &[String], archive: &Path) {
     let mut tar = Command::new("tar");
     tar.args(["--sparse", "--owner=0", "--group=0", "--numeric-owner"]);
+    tar.arg("--hole-detection=raw"); // also omits zeroes that the file system has allocated
     tar.args(["-C", directory, "-I", "xz -9e", "-cf"]);
     assert!(
         tar.arg(archive).args(names).status().unwrap().success(),

@@ -293,7 +293,10 @@ fn metad_is_restored_from_its_signed_backup() {
             std::fs::remove_dir_all(it.path("metad")).unwrap();
             std::fs::create_dir(it.path("metad")).unwrap();
             it.write_private(CLUSTER_KEY, &key);
-            it.restore_metad();
+            // Only in the metadata of release 0.3 does a key rotation continue without the option.
+            let option = (!release.ends_with("0.3")).then_some("--keep-previous-key");
+            let output = it.try_restore_metad(option.as_slice());
+            assert!(output.status.success(), "{output:?}");
             stored.check_and_upgrade().await;
         }
     });

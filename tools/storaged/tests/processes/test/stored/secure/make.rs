@@ -4,16 +4,14 @@
 use super::super::super::s3_replica::is_offloaded;
 use super::super::super::secure_cluster::{BUCKET, BUCKET_KEY, SecureCluster};
 use super::super::contents::{digest, known};
-use super::super::make::{empty_directory, idle, output_directory, pack};
+use super::super::make::{crash_under_writes, empty_directory, idle, output_directory, pack};
 use super::{
     ACKNOWLEDGED, ARCHIVE, BLOCK, BUSY, DIGESTS, IDENTITIES, REVOKED, STANDARD_HOST, VOLUME_BLOCKS,
     busy_write, secrets_digest,
 };
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::Stdio;
-use testcluster::programs::{HOST, OBJECTS, Programs, SERVERS};
+use testcluster::programs::{HOST, OBJECTS, Programs};
 use testcluster::run_in_dir;
 
 /// The path is recorded in the stored data, so it must be a generic one.
@@ -138,31 +136,12 @@ impl Recorder {
     /// Kills all daemons while qemu-io writes with FUA, one block at a time.
     async fn crash_under_writes(&mut self) {
         self.create(BUSY, "--replicas 3 --min-in-sync 3").await;
-        let mut command = self.cluster.attach(BUSY).await;
+        let command = self.cluster.attach(BUSY).await;
         let it = &mut self.cluster.programs;
         let uuid = it.metad.one_until(BUSY, "listed", |_| true).await.id;
         it.wait_for_metadata_backup().await;
         let writes = (0..VOLUME_BLOCKS).map(busy_write);
-        let script: Vec<_> = writes
-            .map(|(block, byte)| format!("write -f -P {byte} {} {BLOCK}\n", block * BLOCK))
-            .collect();
-        std::fs::write(it.path("script"), script.concat()).unwrap();
-        command.stdin(std::fs::File::open(it.path("script")).unwrap());
-        let mut writer = command.stdout(Stdio::piped()).spawn().unwrap();
-        let lines = BufReader::new(writer.stdout.take().unwrap()).lines();
-        let mut written = lines
-            .map(Result::unwrap)
-            .filter(|line| line.contains("wrote "));
-        written.nth(WRITES_BEFORE_CRASH - 1).unwrap();
-        it.kill("metad");
-        SERVERS.for_each(|number| it.kill(&format!("s{number}")));
-        it.kill(HOST);
-        let acknowledged = WRITES_BEFORE_CRASH + written.count();
-        writer.wait().unwrap();
-        assert!(
-            acknowledged < VOLUME_BLOCKS,
-            "the writes ended before the crash"
-        );
+        let acknowledged = crash_under_writes(it, command, writes, WRITES_BEFORE_CRASH);
         std::fs::write(it.path(ACKNOWLEDGED), format!("{uuid} {acknowledged}")).unwrap();
     }
 }
