@@ -1,6 +1,6 @@
 //! Objects in an S3 bucket, for data that must survive the loss of the cluster.
 //!
-//! [`Bucket`] is the interface to an object store. [`s3::S3`] implements it for real servers, and
+//! [`Bucket`] is the interface to an object store. The crate `bucket-s3` implements it for real servers, and
 //! [`memory::MemoryBucket`] for tests, with seeded faults. [`config`] reads the bucket file. [`frame`] is the header
 //! and trailer of every object.
 //!
@@ -8,17 +8,17 @@
 //! nothing depends on which of two writers was the last.
 
 mod backoff;
+mod client;
 pub mod config;
 mod fault;
 pub mod frame;
 mod listing;
 pub mod memory;
 pub mod metadata_backups;
-#[cfg_attr(not(feature = "s3"), path = "s3_disabled.rs")]
-pub mod s3;
 
 pub use backoff::{Backoff, Retrying};
 use bytes::Bytes;
+pub use client::{BucketClient, Connect};
 pub use fault::Fault;
 pub use listing::{list_all, uuids};
 use std::ops::Range;
@@ -78,7 +78,7 @@ pub struct ObjectInfo {
 }
 
 /// Extracts a part from a complete object in memory.
-fn part_of(name: &str, object: &Bytes, part: Part) -> Result<Bytes, Fault> {
+pub fn part_of(name: &str, object: &Bytes, part: Part) -> Result<Bytes, Fault> {
     let length = object.len() as u64;
     let range = match part {
         Part::All => 0..length,

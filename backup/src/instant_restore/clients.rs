@@ -4,9 +4,8 @@
 use super::budget::{BucketBudget, Budget};
 use crate::format::Cipher;
 use crate::key_file::KeyFile;
-use bucket::Bucket;
 use bucket::config::BucketConfig;
-use bucket::s3::S3;
+use bucket::{Bucket, BucketClient, Connect};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -32,16 +31,19 @@ pub trait Connector {
     fn connect(&self, config: &Self::Config) -> Result<Self::Client, String>;
 }
 
-/// The directory of the bucket files.
+/// Creates clients from the bucket files in a directory.
 #[derive(Debug)]
-pub struct BucketFiles(pub PathBuf);
+pub struct BucketFiles {
+    pub directory: PathBuf,
+    pub connect: Connect,
+}
 
 impl Connector for BucketFiles {
     type Config = BucketConfig;
-    type Client = S3;
+    type Client = BucketClient;
 
     fn settings(&self, bucket: &str) -> Result<Settings<BucketConfig>, String> {
-        let config = BucketConfig::load(&self.0, bucket).map_err(|e| e.to_string())?;
+        let config = BucketConfig::load(&self.directory, bucket).map_err(|e| e.to_string())?;
         // The warnings are left to ubsctl and the scheduler. Here they would be repeated for every attempt.
         let cipher = KeyFile::read(config.key_file.as_deref())?.cipher;
         Ok(Settings {
@@ -51,8 +53,8 @@ impl Connector for BucketFiles {
         })
     }
 
-    fn connect(&self, config: &BucketConfig) -> Result<S3, String> {
-        S3::new(config).map_err(|e| e.to_string())
+    fn connect(&self, config: &BucketConfig) -> Result<BucketClient, String> {
+        (self.connect)(config).map_err(|e| e.to_string())
     }
 }
 

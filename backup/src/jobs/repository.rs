@@ -4,8 +4,7 @@ use super::{JobError, Runtime};
 use crate::format::{BackupError, Cipher, Hold, Job, VolumePrefix, with_heartbeats};
 use crate::key_file::KeyFile;
 use bucket::config::BucketConfig;
-use bucket::s3::S3;
-use bucket::{Bucket, Fault, Retrying};
+use bucket::{Bucket, BucketClient, Connect, Fault, Retrying};
 use std::path::Path;
 use std::time::Duration;
 
@@ -19,11 +18,12 @@ pub struct Repository<B = RetryingS3> {
 }
 
 /// An S3 client that retries failed requests.
-pub type RetryingS3 = Retrying<S3>;
+pub type RetryingS3 = Retrying<BucketClient>;
 
 impl Repository {
     /// Reads the bucket file `NAME.toml` in `directory`, and its key file. Requests are retried for `timeout`.
     pub fn open(
+        connect: Connect,
         directory: &Path,
         name: &str,
         timeout: Duration,
@@ -36,7 +36,7 @@ impl Repository {
         for warning in &warnings {
             warn(warning);
         }
-        let client = S3::new(&config).map_err(|e| JobError::Failed(e.to_string()))?;
+        let client = connect(&config).map_err(|e| JobError::Failed(e.to_string()))?;
         Ok(Self {
             name: name.to_owned(),
             bucket: Retrying::new(client, timeout),

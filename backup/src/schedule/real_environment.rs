@@ -9,7 +9,7 @@ use crate::jobs::{
     Repository, Runtime,
 };
 use crate::restore::{SAMPLE_EXTENTS, verify_sample};
-use bucket::Fault;
+use bucket::{Connect, Fault};
 use control_api::client::{MetadClient, MetadError};
 use control_api::wall_clock::unix_ms;
 use control_api::{Filter, SnapshotView};
@@ -38,6 +38,7 @@ pub struct RealEnvironment<R, L> {
     pub cluster: MetadCluster,
     /// The directory of the bucket files. They are read for each run, so new credentials need no restart.
     pub buckets: PathBuf,
+    pub connect: Connect,
     pub runtime: R,
     pub listener: L,
     pub started: Instant,
@@ -97,7 +98,13 @@ impl From<JobError> for RunError {
 impl<R, L> RealEnvironment<R, L> {
     /// Omits the warnings about the key file, which each backup reports once.
     fn open(&self, bucket: &str) -> Result<Repository, JobError> {
-        Repository::open(&self.buckets, bucket, self.cluster.timeout, |_| ())
+        Repository::open(
+            self.connect,
+            &self.buckets,
+            bucket,
+            self.cluster.timeout,
+            |_| (),
+        )
     }
 
     /// Waits until a snapshot is complete. Returns `false` if the snapshot was deleted instead.
@@ -188,7 +195,13 @@ impl<R: Runtime, L: Listener> Environment for RealEnvironment<R, L> {
         let task = &job.task;
         let bucket = task.bucket().expect("the task is a backup");
         let warn = |text: &str| self.runtime.warning(text);
-        let repository = Repository::open(&self.buckets, bucket, self.cluster.timeout, warn)?;
+        let repository = Repository::open(
+            self.connect,
+            &self.buckets,
+            bucket,
+            self.cluster.timeout,
+            warn,
+        )?;
         let mut options = CreateOptions::new(Uuid::from_bytes(task.volume.0));
         (options.full, options.record) = (job.full, false);
         options.schedule.clone_from(&task.name);

@@ -6,11 +6,7 @@ use cargo_metadata::{DependencyKind, Metadata};
 use crate::finding::Finding;
 
 /// The feature without which a program refuses every bucket at run time.
-const S3: &str = "bucket/s3";
-/// The crates through which a program can reach a bucket.
-const BUCKET_CRATES: [&str; 3] = ["bucket", "backup", "transfer"];
-/// The programs that import one of those crates, but never contact an S3 server.
-const WITHOUT_S3: [&str; 2] = ["ubs-csi", "ubs-sim"];
+const S3: &str = "bucket-s3/default";
 
 /// The parts of a manifest that `cargo install` uses.
 #[derive(Debug)]
@@ -50,12 +46,8 @@ impl Manifest<'_> {
                 ));
             }
         }
-        let reaches_buckets = BUCKET_CRATES
-            .iter()
-            .any(|name| self.dependencies.contains(name));
         if self.is_program
-            && reaches_buckets
-            && !WITHOUT_S3.contains(&self.name)
+            && self.dependencies.contains(&"bucket-s3")
             && !self.enables_by_default(S3)
         {
             faults.push(format!(
@@ -108,7 +100,7 @@ mod test {
         Manifest {
             name: "storaged",
             is_program: true,
-            dependencies: vec!["backup", "bucket"],
+            dependencies: vec!["backup", "bucket-s3"],
             declared: Vec::new(),
             features: vec![("s3", S3), ("default", "s3")],
         }

@@ -5,8 +5,7 @@
 use bucket::config::{BucketConfig, ConfigError};
 use bucket::metadata_backups::core::{MetadataBackupId, UploadAction, UploadResult, Uploader};
 use bucket::metadata_backups::{ClusterBackups, frame_backup, list_backups, list_clusters};
-use bucket::s3::S3;
-use bucket::{Bucket as _, Fault, Retrying};
+use bucket::{Bucket as _, BucketClient, Fault, Retrying};
 use bytes::Bytes;
 use control_api::Stage;
 use control_api::wall_clock::unix_ms;
@@ -39,7 +38,7 @@ pub(crate) struct MetadataBackups {
     directory: PathBuf,
     /// `None` until the bucket file is read, and after a failure, so that a corrected file takes effect without a
     /// restart.
-    client: RefCell<Option<Rc<Retrying<S3>>>>,
+    client: RefCell<Option<Rc<Retrying<BucketClient>>>>,
     began: Instant,
     /// On the leader, the time of the oldest change that is not backed up yet.
     behind_since: Cell<Option<Moment>>,
@@ -58,12 +57,12 @@ impl MetadataBackups {
     }
 
     /// Returns the client. If there is none yet, creates it from the bucket file.
-    pub(crate) fn open(&self) -> Result<Rc<Retrying<S3>>, Unusable> {
+    pub(crate) fn open(&self) -> Result<Rc<Retrying<BucketClient>>, Unusable> {
         if let Some(client) = &*self.client.borrow() {
             return Ok(Rc::clone(client));
         }
         let file = BucketConfig::load(&self.directory, &self.name)?;
-        let client = S3::new(&file).map_err(|source| Unusable::Client {
+        let client = bucket_s3::connect(&file).map_err(|source| Unusable::Client {
             name: self.name.clone(),
             source,
         })?;
@@ -75,7 +74,7 @@ impl MetadataBackups {
     /// Runs requests with the client. After a failure, the next call reads the bucket file again.
     async fn with_bucket<T>(
         &self,
-        requests: impl AsyncFnOnce(&Retrying<S3>) -> Result<T, Fault>,
+        requests: impl AsyncFnOnce(&Retrying<BucketClient>) -> Result<T, Fault>,
     ) -> Result<T, Fault> {
         let client = self.open().map_err(|error| {
             Fault::refused(

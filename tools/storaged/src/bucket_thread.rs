@@ -96,7 +96,10 @@ impl BucketThread {
 }
 
 async fn serve(setup: Setup, (restore_messages, gateway_requests): Receivers) {
-    let files = BucketFiles(setup.buckets.directory);
+    let files = BucketFiles {
+        directory: setup.buckets.directory,
+        connect: bucket_s3::connect,
+    };
     let restorer = Restorer::new(
         setup.server_name,
         files,

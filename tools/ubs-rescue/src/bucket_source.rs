@@ -45,8 +45,13 @@ impl BucketOptions {
         };
         let name = name.parse().map_err(Failure::Usage)?;
         let directory = self.config.with_file_name("buckets");
-        let repository =
-            Repository::open(&directory, bucket, Duration::from_secs(self.timeout), warn)?;
+        let repository = Repository::open(
+            bucket_s3::connect,
+            &directory,
+            bucket,
+            Duration::from_secs(self.timeout),
+            warn,
+        )?;
         BackupSource::open(repository, Process(Terminal), name).map(Some)
     }
 }

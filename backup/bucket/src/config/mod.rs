@@ -15,7 +15,7 @@ use trust::saved_text;
 pub const DIRECTORY: &str = "/etc/ublkstor/buckets";
 
 /// Storage classes whose objects cannot be read until the operator restores them.
-pub(crate) const ARCHIVE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
+pub const ARCHIVE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
 
 const NAME_BYTES_MAX: usize = 63;
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -216,7 +216,7 @@ impl BucketConfig {
 }
 
 /// Returns the text and the mode of a file.
-pub(crate) fn read_limited(path: &Path, bytes_max: u64) -> io::Result<(String, u32)> {
+pub fn read_limited(path: &Path, bytes_max: u64) -> io::Result<(String, u32)> {
     let file = std::fs::File::open(path)?;
     let mode = file.metadata()?.permissions().mode() & 0o7777;
     let mut bytes = Vec::new();

@@ -15,6 +15,7 @@ pub(crate) struct BucketArg {
 
 pub(super) fn open_bucket(name: &str, globals: &Globals) -> Result<Repository, Failure> {
     Ok(Repository::open(
+        bucket_s3::connect,
         &globals.buckets(),
         name,
         globals.timeout_duration(),

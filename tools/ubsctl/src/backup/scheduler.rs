@@ -64,6 +64,7 @@ fn environment<'a>(
     RealEnvironment {
         cluster: cluster(context),
         buckets: globals.buckets(),
+        connect: bucket_s3::connect,
         runtime: Process(Warnings),
         listener: Printer(context),
         started: Instant::now(),

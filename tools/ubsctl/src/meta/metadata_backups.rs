@@ -7,7 +7,6 @@ use bucket::Retrying;
 use bucket::config::BucketConfig;
 use bucket::metadata_backups::core::MetadataBackupId;
 use bucket::metadata_backups::{ClusterBackups, list_clusters};
-use bucket::s3::S3;
 use bytes::Bytes;
 use control_node::MetadataBackup;
 use serde_json::json;
@@ -23,7 +22,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
     let config = BucketConfig::load(&globals.buckets(), &args.bucket);
     let config = config.map_err(|e| Failure::usage(e.to_string()))?;
-    let client = S3::new(&config).map_err(|e| Failure::error(e.to_string()))?;
+    let client = bucket_s3::connect(&config).map_err(|e| Failure::error(e.to_string()))?;
     let bucket = Retrying::new(client, globals.timeout_duration());
     let name_in = |content: &Bytes| Some(MetadataBackup::open(content).ok()?.summary().name);
     let known = list_clusters(&bucket, name_in).await;

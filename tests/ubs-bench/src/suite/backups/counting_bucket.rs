@@ -2,8 +2,7 @@
 
 use anyhow::{Context, Result};
 use bucket::config::BucketConfig;
-use bucket::s3::S3;
-use bucket::{Bucket, Fault, Page, Part, Retrying};
+use bucket::{Bucket, BucketClient, Fault, Page, Part, Retrying};
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +18,7 @@ pub(super) struct Requests {
 
 /// A bucket that counts its requests.
 pub(super) struct CountingBucket {
-    inner: Retrying<S3>,
+    inner: Retrying<BucketClient>,
     puts: AtomicU64,
     lists: AtomicU64,
 }
@@ -30,7 +29,7 @@ impl CountingBucket {
         let name = name.with_context(|| format!("{} has no file name", file.display()))?;
         let config = BucketConfig::load(file.parent().unwrap_or(Path::new(".")), name)?;
         Ok(Self {
-            inner: Retrying::new(S3::new(&config)?, TIMEOUT),
+            inner: Retrying::new(bucket_s3::connect(&config)?, TIMEOUT),
             puts: AtomicU64::new(0),
             lists: AtomicU64::new(0),
         })

@@ -1,11 +1,11 @@
 //! Builds a [`Page`] from `ListObjectsV2` responses. A listing is complete or it is an error.
 
-use crate::{ObjectInfo, Page};
 use aws_sdk_s3::config::interceptors::AfterDeserializationInterceptorContextRef;
 use aws_sdk_s3::config::{ConfigBag, Intercept, RuntimeComponents};
 use aws_sdk_s3::error::BoxError;
 use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
 use aws_sdk_s3::types::{EncodingType, Object};
+use bucket::{ObjectInfo, Page};
 use percent_encoding::percent_decode_str;
 use std::collections::BTreeSet;
 
@@ -120,7 +120,7 @@ impl<'a> Listing<'a> {
             bytes: bytes.ok_or_else(|| format!("{key:?} has no size"))?,
             archived: object
                 .storage_class()
-                .is_some_and(|class| crate::config::ARCHIVE_CLASSES.contains(&class.as_str())),
+                .is_some_and(|class| bucket::config::ARCHIVE_CLASSES.contains(&class.as_str())),
         }))
     }
 }

@@ -1,7 +1,7 @@
 //! The certificates that the client trusts: those of the system, and those in `ca_file`.
 
-use crate::config::{BucketConfig, read_limited};
 use aws_smithy_http_client::tls::{TlsContext, TrustStore};
+use bucket::config::{BucketConfig, read_limited};
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;

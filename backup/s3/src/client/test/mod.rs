@@ -6,8 +6,8 @@ mod network;
 mod objects;
 
 use super::S3;
-use crate::Fault;
-use crate::config::BucketConfig;
+use bucket::Fault;
+use bucket::config::BucketConfig;
 use testcluster::s3::{Reply, Request, Server};
 
 const KEYS: &str = "access_key_id = 'operator'\nsecret_access_key = 'hush'\n";

@@ -2,7 +2,6 @@
 
 use super::credentials::Provider;
 use super::transport::Transport;
-use crate::config::BucketConfig;
 use aws_sdk_s3::config::endpoint::{Endpoint, EndpointFuture, Params, ResolveEndpoint};
 use aws_sdk_s3::config::retry::RetryConfig;
 use aws_sdk_s3::config::timeout::TimeoutConfig;
@@ -12,6 +11,7 @@ use aws_sdk_s3::config::{
 };
 use aws_smithy_runtime_api::client::http::{SharedHttpConnector, http_client_fn};
 use aws_smithy_types::endpoint::EndpointAuthScheme;
+use bucket::config::BucketConfig;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use std::io;
 

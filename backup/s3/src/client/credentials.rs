@@ -5,14 +5,14 @@
 use super::errors::{ErrorResponse, element, without_response};
 use super::sdk::RESERVED;
 use super::transport::Transport;
-use crate::Fault;
-use crate::config::{self, BucketConfig, read_limited};
 use aws_credential_types::Credentials;
 use aws_credential_types::provider::error::CredentialsError;
 use aws_credential_types::provider::{ProvideCredentials, future};
 use aws_smithy_runtime_api::client::orchestrator::{HttpRequest, HttpResponse};
 use aws_smithy_types::body::SdkBody;
 use aws_smithy_types::date_time::{DateTime, Format};
+use bucket::Fault;
+use bucket::config::{self, BucketConfig, read_limited};
 use percent_encoding::utf8_percent_encode;
 use std::io;
 use std::path::PathBuf;

@@ -1,10 +1,10 @@
 //! Classifies failed requests: which are retried, and what the operator must do about the others.
 
-use crate::Fault;
 use aws_sdk_s3::error::SdkError;
 use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
 use aws_smithy_types::date_time::{DateTime, Format};
 use aws_smithy_xml::decode::{Document, try_data};
+use bucket::Fault;
 use std::error::Error;
 use std::time::SystemTime;
 use std::{fmt, io, iter};

@@ -1,9 +1,9 @@
 //! Tests of web identity credentials against a mock of STS, and of independence from environment variables.
 
 use super::{KEYS, Reply, S3, Server, assert_refused, assert_retried, config, run, with};
-use crate::Bucket as _;
-use crate::s3::credentials::Provider;
+use crate::client::credentials::Provider;
 use aws_smithy_types::date_time::{DateTime, Format};
+use bucket::Bucket as _;
 use futures::future::try_join_all;
 use std::process::Command;
 use std::time::{Duration, SystemTime};

@@ -1,6 +1,6 @@
 //! Range requests, and the check that a response holds the requested bytes.
 
-use crate::{Fault, Part, part_of};
+use bucket::{Fault, Part, part_of};
 use bytes::Bytes;
 
 /// Returns whether the part has no bytes. HTTP cannot express an empty range.

@@ -1,7 +1,7 @@
 //! Tests of listings as real servers produce them, and of listings that cannot be completed.
 
 use super::{Reply, Request, assert_refused, assert_retried, with};
-use crate::{Bucket as _, list_all};
+use bucket::{Bucket as _, list_all};
 
 fn truncated(token: &str, names: &[&str]) -> Reply {
     let elements = format!(

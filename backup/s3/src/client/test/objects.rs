@@ -1,7 +1,7 @@
 //! Tests of writing, reading and deleting objects, and of the classification of each error response.
 
 use super::{KEYS, Reply, S3, Server, assert_refused, assert_retried, config, run, with};
-use crate::{Bucket as _, Fault, Part};
+use bucket::{Bucket as _, Fault, Part};
 use bytes::Bytes;
 
 const CONTENT: Bytes = Bytes::from_static(b"content");
@@ -62,7 +62,7 @@ fn the_options_of_the_bucket_file_become_headers() {
 
 #[test]
 fn the_bucket_is_named_in_the_path_or_in_the_host() {
-    let url = |lines| crate::s3::sdk::bucket_url(&config("https://s3.example:9000", lines));
+    let url = |lines| crate::client::sdk::bucket_url(&config("https://s3.example:9000", lines));
     assert_eq!(url(""), "https://s3.example:9000/safe");
     assert_eq!(url("path_style = false"), "https://safe.s3.example:9000");
 }

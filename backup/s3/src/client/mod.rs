@@ -1,6 +1,6 @@
 //! A bucket on an S3 server, through `aws-sdk-s3`.
 //!
-//! Each method of [`Bucket`] makes one attempt; [`crate::Retrying`] retries. `sdk.rs` configures the SDK,
+//! Each method of [`Bucket`] makes one attempt; [`bucket::Retrying`] retries. `sdk.rs` configures the SDK,
 //! `transport.rs` applies the timeouts, and `errors.rs` turns failures into [`Fault`]s.
 
 mod credentials;
@@ -15,14 +15,13 @@ mod test;
 mod tls;
 mod transport;
 
-use crate::config::BucketConfig;
-use crate::{Bucket, Fault, Page, Part};
 use aws_sdk_s3::error::SdkError;
 use aws_sdk_s3::types::{EncodingType, ServerSideEncryption, StorageClass};
+use bucket::config::BucketConfig;
+use bucket::{Bucket, Fault, Page, Part};
 use bytes::Bytes;
 use credentials::Provider;
 use errors::{ErrorResponse, Failure};
-use futures::future::BoxFuture;
 use listing::{CompleteDocument, Listing};
 use md5::{Digest as _, Md5};
 use std::error::Error;
@@ -38,7 +37,7 @@ const SMALL_UPLOAD_BYTES_MAX: usize = 256 << 10;
 
 /// The client of one bucket.
 #[derive(Debug)]
-pub struct S3 {
+pub(crate) struct S3 {
     client: aws_sdk_s3::Client,
     credentials: Provider,
     bucket: String,
@@ -55,7 +54,7 @@ pub struct S3 {
 
 impl S3 {
     /// Creates the client. It reads the certificates, and sends no request.
-    pub fn new(config: &BucketConfig) -> io::Result<Self> {
+    pub(crate) fn new(config: &BucketConfig) -> io::Result<Self> {
         Self::with_tick(config, stall::TICK)
     }
 
@@ -147,7 +146,7 @@ impl S3 {
 
     /// Checks whether an object exists by listing it, which also works where a GET of a missing object is denied.
     async fn exists(&self, name: &str) -> Result<bool, Fault> {
-        let page = self.list_page(name, "").await?;
+        let page = self.list(name, "").await?;
         Ok(page.objects.iter().any(|found| found.name == name))
     }
 
@@ -160,122 +159,24 @@ impl S3 {
             Ok(true) | Err(_) => response.fault(what, Some(name)),
         }
     }
-}
 
-/// The operations return boxed futures, so that the SDK's large futures are compiled only in this crate.
-impl S3 {
-    fn put_object<'a>(
-        &'a self,
-        name: &'a str,
-        content: Bytes,
-        if_absent: bool,
-    ) -> BoxFuture<'a, Result<(), Fault>> {
-        Box::pin(async move {
-            let what = format!("writing {name}");
-            let result = match self.upload(&what, name, content.clone(), if_absent).await {
-                // The server has no conditional writes. Check first; two writers may then both succeed.
-                Err(Failure::Response(response)) if if_absent && response.is_not_implemented() => {
-                    if self.exists(name).await? {
-                        return Err(Fault::AlreadyExists(name.to_owned()));
-                    }
-                    self.upload(&what, name, content, false).await
-                }
-                Err(Failure::Response(response))
-                    if if_absent && response.is_precondition_failed() =>
-                {
+    async fn put_object(&self, name: &str, content: Bytes, if_absent: bool) -> Result<(), Fault> {
+        let what = format!("writing {name}");
+        let result = match self.upload(&what, name, content.clone(), if_absent).await {
+            // The server has no conditional writes. Check first; two writers may then both succeed.
+            Err(Failure::Response(response)) if if_absent && response.is_not_implemented() => {
+                if self.exists(name).await? {
                     return Err(Fault::AlreadyExists(name.to_owned()));
                 }
-                result => result,
-            };
-            result.map_err(|failure| failure.fault(&what, None))
-        })
-    }
-
-    fn get_object<'a>(&'a self, name: &'a str, part: Part) -> BoxFuture<'a, Result<Bytes, Fault>> {
-        Box::pin(async move {
-            if range::is_empty(&part) {
-                return Ok(Bytes::new());
+                self.upload(&what, name, content, false).await
             }
-            let what = format!("reading {name}");
-            let request = self
-                .client
-                .get_object()
-                .bucket(&self.bucket)
-                .key(self.key(name));
-            let request = request.set_range(range::header(&part));
-            let output = match self.send(&what, request.send()).await {
-                Ok(output) => output,
-                Err(Failure::Response(response)) if response.is_access_denied() => {
-                    return Err(self.missing_or_denied(&what, name, &response).await);
-                }
-                Err(failure) => return Err(failure.fault(&what, Some(name))),
-            };
-            // The transport has read the body into one buffer, so this neither waits nor copies.
-            let body = output.body.collect().await;
-            let body = body.map_err(|e| Fault::Transient(format!("{what}: {e}")))?;
-            range::extract(
-                name,
-                part,
-                output.content_range.as_deref(),
-                body.into_bytes(),
-            )
-        })
-    }
-
-    fn list_page<'a>(
-        &'a self,
-        prefix: &'a str,
-        after: &'a str,
-    ) -> BoxFuture<'a, Result<Page, Fault>> {
-        Box::pin(async move {
-            let what = format!("listing {}", self.key(prefix));
-            let mut listing = Listing::new(&self.prefix, prefix, after);
-            loop {
-                let token = listing.continuation_token();
-                let start_after = (token.is_none() && !after.is_empty()).then(|| self.key(after));
-                let request = self
-                    .client
-                    .list_objects_v2()
-                    .bucket(&self.bucket)
-                    .prefix(self.key(prefix))
-                    .encoding_type(EncodingType::Url)
-                    .set_start_after(start_after)
-                    .set_continuation_token(token)
-                    .customize()
-                    .interceptor(CompleteDocument);
-                let output = self.send(&what, request.send()).await;
-                let output = output.map_err(|failure| failure.fault(&what, None))?;
-                match listing.add(&output) {
-                    Ok(Some(page)) => return Ok(page),
-                    Ok(None) => {}
-                    Err(reason) => {
-                        let remedy = "use a server that implements ListObjectsV2 as Amazon S3 does";
-                        return Err(Fault::refused(format!("{what}: {reason}"), remedy));
-                    }
-                }
+            Err(Failure::Response(response)) if if_absent && response.is_precondition_failed() => {
+                return Err(Fault::AlreadyExists(name.to_owned()));
             }
-        })
+            result => result,
+        };
+        result.map_err(|failure| failure.fault(&what, None))
     }
-
-    fn delete_object<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), Fault>> {
-        Box::pin(async move {
-            let what = format!("deleting {name}");
-            let request = self
-                .client
-                .delete_object()
-                .bucket(&self.bucket)
-                .key(self.key(name));
-            let result = self.send(&what, request.send()).await;
-            match result.map_err(|failure| failure.fault(&what, Some(name))) {
-                Ok(_) | Err(Fault::NotFound(_)) => Ok(()),
-                Err(fault) => Err(fault),
-            }
-        })
-    }
-}
-
-fn content_md5(content: &[u8]) -> String {
-    aws_smithy_types::base64::encode(Md5::digest(content))
 }
 
 impl Bucket for S3 {
@@ -288,14 +189,78 @@ impl Bucket for S3 {
     }
 
     async fn get(&self, name: &str, part: Part) -> Result<Bytes, Fault> {
-        self.get_object(name, part).await
+        if range::is_empty(&part) {
+            return Ok(Bytes::new());
+        }
+        let what = format!("reading {name}");
+        let request = self
+            .client
+            .get_object()
+            .bucket(&self.bucket)
+            .key(self.key(name));
+        let request = request.set_range(range::header(&part));
+        let output = match self.send(&what, request.send()).await {
+            Ok(output) => output,
+            Err(Failure::Response(response)) if response.is_access_denied() => {
+                return Err(self.missing_or_denied(&what, name, &response).await);
+            }
+            Err(failure) => return Err(failure.fault(&what, Some(name))),
+        };
+        // The transport has read the body into one buffer, so this neither waits nor copies.
+        let body = output.body.collect().await;
+        let body = body.map_err(|e| Fault::Transient(format!("{what}: {e}")))?;
+        range::extract(
+            name,
+            part,
+            output.content_range.as_deref(),
+            body.into_bytes(),
+        )
     }
 
     async fn list(&self, prefix: &str, after: &str) -> Result<Page, Fault> {
-        self.list_page(prefix, after).await
+        let what = format!("listing {}", self.key(prefix));
+        let mut listing = Listing::new(&self.prefix, prefix, after);
+        loop {
+            let token = listing.continuation_token();
+            let start_after = (token.is_none() && !after.is_empty()).then(|| self.key(after));
+            let request = self
+                .client
+                .list_objects_v2()
+                .bucket(&self.bucket)
+                .prefix(self.key(prefix))
+                .encoding_type(EncodingType::Url)
+                .set_start_after(start_after)
+                .set_continuation_token(token)
+                .customize()
+                .interceptor(CompleteDocument);
+            let output = self.send(&what, request.send()).await;
+            let output = output.map_err(|failure| failure.fault(&what, None))?;
+            match listing.add(&output) {
+                Ok(Some(page)) => return Ok(page),
+                Ok(None) => {}
+                Err(reason) => {
+                    let remedy = "use a server that implements ListObjectsV2 as Amazon S3 does";
+                    return Err(Fault::refused(format!("{what}: {reason}"), remedy));
+                }
+            }
+        }
     }
 
     async fn delete(&self, name: &str) -> Result<(), Fault> {
-        self.delete_object(name).await
+        let what = format!("deleting {name}");
+        let request = self
+            .client
+            .delete_object()
+            .bucket(&self.bucket)
+            .key(self.key(name));
+        let result = self.send(&what, request.send()).await;
+        match result.map_err(|failure| failure.fault(&what, Some(name))) {
+            Ok(_) | Err(Fault::NotFound(_)) => Ok(()),
+            Err(fault) => Err(fault),
+        }
     }
+}
+
+fn content_md5(content: &[u8]) -> String {
+    aws_smithy_types::base64::encode(Md5::digest(content))
 }

@@ -3,8 +3,6 @@
 use super::resolver::Resolver;
 use super::stall::{HALVINGS_MAX, Sample, Watchdog, unacknowledged_bytes};
 use super::tls;
-use crate::OBJECT_BYTES_MAX;
-use crate::config::BucketConfig;
 use aws_smithy_http_client::Connector;
 use aws_smithy_http_client::proxy::ProxyConfig;
 use aws_smithy_http_client::tls::Provider;
@@ -15,6 +13,8 @@ use aws_smithy_runtime_api::client::orchestrator::{HttpRequest, HttpResponse};
 use aws_smithy_runtime_api::client::result::ConnectorError;
 use aws_smithy_types::body::{Error as BodyError, SdkBody};
 use aws_smithy_types::byte_stream::ByteStream;
+use bucket::OBJECT_BYTES_MAX;
+use bucket::config::BucketConfig;
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use std::io;

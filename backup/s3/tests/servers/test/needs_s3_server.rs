@@ -1,8 +1,8 @@
 //! Checks the behaviour of S3 servers that ublkstor relies on.
 
 use bucket::config::{BucketConfig, Secret};
-use bucket::s3::S3;
 use bucket::{Bucket, Fault, Part, Retrying, list_all};
+use bucket_s3::connect;
 use bytes::Bytes;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -36,7 +36,7 @@ fn content(seed: u64, bytes: usize) -> Bytes {
 #[test]
 #[ignore = "needs an S3 server: tests/conform/s3.sh"]
 fn an_object_is_readable_whole_and_in_parts_until_it_is_deleted() {
-    let client = S3::new(&config("parts")).unwrap();
+    let client = connect(&config("parts")).unwrap();
     run(async {
         let whole = content(1, 9 << 20);
         let name = "a/b-1_2.3/0000";
@@ -62,7 +62,7 @@ fn an_object_is_readable_whole_and_in_parts_until_it_is_deleted() {
 #[test]
 #[ignore = "needs an S3 server: tests/conform/s3.sh"]
 fn a_listing_continues_after_any_name() {
-    let client = S3::new(&config("pages")).unwrap();
+    let client = connect(&config("pages")).unwrap();
     run(async {
         let names: Vec<String> = (0..1_050).map(|n| format!("m/{n:04}")).collect();
         for names in names.chunks(8) {
@@ -97,7 +97,7 @@ fn a_listing_continues_after_any_name() {
 #[test]
 #[ignore = "needs an S3 server: tests/conform/s3.sh"]
 fn foreign_names_are_listed_exactly_and_folder_markers_are_not() {
-    let client = S3::new(&config("foreign")).unwrap();
+    let client = connect(&config("foreign")).unwrap();
     run(async {
         // In byte order, which is not the order of servers that keep directories.
         let names = ["m/a b+c", "m/a%20&<", "m/d-1", "m/d.1", "m/d/1", "m/é"];
@@ -113,7 +113,7 @@ fn foreign_names_are_listed_exactly_and_folder_markers_are_not() {
 #[test]
 #[ignore = "needs an S3 server: tests/conform/s3.sh"]
 fn a_conditional_write_of_an_existing_object_is_refused_or_overwrites_it() {
-    let client = S3::new(&config("absent")).unwrap();
+    let client = connect(&config("absent")).unwrap();
     run(async {
         client
             .put_if_absent("a", Bytes::from_static(b"1"))
@@ -151,7 +151,7 @@ fn wrong_keys_and_buckets_are_refused_with_a_remedy() {
         cases.push((wrong_secret, "`secret_access_key`"));
     }
     for (config, remedy) in cases {
-        let client = S3::new(&config).unwrap();
+        let client = connect(&config).unwrap();
         let message = run(client.put("a", Bytes::new())).unwrap_err();
         assert!(matches!(message, Fault::Refused { .. }), "{message:?}");
         assert!(message.to_string().contains(remedy), "{message}");
@@ -164,7 +164,7 @@ fn a_bad_network_loses_and_corrupts_no_data() {
     let direct = config("faults");
     let server = direct.endpoint.rsplit('/').next().unwrap().parse().unwrap();
     let proxy = proxy::begin(server, 3);
-    let client = S3::new(&BucketConfig {
+    let client = connect(&BucketConfig {
         endpoint: format!("http://{}", proxy.at),
         ..direct.clone()
     });
@@ -181,7 +181,7 @@ fn a_bad_network_loses_and_corrupts_no_data() {
         for n in 0..30 {
             retrying.delete(&format!("{n:02}")).await.unwrap();
         }
-        let left = list_all(&S3::new(&direct).unwrap(), "").await.unwrap();
+        let left = list_all(&connect(&direct).unwrap(), "").await.unwrap();
         assert_eq!(left.len(), 30);
     });
     let done = proxy.fault_counts();

@@ -1,7 +1,7 @@
 //! Tests of broken and stalled connections, TLS and proxies.
 
 use super::{KEYS, Reply, S3, Server, assert_refused, assert_retried, config, run, with};
-use crate::{Bucket as _, Part, Retrying};
+use bucket::{Bucket as _, Part, Retrying};
 use bytes::Bytes;
 use futures::future::join_all;
 use std::time::Duration;
