@@ -13,7 +13,7 @@
 //! The programs must have been built: `cargo build --workspace --bins`.
 //!
 //! An `async fn` is compiled in every crate that awaits it. Functions that several test programs use therefore return
-//! boxed futures, so that Raft and the RPC server are compiled here only.
+//! boxed futures, so that they are compiled here only.
 
 pub mod dev;
 mod loop_device;

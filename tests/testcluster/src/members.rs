@@ -1,7 +1,6 @@
 //! Runs several members of metad in the test's process. A restarted member gets the same address again.
 
 use crate::listen;
-use crate::metad::{start_node, stop_node};
 use control_api::MemberAddress;
 use control_api::client::{ClientConfig, MetadClient};
 use control_node::{Node, NodeConfig, StartError};
@@ -81,7 +80,7 @@ impl Cluster {
 
     pub async fn start(&mut self, i: usize, listener: TcpListener) {
         let member = &mut self.members[i];
-        let node = start_node(member.config.clone(), listener).await.unwrap();
+        let node = Node::start(member.config.clone(), listener).await.unwrap();
         member.node = Some(node);
     }
 
@@ -97,13 +96,13 @@ impl Cluster {
     pub async fn try_restart(&mut self, i: usize) -> Result<(), StartError> {
         let listener = TcpListener::bind(&self.addresses[i]).await.unwrap();
         let member = &mut self.members[i];
-        member.node = Some(start_node(member.config.clone(), listener).await?);
+        member.node = Some(Node::start(member.config.clone(), listener).await?);
         Ok(())
     }
 
     pub async fn stop(&mut self, i: usize) {
         let node = self.members[i].node.take().unwrap();
-        stop_node(&node).await;
+        node.stop().await;
     }
 
     pub async fn stop_all(mut self) {

@@ -3,7 +3,7 @@
 use crate::{TIMEOUT, listen, program};
 use control_api::client::{ClientConfig, MetadClient};
 use control_api::{Filter, MemberAddress, StoreView, VolumeView};
-use control_node::{Node, NodeConfig, StartError};
+use control_node::{Node, NodeConfig};
 use futures::future::LocalBoxFuture;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -34,19 +34,6 @@ pub fn single_member(data_dir: &Path, address: &str) -> NodeConfig {
     }
 }
 
-/// [`Node::start`], compiled in this crate.
-pub fn start_node(
-    config: NodeConfig,
-    listener: TcpListener,
-) -> LocalBoxFuture<'static, Result<Rc<Node>, StartError>> {
-    Box::pin(Node::start(config, listener))
-}
-
-/// [`Node::stop`], compiled in this crate.
-pub fn stop_node(node: &Node) -> LocalBoxFuture<'_, ()> {
-    Box::pin(node.stop())
-}
-
 /// A single-member metad and a client of it.
 #[derive(Debug)]
 pub struct Metad {
@@ -73,7 +60,7 @@ impl Metad {
             let address = listener.local_addr().unwrap().to_string();
             let mut config = single_member(&dir.join("metad"), &address);
             change(&mut config);
-            let node = start_node(config, listener).await.unwrap();
+            let node = Node::start(config, listener).await.unwrap();
             tokio::task::spawn_local(async move {
                 std::future::pending::<()>().await;
                 drop(node);

@@ -21,6 +21,7 @@ use control_api::DirectoryState;
 use control_leader::members::MemberIdentity;
 use control_leader::{HistoryCheck, Leader};
 use control_state::ClientId;
+use futures::future::LocalBoxFuture;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -31,7 +32,21 @@ use uuid::Uuid;
 
 impl Node {
     /// Opens the data directory and starts serving. Raft starts as soon as the directory belongs to a cluster.
-    pub async fn start(config: NodeConfig, listener: TcpListener) -> Result<Rc<Self>, StartError> {
+    ///
+    /// An `async fn` is compiled in every crate that awaits it. With a boxed future, all callers share one copy of Raft
+    /// and of the RPC server.
+    #[inline(never)]
+    pub fn start(
+        config: NodeConfig,
+        listener: TcpListener,
+    ) -> LocalBoxFuture<'static, Result<Rc<Self>, StartError>> {
+        Box::pin(Self::open_and_serve(config, listener))
+    }
+
+    async fn open_and_serve(
+        config: NodeConfig,
+        listener: TcpListener,
+    ) -> Result<Rc<Self>, StartError> {
         let keys = Keys::open(&config)?;
         let directory = open_checked_directory(&config, &keys).await?;
         let node = Rc::new(Self::new(config, keys, directory));

@@ -14,7 +14,6 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use testcluster::members::Cluster;
-use testcluster::metad::start_node;
 use testcluster::mock::register_server;
 use testcluster::{listen, run};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -531,7 +530,7 @@ async fn start_elsewhere(config: &NodeConfig, data_dir: &Path) -> (Rc<Node>, Str
     let mut members = config.members.iter_mut();
     let us = members.find(|m| m.id == config.id).unwrap();
     us.address.clone_from(&address);
-    (start_node(config, listener).await.unwrap(), address)
+    (Node::start(config, listener).await.unwrap(), address)
 }
 
 #[test]
@@ -597,7 +596,7 @@ fn a_directory_of_another_member_is_refused() {
         let mut config = cluster.members[0].config.clone();
         config.id = 2;
         let listener = listen();
-        let refused = start_node(config, listener).await.unwrap_err();
+        let refused = Node::start(config, listener).await.unwrap_err();
         assert!(matches!(
             refused,
             StartError::OtherMember {

@@ -2,13 +2,12 @@
 
 use control_api::MemberAddress;
 use control_api::key_files::write_key_ring;
-use control_node::NodeConfig;
+use control_node::{Node, NodeConfig};
 use shardmap::level::Level;
 use std::fs::{Permissions, set_permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use testcluster::dev::{DevCluster, KEY};
-use testcluster::metad::{start_node, stop_node};
 use testcluster::{listen, run, until};
 use trust::{Claims, ClusterKey, KeyRing, Token};
 
@@ -140,7 +139,7 @@ fn security_does_not_begin_while_a_member_runs_an_old_release() {
             levels: Level::FIRST..=Level(12),
             ..NodeConfig::new(1, dir.path(), members)
         };
-        let node = start_node(config, listener).await.unwrap();
+        let node = Node::start(config, listener).await.unwrap();
         node.applied_after(0).await;
         let mut command = Command::new(env!("CARGO_BIN_EXE_ubsctl"));
         command
@@ -148,7 +147,7 @@ fn security_does_not_begin_while_a_member_runs_an_old_release() {
             .args(["security", "begin", "--data-dir"])
             .arg(dir.path());
         let output = tokio::task::spawn_blocking(move || command.output()).await;
-        stop_node(&node).await;
+        node.stop().await;
         output.unwrap().unwrap()
     });
     let message = String::from_utf8_lossy(&output.stderr);

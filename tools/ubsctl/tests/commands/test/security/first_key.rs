@@ -1,10 +1,9 @@
 //! Tests what `ubsctl token metad` says while members of metad lack the cluster key.
 
 use control_api::MemberAddress;
-use control_node::NodeConfig;
+use control_node::{Node, NodeConfig};
 use std::process::Command;
 use testcluster::dev::DevCluster;
-use testcluster::metad::{start_node, stop_node};
 use testcluster::{listen, run};
 
 #[test]
@@ -23,13 +22,13 @@ fn a_member_that_waits_for_the_first_key_explains_how_it_is_created() {
             allows_plaintext: false,
             ..NodeConfig::new(1, dir.path(), members.to_vec())
         };
-        let node = start_node(config, listener).await.unwrap();
+        let node = Node::start(config, listener).await.unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_ubsctl"));
         command
             .env("UBS_METAD", address)
             .args(["token", "metad", "--identity", "none"]);
         let output = tokio::task::spawn_blocking(move || command.output()).await;
-        stop_node(&node).await;
+        node.stop().await;
         output.unwrap().unwrap()
     });
     let message = String::from_utf8_lossy(&output.stderr);

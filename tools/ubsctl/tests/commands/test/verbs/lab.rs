@@ -5,14 +5,14 @@ use control_api::{
     ExportClient, Reporter, ResilverOutcome, ResilverReport, StoreReport, VolumeHealth,
     VolumeRates, VolumeReport,
 };
-use control_node::NodeConfig;
+use control_node::{Node, NodeConfig};
 use control_state::{CorruptSlice, Rollback};
 use shardmap::device::Via;
 use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, MembershipSeq, ReplicaId, ServerId, StoreId, VolumeId};
 use std::process::{Command, Output};
 use tempfile::TempDir;
-use testcluster::metad::{Metad, single_member, start_node, stop_node};
+use testcluster::metad::{Metad, single_member};
 use testcluster::mock::{self, HostEvent};
 use testcluster::{block_on, free_address};
 use tokio::net::TcpListener;
@@ -82,11 +82,11 @@ impl Lab {
                     levels: Level::FIRST..=level,
                     ..config.clone()
                 };
-                let mut node = start_node(first, listener()).await.unwrap();
+                let mut node = Node::start(first, listener()).await.unwrap();
                 if level < Level::NEWEST {
                     client.cluster().await.unwrap();
-                    stop_node(&node).await;
-                    node = start_node(config, listener()).await.unwrap();
+                    node.stop().await;
+                    node = Node::start(config, listener()).await.unwrap();
                 }
                 for (number, used_bytes) in [(1, 0), (2, 0), (3, mock::STORE_BYTES / 5 * 4)] {
                     mock::start_storaged(client.clone(), number, Some(used_bytes)).await;
@@ -112,7 +112,7 @@ impl Lab {
                 }
                 sender.send(address).unwrap();
                 drop(stopped.await);
-                stop_node(&node).await;
+                node.stop().await;
             }));
         });
         let address = address.recv().unwrap();
