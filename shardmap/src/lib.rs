@@ -17,3 +17,4 @@ pub mod replica_set;
 pub mod store_reserve;
 pub mod unfinished;
 pub mod units;
+pub mod zeroes;

@@ -9,13 +9,13 @@ use backup::jobs::JobError;
 use rustix::fs::{Mode, OFlags, SeekFrom, seek};
 use rustix::io::Errno;
 use shardmap::units::BLOCK_BYTES;
+use shardmap::zeroes::is_zero;
 use std::fs::File;
 use std::io::{ErrorKind, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use tokio::sync::mpsc;
-use volume::is_zero;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// The start of a device, which holds its partition table or superblock and is written last.

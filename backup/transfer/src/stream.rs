@@ -9,6 +9,7 @@ use backup::format::UnreadableBlocks;
 use backup::jobs::JobError;
 use crc_fast::{CrcAlgorithm, Digest};
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba};
+use shardmap::zeroes::is_zero;
 use std::io::{Read, Write};
 use std::ops::Range;
 use uuid::Uuid;
@@ -129,7 +130,6 @@ impl<W: Write> StreamWriter<W> {
         assert_eq!(bytes.len(), range.blocks().0 as usize * block_bytes);
         self.zero_added(range.start().0)?;
         self.added.start = self.added.start.max(range.end().0);
-        let is_zero = |block: &[u8]| block.iter().all(|b| *b == 0);
         let mut rest = bytes;
         let mut lba = range.start().0;
         while !rest.is_empty() {

@@ -6,6 +6,7 @@ use crate::target_name;
 use backup::jobs::JobError;
 use rustix::fs::{FallocateFlags, fallocate};
 use shardmap::units::BLOCK_BYTES;
+use shardmap::zeroes::is_zero;
 use std::fs::{File, OpenOptions};
 use std::io::{Seek as _, SeekFrom};
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
@@ -102,7 +103,7 @@ impl<'a> Target<'a> {
             let read = self.file.read_at(&mut buffer, at);
             match read.map_err(|e| cannot("read", self.path, e))? {
                 0 => break,
-                read if buffer[..read].iter().any(|b| *b != 0) => return Ok(false),
+                read if !is_zero(&buffer[..read]) => return Ok(false),
                 read => at += read as u64,
             }
         }

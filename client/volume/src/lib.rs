@@ -20,4 +20,4 @@ pub use core::{
     AttachFault, CommandKind, CommandTrace, FailReason, HostFault, Intent, PresentBlocks, Progress,
     Resilvered, StoreState, TraceEvent,
 };
-pub use shell::{GrantFault, Volumes, VolumesConfig, is_zero};
+pub use shell::{GrantFault, Volumes, VolumesConfig};

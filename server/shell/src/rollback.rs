@@ -362,7 +362,7 @@ impl RollbackRunner {
             (Err(fault), _) => return self.fail(io, volumes, format!("a snapshot: {fault}")),
             (Ok(()), HostBuffer::Changes(found)) => plan.on_blocks(found.blocks),
             (Ok(()), HostBuffer::Read(data)) => {
-                let is_zero = volume::is_zero(data.bytes());
+                let is_zero = shardmap::zeroes::is_zero(data.bytes());
                 if !is_zero {
                     job.read.insert(id, data.freeze());
                 }

@@ -5,6 +5,7 @@ use crate::{control, metad_client, overlapping_devices, saved_state};
 use anyhow::{Context as _, Result};
 use daemon::dir_lock::DirLock;
 use daemon::identity::Identity;
+use shardmap::zeroes::is_zero;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -177,7 +178,7 @@ fn has_zeroed_ends(path: &Path) -> io::Result<bool> {
     let mut bytes = vec![0; usize::try_from(length).expect("at most 1 MiB")];
     for offset in [0, size - length] {
         file.read_exact_at(&mut bytes, offset)?;
-        if bytes.iter().any(|byte| *byte != 0) {
+        if !is_zero(&bytes[..]) {
             return Ok(false);
         }
     }

@@ -5,6 +5,7 @@ use backup::jobs::JobError;
 use rustix::fs::{Mode, OFlags, SeekFrom, seek};
 use rustix::io::Errno;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba};
+use shardmap::zeroes::is_zero;
 use std::fs::File;
 use std::io::{IsTerminal as _, Read as _};
 use std::ops::Range;
@@ -12,7 +13,6 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
-use volume::is_zero;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// The size of one read, which is at most one write to the volume.

@@ -231,7 +231,7 @@ impl Emulator {
     fn write_back(&mut self, range: BlockRange, data: Buf, may_unmap: bool, fua: bool) -> HostOp {
         // The volume does not return the buffer of a write that waits for space.
         self.spare.get_or_insert_with(|| data.clone());
-        if may_unmap && volume::is_zero(data.bytes()) {
+        if may_unmap && shardmap::zeroes::is_zero(data.bytes()) {
             HostOp::Zero {
                 range,
                 no_unmap: false,

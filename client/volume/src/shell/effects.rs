@@ -3,7 +3,7 @@
 
 use super::late_reads::CANCELLED;
 use super::volume_state::CopyBuffer;
-use super::{PendingCommand, Volumes, is_zero, nvme_requests, timer_value};
+use super::{PendingCommand, Volumes, nvme_requests, timer_value};
 use crate::api::VolumeEvent;
 use crate::core::{
     Answer, Command, CommandId, Effect, Event, Fault, OpId, Payload, Position, Timer, TraceEvent,
@@ -11,6 +11,7 @@ use crate::core::{
 use nvmf::initiator::{Failure, InitiatorEvent, Reply, Request};
 use reactor::{Driver, Token};
 use shardmap::units::{BLOCK_BYTES, Moment, Nsid};
+use shardmap::zeroes::is_zero;
 use slice::wire::Opener;
 
 impl Volumes {

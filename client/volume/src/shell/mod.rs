@@ -796,10 +796,5 @@ fn timer_of(value: u64) -> Timer {
     }
 }
 
-/// Returns whether all bytes are zero. It has no early exit, so that many bytes are checked at a time.
-pub fn is_zero(bytes: &[u8]) -> bool {
-    bytes.iter().fold(0, |any, byte| any | byte) == 0
-}
-
 #[cfg(test)]
 mod test;

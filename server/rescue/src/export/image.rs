@@ -4,6 +4,7 @@
 use super::record::Record;
 use crate::disks::Disks;
 use rustix::fs::{FallocateFlags, fallocate};
+use shardmap::zeroes::is_zero;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufReader, Read as _, Write as _};
 use std::ops::Range;
@@ -247,7 +248,7 @@ fn overwrite_with_zeroes(file: &File, bytes: Range<u64>) -> io::Result<()> {
         let left = usize::try_from(bytes.end - offset).unwrap_or(usize::MAX);
         let part = &mut buffer[..left.min(CLEAR_BYTES)];
         file.read_exact_at(part, offset)?;
-        if part.iter().any(|byte| *byte != 0) {
+        if !is_zero(part) {
             part.fill(0);
             file.write_all_at(part, offset)?;
         }

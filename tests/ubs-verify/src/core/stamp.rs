@@ -3,6 +3,7 @@
 
 use super::record::WriterId;
 use shardmap::units::{BLOCK_BYTES, Generation, Lba, VolumeId};
+use shardmap::zeroes::is_zero;
 use std::fmt;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -126,7 +127,7 @@ impl Content {
     /// Classifies the contents of `block`. Panics unless it is one block long.
     pub fn of(block: &[u8]) -> Self {
         assert_eq!(block.len(), BLOCK_BYTES as usize, "one block");
-        if block.iter().all(|b| *b == 0) {
+        if is_zero(block) {
             return Self::Zero;
         }
         let mut stamps: Vec<Stamp> = block

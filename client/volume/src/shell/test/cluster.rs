@@ -5,7 +5,7 @@ use crate::api::{
     VolumeEvent, VolumeOptions,
 };
 use crate::core::TraceEvent;
-use crate::shell::{Volumes, VolumesConfig, is_zero};
+use crate::shell::{Volumes, VolumesConfig};
 use nvmf::initiator;
 use nvmf::target::{
     AssociationId, Command, CommandKind, Identity, NamespaceInfo, Namespaces, Reply, ReplyData,
@@ -21,6 +21,7 @@ use shardmap::units::{
     BLOCK_BYTES, BlockRange, Blocks, Epoch, Generation, Incarnation, Lba, MembershipSeq, Nsid,
     OpenId, RegionIndex, ReplicaId, VolumeId, WriteTick,
 };
+use shardmap::zeroes::is_zero;
 use slice::wire::{OWN_NQN_PREFIX, Opener, opcode};
 use slice::{Presence, Response, SliceStatus, show_ticket};
 use std::cell::RefCell;

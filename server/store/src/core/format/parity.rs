@@ -8,6 +8,7 @@
 use super::page::PAGE_BYTES;
 use super::{VERSION, check, write_checksum};
 use shardmap::units::BLOCK_BYTES;
+use shardmap::zeroes::is_zero;
 use std::mem::offset_of;
 use xxhash_rust::xxh3::xxh3_64;
 use zerocopy::little_endian::{U16, U32, U64};
@@ -84,7 +85,7 @@ impl PageSum {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.hash_sum == 0 && self.xor.iter().all(|byte| *byte == 0)
+        self.hash_sum == 0 && is_zero(&self.xor[..])
     }
 
     /// Returns the page if the sum consists of exactly one.

@@ -35,7 +35,7 @@ fn stamp(sector: u64, write: u64) -> Vec<u8> {
 /// Returns the ID of the write that produced a sector, or zero if it reads as zeroes.
 fn write_of(bytes: &[u8], sector: u64) -> Result<u64, String> {
     let write = u64::from_le_bytes(bytes[8..16].try_into().expect("eight bytes"));
-    if volume::is_zero(bytes) || bytes == stamp(sector, write) {
+    if shardmap::zeroes::is_zero(bytes) || bytes == stamp(sector, write) {
         return Ok(write);
     }
     Err(format!("sector {sector} is torn or belongs elsewhere"))
