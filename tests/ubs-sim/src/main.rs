@@ -22,6 +22,7 @@ mod write_log;
 
 use args::{Many, Record};
 use clap::{Args, Parser, Subcommand};
+use sim::cost::degraded_creation::run_degraded_creation;
 use std::process::ExitCode;
 use tracing::subscriber::set_default;
 
@@ -54,6 +55,8 @@ enum Verb {
     Run(Many),
     /// Print the history of one block of each seed's volume, for `cargo xtask trace`
     Record(Record),
+    /// Create a volume while a server is down, and check that it gets all its replicas
+    DegradedCreation,
     /// Disable one mechanism and check that the simulator finds a violation
     #[cfg(debug_assertions)]
     Canary(canary::Canary),
@@ -61,11 +64,15 @@ enum Verb {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    panics::silence_panics();
+    // The other commands report a panic as a finding.
+    if !matches!(cli.verb, Some(Verb::DegradedCreation)) {
+        panics::silence_panics();
+    }
     let _log = cli.one.log.then(|| set_default(daemon_log::DaemonLog));
     let ended = match (cli.verb, cli.one.seed) {
         (Some(Verb::Run(many)), _) => runner::run_many(&many),
         (Some(Verb::Record(record)), _) => runner::run_recorded(&record),
+        (Some(Verb::DegradedCreation), _) => Ok(run_degraded_creation()),
         #[cfg(debug_assertions)]
         (Some(Verb::Canary(canary)), _) => canary::run_canaries(&canary),
         (None, Some(seed)) => Ok(runner::run_one(seed, cli.one.trace)),

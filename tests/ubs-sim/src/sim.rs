@@ -8,7 +8,7 @@ mod bay;
 mod clocks;
 mod clones;
 mod corruption;
-mod cost;
+pub(crate) mod cost;
 mod device;
 mod disasters;
 mod disk_failures;
@@ -291,6 +291,11 @@ pub(crate) struct Sim {
 
 impl Sim {
     pub(crate) fn new(seed: u64, show: bool) -> Self {
+        if cfg!(test) {
+            panic!(
+                "a unit test that runs a cluster compiles the simulator twice; use tests/clusters.rs"
+            );
+        }
         if is_cost_seed(seed) {
             return Self::for_cost(seed, show);
         }

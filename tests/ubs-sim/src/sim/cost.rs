@@ -6,8 +6,7 @@
 mod copied_bytes;
 mod copy_log;
 mod crash_scripts;
-#[cfg(test)]
-mod degraded_creation;
+pub(crate) mod degraded_creation;
 mod full_stores;
 mod load;
 mod lost_blocks;

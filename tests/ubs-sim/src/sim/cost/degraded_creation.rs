@@ -1,5 +1,5 @@
 //! A script that creates and writes the main volume while one of three servers is down. It replaces the common setup of
-//! the seeds, so it runs as a test.
+//! the seeds, so it has its own subcommand.
 
 use crate::cost_plan::{Scenario, cost_seeds};
 use crate::sim::Sim;
@@ -52,8 +52,9 @@ impl Sim {
     }
 }
 
-#[test]
-fn a_volume_that_starts_degraded_completes_itself() {
+/// Runs the script on six clusters. Returns true if nothing was found.
+pub(crate) fn run_degraded_creation() -> bool {
+    let mut passed = true;
     let seeds = cost_seeds(0)
         .take(10_000)
         .filter(|seed| Scenario::of(*seed) == Some(Scenario::UniformOverload));
@@ -70,8 +71,13 @@ fn a_volume_that_starts_degraded_completes_itself() {
             let (seed, mut sim) = clusters
                 .next()
                 .expect("a seed with one store on each server");
-            let outcome = sim.create_degraded(down_s, detaches);
-            assert!(outcome.is_some(), "seed {seed}: {:?}", sim.finding);
+            if sim.create_degraded(down_s, detaches).is_some() {
+                println!("seed {seed}: nothing found");
+            } else {
+                println!("seed {seed}: FAILED: {:?}", sim.finding);
+                passed = false;
+            }
         }
     }
+    passed
 }

@@ -1,4 +1,4 @@
-//! Runs seeds twice, in separate processes. A unit test that ran a seed would compile the whole simulator a second time.
+//! Runs clusters in the simulator's program. A unit test that ran one would compile the whole simulator a second time.
 #![allow(
     clippy::tests_outside_test_module,
     reason = "the whole file is a test, and cargo builds it only for tests"
@@ -63,4 +63,13 @@ fn the_same_seed_gives_the_same_run_with_security() {
         "handshake for a clear wire",
     ];
     assert!(handshakes.iter().any(|path| count(&run, path) > 0));
+}
+
+#[test]
+fn a_volume_that_starts_degraded_completes_itself() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ubs-sim"));
+    let output = command.arg("degraded-creation").output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(text.matches("nothing found").count(), 6, "{text}");
 }
