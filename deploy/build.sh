@@ -3,5 +3,4 @@
 #   deploy/build.sh PROFILE
 set -euo pipefail
 cd "$(dirname "$0")/.."
-programs=(metad storaged clientd ubsctl ubs-rescue ubs-bench ubs-verify ubs-csi-controller ubs-csi-node ubs-enroll)
-exec "${CARGO:-cargo}" build --workspace --profile "${1:?usage: deploy/build.sh PROFILE}" "${programs[@]/#/--bin=}"
+exec "${CARGO:-cargo}" build --profile "${1:?usage: deploy/build.sh PROFILE}"

@@ -8,6 +8,8 @@ use crate::finding::Finding;
 /// Each crate, with the workspace crates that it may import in any kind of dependency. A crate imports only from lower
 /// layers (docs/ARCHITECTURE.md).
 const ALLOWED: &[(&str, &[&str])] = &[
+    // Every crate may import it.
+    ("workspace-features", &[]),
     ("shardmap", &[]),
     ("trust", &[]),
     ("bucket", &["shardmap", "trust"]),
@@ -419,6 +421,7 @@ pub(crate) fn workspace_crates(metadata: &Metadata) -> Vec<Crate> {
                 .dependencies
                 .iter()
                 .filter(|d| d.name != "testcluster" || d.kind != DependencyKind::Development)
+                .filter(|d| d.name != "workspace-features")
                 .map(|d| d.name.clone())
                 .collect(),
         }
