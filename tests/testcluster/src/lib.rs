@@ -10,7 +10,7 @@
 //! | all daemons, configured as on Kubernetes | [`pods::PodCluster`] |
 //! | a bucket, or faulty S3 responses | [`s3::Server`] |
 //!
-//! The programs must have been built: `cargo build --workspace --bins`.
+//! [`program`] builds the programs before a test starts one.
 //!
 //! An `async fn` is compiled in every crate that awaits it. Functions that several test programs use therefore return
 //! boxed futures, so that they are compiled here only.
@@ -24,6 +24,7 @@ pub mod metad_processes;
 pub mod mock;
 pub mod pods;
 mod process;
+mod program_build;
 pub mod programs;
 pub mod s3;
 pub mod storaged;
@@ -31,5 +32,6 @@ mod wait;
 
 pub use loop_device::LoopDevice;
 pub use loopback::{free_address, http_get, listen, reserve_ip};
-pub use process::{Process, program, temp_dir};
+pub use process::{Process, temp_dir};
+pub use program_build::program;
 pub use wait::{TIMEOUT, block_on, run, run_in_dir, until, until_async};

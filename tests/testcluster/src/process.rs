@@ -1,5 +1,6 @@
-//! Finds the built programs, and runs daemons as child processes.
+//! Runs daemons as child processes.
 
+use crate::program_build::{build_before_timeouts, profile_dir, program};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -8,31 +9,9 @@ use tempfile::TempDir;
 
 const LOG_TAIL_LINES: usize = 30;
 
-/// Returns the directory of the build profile, such as `target/debug`. Test programs are in a subdirectory of it.
-fn profile_dir() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    let is_subdirectory = |dir: &&Path| dir.ends_with("deps") || dir.ends_with("build");
-    let found = test
-        .ancestors()
-        .find(is_subdirectory)
-        .and_then(Path::parent);
-    found
-        .expect("the test program is in Cargo's build directory")
-        .to_owned()
-}
-
-/// Returns the path of a program of the workspace.
-pub fn program(name: &str) -> PathBuf {
-    let path = profile_dir().join(name);
-    assert!(
-        path.exists(),
-        "{path:?} is missing; run `cargo build --workspace --bins`"
-    );
-    path
-}
-
 /// Creates a temporary directory in the build directory, because `/tmp` may be too small for stores or lack direct IO.
 pub fn temp_dir() -> TempDir {
+    build_before_timeouts();
     let parent = profile_dir().with_file_name("tmp");
     std::fs::create_dir_all(&parent).unwrap();
     TempDir::new_in(parent).unwrap()

@@ -1,6 +1,7 @@
 //! Runs asynchronous tests, and waits for conditions.
 
 use crate::process::temp_dir;
+use crate::program_build::build_before_timeouts;
 use futures::future::LocalBoxFuture;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -35,6 +36,7 @@ pub async fn until_async(what: &str, mut condition: impl AsyncFnMut() -> bool) {
 
 /// Runs a future on a new single-threaded runtime that supports `spawn_local`.
 pub fn block_on(future: LocalBoxFuture<'_, ()>) {
+    build_before_timeouts();
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().build().unwrap();
     tokio::task::LocalSet::new().block_on(&runtime, future);

@@ -1,7 +1,7 @@
 //! Runs every script in `scripts/` as a test. Scripts with equal requirements share a boot.
 //!
-//! Run the tests in one process (`cargo test -p vmtest --test vm -- NAME`). A runner that starts a process per test
-//! also works, but boots a guest for each.
+//! The tests boot a VM, so they run only on request: `cargo test -p vmtest --test vm -- --ignored NAME`. A runner that
+//! starts a process per test also works, but boots a guest for each.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -18,15 +18,18 @@ fn main() {
     let mut arguments = Arguments::from_args();
     arguments.test_threads = Some(1); // tests share a guest, which keeps two cores busy
     let scripts = load_scripts();
-    let kernel = if arguments.list {
-        Err("only listing".into())
-    } else {
+    let runs = (arguments.ignored || arguments.include_ignored) && !arguments.list;
+    let kernel = if runs {
         usable_kernel()
+    } else {
+        Err("pass --ignored".into())
     };
-    if let (Err(reason), false) = (&kernel, arguments.list) {
-        println!("vm: {} scripts skipped: {reason}", scripts.len());
+    if runs
+        && !required()
+        && let Err(reason) = &kernel
+    {
+        return println!("vm: {} scripts skipped: {reason}", scripts.len());
     }
-    let ignored = !arguments.list && kernel.is_err() && !required();
     let shared = Arc::new(Mutex::new(None));
     let ends = time_allowed().map(|time| Instant::now() + time);
     let trials = scripts.iter().map(|script| {
@@ -39,15 +42,15 @@ fn main() {
             let mut shared = shared.lock().map_err(|_| "an earlier test panicked")?;
             run(&script, &scripts, &kernel?, &mut shared).map(|()| Completion::Completed)
         })
-        .with_ignored_flag(ignored)
+        .with_ignored_flag(true)
     });
     let mut trials: Vec<Trial> = trials.collect();
     let self_test =
         move || Ok(what_must_fail_fails(&kernel?).map_err(|reason| format!("{reason:#}"))?);
-    trials.push(Trial::test("harness_fails_what_must_fail", self_test).with_ignored_flag(ignored));
+    trials.push(Trial::test("harness_fails_what_must_fail", self_test).with_ignored_flag(true));
     let conclusion = libtest_mimic::run(&arguments, trials);
     drop(shared.lock().map(|mut shared| shared.take())); // exit() drops nothing
-    if let (false, late @ 1..) = (ignored, conclusion.num_ignored) {
+    if let (true, late @ 1..) = (runs, conclusion.num_ignored) {
         println!("vm: {late} scripts skipped: no time was left");
     }
     conclusion.exit();

@@ -1,4 +1,4 @@
-//! Tests that run ubsctl as a process. The daemons must have been built: `cargo build --workspace --bins`.
+//! Tests that run ubsctl as a process.
 
 #[cfg(test)]
 mod test {

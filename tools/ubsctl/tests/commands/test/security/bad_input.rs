@@ -141,7 +141,7 @@ fn security_does_not_begin_while_a_member_runs_an_old_release() {
         };
         let node = Node::start(config, listener).await.unwrap();
         node.applied_after(0).await;
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ubsctl"));
+        let mut command = Command::new(testcluster::program("ubsctl"));
         command
             .env("UBS_METAD", address)
             .args(["security", "begin", "--data-dir"])

@@ -23,7 +23,7 @@ fn a_member_that_waits_for_the_first_key_explains_how_it_is_created() {
             ..NodeConfig::new(1, dir.path(), members.to_vec())
         };
         let node = Node::start(config, listener).await.unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ubsctl"));
+        let mut command = Command::new(testcluster::program("ubsctl"));
         command
             .env("UBS_METAD", address)
             .args(["token", "metad", "--identity", "none"]);

@@ -291,7 +291,7 @@ fn a_server_without_io_uring_is_configured_to_poll() {
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/demo/deny_io_uring.py"),
     );
     denied
-        .arg(env!("CARGO_BIN_EXE_ubsctl"))
+        .arg(testcluster::program("ubsctl"))
         .args(line.split(' '));
     denied
         .env("UBS_METAD", &cluster.metad)

@@ -121,7 +121,7 @@ fn an_unknown_key_of_the_configuration_is_named_with_its_line() {
     let lab = Lab::start();
     let path = lab.dir.path().join("ubsctl.toml");
     std::fs::write(&path, "metad = []\nmetadd = [\"h:1\"]\n").unwrap();
-    let output = Command::new(env!("CARGO_BIN_EXE_ubsctl"))
+    let output = Command::new(testcluster::program("ubsctl"))
         .env_remove("UBS_METAD")
         .args(["--config", path.to_str().unwrap(), "status"])
         .output()

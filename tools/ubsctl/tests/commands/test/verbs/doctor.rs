@@ -9,7 +9,7 @@ use std::process::{Command, Output};
 use testcluster::free_address;
 
 fn doctor(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_ubsctl"))
+    Command::new(testcluster::program("ubsctl"))
         .env_remove("UBS_METAD")
         .arg("doctor")
         .args(args)
@@ -60,7 +60,7 @@ fn a_host_is_checked_without_a_cluster_and_without_configurations() {
 fn beside(dir: &Path, scripts: [(&str, &str); 2]) -> PathBuf {
     std::fs::create_dir(dir).unwrap();
     let ubsctl = dir.join("ubsctl");
-    std::fs::copy(env!("CARGO_BIN_EXE_ubsctl"), &ubsctl).unwrap();
+    std::fs::copy(testcluster::program("ubsctl"), &ubsctl).unwrap();
     for (name, body) in scripts {
         let path = dir.join(name);
         std::fs::write(&path, format!("#!/bin/sh\n{body}\n")).unwrap();

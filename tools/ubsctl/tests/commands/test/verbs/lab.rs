@@ -125,7 +125,7 @@ impl Lab {
     }
 
     pub(super) fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ubsctl"));
+        let mut command = Command::new(testcluster::program("ubsctl"));
         command.env("UBS_METAD", &self.address).args(args);
         command
     }

@@ -14,7 +14,7 @@ fn message(of: &Output) -> String {
 fn without_metad_a_command_fails_in_seconds_and_lists_the_addresses_tried() {
     let address = free_address();
     let started = Instant::now();
-    let ended = Command::new(env!("CARGO_BIN_EXE_ubsctl"))
+    let ended = Command::new(testcluster::program("ubsctl"))
         .env("UBS_METAD", &address)
         .args(["volume", "ls"])
         .output()
@@ -33,7 +33,7 @@ fn without_metad_a_command_fails_in_seconds_and_lists_the_addresses_tried() {
 
 #[test]
 fn an_unreachable_metad_gives_exactly_one_json_error_document() {
-    let mut run = Command::new(env!("CARGO_BIN_EXE_ubsctl"));
+    let mut run = Command::new(testcluster::program("ubsctl"));
     run.env("UBS_METAD", free_address())
         .args(["volume", "ls", "-o", "json"]);
     let error: Value = serde_json::from_slice(&run.output().unwrap().stderr).unwrap();
@@ -86,7 +86,7 @@ fn an_empty_variable_falls_back_to_the_configuration_file() {
     let config = dir.path().join("ubsctl.toml");
     let run = |text: &str| {
         std::fs::write(&config, text).unwrap();
-        let mut run = Command::new(env!("CARGO_BIN_EXE_ubsctl"));
+        let mut run = Command::new(testcluster::program("ubsctl"));
         run.env("UBS_METAD", "").arg("--config").arg(&config);
         message(&run.args(["--timeout", "1", "status"]).output().unwrap())
     };

@@ -145,7 +145,7 @@ fn shells_complete_the_names_of_volumes() {
             .contains("UBSCTL_COMPLETE=\"bash\"")
     );
     let complete = |metad: &str| {
-        let asked = Command::new(env!("CARGO_BIN_EXE_ubsctl"))
+        let asked = Command::new(testcluster::program("ubsctl"))
             .envs([("UBSCTL_COMPLETE", "bash"), ("_CLAP_COMPLETE_INDEX", "3")])
             .env("UBS_METAD", metad)
             .args(["--", "ubsctl", "volume", "show", "data"])
