@@ -2,6 +2,7 @@
 # Installs the Debian packages that are missing, and prints their names.
 #   tests/ci/deps.sh [--for SET] [PACKAGE...]
 # SET is one of:
+#   test   the C dependencies of the libraries and the simulator, for `make test`
 #   build  the C dependencies of all programs
 #   demo   those of the daemons and ubsctl, and the clients that `make demo` runs
 #   lint   build, and the linters
@@ -62,6 +63,7 @@ want_postgres() {
     want_libclang
 }
 case $set in
+    test) ;;
     build) want_libclang ;;
     demo) want_demo ;;
     lint) want_lint ;;
@@ -70,7 +72,7 @@ case $set in
     libvirt) want_libvirt ;;
     postgres) want_postgres ;;
     all) want_demo; want_lint; want_tests ;;
-    *) echo "deps: --for '$set': use build, demo, lint, browser, kubernetes, libvirt, postgres or all" >&2; exit 2 ;;
+    *) echo "deps: --for '$set': use test, build, demo, lint, browser, kubernetes, libvirt, postgres or all" >&2; exit 2 ;;
 esac
 
 command -v cargo > /dev/null || { echo "deps: cargo is missing: install Rust (rustup, or a rustc of at least the version in Cargo.toml)" >&2; exit 2; }
@@ -78,6 +80,20 @@ if ! command -v dpkg-query > /dev/null; then
     echo "deps: this is not a Debian-like system; install the equivalents of: ${packages[*]}" >&2
     exit 0
 fi
+
+# Automatic updates often hold apt's locks on a new machine. apt's own option to wait covers only the lock of dpkg.
+apt_get() {
+    local errors deadline=$((SECONDS + 900))
+    until { errors=$("${as_root[@]}" env LC_ALL=C DEBIAN_FRONTEND=noninteractive apt-get -q -y "$@" 2>&1 >&3); } 3>&1; do
+        if [[ $errors != *"Could not get lock"* ]] || [ $SECONDS -ge $deadline ]; then
+            printf '%s\ndeps: apt-get %s failed; run this command again when apt works\n' "$errors" "$*" >&2
+            exit 1
+        fi
+        echo "deps: waiting for another package manager: ${errors%%$'\n'*}"
+        sleep 5
+    done
+    [ -z "$errors" ] || echo "$errors" >&2
+}
 
 missing=()
 for package in "${packages[@]}"; do installed "$package" || missing+=("$package"); done
@@ -89,12 +105,11 @@ if [ ${#missing[@]} -gt 0 ]; then
         command -v sudo > /dev/null || { echo "deps: run as root or install sudo; missing: ${missing[*]}" >&2; exit 2; }
         as_root=(sudo)
     fi
-    "${as_root[@]}" apt-get -q update
-    "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive \
-        apt-get -q -y install --no-install-recommends "${missing[@]}"
+    apt_get update
+    apt_get install --no-install-recommends "${missing[@]}"
     # To install Debian's emulator, apt removes a qemu-utils that came from backports.
     if ! installed qemu-utils && [[ " ${missing[*]} " = *" qemu-system-x86 "* ]]; then
-        "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -q -y install --no-install-recommends qemu-utils
+        apt_get install --no-install-recommends qemu-utils
     fi
 fi
 
