@@ -8,10 +8,17 @@ export CARGO
 TARGET = $(or $(CARGO_TARGET_DIR),target)
 # Builds a program with the features of the workspace, as the tests are built, and runs it.
 RUN = run() { $(CARGO) build -q --workspace --bin $$1 && $(TARGET)/debug/"$$@"; }; run
+# Lists the targets whose description follows this marker. The everyday targets have two number signs.
+LIST = sed -n 's/^\([a-z0-9-]*\):.* $(1) /\1\t/p' $(MAKEFILE_LIST) | while IFS=$$'\t' read -r t d; do printf '  make %-17s %s\n' "$$t" "$$d"; done
 
 .PHONY: help
-help: ## List the targets
-	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | while IFS=$$'\t' read -r t d; do printf '  make %-17s %s\n' "$$t" "$$d"; done
+help:
+	@$(call LIST,##)
+	@echo '`make help-all` also lists the targets for single tests, benchmarks and generated files.'
+
+.PHONY: help-all
+help-all:
+	@$(call LIST,##*)
 
 .PHONY: deps
 deps: ## Install the Debian packages that are missing (root or sudo)
@@ -27,13 +34,18 @@ packages: ## Build Debian packages into target/packages (PROFILE=dev for quick o
 	@PROFILE=$(if $(filter file,$(origin PROFILE)),release,$(PROFILE)) deploy/packages.sh
 
 .PHONY: check
-check: ## After an edit: format, layers, and the unit tests of the changed crates (BASE= compares with that commit)
+check: ## After an edit: format, layers, and the unit tests of the changed crates (TEST= filters them, BASE= names a commit)
 	@tests/ci/deps.sh --for build
 	@tests/ci/check.sh $(BASE)
 
 .PHONY: test
-test: deps ## Run the Rust tests, the demo, NBD clients and the simulator; no VM
-	@tests/ci/test.sh
+test: ## Test the core crates, and whole clusters in the simulator
+	@tests/ci/deps.sh --for test
+	@tests/ci/test.sh core
+
+.PHONY: verify
+verify: deps ## Run `make test`, the tests of the other crates and of the programs, and the linters (AFTER_TEST=1 omits the first)
+	@tests/ci/test.sh $(if $(AFTER_TEST),,core) system lint
 
 .PHONY: test-deep
 test-deep: deps ## Run the tests that take hours; GROUP=N or PART="NAME..." for some (tests/ci/deep-parts.txt)
@@ -41,39 +53,35 @@ test-deep: deps ## Run the tests that take hours; GROUP=N or PART="NAME..." for 
 	@tests/ci/test-deep.sh $(if $(filter command,$(origin GROUP)),--group $(GROUP),$(PART))
 
 .PHONY: test-kubernetes
-test-kubernetes: ## Test the Helm chart on real kubelets, in namespaces (root; SCENARIO="NAME..." for some)
+test-kubernetes: # Test the Helm chart on real kubelets, in namespaces (root; SCENARIO="NAME..." for some)
 	@tests/ci/deps.sh --for kubernetes
 	@tests/kubernetes/run.sh $(SCENARIO)
 
 .PHONY: test-kernels
-test-kernels: deps ## Attach, use and detach a volume in a VM on Linux 6.1, 6.12 and the newest
+test-kernels: deps # Attach, use and detach a volume in a VM on Linux 6.1, 6.12 and the newest
 	@tests/ci/test-deep.sh vm-every_kernel
 
 .PHONY: test-postgres
-test-postgres: deps ## Run PostgreSQL on a volume while daemons are killed (root; ON=native or ON=vm for one)
+test-postgres: deps # Run PostgreSQL on a volume while daemons are killed (root; ON=native or ON=vm for one)
 	@$(if $(ON),tests/postgres/run.sh $(ON),tests/postgres/run.sh native && tests/postgres/run.sh vm)
 
 .PHONY: soak
-soak: deps ## Run PostgreSQL and fio under faults for an hour, and check for leaks (root; SOAK_SECONDS=)
+soak: deps # Run PostgreSQL and fio under faults for an hour, and check for leaks (root; SOAK_SECONDS=)
 	@PROFILE=$(PROFILE) tests/soak/run.sh
 
 .PHONY: test-libvirt
-test-libvirt: ## Migrate an emulated guest between two libvirt daemons (root; SCENARIO="NAME..." for some)
+test-libvirt: # Migrate an emulated guest between two libvirt daemons (root; SCENARIO="NAME..." for some)
 	@tests/ci/deps.sh --for libvirt
 	@PROFILE=$(PROFILE) tests/libvirt/run.sh $(SCENARIO)
 
 .PHONY: test-proxmox
-test-proxmox: deps ## Test the storage plugin with Proxmox's own library, from the folder PVE_MODULES=
+test-proxmox: deps # Test the storage plugin with Proxmox's own library, from the folder PVE_MODULES=
 	@PROFILE=$(PROFILE) tests/proxmox/run.sh
 
 .PHONY: lint
-lint: ## Check the sources: rustfmt, clippy, shellcheck, ruff, mypy, perlcritic, manifests, documentation
+lint: # Check the sources: rustfmt, clippy, shellcheck, ruff, mypy, perlcritic, manifests, documentation
 	@tests/ci/deps.sh --for lint
 	@tests/ci/test.sh lint
-
-.PHONY: verify
-verify: deps ## Run test and lint
-	@tests/ci/test.sh verify
 
 .PHONY: fix
 fix: ## Format, and apply clippy's fixes
@@ -81,62 +89,63 @@ fix: ## Format, and apply clippy's fixes
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
 .PHONY: reference
-reference: ## Regenerate the command and configuration reference in docs/reference
+reference: # Regenerate the command and configuration reference in docs/reference
 	@tests/ci/deps.sh --for build
 	UBS_REFERENCE=write $(CARGO) test -q --workspace --bins the_reference_
 
 .PHONY: manifests
-manifests: ## Regenerate the manifests in deploy/kubernetes from the Helm chart
+manifests: # Regenerate the manifests in deploy/kubernetes from the Helm chart
 	@deploy/helm/generate.sh
 
 .PHONY: vm
-vm: deps ## Boot a real kernel and run SCRIPT= in it
+vm: deps # Boot a real kernel and run SCRIPT= in it
 	@$(RUN) vmtest run --script $(SCRIPT)
 
 .PHONY: vm-long
-vm-long: deps ## Run the scripts of tests/vm/long in sequence, at full length (hours)
+vm-long: deps # Run the scripts of tests/vm/long in sequence, at full length (hours)
 	@tests/ci/test-deep.sh $$(tests/ci/test-deep.sh --list | grep ^long-)
 
 SEEDS ?= 2000
 FIRST ?= 1
 .PHONY: sim
-sim: deps ## Simulate SEEDS= clusters under faults, from seed FIRST=
-	$(CARGO) build -q --profile sim --workspace --bin ubs-sim
+sim: ## Simulate SEEDS= clusters under faults, from seed FIRST=
+	@tests/ci/deps.sh --for test
+	$(CARGO) build --profile sim -p ubs-sim
 	@$(TARGET)/sim/ubs-sim run --seeds $(SEEDS) --first $(FIRST) \
 	    --file tests/ubs-sim/seeds.txt --file tests/ubs-sim/deep-seeds.txt
 
 .PHONY: sim-canary
-sim-canary: deps ## Disable one mechanism at a time; the simulator must detect each (NAME= for one)
+sim-canary: deps # Disable one mechanism at a time; the simulator must detect each (NAME= for one)
 	@$(RUN) ubs-sim canary $(or $(NAME),--all) --known tests/ubs-sim/canaries.txt
 
 .PHONY: bench-store
-bench-store: deps ## Measure snapshots, generations and opening of one store into target/bench/store.json
+bench-store: deps # Measure snapshots, generations and opening of one store into target/bench/store.json
 	deploy/build.sh release
 	$(TARGET)/release/ubs-bench store $(if $(QUICK),--quick)
 
 .PHONY: bench-bucket
-bench-bucket: deps ## Measure backups and S3 replicas against MinIO into target/bench/bucket.json (ONLY=GROUP)
+bench-bucket: deps # Measure backups and S3 replicas against MinIO into target/bench/bucket.json (ONLY=GROUP)
 	deploy/build.sh release
 	UBS_S3_RUN='$(TARGET)/release/ubs-bench bucket $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))' tests/conform/s3.sh minio
 
 .PHONY: bench-metad
-bench-metad: deps ## Measure metad with thousands of simulated daemons, and data moves, into target/bench/metad.json
+bench-metad: deps # Measure metad with thousands of simulated daemons, and data moves, into target/bench/metad.json
 	deploy/build.sh release
 	$(TARGET)/release/ubs-bench scale $(if $(QUICK),--quick)
 
 .PHONY: bench-nbd
-bench-nbd: deps ## Measure the NBD front end
+bench-nbd: deps # Measure the NBD front end
 	deploy/build.sh release
 	UBS_PROGRAMS=$(TARGET)/release tests/nbd/bench.sh
 
 STATES ?= 1000000
 .PHONY: crash
-crash: deps ## Test the store's recovery from STATES= simulated power cuts, from history FIRST=
-	UBS_CRASH_STATES=$(STATES) UBS_CRASH_FIRST=$(FIRST) $(CARGO) test -q --workspace --lib \
+crash: deps # Test the store's recovery from STATES= simulated power cuts, from history FIRST=
+	UBS_CRASH_STATES=$(STATES) UBS_CRASH_FIRST=$(FIRST) $(CARGO) test -q -p store --lib \
 	    every_crash_state -- --nocapture
 
 .PHONY: demo-vm
-demo-vm: deps ## Run the demo on a block device, in a VM on each of three kernels (UBS_VM_SUITE= for one)
+demo-vm: deps # Run the demo on a block device, in a VM on each of three kernels (UBS_VM_SUITE= for one)
 	@PROFILE=$(PROFILE) tests/demo/run.sh vm
 
 .PHONY: demo
@@ -145,11 +154,11 @@ demo: ## Start a cluster, import a file system, kill servers under load, and ver
 	@PROFILE=$(if $(filter file,$(origin PROFILE)),quick,$(PROFILE)) tests/demo/run.sh
 
 .PHONY: upgrade
-upgrade: deps ## Upgrade clusters of 0.3, 0.2 and 0.1 under load, and roll back (FROM= for one release)
+upgrade: deps # Upgrade clusters of 0.3, 0.2 and 0.1 under load, and roll back (FROM= for one release)
 	@tests/upgrade/run.sh $(FROM)
 
 .PHONY: drills
-drills: deps ## Test the manual's procedures on a secure cluster (DRILL="NAME..." for some)
+drills: deps # Test the manual's procedures on a secure cluster (DRILL="NAME..." for some)
 	@PROFILE=$(PROFILE) tests/drills/run.sh $(DRILL)
 
 .PHONY: drills-s3
@@ -157,27 +166,27 @@ drills-s3: deps ## Test the manual's procedures that need a bucket against MinIO
 	@tests/drills/s3_replicas/run.sh $(DRILL)
 
 .PHONY: drills-shared
-drills-shared: deps ## Test pools, limits and local reads with real daemons (DRILL="NAME..." for some)
+drills-shared: deps # Test pools, limits and local reads with real daemons (DRILL="NAME..." for some)
 	@PROFILE=$(PROFILE) tests/drills/shared_cluster/run.sh $(DRILL)
 
 .PHONY: drills-switchover
-drills-switchover: deps ## Test the switchover of a live migration with real daemons (DRILL="NAME..." for some)
+drills-switchover: deps # Test the switchover of a live migration with real daemons (DRILL="NAME..." for some)
 	@PROFILE=$(PROFILE) tests/drills/switchover/run.sh $(DRILL)
 
 .PHONY: tla
-tla: deps ## Check the models with TLC at small sizes, including the expected failures (minutes)
+tla: deps # Check the models with TLC at small sizes, including the expected failures (minutes)
 	@$(CARGO) xtask tla
 
 .PHONY: tla-long
-tla-long: deps ## Check the models at larger sizes (LIMIT= seconds for each)
+tla-long: deps # Check the models at larger sizes (LIMIT= seconds for each)
 	@$(CARGO) xtask tla --long $(if $(LIMIT),--limit-s $(LIMIT))
 
 .PHONY: trace
-trace: deps ## Check traces of the code against the models; faulty traces must be rejected
+trace: deps # Check traces of the code against the models; faulty traces must be rejected
 	@$(CARGO) xtask trace
 
 .PHONY: bench
-bench: deps ## Measure performance against its budgets into target/bench/report.json (QUICK=1, ONLY=T6,T16)
+bench: deps # Measure performance against its budgets into target/bench/report.json (QUICK=1, ONLY=T6,T16)
 	deploy/build.sh release
 	$(if $(ONLY),,$(CARGO) build -q -p vmtest)
 	$(TARGET)/release/ubs-bench suite $(if $(QUICK),--quick) \

@@ -3,11 +3,10 @@
 #   tests/ci/check.sh                      the uncommitted changes, or the last commit if there are none
 #   tests/ci/check.sh BASE                 the changes since that commit
 #   tests/ci/check.sh --crates-of FILE...  only prints the crates to which the files belong
+# With TEST=TEXT, it only runs the unit tests of those crates whose names contain TEXT.
 set -uo pipefail
 cd "$(dirname "$0")/../.." || exit
 . tests/ci/steps.sh
-# The number of random histories: a quarter of the default of `cargo test`.
-export PROPTEST_CASES=${PROPTEST_CASES:-64}
 
 refuse() { echo "check: $*" >&2; exit 2; }
 changed_files() { { git diff -z --name-only --no-renames "$1" -- && git ls-files -z --others --exclude-standard; } | tr '\0' '\n'; }
@@ -25,19 +24,10 @@ crate_name() { awk -F'"' '/^name = / { print $2; exit }' "$1/Cargo.toml"; }
 
 cargo_test() {
     if has cargo-nextest; then
-        "$cargo" nextest run --no-fail-fast --no-tests=warn --status-level=slow "$@"
+        "$cargo" nextest run --no-fail-fast --no-tests=warn --status-level=slow "$@" -- ${TEST:+"$TEST"}
     else
-        "$cargo" test -q --no-fail-fast "$@"
+        "$cargo" test -q --no-fail-fast "$@" -- ${TEST:+"$TEST"}
     fi
-}
-# `--workspace --lib` would compile the tests of all libraries, and `--package` alone would compile dependencies again
-# with fewer features. Selecting the crates without a library too adds their features, but nothing to compile.
-library_tests() { # library_tests CRATE...
-    local folder crates=("$@")
-    for folder in $(git ls-files '*/Cargo.toml' | crate_folders); do
-        [ -f "$folder/src/lib.rs" ] || crates+=("$(crate_name "$folder")")
-    done
-    cargo_test --lib "${crates[@]/#/--package=}"
 }
 
 if [ "${1:-}" = --crates-of ]; then
@@ -59,12 +49,15 @@ for folder in $(crate_folders <<< "$files"); do
     for file in "$folder"/src/bin/*.rs; do [ ! -f "$file" ] || programs+=("$(basename "$file" .rs)"); done
 done
 
-step fmt "$cargo" fmt --all --check
-step layers program xtask layers
-[ ${#libraries[@]} = 0 ] || step "libraries: ${libraries[*]}" library_tests "${libraries[@]}"
+if [ -z "${TEST:-}" ]; then
+    step fmt "$cargo" fmt --all --check
+    step layers program xtask layers
+fi
+[ ${#libraries[@]} = 0 ] || step "libraries: ${libraries[*]}" cargo_test --lib "${libraries[@]/#/--package=}"
 [ ${#programs[@]} = 0 ] || step "programs: ${programs[*]}" cargo_test --workspace "${programs[@]/#/--bin=}"
 [ -n "${libraries[*]}${programs[*]}" ] || skip tests "no crate has changed"
-[ ${#integration[@]} = 0 ] || skip "integration tests" "${integration[*]} changed; run \`make test\`"
+[ ${#integration[@]} = 0 ] || skip "integration tests" "${integration[*]} changed; run \`make verify\`"
 shared=$(grep -E '^(Cargo\.(toml|lock)$|\.cargo/|capnp/schema/)' <<< "$files")
-[ -z "$shared" ] || skip "dependent crates" "${shared//$'\n'/ } changed; run \`make test\`"
-report
+[ -z "$shared" ] || skip "dependent crates" "${shared//$'\n'/ } changed; run \`make verify\`"
+report || exit
+[ -z "${TEST:-}" ] || [ "$tests_passed" -gt 0 ] || refuse "no unit test of the changed crates has '$TEST' in its name"

@@ -3,22 +3,41 @@
 cargo=${CARGO:-cargo}
 export CARGO=$cargo
 passed=() failed=() skipped=()
+# Single tests, as the summary lines of the runners count them.
+tests_passed=0 tests_failed=0
 
 has() { command -v "$1" > /dev/null; }
+# Prints the CPU seconds of the finished children of a process.
+cpu_seconds() { sed 's/.*) //' "/proc/$1/stat" | awk -v ticks="$(getconf CLK_TCK)" '{ print int(($14 + $15) / ticks) }'; }
+count_tests() { # count_tests OUTPUT_FILE
+    local good bad
+    read -r good bad < <(sed 's/\x1b\[[0-9;]*m//g' "$1" | awk '
+        /^test result: |^ +Summary \[/ {
+            for (i = 2; i <= NF; i++) {
+                if ($i ~ /^passed/) good += $(i - 1)
+                if ($i ~ /^(failed|timed|exec)/) bad += $(i - 1)
+            }
+        }
+        /^[0-9]+ seeds, .* failed$/ { good += $1 - $(NF - 1); bad += $(NF - 1) }
+        END { print good + 0, bad + 0 }')
+    tests_passed=$((tests_passed + good)) tests_failed=$((tests_failed + bad))
+}
 # step NAME COMMAND...
 # Exit code 77 means that the step was skipped; the last line of its output gives the reason.
 step() {
-    local name=$1 began=$SECONDS out
+    local name=$1 began=$SECONDS shell=$BASHPID cpu out
     shift
+    cpu=$(cpu_seconds "$shell")
     out=$(mktemp)
     printf '\n== %s: %s\n' "$name" "$*"
     "$@" 2>&1 | tee "$out"
     case ${PIPESTATUS[0]} in
-        0) passed+=("$name ($((SECONDS - began)) s)") ;;
+        0) passed+=("$name ($((SECONDS - began)) s, $(($(cpu_seconds "$shell") - cpu)) s of CPU)") ;;
         77) skipped+=("$name: $(tail -n 1 "$out")") ;;
         124) failed+=("$name: timed out after $((SECONDS - began)) s") ;;
         *) failed+=("$name") ;;
     esac
+    count_tests "$out"
     rm -f "$out"
 }
 needs_root() { [ "$(id -u)" = 0 ] || { echo "needs root"; return 77; }; }

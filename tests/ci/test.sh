@@ -1,22 +1,24 @@
 #!/usr/bin/env bash
 # The tests that run before every change lands. The long ones are in tests/ci/test-deep.sh.
-#   tests/ci/test.sh         all Rust tests, the demo, NBD clients, and clusters in the simulator
-#   tests/ci/test.sh lint    the checks that only read the sources
-#   tests/ci/test.sh verify  both
+#   tests/ci/test.sh TIER...
+# TIER is one of:
+#   core    the tests of the core crates, and ten clusters in the simulator
+#   system  all other Rust tests and regression seeds, the demo, NBD clients, and the files for deployment
+#   lint    the checks that only read the sources
 set -uo pipefail
 cd "$(dirname "$0")/../.." || exit
 . tests/ci/steps.sh
-# The number of random histories: a quarter of the default of `cargo test`.
-export PROPTEST_CASES=${PROPTEST_CASES:-64}
-wanted=${1:-test}
+core_crates=(control-state nvmf store volume)
+core_seeds=10
 
-rust_tests() {
+seeds() { grep -v '^#' tests/ubs-sim/seeds.txt; }
+simulate() { "$cargo" run -q -p ubs-sim -- run --seeds 0 --file <(seeds | sed -n "$1p"); } # simulate FIRST,LAST
+# Many tests wait for processes, so the runners get more threads than there are cores.
+run_tests() { # run_tests CARGO_ARGUMENT...
     if has cargo-nextest; then
-        # Many tests wait for processes, so run more tests than there are cores.
-        "$cargo" nextest run --workspace --no-fail-fast --test-threads $((4 * $(nproc))) -E 'not binary(vm)'
+        "$cargo" nextest run --no-fail-fast --test-threads $((4 * $(nproc))) "$@"
     else
-        "$cargo" test --workspace --exclude vmtest --lib --bins --tests --no-fail-fast &&
-            "$cargo" test -p vmtest --lib --bins
+        "$cargo" test --no-fail-fast "$@" -- --test-threads $((2 * $(nproc)))
     fi
 }
 ignored_tests() { # ignored_tests MODULE [WRAPPER...]
@@ -35,19 +37,31 @@ user_namespace_tests() {
     unshare --map-root-user --mount true || { echo "needs user namespaces"; return 77; }
     ignored_tests needs_user_namespaces
 }
-tests() {
-    # Tests start daemons of other packages, but cargo builds a program only for the tests of its own package.
-    step build "$cargo" build --workspace --bins --tests --examples
-    [ ${#failed[@]} = 0 ] || return 0
-    step tests rust_tests
+# Runs a step that compiles, and returns whether it has passed.
+build_step() { # build_step NAME CARGO_ARGUMENT...
+    local failures=${#failed[@]}
+    step "$1" "$cargo" build --timings "${@:2}"
+    [ ${#failed[@]} = "$failures" ]
+}
+core() {
+    local packages=("${core_crates[@]/#/--package=}")
+    build_step core-build "${packages[@]}" --package=ubs-sim --bins --tests || return 0
+    step core-tests run_tests "${packages[@]}" --tests
+    step core-sim simulate "1,$core_seeds"
+}
+system() {
+    build_step build --workspace --bins --tests --examples || return 0
+    export UBS_PROGRAMS_BUILT=1
+    step tests run_tests --workspace "${core_crates[@]/#/--exclude=}" --tests
     step root-tests root_tests
     step user-namespace-tests user_namespace_tests
-    step sim program ubs-sim run --seeds 0 --file tests/ubs-sim/seeds.txt
+    step sim simulate "$((core_seeds + 1)),\$"
     step demo tests/demo/run.sh
     step nbd-clients tests/nbd/clients.sh
     step libvirt-hook tests/libvirt/test_hook.py
     step proxmox-plugin prove tests/proxmox/plugin.t
     step layers program xtask layers
+    step shared-build tests/ci/shared-build.sh
     step test-runner tests/ci/test-runner.sh
     step units tests/deploy/units.sh
     step monitoring tests/deploy/monitoring.sh
@@ -68,10 +82,10 @@ lint() {
     step docs env RUSTDOCFLAGS="-D warnings" "$cargo" doc --workspace --no-deps --document-private-items
 }
 
-case $wanted in
-    test) tests ;;
-    lint) lint ;;
-    verify) tests; lint ;;
-    *) echo "test.sh: '$wanted' is not a mode; use test, lint or verify" >&2; exit 2 ;;
-esac
-report
+for tier in "${@:-}"; do
+    [[ $tier =~ ^(core|system|lint)$ ]] || { echo "test.sh: '$tier' is not a tier; use core, system or lint" >&2; exit 2; }
+done
+for tier; do "$tier"; done
+report || { echo "FAILED: ${failed[*]} ($tests_failed of $((tests_passed + tests_failed)) tests and seeds)"; exit 1; }
+[ "$*" = lint ] || echo "tests: $tests_passed passed, $tests_failed failed"
+[ "$*" != core ] || echo "These were the core crates and the simulator. To test the programs and everything else, run: make verify"

@@ -177,7 +177,7 @@ pub(crate) fn run_many(many: &Many) -> Result<bool> {
 
 /// Returns the command that prints a seed's timeline, from the root of the repository.
 fn replay(seed: u64) -> String {
-    format!("cargo run -q -p ubs-sim -- --seed {seed} --trace")
+    format!("cargo run -p ubs-sim -- --seed {seed} --trace")
 }
 
 fn print_text(summary: &Summary, missing: &[&str], elapsed_s: f64) {
