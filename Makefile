@@ -162,7 +162,7 @@ drills: deps # Test the manual's procedures on a secure cluster (DRILL="NAME..."
 	@PROFILE=$(PROFILE) tests/drills/run.sh $(DRILL)
 
 .PHONY: drills-s3
-drills-s3: deps ## Test the manual's procedures that need a bucket against MinIO (DRILL="NAME..." for some)
+drills-s3: deps # Test the manual's procedures that need a bucket against MinIO (DRILL="NAME..." for some)
 	@tests/drills/s3_replicas/run.sh $(DRILL)
 
 .PHONY: drills-shared
