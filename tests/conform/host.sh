@@ -33,8 +33,8 @@ disconnected() {
     wait_for 20 "$CTRL to disappear" test ! -e "/sys/class/nvme/$CTRL"
 }
 
-# field COMMAND-OUTPUT NAME: the value of `name : value`.
-field() { printf '%s\n' "$1" | sed -n "s/^$2 *: *//p" | head -n 1; }
+# nvme_field COMMAND-OUTPUT NAME: the value of `name : value`.
+nvme_field() { printf '%s\n' "$1" | sed -n "s/^$2 *: *//p" | head -n 1; }
 
 # bytes_of OFFSET COUNT (in blocks of 4096): a checksum of what the device holds there.
 bytes_of() { dd if="$DEV" bs=4096 skip="$1" count="$2" iflag=direct 2> /dev/null | sha256sum; }
@@ -51,15 +51,15 @@ identifies() {
     say 'identify'
     nvme list
     _ctrl=$(nvme id-ctrl "/dev/$CTRL")
-    same 'subnqn' "$NQN" "$(field "$_ctrl" subnqn)"
-    [ -n "$(field "$_ctrl" sn)" ] || fail 'no serial number'
-    same 'sqes' 0x66 "$(field "$_ctrl" sqes)"
-    same 'cqes' 0x44 "$(field "$_ctrl" cqes)"
-    case $(field "$_ctrl" nn) in '' | 0) fail 'no namespaces allowed' ;; esac
+    same 'subnqn' "$NQN" "$(nvme_field "$_ctrl" subnqn)"
+    [ -n "$(nvme_field "$_ctrl" sn)" ] || fail 'no serial number'
+    same 'sqes' 0x66 "$(nvme_field "$_ctrl" sqes)"
+    same 'cqes' 0x44 "$(nvme_field "$_ctrl" cqes)"
+    case $(nvme_field "$_ctrl" nn) in '' | 0) fail 'no namespaces allowed' ;; esac
     _ns=$(nvme id-ns "$DEV")
     same 'block size' 4096 "$(blockdev --getss "$DEV")"
-    [ "$(($(field "$_ns" nsze)))" -gt 0 ] || fail 'namespace without size'
-    same 'size' "$(($(field "$_ns" nsze) * 4096))" "$(blockdev --getsize64 "$DEV")"
+    [ "$(($(nvme_field "$_ns" nsze)))" -gt 0 ] || fail 'namespace without size'
+    same 'size' "$(($(nvme_field "$_ns" nsze) * 4096))" "$(blockdev --getsize64 "$DEV")"
     nvme ns-descs "$DEV" | grep -qE 'uuid|nguid|eui64' || fail 'namespace without an identity'
     nvme list-ns "/dev/$CTRL" | grep -q 0x1 || fail 'no active namespace listed'
     nvme smart-log "/dev/$CTRL" > /dev/null
@@ -110,7 +110,7 @@ refuses_nonsense() {
     refuses 'an unknown log page' nvme get-log "/dev/$CTRL" -i 0xbf -l 512
     # The target may return zeroes (inactive namespace) or an error (invalid namespace).
     _none=$(nvme id-ns "/dev/$CTRL" -n 4096 2> /dev/null) || _none='nsze : 0'
-    same 'size of a namespace that is not there' 0 "$(($(field "$_none" nsze)))"
+    same 'size of a namespace that is not there' 0 "$(($(nvme_field "$_none" nsze)))"
     refuses 'a subsystem that is not there' \
         nvme connect -t tcp -a "$ADDRESS" -s "$PORT" -n "${NQN}x" --ctrl-loss-tmo=0
     is_live || fail 'the connection did not survive the invalid commands'

@@ -20,7 +20,7 @@ csi-sanity --csi.endpoint=/run/clientd.sock --csi.controllerendpoint=/run/contro
     --ginkgo.no-color --ginkgo.succinct > /tmp/sanity.out 2>&1 || {
     grep -E '\[FAIL\]|Expected|rpc error|desc =' /tmp/sanity.out | head -n 60
     tail -n 40 /tmp/sanity.out
-    lose "csi-sanity"
+    fail "csi-sanity"
 }
 tail -n 5 /tmp/sanity.out
 wait_for 60 "all volumes to be deleted" no_volumes

@@ -9,9 +9,9 @@
 manual() { # manual COMMAND [OPTIONS]: runs a command, which must appear verbatim in the manual
     grep -qF -- "$1" /usr/lib/ubs/install.md || fail "the manual does not contain the command: $1"
     say "$1"
-    bash -c "$1 ${2:-}" || { told; fail "$1"; }
+    bash -c "$1 ${2:-}" || fail "$1"
 }
-told() { journalctl --no-pager --lines=60 --output=cat --unit=metad --unit='storaged*' --unit=clientd; }
+show_logs() { journalctl --no-pager --lines=60 --output=cat --unit=metad --unit='storaged*' --unit=clientd; }
 
 say "two more machines"
 cat > /usr/lib/udev/rules.d/70-test-disks.rules << 'END'
@@ -86,12 +86,11 @@ head -c 50M /dev/urandom > /srv/data/random
 reboot_in_order
 # vm: cut
 . /usr/lib/ubs/prelude.sh
-told() { journalctl --boot --no-pager --lines=80 --output=cat --unit=metad --unit='storaged*' --unit=clientd --unit=srv-data.mount; }
-lose() { told; fail "$@"; }
+show_logs() { journalctl --boot --no-pager --lines=80 --output=cat --unit=metad --unit='storaged*' --unit=clientd --unit=srv-data.mount; }
 is_back() { findmnt /srv/data && (cd /srv/data && sha256sum --check --quiet /var/tmp/sums); }
 
 wait_for 600 "the volume to be mounted automatically" findmnt /srv/data
-is_back || lose "the data is not there after the reboot"
+is_back || fail "the data is not there after the reboot"
 
 say "upgrade under load"
 truncate -s 32M /srv/data/load
@@ -101,19 +100,19 @@ before=$(ubsctl --version)
 apt install /newer/*.deb | tee /var/tmp/said
 for daemon in metad storaged clientd; do
     grep -q "systemctl restart $daemon" /var/tmp/said || fail "the upgrade did not tell the operator to restart $daemon"
-    systemctl is-active $daemon > /dev/null || lose "the upgrade stopped $daemon"
+    systemctl is-active $daemon > /dev/null || fail "the upgrade stopped $daemon"
 done
 whole() { ubsctl volume show data -o json | grep -q '"state": "online"'; }
 for daemon in metad storaged2 storaged3 storaged clientd; do
     wait_for 120 "a fully replicated volume before the restart of $daemon" whole
     say "restart $daemon"
-    systemctl restart $daemon || lose "$daemon did not restart"
+    systemctl restart $daemon || fail "$daemon did not restart"
 done
 wait_for 120 "a fully replicated volume after the restarts" whole
 kill -INT $verify
-wait $verify || { cat /var/tmp/verify.out; lose "the load reported an error"; }
+wait $verify || { cat /var/tmp/verify.out; fail "the load reported an error"; }
 tail -n 3 /var/tmp/verify.out
-is_back || lose "the data is not there after the upgrade"
+is_back || fail "the data is not there after the upgrade"
 
 say "remove"
 if apt remove -y ublkstor-client > /var/tmp/said 2>&1; then fail "clientd was removed while a volume was mounted"; fi
@@ -129,4 +128,4 @@ apt install /newer/*.deb
 wait_for 60 "metad" ubsctl cluster status
 ubsctl volume attach data --on node1 --wait
 findmnt /srv/data || mount /srv/data
-is_back || lose "the data was not kept"
+is_back || fail "the data was not kept"

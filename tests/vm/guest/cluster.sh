@@ -12,7 +12,7 @@ mount_cluster() {
 # Each server has two stores, or $stores, of 384 MiB, or $store_bytes.
 cluster_up() {
     load_block_driver
-    ubsctl dev up --dir $dir --stores "${stores:-2}" --store-bytes "${store_bytes:-402653184}" --timeout "${UBS_TEST_UP_SECONDS:-90}" "$@" > /tmp/up.out || { cat /tmp/up.out; lose "dev up"; }
+    ubsctl dev up --dir $dir --stores "${stores:-2}" --store-bytes "${store_bytes:-402653184}" --timeout "${UBS_TEST_UP_SECONDS:-90}" "$@" > /tmp/up.out || { cat /tmp/up.out; fail "dev up"; }
     UBS_METAD=$(sed -n 's/^address = "\(.*\)"/\1/p' $dir/metad1.toml | tr '\n' ',' | sed 's/,$//')
     export UBS_METAD
 }
@@ -24,18 +24,11 @@ new_cluster() {
 }
 
 cluster_down() {
-    ubsctl dev down --dir $dir > /dev/null || lose "dev down"
+    ubsctl dev down --dir $dir > /dev/null || fail "dev down"
     umount /mnt/cluster
 }
 
-# lose MESSAGE: prints the end of every daemon's log, and fails.
-lose() {
-    for _log in $dir/*.log; do
-        echo "--- $_log"
-        tail -n "${TAIL:-25}" "$_log"
-    done
-    fail "$@"
-}
+show_logs() { tail_logs "${TAIL:-25}" $dir/*.log; }
 
 # second_host NAME: starts or restarts another clientd on this machine, and sets $second to its process ID.
 second_host() {
@@ -46,17 +39,13 @@ second_host() {
     second=$!
 }
 
-field() { # field NAME: the first value of a JSON field, from standard input
-    sed -n "s/.*\"$1\" *: *\"\{0,1\}\([^\",]*\).*/\1/p" | head -n 1
-}
-
 state_is() { [ "$(ubsctl volume show "$1" -o json | field state)" = "$2" ]; }
 
 # attach NAME HOST: sets $dev.
 attach() {
-    ubsctl volume attach "$1" --on "$2" --wait --timeout 60 > /tmp/attach.out || { cat /tmp/attach.out; lose "attach $1 on $2"; }
+    ubsctl volume attach "$1" --on "$2" --wait --timeout 60 > /tmp/attach.out || { cat /tmp/attach.out; fail "attach $1 on $2"; }
     dev=$(ubsctl volume show "$1" -o json | field device)
-    [ -b "$dev" ] || lose "no device: '$dev'"
+    [ -b "$dev" ] || fail "no device: '$dev'"
 }
 
 # Prints the name and process ID of every running daemon.
@@ -67,20 +56,20 @@ pid_of() { daemons | awk -v n="$1" '$1 == n {print $2}'; }
 # ends PID CODE WHAT: waits for a background command, which must exit with CODE.
 ends() {
     _code=0
-    _limit=$(($(cut -d. -f1 /proc/uptime) + 120))
+    _limit=$(($(now) + 120))
     while kill -0 "$1" 2> /dev/null; do
-        [ "$(cut -d. -f1 /proc/uptime)" -lt $_limit ] || lose "$3: did not end"
+        [ "$(now)" -lt $_limit ] || fail "$3: did not end"
         sleep 0.5
     done
     wait "$1" || _code=$?
-    [ "$_code" = "$2" ] || { cat /tmp/verify*.out; lose "$3: exit code $_code, expected $2"; }
+    [ "$_code" = "$2" ] || { cat /tmp/verify*.out; fail "$3: exit code $_code, expected $2"; }
 }
 
 # moves WHAT [SECONDS]: checks that IO on $dev makes progress, and that the background load $verify is still running.
 moves() {
     _before=$(done_count)
     wait_for "${2:-60}" "IO after $1" goes_on
-    kill -0 $verify 2> /dev/null || { ends $verify 0 "the load"; lose "the load ended early"; }
+    kill -0 $verify 2> /dev/null || { ends $verify 0 "the load"; fail "the load ended early"; }
 }
 done_count() { awk '{print $1 + $5 + $12}' /sys/block/${dev##*/}/stat; }
 goes_on() { [ "$(done_count)" -gt "$((_before + 40))" ]; }
@@ -101,10 +90,10 @@ same_replicas() {
     for _name in "$@"; do
         _volume=$(ubsctl volume show "$_name" -o json | field id)
         ubs-verify compare --volume "$_volume" $dir/storaged[123]/store*.img \
-            > /tmp/compare.out || { cat /tmp/compare.out; lose "the replicas of $_name differ"; }
+            > /tmp/compare.out || { cat /tmp/compare.out; fail "the replicas of $_name differ"; }
         cat /tmp/compare.out
         # The comparison skips replicas that are not in sync, so check that it covered all three.
-        grep -q ' 0 differ, in .*/storaged1/.*/storaged2/.*/storaged3/' /tmp/compare.out || lose "a replica of $_name was left out"
+        grep -q ' 0 differ, in .*/storaged1/.*/storaged2/.*/storaged3/' /tmp/compare.out || fail "a replica of $_name was left out"
     done
 }
 # For a detached volume. If a store is out of sync, the state is "detached,degraded".

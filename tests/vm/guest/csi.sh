@@ -43,7 +43,7 @@ kube() {
     play_kubernetes "$@" > /tmp/kube.out 2> /tmp/kube.err || {
         cat /tmp/kube.err
         tail -n 20 /tmp/controller.log /tmp/node.log
-        lose "kube $*"
+        fail "kube $*"
     }
     said=$(cat /tmp/kube.out)
 }
@@ -51,12 +51,15 @@ kube() {
 kube_refuses() {
     _word=$1
     shift
-    if KUBE_RETRY_S=0 play_kubernetes "$@" > /tmp/kube.out 2> /tmp/kube.err; then lose "kube $* was accepted"; fi
-    grep -q "$_word" /tmp/kube.err || { cat /tmp/kube.err; lose "kube $*: the error does not contain $_word"; }
+    if KUBE_RETRY_S=0 play_kubernetes "$@" > /tmp/kube.out 2> /tmp/kube.err; then fail "kube $* was accepted"; fi
+    grep -q "$_word" /tmp/kube.err || { cat /tmp/kube.err; fail "kube $*: the error does not contain $_word"; }
 }
 
 no_volumes() { [ "$(ubsctl volume ls -o name | wc -l)" = 0 ]; }
 csi_down() {
     kill "$controller" "$node"
-    wait "$controller" "$node" || lose "the driver did not exit cleanly"
+    wait "$controller" "$node" || fail "the driver did not exit cleanly"
 }
+
+# size_of PATH: the size of its file system, in MiB.
+size_of() { df -P -m "$1" | awk 'END {print $2}'; }

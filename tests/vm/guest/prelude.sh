@@ -1,22 +1,12 @@
 # Shared functions for guest scripts. Source it first: `. /usr/lib/ubs/prelude.sh`.
 set -eu
+. /usr/lib/ubs/lib.sh
 # An emulated processor is 10 to 20 times slower than a real one. With the default timers, three idle members of metad
 # use half of one, and elections time out under load.
 export UBS_DEV_HEARTBEAT_MS=2000
-
-say() { printf '== %s\n' "$*"; }
-fail() { printf 'FAILED: %s\n' "$*"; exit 1; }
-
-# wait_for SECONDS WHAT COMMAND...: poll COMMAND until it succeeds.
-wait_for() {
-    _left=$(($1 * 10)) _what=$2
-    shift 2
-    while ! "$@" > /dev/null 2>&1; do
-        _left=$((_left - 1))
-        [ "$_left" -gt 0 ] || fail "timed out waiting for $_what"
-        sleep 0.1
-    done
-}
+# For the same reason, the time that a polled command takes does not count towards a timeout.
+wait_clock=pauses
+wait_output=/tmp/waits.out
 
 # load_block_driver: loads ublk, or NBD if the kernel has no ublk or UBS_TEST_DRIVER=nbd. Sets $device_prefix.
 load_block_driver() {
@@ -29,9 +19,6 @@ load_block_driver() {
         export UBS_CLIENTD__NBD__DEVICES=true UBS_CLIENTD__UBLK__ENABLED=false
     fi
 }
-
-# same WHAT EXPECTED ACTUAL
-same() { [ "$2" = "$3" ] || fail "$1: expected '$2', got '$3'"; }
 
 # refuses WHAT COMMAND...: COMMAND must fail.
 refuses() {

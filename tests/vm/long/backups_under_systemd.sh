@@ -13,31 +13,24 @@
 # vm: file=docs/operating/schedules.md:/usr/lib/ubs/manual/schedules.md
 . /usr/lib/ubs/prelude.sh
 
-fail_with_logs() {
+show_logs() {
     journalctl --no-pager --lines=80 --output=short-monotonic \
         --unit=metad --unit=storaged --unit=clientd --unit=ubs-backups --unit=s3
-    fail "$@"
 }
 # Runs a command, which must be in the manual word for word.
 manual() {
     grep -rqF -- "$1" /usr/lib/ubs/manual || fail "the manual does not have the command: $1"
     say "$1"
-    sh -c "$1" || fail_with_logs "$1"
+    sh -c "$1" || fail "$1"
 }
-# Like wait_for, but polls once a second and shows the logs on a timeout.
-eventually() { # eventually SECONDS WHAT COMMAND...
-    deadline=$(($(date +%s) + $1)) what=$2
-    shift 2
-    until "$@" > /tmp/eventually.out 2>&1; do
-        [ "$(date +%s)" -lt "$deadline" ] || { cat /tmp/eventually.out; fail_with_logs "timed out waiting for $what"; }
-        sleep 1
-    done
-}
+# The timeouts of this script allow for emulation.
+unset wait_clock
+wait_pause() { sleep 1; }
 mount_volume() {
-    ubsctl volume attach data --on node1 --wait --timeout 120 || fail_with_logs "attach"
-    eventually 60 "the device" test -b /dev/ublkstor/data
+    ubsctl volume attach data --on node1 --wait --timeout 120 || fail "attach"
+    wait_for 60 "the device" test -b /dev/ublkstor/data
     [ "$1" = existing ] || mkfs.ext4 -q /dev/ublkstor/data
-    mount /dev/ublkstor/data /mnt || fail_with_logs "mount"
+    mount /dev/ublkstor/data /mnt || fail "mount"
 }
 
 say "a cluster of one machine, and an S3 server"
@@ -58,11 +51,11 @@ cd /
 modprobe ublk_drv
 systemd-run --unit=s3 s3s-fs --host 127.0.0.1 --port 9000 --access-key key --secret-key secret /srv/s3
 systemctl enable --now metad
-eventually 300 "a leader" ubsctl cluster status
-ubsctl store prepare /dev/store || fail_with_logs "store prepare"
-systemctl enable --now storaged clientd || fail_with_logs "the start of the daemons"
+wait_for 300 "a leader" ubsctl cluster status
+ubsctl store prepare /dev/store || fail "store prepare"
+systemctl enable --now storaged clientd || fail "the start of the daemons"
 store_is_online() { ubsctl store ls -o json | grep '"state": "online"'; }
-eventually 120 "the store" store_is_online
+wait_for 120 "the store" store_is_online
 
 say "the bucket file"
 printf '%s = "%s"\n' endpoint http://127.0.0.1:9000 region here bucket safe prefix ublkstor \
@@ -71,7 +64,7 @@ manual 'chown ublkstor: /etc/ublkstor/buckets/site.toml'
 manual 'chmod 0600 /etc/ublkstor/buckets/site.toml'
 
 say "a mounted volume with files"
-ubsctl volume create data --size 256MiB --replicas 1 --wait || fail_with_logs "volume create"
+ubsctl volume create data --size 256MiB --replicas 1 --wait || fail "volume create"
 mount_volume new
 head -c 12M /dev/urandom > /mnt/random
 cp -r /usr/lib/ubs /mnt/texts
@@ -83,7 +76,7 @@ manual 'ubsctl backup schedule data --bucket site --every 1h --keep 24'
 same "backups before the service runs" '' "$(ubsctl backup ls data --bucket site -o name 2> /dev/null)"
 systemctl enable --now ubs-backups.service
 has_backup() { ubsctl backup ls data --bucket site -o name | grep '^data@'; }
-eventually 300 "the scheduled backup" has_backup
+wait_for 300 "the scheduled backup" has_backup
 manual 'ubsctl backup verify data --bucket site'
 ubsctl backup schedule
 same "restarts of ubs-backups.service" 0 "$(systemctl show --value --property=NRestarts ubs-backups)"
@@ -91,21 +84,21 @@ same "restarts of ubs-backups.service" 0 "$(systemctl show --value --property=NR
 say "the volume is deleted"
 umount /mnt
 ubsctl volume detach data --wait
-ubsctl volume delete data --yes --with-snapshots --wait || fail_with_logs "volume delete"
+ubsctl volume delete data --yes --with-snapshots --wait || fail "volume delete"
 
 say "an instant restore"
 manual 'ubsctl backup restore data --bucket site --instant'
 mount_volume existing
-(cd /mnt && sha256sum --check --quiet /tmp/sums) || fail_with_logs "the restored files differ"
+(cd /mnt && sha256sum --check --quiet /tmp/sums) || fail "the restored files differ"
 is_restored() { ubsctl volume show data -o json | grep '"restoresFrom": null'; }
-eventually 300 "the end of the restore" is_restored
+wait_for 300 "the end of the restore" is_restored
 
 say "the restored volume no longer needs the bucket"
 systemctl stop s3
 umount /mnt
-e2fsck -fn /dev/ublkstor/data || fail_with_logs "the file system is corrupt"
+e2fsck -fn /dev/ublkstor/data || fail "the file system is corrupt"
 mount /dev/ublkstor/data /mnt
-(cd /mnt && sha256sum --check --quiet /tmp/sums) || fail_with_logs "the restored files differ"
+(cd /mnt && sha256sum --check --quiet /tmp/sums) || fail "the restored files differ"
 umount /mnt
 for unit in metad storaged clientd; do
     same "restarts of $unit" 0 "$(systemctl show --value --property=NRestarts $unit)"

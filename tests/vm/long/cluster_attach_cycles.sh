@@ -15,7 +15,7 @@ cycle() { # cycle NUMBER: checks the data that the previous cycle wrote
     attach v dev
     same "the data in cycle $1" "$(($1 - 1))" "$(dd if="$dev" bs=4k count=1 iflag=direct 2> /dev/null | head -n 1)"
     yes "$1" | dd of="$dev" bs=4k count=1 iflag=fullblock oflag=direct 2> /dev/null # the detach must flush this
-    ubsctl volume detach v --wait > /dev/null || lose "detach $1"
+    ubsctl volume detach v --wait > /dev/null || fail "detach $1"
 }
 attach v dev
 yes 0 | dd of="$dev" bs=4k count=1 iflag=fullblock oflag=direct 2> /dev/null
@@ -36,5 +36,5 @@ awk -v cycles="$cycles" '
         if ($2 > files[$1] + 4) bad = bad " " $1 ":files"
         if ($1 !~ /^metad/ && $3 > kib[$1] + 2048 + 2 * cycles) bad = bad " " $1 ":memory"
     }
-    END {if (bad != "") {print "grown:" bad; exit 1}}' /tmp/before /tmp/after || lose "a daemon leaks files or memory"
+    END {if (bad != "") {print "grown:" bad; exit 1}}' /tmp/before /tmp/after || fail "a daemon leaks files or memory"
 cluster_down

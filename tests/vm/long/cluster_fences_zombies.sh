@@ -38,7 +38,7 @@ ubsctl volume force-detach v1 --yes
 attach v1 other
 new_dev=$dev
 [ "$new_dev" != "$zombie_dev" ] || fail "the same device: $new_dev"
-before=$(faults) || lose "metrics of the stores"
+before=$(faults) || fail "metrics of the stores"
 ubs-verify run $new_dev --journal /tmp/j --since unclean --depth 8 --rate 500 --seed 2 --ops 1500 > /tmp/verify-holder.out 2>&1 &
 holder_load=$!
 wait_for 60 "load of the new holder" some_writes $new_dev 100
@@ -47,12 +47,12 @@ say "the zombie wakes up"
 kill -CONT "$zombie"
 ends $zombie_load 3 "the zombie's load: IO errors"
 cat /tmp/verify-zombie.out
-after=$(faults) || lose "metrics of the stores"
+after=$(faults) || fail "metrics of the stores"
 say "commands that the stores have refused: $((after - before))"
-[ "$after" -gt "$before" ] || lose "no store has refused anything"
+[ "$after" -gt "$before" ] || fail "no store has refused anything"
 ends $holder_load 0 "the new holder's load"
 cat /tmp/verify-holder.out
-ubs-verify check $new_dev --journal /tmp/j > /tmp/verify-check.out || { cat /tmp/verify-check.out; lose "the new holder's data is not intact"; }
+ubs-verify check $new_dev --journal /tmp/j > /tmp/verify-check.out || { cat /tmp/verify-check.out; fail "the new holder's data is not intact"; }
 
 say "the holder is killed during writes, and its volume moves back"
 ubs-verify write $new_dev --journal /tmp/j --depth 8 --rate 500 --seed 3 --flush-every 40 > /tmp/verify-killed.out 2>&1 &
@@ -63,10 +63,10 @@ kill -9 $other
 wait $other 2> /dev/null || true
 ubsctl volume force-detach v1 --yes
 attach v1 dev
-ubs-verify check $dev --journal /tmp/j --since unclean > /tmp/verify-check.out || { cat /tmp/verify-check.out; lose "flushed data is gone"; }
+ubs-verify check $dev --journal /tmp/j --since unclean > /tmp/verify-check.out || { cat /tmp/verify-check.out; fail "flushed data is gone"; }
 cat /tmp/verify-check.out
-ubs-verify run $dev --journal /tmp/j --ops 300 --seed 4 > /tmp/verify-after.out || { cat /tmp/verify-after.out; lose "after the reconciliation"; }
-ubsctl volume detach v1 --wait || lose "detach"
+ubs-verify run $dev --journal /tmp/j --ops 300 --seed 4 > /tmp/verify-after.out || { cat /tmp/verify-after.out; fail "after the reconciliation"; }
+ubsctl volume detach v1 --wait || fail "detach"
 same_replicas v1
 
 say "the killed host restarts and removes its stale device"
@@ -75,5 +75,5 @@ second_host other
 other=$second
 ends $killed_load 3 "the load on the killed host's device"
 kill -TERM $other
-wait $other || lose "the second clientd did not exit cleanly"
+wait $other || fail "the second clientd did not exit cleanly"
 cluster_down

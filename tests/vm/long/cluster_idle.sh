@@ -52,6 +52,6 @@ awk -v s="$seconds" -v leader="$leader" '
         if (n > allowed) bad = bad " " $1 ":switches"
         if ($1 !~ /^metad/ && cpu > 0.015 * s) bad = bad " " $1 ":cpu"
     }
-    END {if (bad != "") {print "over budget:" bad; exit 1}}' /tmp/before /tmp/after || lose "not idle"
-ubsctl volume detach v1 --wait || lose "detach"
+    END {if (bad != "") {print "over budget:" bad; exit 1}}' /tmp/before /tmp/after || fail "not idle"
+ubsctl volume detach v1 --wait || fail "detach"
 cluster_down

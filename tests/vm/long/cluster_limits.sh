@@ -13,7 +13,7 @@ new_cluster --metads 1 --storageds 1
 page=$(sed -n 's/^metrics_listen = "\(.*\)"/\1/p' "$dir/clientd.toml")
 metric() { wget -q -O - "http://$page/metrics" | awk -v name="$1" 'index($1, name) == 1 {sum += $2; n++} END {if (n) print int(sum)}'; }
 add_volume() { # add_volume NUMBER
-    ubsctl volume create "v$1" --size 16MiB --shard 4MiB --replicas 1 --iops-max 100 --bytes-per-s-max 8MiB > /dev/null || lose "create v$1"
+    ubsctl volume create "v$1" --size 16MiB --shard 4MiB --replicas 1 --iops-max 100 --bytes-per-s-max 8MiB > /dev/null || fail "create v$1"
     attach "v$1" dev
     printf '[v%s]\nfilename=%s\n' "$1" "$dev" >> /tmp/jobs
 }
@@ -50,7 +50,7 @@ for _ in $(seq 60); do
     fi
     kill -0 "$load" 2> /dev/null || break
 done
-[ -n "${observed:-}" ] || lose "waiting requests hold buffers, or the guest cannot reach the limit of 100 IOPS"
+[ -n "${observed:-}" ] || fail "waiting requests hold buffers, or the guest cannot reach the limit of 100 IOPS"
 ends "$load" 0 "the load on one volume"
 check_rates 1 1 400
 
@@ -62,12 +62,12 @@ start_load "$volumes" 60 128k
 wait_for 60 "writes on all volumes" all_write
 say "$(metric ubs_host_buffer_bytes) bytes of buffers are in use, and $idle when idle"
 queued=$(awk '{print $1 + $2}' "/sys/block/${dev##*/}/inflight")
-[ "$queued" -gt 0 ] || lose "the load has ended before the kill of clientd"
+[ "$queued" -gt 0 ] || fail "the load has ended before the kill of clientd"
 say "$queued requests of the last volume are in flight"
 ubsctl dev kill --dir "$dir" clientd > /dev/null
 ubsctl dev start --dir "$dir" clientd > /dev/null
 ends "$load" 0 "the load on all volumes"
 check_rates "$volumes" 2 8192
 
-for i in $(seq "$volumes"); do ubsctl volume detach "v$i" --wait > /dev/null || lose "detach v$i"; done
+for i in $(seq "$volumes"); do ubsctl volume detach "v$i" --wait > /dev/null || fail "detach v$i"; done
 cluster_down

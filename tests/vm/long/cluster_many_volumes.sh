@@ -18,8 +18,8 @@ ubsctl dev start --dir $dir clientd > /dev/null
 
 say "$volumes volumes"
 for i in $(seq "$volumes"); do
-    ubsctl volume create v$i --size 4MiB --shard 4MiB > /dev/null || lose "create v$i"
-    ubsctl volume attach v$i --on dev > /dev/null || lose "attach v$i"
+    ubsctl volume create v$i --size 4MiB --shard 4MiB > /dev/null || fail "create v$i"
+    ubsctl volume attach v$i --on dev > /dev/null || fail "attach v$i"
 done
 online() { ubsctl volume ls -o json | grep -c '"state": "online"'; }
 all_online() { [ "$(online)" = "$volumes" ]; }
@@ -30,7 +30,7 @@ same "devices" "$volumes" "$(cut -d' ' -f2 /tmp/devices | sort -u | grep -c /dev
 
 say "each volume has its own data"
 while read -r v dev; do
-    yes "$v" | dd of="$dev" bs=4k count=4 iflag=fullblock oflag=direct conv=fsync 2> /dev/null || lose "write $v"
+    yes "$v" | dd of="$dev" bs=4k count=4 iflag=fullblock oflag=direct conv=fsync 2> /dev/null || fail "write $v"
 done < /tmp/devices
 holds_its_own() {
     while read -r v dev; do
@@ -66,7 +66,7 @@ holds_its_own
 wait_for 600 "all volumes to be online after the restart of the servers" all_online
 
 say "all are detached"
-for i in $(seq "$volumes"); do ubsctl volume detach v$i > /dev/null || lose "detach v$i"; done
+for i in $(seq "$volumes"); do ubsctl volume detach v$i > /dev/null || fail "detach v$i"; done
 no_devices() { ! ls /dev/ublkb* 2> /dev/null; }
 wait_for 600 "the devices to disappear" no_devices
 cluster_down

@@ -29,8 +29,8 @@ for name in v1 v2; do ubsctl volume create $name --size 16MiB --replicas 3 --wai
 id=$(ubsctl store ls -o json | awk -v uuid="$uuid" -F'[:,]' '/"id"/ {id = $2 + 0} index($0, uuid) {print id}')
 is_on_victim() { ubsctl volume show "$1" -o json | grep -q "\"store\": $id,\{0,1\}\$"; }
 if is_on_victim v1; then affected=v1 other=v2; else affected=v2 other=v1; fi
-is_on_victim $affected || lose "store-$id is in neither volume"
-is_on_victim $other && lose "store-$id is in both volumes"
+is_on_victim $affected || fail "store-$id is in neither volume"
+is_on_victim $other && fail "store-$id is in both volumes"
 attach $other dev
 ubs-verify run "$dev" --journal /tmp/j2 --fresh --rate 20 --depth 2 > /tmp/verify2.out 2>&1 &
 beside=$!
@@ -45,8 +45,8 @@ only_the_victim_is_faulted() {
     wait_for 120 "$affected to continue without it" state_is $affected degraded
     moves "the fault"
     ubsctl store ls
-    online_stores 5 || lose "another store is affected"
-    state_is $other online || lose "$other has lost a replica"
+    online_stores 5 || fail "another store is affected"
+    state_is $other online || fail "$other has lost a replica"
     same "the process of storaged2" "$storaged2" "$(pid_of storaged2)"
 }
 
@@ -67,7 +67,7 @@ ends $verify 0 "the load"
 ends $beside 0 "the load on the other volume"
 
 say "the machine loses power"
-for name in v1 v2; do ubsctl volume detach $name --wait || lose "detach"; done
+for name in v1 v2; do ubsctl volume detach $name --wait || fail "detach"; done
 ubsctl volume create v3 --size 64MiB --replicas 3 --wait
 attach v3 dev
 sync
@@ -95,7 +95,7 @@ done
 cluster_up --metads 1
 is_attached() { dev=$(ubsctl volume show v3 -o json | field device); [ -b "$dev" ]; }
 wait_for 120 "the device" is_attached
-ubs-verify check "$dev" --journal /tmp/j --since unclean || lose "flushed data is gone"
-ubsctl volume detach v3 --wait || lose "detach"
+ubs-verify check "$dev" --journal /tmp/j --since unclean || fail "flushed data is gone"
+ubsctl volume detach v3 --wait || fail "detach"
 same_replicas v1 v2 v3
-ubsctl dev down --dir "$dir" > /dev/null || lose "dev down"
+ubsctl dev down --dir "$dir" > /dev/null || fail "dev down"

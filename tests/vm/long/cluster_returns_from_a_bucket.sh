@@ -33,7 +33,7 @@ for member in metad1 metad2 metad3; do
     ubsctl dev start --dir $dir $member > /dev/null
 done
 wait_for 120 "a leader" ubsctl cluster status
-ubsctl volume create data --size 128MiB --wait || lose "a volume"
+ubsctl volume create data --size 128MiB --wait || fail "a volume"
 attach data dev
 mkfs.ext4 -q "$dev"
 mount "$dev" /mnt/files
@@ -41,12 +41,12 @@ cp -r /usr/lib/ubs /etc /mnt/files
 head -c 20m /dev/urandom > /mnt/files/random
 sums() { (cd /mnt/files && find . -type f | sort | xargs sha256sum); }
 sync
-ubsctl backup create data --bucket site --timeout 600 || lose "the first backup"
+ubsctl backup create data --bucket site --timeout 600 || fail "the first backup"
 head -c 3m /dev/urandom > /mnt/files/more
 rm -r /mnt/files/ubs
 sums > /tmp/sums
 sync
-ubsctl backup create data --bucket site --timeout 600 || lose "the second backup"
+ubsctl backup create data --bucket site --timeout 600 || fail "the second backup"
 echo "after the last backup" > /mnt/files/lost
 sync
 all_is_sent() {
@@ -65,15 +65,15 @@ for daemon in metad1 metad2 metad3 storaged1 storaged2 storaged3; do
 done
 
 say "metad is restored"
-metad --config $dir/metad1.toml --restore dev || lose "the restore of metad"
+metad --config $dir/metad1.toml --restore dev || fail "the restore of metad"
 for member in metad1 metad2 metad3; do ubsctl dev start --dir $dir $member > /dev/null; done
 wait_for 120 "a leader" ubsctl volume ls
 ubsctl volume ls
 
 say "the lost objects are removed from metad"
 ubsctl volume force-detach data --yes
-umount /mnt/files || lose "the old device cannot be unmounted"
-ubsctl volume delete $(ubsctl volume ls -o name) --with-snapshots --now --yes || lose "the lost volume"
+umount /mnt/files || fail "the old device cannot be unmounted"
+ubsctl volume delete $(ubsctl volume ls -o name) --with-snapshots --now --yes || fail "the lost volume"
 ubsctl store rm $(ubsctl store ls -o name)
 ubsctl server rm $(ubsctl server ls -o name)
 no_device() { [ ! -e "$dev" ]; }
@@ -83,13 +83,13 @@ say "new stores are added, and the volume is restored from its newest backup"
 for daemon in storaged1 storaged2 storaged3; do ubsctl dev start --dir $dir $daemon > /dev/null; done
 three_stores() { [ "$(ubsctl store ls -o name | wc -l)" = 3 ]; }
 wait_for 120 "three new stores" three_stores
-ubsctl backup restore data --bucket site --timeout 600 || lose "the restore of the volume"
+ubsctl backup restore data --bucket site --timeout 600 || fail "the restore of the volume"
 attach data dev
 mount "$dev" /mnt/files
 sums > /tmp/sums.now
-cmp /tmp/sums /tmp/sums.now || { diff /tmp/sums /tmp/sums.now | head; lose "the restored files differ"; }
+cmp /tmp/sums /tmp/sums.now || { diff /tmp/sums /tmp/sums.now | head; fail "the restored files differ"; }
 say "$(wc -l < /tmp/sums) files were restored"
 umount /mnt/files
-ubsctl volume detach data --wait || lose "detach"
+ubsctl volume detach data --wait || fail "detach"
 cluster_down
 umount /mnt/bucket

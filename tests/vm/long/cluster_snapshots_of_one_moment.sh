@@ -26,26 +26,26 @@ bytes_max=67108864
 head -c $bytes_max /dev/zero | tr '\0' Z > /tmp/all
 written() {
     rm -f /tmp/image
-    ubsctl snapshot export "$1" | ubsctl snapshot import --to /tmp/image > /dev/null || lose "export of $1"
+    ubsctl snapshot export "$1" | ubsctl snapshot import --to /tmp/image > /dev/null || fail "export of $1"
     _bytes=$(cmp /tmp/image /tmp/all | sed -n 's/.* differ: [a-z]* \([0-9]*\),.*/\1/p')
-    [ -n "$_bytes" ] || lose "$1 is full: the load was too quick"
+    [ -n "$_bytes" ] || fail "$1 is full: the load was too quick"
     _bytes=$((_bytes - 1))
     blocks=$((_bytes / 4096))
-    cmp --ignore-initial=$_bytes:0 --bytes=$((bytes_max - _bytes)) /tmp/image /dev/zero || lose "$1 has data after block $blocks"
+    cmp --ignore-initial=$_bytes:0 --bytes=$((bytes_max - _bytes)) /tmp/image /dev/zero || fail "$1 has data after block $blocks"
 }
 whole() { state_is one online && state_is two online; }
 
 for name in a b c d e f; do
     [ $name != c ] || ubsctl dev kill --dir $dir storaged2 > /dev/null
     moves "the start of round $name"
-    ubsctl snapshot create one,two $name --timeout 60 > /tmp/snap.out || { cat /tmp/snap.out; ubsctl events | tail; lose "snapshots $name"; }
+    ubsctl snapshot create one,two $name --timeout 60 > /tmp/snap.out || { cat /tmp/snap.out; ubsctl events | tail; fail "snapshots $name"; }
     [ $name != d ] || ubsctl dev start --dir $dir storaged2 > /dev/null
 done
-ubsctl snapshot create one z --timeout 60 > /dev/null || lose "snapshot of one"
-ubsctl snapshot create two z --timeout 60 > /dev/null || lose "snapshot of two"
+ubsctl snapshot create one z --timeout 60 > /dev/null || fail "snapshot of one"
+ubsctl snapshot create two z --timeout 60 > /dev/null || fail "snapshot of two"
 kill -TERM $verify
 wait $verify || true
-grep -q 'err= 0' /tmp/fio.out || { cat /tmp/fio.out; lose "fio saw errors"; }
+grep -q 'err= 0' /tmp/fio.out || { cat /tmp/fio.out; fail "fio saw errors"; }
 
 before=0
 for name in a b c d e f; do
@@ -54,8 +54,8 @@ for name in a b c d e f; do
     written two@$name
     two=$blocks
     say "snapshots $name: $one and $two blocks"
-    [ $((one - two)) = 0 ] || [ $((one - two)) = 1 ] || lose "the snapshots are not consistent with each other"
-    [ "$one" -gt $before ] || lose "nothing was written since the previous snapshot"
+    [ $((one - two)) = 0 ] || [ $((one - two)) = 1 ] || fail "the snapshots are not consistent with each other"
+    [ "$one" -gt $before ] || fail "nothing was written since the previous snapshot"
     before=$one
 done
 written one@z
@@ -63,12 +63,12 @@ one=$blocks
 written two@z
 two=$blocks
 say "separate snapshots: $one and $two blocks"
-[ $((two - one)) -gt 1 ] || lose "this load cannot distinguish a group snapshot from separate snapshots"
+[ $((two - one)) -gt 1 ] || fail "this load cannot distinguish a group snapshot from separate snapshots"
 
 wait_for 90 "fully replicated volumes" whole
-ubsctl volume detach one --wait || lose "detach"
-ubsctl volume detach two --wait || lose "detach"
+ubsctl volume detach one --wait || fail "detach"
+ubsctl volume detach two --wait || fail "detach"
 same_replicas one two
 kill -TERM $second
-wait $second || lose "the second clientd did not exit cleanly"
+wait $second || fail "the second clientd did not exit cleanly"
 cluster_down

@@ -32,8 +32,8 @@ stuck=$(ubsctl store ls -o json | awk -v uuid="$uuid" -F'[:,]' '/"id"/ {id = $2 
 is_on() { ubsctl volume show "$1" -o json | grep -q "\"store\": $2,\{0,1\}\$"; }
 set -- v1 v2
 is_on v1 "$stuck" || { set -- v2 v1; between=$dev dev=$dev2 dev2=$between; }
-is_on "$1" "$stuck" || lose "store-$stuck is in neither volume"
-is_on "$2" "$stuck" && lose "store-$stuck is in both volumes"
+is_on "$1" "$stuck" || fail "store-$stuck is in neither volume"
+is_on "$2" "$stuck" && fail "store-$stuck is in both volumes"
 
 ubs-verify run $dev2 --journal /tmp/j2 --fresh --rate 50 --depth 4 > /tmp/verify2.out 2>&1 &
 beside=$!
@@ -48,7 +48,7 @@ wait_for 60 "$1 to continue without the disk" without "$1"
 moves "the disk is stuck" 60
 until=$(($(cut -d. -f1 /proc/uptime) + seconds))
 while [ "$(cut -d. -f1 /proc/uptime)" -lt $until ]; do
-    state_is "$2" online || lose "$2 has lost its replica on the healthy disk"
+    state_is "$2" online || fail "$2 has lost its replica on the healthy disk"
     sleep 1
 done
 ubsctl store ls | grep storaged2
@@ -63,7 +63,7 @@ wait_for 300 "$1 to be fully replicated" whole "$1"
 kill -TERM $verify $beside
 ends $verify 0 "the load"
 ends $beside 0 "the load on the other volume"
-for v in v1 v2; do ubsctl volume detach $v --wait > /dev/null || lose "detach $v"; done
+for v in v1 v2; do ubsctl volume detach $v --wait > /dev/null || fail "detach $v"; done
 same_replicas v1 v2
 cluster_down
 dmsetup remove disk

@@ -37,10 +37,10 @@ for one in 1 2 3; do cached_store $one; done
 cluster_up
 device() { dev=$(ubsctl volume show v1 -o json | field device); [ -b "$dev" ]; }
 wait_for 90 "the device" device
-ubs-verify check $dev --journal /tmp/j --since unclean > /tmp/verify.out || { cat /tmp/verify.out; lose "flushed data is gone"; }
+ubs-verify check $dev --journal /tmp/j --since unclean > /tmp/verify.out || { cat /tmp/verify.out; fail "flushed data is gone"; }
 cat /tmp/verify.out
-ubs-verify run $dev --journal /tmp/j --depth 8 --seed 2 --ops 300 > /tmp/verify.out || { cat /tmp/verify.out; lose "after the reconciliation"; }
-ubsctl volume detach v1 --wait || lose "detach"
+ubs-verify run $dev --journal /tmp/j --depth 8 --seed 2 --ops 300 > /tmp/verify.out || { cat /tmp/verify.out; fail "after the reconciliation"; }
+ubsctl volume detach v1 --wait || fail "detach"
 same_replicas v1
 losetup --detach-all
 no_drives() { [ -z "$(losetup --all)" ]; }

@@ -75,13 +75,13 @@ while [ $round -lt "$cuts" ] || { [ $count = 0 ] && [ $round -lt $((cuts + 8)) ]
     wait_for 300 "a fully replicated volume after round $round" whole
     say "round $round: data was lost: $lost"
 done
-[ $count -gt 0 ] || lose "no power cut lost any data, so the drive has no cache"
+[ $count -gt 0 ] || fail "no power cut lost any data, so the drive has no cache"
 
 say "final verification"
 kill -TERM $verify
 ends $verify 0 "the load"
 cat /tmp/verify.out
-ubsctl volume detach v1 --wait || lose "detach"
+ubsctl volume detach v1 --wait || fail "detach"
 same_replicas v1
 cluster_down
 losetup -d $drive

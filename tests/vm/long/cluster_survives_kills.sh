@@ -65,7 +65,7 @@ done
 touch /tmp/restarted
 ends $fio 0 "fio"
 cat /tmp/verify-fio.out
-ubsctl volume detach v2 --wait || lose "detach of v2"
+ubsctl volume detach v2 --wait || fail "detach of v2"
 
 say "$(since) s: the target of a resilver is killed repeatedly"
 limit() { # limit BYTES: sets the resilver rate per second, starting with the next clientd
@@ -94,6 +94,6 @@ say "$(since) s: final verification"
 kill -TERM $verify
 ends $verify 0 "the load"
 cat /tmp/verify.out
-ubsctl volume detach v1 --wait || lose "detach"
+ubsctl volume detach v1 --wait || fail "detach"
 same_replicas v1 v2
 cluster_down

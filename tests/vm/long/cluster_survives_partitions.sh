@@ -28,7 +28,7 @@ port_of() { ubsctl dev status --dir $dir -o json | tr -d ' \n' | tr '{' '\n' | s
 store=$(port_of storaged3)
 metads="$(port_of metad1) $(port_of metad2) $(port_of metad3)"
 say "storaged3 at port $store, metad at $metads"
-[ -n "$store" ] && [ "$(echo $metads | wc -w)" = 3 ] || lose "no ports"
+[ -n "$store" ] && [ "$(echo $metads | wc -w)" = 3 ] || fail "no ports"
 
 ubsctl volume create v1 --size 64MiB --replicas 3 --wait
 attach v1 dev
@@ -65,7 +65,7 @@ sever $store
 _before=$(done_count)
 stands() { _seen=$(done_count) && sleep 3 && [ "$_seen" = "$(done_count)" ]; }
 wait_for 60 "writes that wait for metad" stands
-kill -0 $verify || { cat /tmp/verify.out; lose "a write failed instead of waiting"; }
+kill -0 $verify || { cat /tmp/verify.out; fail "a write failed instead of waiting"; }
 heal
 sever $store
 moves "metad is reachable again"
@@ -77,6 +77,6 @@ say "final verification"
 kill -TERM $verify
 ends $verify 0 "the load"
 cat /tmp/verify.out
-ubsctl volume detach v1 --wait || lose "detach"
+ubsctl volume detach v1 --wait || fail "detach"
 same_replicas v1
 cluster_down

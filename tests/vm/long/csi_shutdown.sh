@@ -14,10 +14,9 @@
 . /usr/lib/ubs/prelude.sh
 . /usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/csi.sh
-lose() {
+show_logs() {
     journalctl --no-pager --lines=80 --output=cat
     tail -n 20 /tmp/controller.log /tmp/node.log
-    fail "$@"
 }
 
 say "a node"
@@ -49,8 +48,8 @@ export UBS_METAD=127.0.0.1:7700
 systemctl daemon-reload
 systemctl enable --now metad
 wait_for 300 "a leader" ubsctl cluster status
-ubsctl store prepare /dev/store || lose "store prepare"
-systemctl enable --now storaged clientd || lose "the daemons"
+ubsctl store prepare /dev/store || fail "store prepare"
+systemctl enable --now storaged clientd || fail "the daemons"
 # The programs of a container see the host's mounts, and the host sees theirs.
 wait_for 300 "clientd" test -S /run/ublkstor/clientd/host.sock
 controller_up
@@ -62,7 +61,7 @@ wait_for 60 "the driver" test -S /run/controller.sock -a -S /run/clientd.sock
 say "pods with volumes"
 for name in plain encrypted; do
     [ $name = plain ] || export KUBE_KEY=secret-passphrase
-    ubsctl volume create $name --size 256MiB --replicas 1 --wait || lose "volume $name"
+    ubsctl volume create $name --size 256MiB --replicas 1 --wait || fail "volume $name"
     volume=$(ubsctl volume show $name -o json | field id)
     kube up "$volume" pod
     head -c 32M /dev/urandom > "$said/file"
@@ -77,21 +76,20 @@ reboot_in_order
 . /usr/lib/ubs/prelude.sh
 . /usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/csi.sh
-lose() {
+show_logs() {
     journalctl --boot=-1 --no-pager --lines=150 --output=short-monotonic
     journalctl --no-pager --lines=40 --output=cat
-    fail "$@"
 }
 begun=$(($(date +%s) - $(cut -d. -f1 /proc/uptime)))
 took=$((begun - $(cat /var/tmp/reboot)))
 say "the reboot took $took s"
 most=60
 [ "$(systemd-detect-virt)" = kvm ] || most=180
-[ $took -le "${UBS_TEST_REBOOT_SECONDS:-$most}" ] || lose "the reboot took too long"
+[ $took -le "${UBS_TEST_REBOOT_SECONDS:-$most}" ] || fail "the reboot took too long"
 # The kernel's clock watchdog also reports timeouts, when an emulated processor is late.
 # So do the daemons, when a connection is slow; their retries do not delay the shutdown.
 ! journalctl --boot=-1 | grep -vE 'kernel: clocksource:| (metad|storaged|clientd)\[[0-9]+\]: ' |
-    grep -E 'timed out|Failed unmounting' || lose "the shutdown waited for a timeout"
+    grep -E 'timed out|Failed unmounting' || fail "the shutdown waited for a timeout"
 
 say "the pods restart"
 export UBS_METAD=127.0.0.1:7700 KUBE_NODE=/run/clientd.sock

@@ -11,7 +11,6 @@ stores=1 UBS_TEST_DRIVER=nbd
 new_cluster --metads 1 --storageds 1
 # The daemons must not inherit the descriptor with which this script holds a device open.
 daemon() { ubsctl dev "$1" --dir "$dir" "$2" > /dev/null 5<&-; }
-now() { cut -d' ' -f1 /proc/uptime | tr -d .; }
 explains() { ubsctl volume explain v | grep -q "$1"; }
 read_block() { dd if="$1" of=/dev/null bs=4k count=1 iflag=direct 2> /dev/null; }
 has_new_device() { dev=$(ubsctl volume show v -o json | field device) && [ -b "$dev" ] && [ "$dev" != "$old" ]; }
@@ -25,17 +24,17 @@ orphan_device() {
     reader=$!
 }
 read_fails() {
-    began=$(now)
-    ! wait $reader || lose "the waiting read has succeeded"
-    echo "the waiting read failed after $(($(now) - began))0 ms"
+    began=$(uptime_ms)
+    ! wait $reader || fail "the waiting read has succeeded"
+    echo "the waiting read failed after $(($(uptime_ms) - began)) ms"
 }
 # The volume gets a new device. The old one stays failed, also after another restart.
 is_replaced() {
     wait_for 120 "a new device" has_new_device
     daemon kill clientd
     daemon start clientd
-    read_block "$dev" || lose "the new device does not work"
-    ! read_block "$old" || lose "the old device works again"
+    read_block "$dev" || fail "the new device does not work"
+    ! read_block "$old" || fail "the old device works again"
     exec 5<&-
     wait_for 20 "the removal of $old" test ! -e "$old"
 }
@@ -49,7 +48,7 @@ mkfs.ext4 -q -F -b 1024 /dev/nbd0
 mount /dev/nbd0 /mnt/plain
 cp /bin/busybox /mnt/plain
 umount /mnt/plain
-e2fsck -fn /dev/nbd0 > /dev/null || lose "the file system is corrupt"
+e2fsck -fn /dev/nbd0 > /dev/null || fail "the file system is corrupt"
 
 say "a device beside it, which is not offered on the socket"
 attach v dev
@@ -81,11 +80,11 @@ echo buffered >&5
 exec 5<&-
 wait_for 90 "the detach" state_is v detached
 wait_for 20 "the removal of $dev" test ! -e "$dev"
-read_block /dev/nbd0 || lose "the other program's device has failed"
+read_block /dev/nbd0 || fail "the other program's device has failed"
 nbd-client -d /dev/nbd0
 ubsctl volume detach plain --wait --timeout 60
 attach v dev
-[ -b "${dev}p1" ] || lose "the partition is missing"
+[ -b "${dev}p1" ] || fail "the partition is missing"
 same "the write" buffered "$(head -n 1 "$dev")"
 
 say "the only replica loses unflushed writes while clientd is down"
@@ -119,5 +118,5 @@ old=$dev
 exec 5< "$old"
 nbd-client -d "$old"
 is_replaced
-ubsctl volume detach v --wait --timeout 60 || lose "detach"
+ubsctl volume detach v --wait --timeout 60 || fail "detach"
 cluster_down

@@ -19,13 +19,13 @@ mount "$dev" /mnt/v
 
 say "$mib MiB of buffered writes"
 fio --name=fill --thread --filename=/mnt/v/data --size="${mib}M" --rw=write --bs=1M --buffer_pattern=0x5a \
-    --fallocate=none --end_fsync=1 --eta=never > /tmp/fio.out 2>&1 || { cat /tmp/fio.out; lose "the writes"; }
+    --fallocate=none --end_fsync=1 --eta=never > /tmp/fio.out 2>&1 || { cat /tmp/fio.out; fail "the writes"; }
 grep 'write: IOPS' /tmp/fio.out
 for at in 0 $((mib / 2)) $((mib - 1)); do
     dd if=/mnt/v/data of=/tmp/part bs=1M skip="$at" count=1 iflag=direct 2> /dev/null
     same "the bytes with the pattern in MiB $at" 1048576 "$(tr -cd Z < /tmp/part | wc -c)"
 done
-! dmesg | grep -E 'Out of memory|I/O error' || lose "the kernel reported a failure"
+! dmesg | grep -E 'Out of memory|I/O error' || fail "the kernel reported a failure"
 umount /mnt/v
-ubsctl volume detach v --wait --timeout 120 || lose "detach"
+ubsctl volume detach v --wait --timeout 120 || fail "detach"
 cluster_down

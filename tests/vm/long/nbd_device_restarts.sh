@@ -13,7 +13,6 @@ echo $((outage + 60)) > /proc/sys/kernel/hung_task_timeout_secs
 stores=1 UBS_TEST_DRIVER=nbd
 new_cluster --metads 1
 mkdir -p /mnt/v
-now() { cut -d' ' -f1 /proc/uptime | tr -d .; }
 takeovers() { grep -c 'taking over the device' "$dir/clientd.log" || true; }
 has_taken_over() { [ "$(takeovers)" -gt "$1" ]; }
 size_is() { [ "$(blockdev --getsize64 "$dev")" = $(($1 << 20)) ]; }
@@ -27,12 +26,12 @@ kill_clientd() { # kill_clientd SECONDS
     ubsctl dev kill --dir "$dir" clientd > /dev/null
     sleep "$1"
     ubsctl dev start --dir "$dir" clientd > /dev/null
-    started=$(now)
+    started=$(uptime_ms)
     wait_for 120 "the takeover" has_taken_over "$before"
-    ready=$(now)
-    wait $reader || lose "a read from before the kill has failed"
-    resumed=$(now)
-    echo "IO resumed $((resumed - ready))0 ms after the takeover, and $((resumed - started))0 ms after the start"
+    ready=$(uptime_ms)
+    wait $reader || fail "a read from before the kill has failed"
+    resumed=$(uptime_ms)
+    echo "IO resumed $((resumed - ready)) ms after the takeover, and $((resumed - started)) ms after the start"
     moves "the takeover"
 }
 
@@ -41,7 +40,7 @@ for io in ${UBS_TEST_IO:-uring poll}; do
     export UBS_CLIENTD__IO="$io"
     ubsctl dev stop --dir "$dir" clientd > /dev/null
     ubsctl dev start --dir "$dir" clientd > /dev/null
-    ubsctl volume create "$io" --size 64MiB --wait --timeout 60 || lose "create"
+    ubsctl volume create "$io" --size 64MiB --wait --timeout 60 || fail "create"
     attach "$io" dev
     same "the resend interval" 1000 "$(cat "/sys/block/${dev##*/}/queue/io_timeout")"
     mkfs.ext4 -q -F "$dev"
@@ -57,24 +56,24 @@ for io in ${UBS_TEST_IO:-uring poll}; do
     for _ in $(seq 2 "${UBS_TEST_KILLS:-10}"); do kill_clientd 0; done
 
     say "the volume grows, also while clientd is stopped"
-    ubsctl volume grow "$io" --size 96MiB --wait --timeout 60 || lose "grow"
+    ubsctl volume grow "$io" --size 96MiB --wait --timeout 60 || fail "grow"
     wait_for 60 "the device to grow" size_is 96
     ubsctl dev stop --dir "$dir" clientd > /dev/null
-    ubsctl volume grow "$io" --size 128MiB || lose "grow"
+    ubsctl volume grow "$io" --size 128MiB || fail "grow"
     ubsctl dev start --dir "$dir" clientd > /dev/null
     wait_for 120 "the device to grow" size_is 128
-    resize2fs "$dev" || lose "resize2fs"
+    resize2fs "$dev" || fail "resize2fs"
     moves "the growth"
 
     touch /tmp/stop
     ends $verify 0 fio
-    grep 'err= 0' /tmp/verify.out || lose "fio saw errors"
-    grep 'read: IOPS' /tmp/verify.out || lose "fio verified nothing"
+    grep 'err= 0' /tmp/verify.out || fail "fio saw errors"
+    grep 'read: IOPS' /tmp/verify.out || fail "fio verified nothing"
     umount /mnt/v
-    e2fsck -fn "$dev" > /tmp/fsck.out 2>&1 || { cat /tmp/fsck.out; lose "the file system is corrupt"; }
-    ubsctl volume detach "$io" --wait --timeout 60 || lose "detach"
+    e2fsck -fn "$dev" > /tmp/fsck.out 2>&1 || { cat /tmp/fsck.out; fail "the file system is corrupt"; }
+    ubsctl volume detach "$io" --wait --timeout 60 || fail "detach"
 done
-! dmesg | grep 'I/O error, dev nbd' || lose "the kernel reported IO errors"
+! dmesg | grep 'I/O error, dev nbd' || fail "the kernel reported IO errors"
 # shellcheck disable=SC2086 # one volume for each word
 same_replicas ${UBS_TEST_IO:-uring poll}
 cluster_down

@@ -25,7 +25,7 @@ END
 packs() { find /mnt/cluster/s3/safe -type f -name 'p0*' | sort; }
 
 say "an encrypted backup of a volume with 512-byte sectors"
-ubsctl volume create data --size 32MiB --sector-size 512 --wait || lose "a volume"
+ubsctl volume create data --size 32MiB --sector-size 512 --wait || fail "a volume"
 attach data dev
 mkfs.ext4 -q "$dev"
 mount "$dev" /mnt/files
@@ -33,7 +33,7 @@ cp -r /usr/lib/ubs /mnt/files
 head -c 3m /dev/urandom > /mnt/files/random
 checksums /mnt/files > /tmp/expected
 umount /mnt/files
-ubsctl backup create data --bucket site --timeout 600 || lose "the first backup"
+ubsctl backup create data --bucket site --timeout 600 || fail "the first backup"
 first=$(ubsctl backup ls data --bucket site -o name)
 first_pack=$(packs | head -n 1)
 ubsctl backup export "$first" --bucket site --to /tmp/export.img
@@ -42,11 +42,11 @@ same "the sector size" 512 "$(blockdev --getss "$device")"
 
 say "the backup is pruned, and clientd restarts"
 dd if=/dev/urandom of="$dev" bs=1M count=2 oflag=direct conv=fsync 2> /dev/null
-ubsctl backup create data --bucket site --full --keep 1 --timeout 600 || lose "the second backup"
+ubsctl backup create data --bucket site --full --keep 1 --timeout 600 || fail "the second backup"
 exits_with 5 "there is no backup $first" ubs-rescue map "$first" --bucket site
 ubsctl dev kill --dir "$dir" clientd > /dev/null
 ubsctl dev start --dir "$dir" clientd > /dev/null
-ubsctl volume detach data --wait || lose "detach"
+ubsctl volume detach data --wait || fail "detach"
 
 say "the device equals the export"
 cmp /tmp/export.img "$device" || fail "the device differs from the export"
@@ -55,7 +55,7 @@ checksums /mnt/files | cmp /tmp/expected - || fail "the files differ"
 umount /mnt/files
 kill -INT "$server"
 device_ends 0
-ubsctl backup prune data --bucket site --keep 1 || lose "the prune"
+ubsctl backup prune data --bucket site --keep 1 || fail "the prune"
 [ ! -e "$first_pack" ] || fail "the data of $first is still in the bucket"
 
 say "a lost object causes IO errors"
@@ -65,4 +65,4 @@ exits_with 1 "Input/output error" dd if="$device" of=/dev/null bs=4k count=1 ifl
 grep "corrupt or missing" /tmp/second.log || fail "the lost object is not named"
 kill -TERM "$server"
 device_ends 1
-ubsctl dev down --dir "$dir" > /dev/null || lose "dev down"
+ubsctl dev down --dir "$dir" > /dev/null || fail "dev down"

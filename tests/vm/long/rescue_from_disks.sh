@@ -8,12 +8,12 @@
 . /usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/rescue.sh
 
-same_files() { checksums "$1" | cmp /tmp/expected - || lose "the files in $1 differ"; }
+same_files() { checksums "$1" | cmp /tmp/expected - || fail "the files in $1 differ"; }
 
 say "a mounted volume with three replicas"
 new_cluster --metads 1
 mkdir -p /mnt/files /mnt/rescued
-ubsctl volume create data --size 64MiB --replicas 3 --wait || lose "a volume"
+ubsctl volume create data --size 64MiB --replicas 3 --wait || fail "a volume"
 uuid=$(ubsctl volume show data -o json | field id)
 attach data dev
 mkfs.ext4 -q "$dev"
@@ -56,10 +56,10 @@ same "the modification times of the stores" "$modified" "$(stat -c %y "$@")"
 
 say "metad is rebuilt"
 for one in 1 2 3; do ubs-rescue inventory --config "$dir/storaged$one.toml" > /tmp/server$one.json; done
-metad --config "$dir/metad1.toml" --rebuild /tmp/server1.json /tmp/server2.json /tmp/server3.json || lose "the rebuild"
+metad --config "$dir/metad1.toml" --rebuild /tmp/server1.json /tmp/server2.json /tmp/server3.json || fail "the rebuild"
 for daemon in metad1 storaged1 storaged2 storaged3 clientd; do ubsctl dev start --dir "$dir" $daemon > /dev/null; done
 # clientd fails the old device, because the rebuilt metad knows no attachment.
-timeout 120 umount /mnt/files || lose "the old device cannot be unmounted"
+timeout 120 umount /mnt/files || fail "the old device cannot be unmounted"
 
 say "the volume is attached normally"
 has_host() { ubsctl host ls -o name | grep -qx dev; }
@@ -70,6 +70,6 @@ same_files /mnt/files
 echo "after the rebuild" > /mnt/files/new
 umount /mnt/files
 say "$(wc -l < /tmp/expected) files are unchanged"
-ubsctl volume detach "$uuid" --wait || lose "detach"
+ubsctl volume detach "$uuid" --wait || fail "detach"
 same_replicas "$uuid"
 cluster_down

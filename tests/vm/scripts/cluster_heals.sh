@@ -19,12 +19,12 @@ blocks() {
 }
 put() { # put FIRST COUNT WORD: writes such blocks to the device
     blocks "$3" "$2" > /tmp/blocks
-    dd if=/tmp/blocks of=$dev bs=64k seek=$(($1 / 16)) oflag=direct conv=fsync 2> /tmp/dd.out || { cat /tmp/dd.out; lose "write"; }
+    dd if=/tmp/blocks of=$dev bs=64k seek=$(($1 / 16)) oflag=direct conv=fsync 2> /tmp/dd.out || { cat /tmp/dd.out; fail "write"; }
 }
 image=/mnt/cluster/dev/storaged3/store.img
 place() { # place WORD: prints the number of that block in the store of storaged3
     _at=$(LC_ALL=C grep -abo -m 1 -F "$1 " $image | head -n 1 | cut -d: -f1)
-    [ -n "$_at" ] || lose "$1 is not in the store"
+    [ -n "$_at" ] || fail "$1 is not in the store"
     echo $((_at / 4096))
 }
 corrupt() { # corrupt WORD [BY]: changes one bit of the block, or overwrites it with the block BY
@@ -44,7 +44,7 @@ new_cluster
 ubsctl volume create v1 --size 16MiB --replicas 3 --wait
 attach v1 dev
 put 0 1024 HEAD
-ubsctl snapshot create v1 s --timeout 60 || lose "snapshot"
+ubsctl snapshot create v1 s --timeout 60 || fail "snapshot"
 put 0 256 LATER
 
 say "blocks are corrupted while storaged is stopped, and scrubbed after its restart, with the volume attached"
@@ -59,18 +59,18 @@ for number in 1 2; do same "blocks healed on server $number" 0 "$(healed $number
 grep -E 'found a corrupt block|healed a block' $dir/storaged3.log | head -n 3
 
 say "the same with the volume detached"
-ubsctl volume detach v1 --wait || lose "detach"
+ubsctl volume detach v1 --wait || fail "detach"
 ubsctl dev stop --dir $dir storaged3 > /dev/null
 for block in LATER-00100 HEAD-00101 HEAD-00700; do corrupt $block; done
-ubsctl store fsck --data $image > /tmp/fsck.out 2>&1 && lose "the check did not find the corrupt data"
+ubsctl store fsck --data $image > /tmp/fsck.out 2>&1 && fail "the check did not find the corrupt data"
 same "blocks that the check finds" 3 "$(grep -c '^bad: ' /tmp/fsck.out)"
 ubsctl dev start --dir $dir storaged3 > /dev/null
 wait_for 90 "three more blocks to be healed" are_healed 8
-grep -q 'cannot be healed yet' $dir/storaged3.log && lose "a block remains corrupt"
+grep -q 'cannot be healed yet' $dir/storaged3.log && fail "a block remains corrupt"
 for number in 1 2; do same "blocks healed on server $number" 0 "$(healed $number)"; done
 
 same_replicas v1
 for number in 1 2 3; do
-    ubsctl store fsck --data $dir/storaged$number/store.img > /tmp/fsck.out || { cat /tmp/fsck.out; lose "store $number"; }
+    ubsctl store fsck --data $dir/storaged$number/store.img > /tmp/fsck.out || { cat /tmp/fsck.out; fail "store $number"; }
 done
 cluster_down

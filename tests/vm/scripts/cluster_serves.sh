@@ -33,7 +33,7 @@ ubsctl dev start --dir $dir storaged2
 leader=$(ubsctl status | sed -n 's/.*member \([0-9]\) leads.*/\1/p')
 say "the leader is metad$leader"
 ubsctl dev kill --dir $dir metad$leader
-wait $verify || { cat /tmp/fio.out; lose "fio failed"; }
+wait $verify || { cat /tmp/fio.out; fail "fio failed"; }
 grep -E 'err=|IOPS=' /tmp/fio.out
 grep -q 'err= 0' /tmp/fio.out || fail "fio saw errors"
 cmp /tmp/plain /mnt/v1/copy || fail "the copy differs"
@@ -46,7 +46,7 @@ ubsctl volume ls
 ubsctl resilver ls
 ubsctl events | tail -n 20
 umount /mnt/v1
-ubsctl volume detach v1 --wait || lose "detach"
+ubsctl volume detach v1 --wait || fail "detach"
 [ ! -e $dev ] || fail "$dev is still there"
 attach v1 dev
 e2fsck -fn $dev > /tmp/fsck.out 2>&1 || { cat /tmp/fsck.out; fail "the file system is damaged"; }

@@ -31,7 +31,7 @@ mkdir -p /mnt/v
 trims() {
     ubsctl volume create $1 --size $2 --replicas 3 --wait
     attach $1 dev
-    mkfs.$1 $dev > /tmp/mkfs.out 2>&1 || { cat /tmp/mkfs.out; lose "mkfs.$1"; }
+    mkfs.$1 $dev > /tmp/mkfs.out 2>&1 || { cat /tmp/mkfs.out; fail "mkfs.$1"; }
     mount $dev /mnt/v
     sync
     count_used
@@ -43,7 +43,7 @@ trims() {
     _medium=$(on_medium)
     rm /mnt/v/file
     sync
-    fstrim /mnt/v || lose "fstrim"
+    fstrim /mnt/v || fail "fstrim"
     wait_for 60 "the stores to free the space that $1 trimmed" less $((_full - 3 * 38000000))
     # The store trims only space whose release is durable, which takes another flush.
     echo > /mnt/v/next
@@ -53,7 +53,7 @@ trims() {
 }
 
 refuses "checking a store that is in use" ubsctl store fsck "$drive"
-grep -q "in use by a running store" /tmp/refuses.out || { cat /tmp/refuses.out; lose "unexpected output from fsck"; }
+grep -q "in use by a running store" /tmp/refuses.out || { cat /tmp/refuses.out; fail "unexpected output from fsck"; }
 say "ext4"
 trims ext4 96MiB
 say "growth while it is mounted"
@@ -67,21 +67,21 @@ size_is() { # size_is MIB
 }
 wait_for 60 "the larger device, without storaged3" size_is 160
 ubsctl dev start --dir $dir storaged3 > /dev/null
-resize2fs $dev > /tmp/resize.out 2>&1 || { cat /tmp/resize.out; lose "resize2fs"; }
-dd if=/dev/urandom of=/mnt/v/more bs=1M count=90 conv=fsync 2> /dev/null || lose "there is no space in the grown file system"
+resize2fs $dev > /tmp/resize.out 2>&1 || { cat /tmp/resize.out; fail "resize2fs"; }
+dd if=/dev/urandom of=/mnt/v/more bs=1M count=90 conv=fsync 2> /dev/null || fail "there is no space in the grown file system"
 same "the earlier data" "$sum" "$(sha256sum < /mnt/v/kept)"
 whole() { state_is ext4 online; }
 wait_for 90 "a fully replicated volume" whole
 umount /mnt/v
-ubsctl volume detach ext4 --wait || lose "detach"
+ubsctl volume detach ext4 --wait || fail "detach"
 same_replicas ext4
 for one in 1 2 3; do ubsctl dev start --dir $dir storaged$one > /dev/null; done
 attach ext4 dev
 mount $dev /mnt/v
 same "the earlier data, after another attach" "$sum" "$(sha256sum < /mnt/v/kept)"
 umount /mnt/v
-ubsctl volume detach ext4 --wait || lose "detach"
-ubsctl volume delete ext4 --yes --wait || lose "deletion"
+ubsctl volume detach ext4 --wait || fail "detach"
+ubsctl volume delete ext4 --yes --wait || fail "deletion"
 # All space is freed except the store's metadata and the 1/32 that it keeps for reuse.
 wait_for 60 "the device to free the space of the volume" below $((blank + 24000000))
 
@@ -93,21 +93,21 @@ blocks() { stat -f -c %b /mnt/v; }
 before=$(blocks)
 ubsctl volume grow xfs --size 400MiB --wait
 wait_for 60 "the larger device" size_is 400
-xfs_growfs /mnt/v > /tmp/grow.out 2>&1 || { cat /tmp/grow.out; lose "xfs_growfs"; }
+xfs_growfs /mnt/v > /tmp/grow.out 2>&1 || { cat /tmp/grow.out; fail "xfs_growfs"; }
 same "blocks of 4 KiB that xfs has gained" $((80 * 256)) $(($(blocks) - before))
 # xfs spreads directories over its allocation groups, one of which is new.
 for one in 1 2 3 4 5; do
     mkdir /mnt/v/$one
-    dd if=/dev/urandom of=/mnt/v/$one/file bs=1M count=1 conv=fsync 2> /dev/null || lose "a write to the grown file system"
+    dd if=/dev/urandom of=/mnt/v/$one/file bs=1M count=1 conv=fsync 2> /dev/null || fail "a write to the grown file system"
 done
 sum=$(cat /mnt/v/*/file | sha256sum)
 umount /mnt/v
-ubsctl volume detach xfs --wait || lose "detach"
+ubsctl volume detach xfs --wait || fail "detach"
 attach xfs dev
 mount $dev /mnt/v
 same "what was written after the growth, after another attach" "$sum" "$(cat /mnt/v/*/file | sha256sum)"
 umount /mnt/v
-ubsctl volume detach xfs --wait || lose "detach"
+ubsctl volume detach xfs --wait || fail "detach"
 ubsctl meta fsck
 ubsctl dev stop --dir $dir storaged2 > /dev/null
 losetup -d "$drive"

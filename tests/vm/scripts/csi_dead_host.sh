@@ -42,24 +42,24 @@ taken=$(cut -d. -f1 /proc/uptime)
 kube up "$volume" b --block
 new=$said
 say "detached after $((taken - begun)) s, attached to the other host $(($(cut -d. -f1 /proc/uptime) - taken)) s later"
-[ $((taken - begun)) -ge 8 ] || lose "the volume was detached from a host that had reported recently"
-ubs-verify check "$new" --journal /tmp/j --since unclean > /tmp/verify.out || { cat /tmp/verify.out; lose "flushed data is gone"; }
+[ $((taken - begun)) -ge 8 ] || fail "the volume was detached from a host that had reported recently"
+ubs-verify check "$new" --journal /tmp/j --since unclean > /tmp/verify.out || { cat /tmp/verify.out; fail "flushed data is gone"; }
 cat /tmp/verify.out
 
 say "the old host resumes"
 kill -CONT "$other"
 ends $load 3 "the old host's load: IO errors"
-ubs-verify check "$new" --journal /tmp/j > /tmp/verify.out || { cat /tmp/verify.out; lose "a write from the old host was accepted"; }
+ubs-verify check "$new" --journal /tmp/j > /tmp/verify.out || { cat /tmp/verify.out; fail "a write from the old host was accepted"; }
 # kubelet ends the old pod. Its mount would otherwise refer to the next device with the same number.
 export KUBE_NODE=/run/other.sock
 kube down "$volume" a --staged
-! mount | grep -q " $old " || lose "the old pod's device is still mounted"
+! mount | grep -q " $old " || fail "the old pod's device is still mounted"
 export KUBE_NODE=/run/clientd.sock
 kube down "$volume" b
 kube delete "$volume"
 kill_now "$there"
 node=$here
 kill -TERM "$other"
-wait "$other" || lose "the second clientd did not exit cleanly"
+wait "$other" || fail "the second clientd did not exit cleanly"
 csi_down
 cluster_down

@@ -25,12 +25,11 @@ export PATH="/tmp/failing:$PATH"
 stores=1
 new_cluster --metads 1
 csi_up
-size_of() { df -P -m "$1" | awk 'END {print $2}'; }
 is_released() { ! grep -q "$1" /proc/mounts && ! grep -qs "$1" /sys/block/dm-*/dm/name; }
 # finish VOLUME POD: the pod terminates, and its volume must leave the node.
 finish() {
     kube down "$1" "$2"
-    is_released "$1" || lose "volume $1 is still mounted or open"
+    is_released "$1" || fail "volume $1 is still mounted or open"
     kube delete "$1"
 }
 # kubelet then is uncertain about every mount, and repeats its calls for the running pods.
@@ -43,7 +42,7 @@ for name in plain encrypted; do
     volume=$said
     touch /tmp/resize-fails
     kube_refuses "^Internal: .*injected failure" up "$volume" a
-    is_released "$volume" || lose "a final error has left the volume mounted or open"
+    is_released "$volume" || fail "a final error has left the volume mounted or open"
 
     say "$name: staging and publishing fail for a running pod"
     rm /tmp/resize-fails
@@ -55,7 +54,7 @@ for name in plain encrypted; do
     kube_refuses "^Aborted: .*injected failure" up "$volume" a --staged
     (KUBE_KEY=''; export KUBE_KEY; kube_refuses "^Aborted: .*is empty" up "$volume" a) || exit 1
     rm /tmp/resize-fails
-    grep -q " $path " /proc/mounts || lose "the pod has lost its volume"
+    grep -q " $path " /proc/mounts || fail "the pod has lost its volume"
     finish "$volume" a
 done
 unset KUBE_KEY
@@ -81,7 +80,7 @@ kube up "$large" a --fs xfs --read-only
 path=$said
 before=$(size_of "$path")
 kube grow "$large" a 480
-[ "$(size_of "$path")" -gt $((before + 50)) ] || lose "the file system has not grown"
+[ "$(size_of "$path")" -gt $((before + 50)) ] || fail "the file system has not grown"
 finish "$large" a
 kube delete "$small"
 

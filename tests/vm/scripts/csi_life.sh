@@ -14,10 +14,9 @@ stores=1 # two would take longer to start
 new_cluster --metads 1
 csi_up
 fill() { # fill PATH MIB: sets $sum
-    dd if=/dev/urandom of="$1" bs=1M count="$2" conv=fsync 2> /dev/null || lose "write of $1"
+    dd if=/dev/urandom of="$1" bs=1M count="$2" conv=fsync 2> /dev/null || fail "write of $1"
     sum=$(head -c $(($2 << 20)) "$1" | sha256sum)
 }
-size_of() { df -P -m "$1" | awk 'END {print $2}'; }
 
 # Merges adjacent ranges.
 merge() { awk 'NR > 1 && $1 == end {end += $2; next} NR > 1 {print begin, end - begin} {begin = $1; end = $1 + $2} END {if (NR) print begin, end - begin}'; }
@@ -52,8 +51,8 @@ restored=$said
 kube up "$restored" b --read-only
 path=$said
 same "the restored file" "$first" "$(sha256sum < "$path/file")"
-[ ! -e "$path/other" ] || lose "the snapshot contains later writes"
-[ "$(size_of "$path")" -gt 75 ] || lose "the file system is smaller than its volume"
+[ ! -e "$path/other" ] || fail "the snapshot contains later writes"
+[ "$(size_of "$path")" -gt 75 ] || fail "the file system is smaller than its volume"
 refuses "a write by a read-only pod" touch "$path/new"
 
 say "a clone of that volume, which grows while it is mounted"
@@ -63,18 +62,18 @@ kube up "$copy" c
 path=$said
 same "the copied file" "$first" "$(sha256sum < "$path/file")"
 kube grow "$copy" c 160
-fallocate -l 90M "$path/more" || lose "the file system has not grown"
+fallocate -l 90M "$path/more" || fail "the file system has not grown"
 
 say "two concurrent claims, a block device and an xfs, and a group snapshot of both"
 play_kubernetes claim raw 32 --block > /tmp/raw &
 one=$!
-play_kubernetes claim xfs 320 > /tmp/xfs || lose "a concurrent claim"
+play_kubernetes claim xfs 320 > /tmp/xfs || fail "a concurrent claim"
 ends $one 0 "a concurrent claim"
 raw=$(cat /tmp/raw) xfs=$(cat /tmp/xfs)
 kube up "$raw" d --block
 fill "$said" 8
 kube up "$xfs" f --fs xfs
-mount | grep -q "$said type xfs" || lose "no xfs at $said"
+mount | grep -q "$said type xfs" || fail "no xfs at $said"
 kube group both "$raw" "$xfs"
 group=$said
 same "snapshots of the group" 2 "$(printf '%s\n' "$group" | wc -l)"
@@ -90,6 +89,6 @@ kube down "$xfs" f
 for one in $restored $copy $raw $xfs; do kube delete "$one"; done
 for one in $s1 $s2 $group; do kube delete-snapshot "$one"; done
 wait_for 60 "all volumes to be deleted" no_volumes
-! mount | grep -q "/dev/$device_prefix" || lose "something is mounted"
+! mount | grep -q "/dev/$device_prefix" || fail "something is mounted"
 csi_down
 cluster_down

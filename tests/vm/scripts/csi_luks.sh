@@ -19,7 +19,6 @@ csi_up
 export KUBE_KEY=secret-passphrase
 device_of() { ubsctl volume show "$1" -o json | field device; }
 is_open() { cat /sys/block/dm-*/dm/name 2> /dev/null | grep -q ublkstor-; }
-size_of() { df -P -m "$1" | awk 'END {print $2}'; }
 
 say "the underlying device contains no plaintext"
 kube claim safe 64
@@ -32,11 +31,11 @@ sync
 sum=$(sha256sum < "$path/file")
 dev=$(device_of safe)
 same "the format of the device" crypto_LUKS "$(blkid -p -s TYPE -o value "$dev")"
-! grep -q READ-BY-PODS-ONLY "$dev" || lose "the pod's data is on the device in plaintext"
+! grep -q READ-BY-PODS-ONLY "$dev" || fail "the pod's data is on the device in plaintext"
 
 say "it grows while it is mounted"
 kube grow "$volume" a 96
-[ "$(size_of "$path")" -gt 65 ] || lose "the file system has not grown"
+[ "$(size_of "$path")" -gt 65 ] || fail "the file system has not grown"
 
 say "an operator detaches the volume; the next pod gets a new device and no stale mapping"
 ubsctl volume force-detach safe --yes
@@ -48,7 +47,7 @@ same "mappings" 1 "$(cat /sys/block/dm-*/dm/name | grep -c ublkstor-)"
 
 say "a wrong key, and a missing key"
 kube down "$volume" b
-! is_open || lose "it is still open"
+! is_open || fail "it is still open"
 (KUBE_KEY=wrong; kube_refuses "does not open" up "$volume" a)
 kube detach "$volume" ""
 (unset KUBE_KEY; kube_refuses "node-stage-secret-name" up "$volume" a)
@@ -62,7 +61,7 @@ kube claim restored 128 --from "$snapshot"
 restored=$said
 kube up "$restored" b
 same "the restored file" "$sum" "$(sha256sum < "$said/file")"
-[ "$(size_of "$said")" -gt 95 ] || lose "the file system is smaller than its volume"
+[ "$(size_of "$said")" -gt 95 ] || fail "the file system is smaller than its volume"
 kube down "$restored" b
 
 say "a device"
@@ -70,7 +69,7 @@ kube claim raw 32 --block
 raw=$said
 kube up "$raw" c --block
 path=$said
-head -c 8m /dev/urandom | dd of="$path" bs=1M conv=fsync 2> /dev/null || lose "write of $path"
+head -c 8m /dev/urandom | dd of="$path" bs=1M conv=fsync 2> /dev/null || fail "write of $path"
 sum=$(head -c 8m "$path" | sha256sum)
 kube grow "$raw" c 48 --block
 same "its size" $((32 << 20)) "$(blockdev --getsize64 "$path")"
@@ -80,9 +79,9 @@ same "the device" "$sum" "$(head -c 8m "$said" | sha256sum)"
 kube down "$raw" d
 
 say "nothing is left"
-! is_open || lose "something is still open"
-for log in /tmp/arguments /tmp/node.log /tmp/controller.log; do ! grep -q "$KUBE_KEY" $log || lose "the key is in $log"; done
-grep -q luksFormat /tmp/arguments || lose "the arguments were not recorded"
+! is_open || fail "something is still open"
+for log in /tmp/arguments /tmp/node.log /tmp/controller.log; do ! grep -q "$KUBE_KEY" $log || fail "the key is in $log"; done
+grep -q luksFormat /tmp/arguments || fail "the arguments were not recorded"
 for one in $volume $restored $raw; do kube delete "$one"; done
 kube delete-snapshot "$snapshot"
 wait_for 60 "all volumes to be deleted" no_volumes

@@ -13,12 +13,12 @@ on_target() { kube --node /run/target.sock --dir /var/lib/target "$@"; }
 # passes FROM TO: writes a block to one device, and reads it from the other.
 passes() {
     head -c 4096 /dev/urandom > /tmp/written
-    dd if=/tmp/written of="$1" bs=4k oflag=direct conv=notrunc,nocreat status=none || lose "write to $1"
+    dd if=/tmp/written of="$1" bs=4k oflag=direct conv=notrunc,nocreat status=none || fail "write to $1"
     holds_the_write "$2"
 }
 holds_the_write() {
-    dd if="$1" of=/tmp/read bs=4k count=1 iflag=direct status=none || lose "read from $1"
-    cmp /tmp/written /tmp/read || lose "$1 lacks the last write"
+    dd if="$1" of=/tmp/read bs=4k count=1 iflag=direct status=none || fail "read from $1"
+    cmp /tmp/written /tmp/read || fail "$1 lacks the last write"
 }
 
 modprobe -a ecb xts
@@ -60,7 +60,7 @@ kube down "$volume" a --staged
 cryptsetup close "ublkstor-$(ubsctl volume show safe -o json | field id)"
 on_target up "$volume" b --block
 holds_the_write "$said"
-[ "$(ubsctl volume show safe -o json | field switchovers)" -ge 1 ] || lose "the claim is not on two nodes"
+[ "$(ubsctl volume show safe -o json | field switchovers)" -ge 1 ] || fail "the claim is not on two nodes"
 same "calls of luksFormat" 1 "$(grep -c luksFormat /tmp/arguments)"
 on_target down "$volume" b
 kube detach "$volume" ""

@@ -24,18 +24,18 @@ by_hand() {
     attach "$1" dev
     _name=$1
     shift
-    "$@" || lose "$*"
-    ubsctl volume detach "$_name" --wait || lose "detach"
+    "$@" || fail "$*"
+    ubsctl volume detach "$_name" --wait || fail "detach"
 }
 blank() { dd if=/dev/zero of=$dev bs=1M count=1 oflag=direct conv=fsync 2> /dev/null; }
 # ext4 leaves the first KiB alone.
 marked() { printf 'UNREADABLE-MARK' | dd of=$dev conv=notrunc,fsync 2> /dev/null; }
 # stays NAME: staging must fail and change nothing.
 stays() {
-    ubsctl snapshot create "$1" before --timeout 60 || lose "snapshot"
+    ubsctl snapshot create "$1" before --timeout 60 || fail "snapshot"
     kube_refuses "e2fsck" up "$volume" b
     kube detach "$volume" ""
-    ubsctl snapshot create "$1" after --timeout 60 || lose "snapshot"
+    ubsctl snapshot create "$1" after --timeout 60 || fail "snapshot"
     same "changed blocks" "" "$(ubsctl snapshot diff "$1@after" --since before -o name)"
 }
 
@@ -47,7 +47,7 @@ stays blank
 say "the first block cannot be read"
 written unreadable
 by_hand unreadable marked
-ubsctl snapshot create unreadable first --timeout 60 || lose "snapshot"
+ubsctl snapshot create unreadable first --timeout 60 || fail "snapshot"
 for number in 1 2 3; do
     image=$dir/storaged$number/store.img
     ubsctl dev stop --dir $dir storaged$number > /dev/null
@@ -59,6 +59,6 @@ done
 cannot_read() { ! dd if=$dev of=/dev/null bs=4k count=1 iflag=direct 2> /dev/null; }
 by_hand unreadable cannot_read
 stays unreadable
-grep -c Format /tmp/node.log | grep -qx 2 || { grep Format /tmp/node.log; lose "expected exactly the two new volumes to be formatted"; }
+grep -c Format /tmp/node.log | grep -qx 2 || { grep Format /tmp/node.log; fail "expected exactly the two new volumes to be formatted"; }
 csi_down
 cluster_down

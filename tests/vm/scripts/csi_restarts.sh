@@ -48,12 +48,12 @@ done
 touch /tmp/enough
 ends $pods 0 "pods that come and go: $(tail -n 3 /tmp/pods.out)"
 cat /tmp/pods.out
-kill -TERM $verify || { cat /tmp/verify.out; lose "the load ended before it was stopped"; }
+kill -TERM $verify || { cat /tmp/verify.out; fail "the load ended before it was stopped"; }
 ends $verify 0 "the load"
 cat /tmp/verify.out
 kube down "$busy" a
 kube up "$busy" b --block
-ubs-verify check "$said" --journal /tmp/restarts.journal > /tmp/verify.out || { cat /tmp/verify.out; lose "the pod's data"; }
+ubs-verify check "$said" --journal /tmp/restarts.journal > /tmp/verify.out || { cat /tmp/verify.out; fail "the pod's data"; }
 kube down "$busy" b
 kube delete "$busy"
 wait_for 60 "all volumes to be deleted" no_volumes

@@ -37,13 +37,13 @@ for v in $(for v in a b; do echo "$(ubsctl volume show $v -o json | field id) $v
     echo "$v $dev" >> /mnt/cluster/attached
 done
 
-grep 'assigned to a reactor' $dir/clientd.log | grep -q 'reactor=1' || lose "no volume is on the second reactor"
+grep 'assigned to a reactor' $dir/clientd.log | grep -q 'reactor=1' || fail "no volume is on the second reactor"
 
 say "a new clientd takes over the devices of both reactors"
 ubsctl dev kill --dir $dir clientd > /dev/null
 ubsctl dev start --dir $dir clientd > /dev/null
 for v in a b; do
-    dd if=/dev/ublkstor/$v of=/dev/null bs=4k count=1 iflag=direct 2> /dev/null || lose "read $v after the restart"
+    dd if=/dev/ublkstor/$v of=/dev/null bs=4k count=1 iflag=direct 2> /dev/null || fail "read $v after the restart"
 done
 
 say "detaching a volume removes its link"

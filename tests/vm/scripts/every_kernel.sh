@@ -32,36 +32,36 @@ store_is() { ubsctl store ls | grep -qw "$1"; }
 wait_for 60 "the store" store_is online
 
 say "attach and IO"
-ubsctl volume create v --size 8MiB --replicas 1 --wait --timeout 60 || lose "create"
+ubsctl volume create v --size 8MiB --replicas 1 --wait --timeout 60 || fail "create"
 attach v dev
 same "the kind of device" "/dev/$device_prefix" "${dev%%[0-9]*}"
 head -c 8m /dev/urandom > /tmp/data
 write_half() { dd if=/tmp/data of="$dev" bs=1M skip="$1" seek="$1" count=4 oflag=direct conv=fsync 2> /dev/null; }
-write_half 0 || lose "write"
+write_half 0 || fail "write"
 
 say "clientd restarts"
 exec 5< "$dev"
 restart_clientd > /dev/null 5<&-
 same "the data" "$(head -c 1m /tmp/data | md5sum)" "$(head -c 1m <&5 | md5sum)"
 exec 5<&-
-dd if=/dev/null of="$dev" conv=fsync 2> /dev/null || lose "flush"
+dd if=/dev/null of="$dev" conv=fsync 2> /dev/null || fail "flush"
 
 say "the disk fails briefly, and its store reopens"
-ubsctl volume detach v --wait --timeout 60 || lose "detach"
+ubsctl volume detach v --wait --timeout 60 || fail "detach"
 set_disk error
 ubsctl volume attach v --on dev > /dev/null
 wait_for 60 "the store to be faulted" store_is faulted
 set_disk "linear $below 0"
 wait_for 60 "the store to reopen" store_is online
 attach v dev
-write_half 4 || lose "write after the store has reopened"
-ubsctl volume detach v --wait --timeout 60 || lose "detach"
+write_half 4 || fail "write after the store has reopened"
+ubsctl volume detach v --wait --timeout 60 || fail "detach"
 
 say "NBD clients end"
-uri=$(ubsctl volume attach v --on dev --via nbd --wait --timeout 60) || lose "export"
-timeout 60 nbdinfo --size "$uri" || lose "nbdinfo"
-timeout 60 nbdcopy "$uri" /tmp/copy || lose "nbdcopy"
+uri=$(ubsctl volume attach v --on dev --via nbd --wait --timeout 60) || fail "export"
+timeout 60 nbdinfo --size "$uri" || fail "nbdinfo"
+timeout 60 nbdcopy "$uri" /tmp/copy || fail "nbdcopy"
 same "the data" "$(md5sum < /tmp/data)" "$(md5sum < /tmp/copy)"
-ubsctl volume detach v --wait --timeout 60 || lose "detach"
+ubsctl volume detach v --wait --timeout 60 || fail "detach"
 cluster_down
 dmsetup remove disk

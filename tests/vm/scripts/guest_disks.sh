@@ -18,15 +18,15 @@ END
 has_property() { udevadm info --query=property "$1" | grep -q "^$2"; }
 is_ignored() {
     wait_for 60 "udev to handle $1p1" has_property "$1p1" UBLKSTOR_VM=1
-    ! has_property "$1p1" TEST_ACTIVATED || lose "LVM would activate $1p1"
-    ! has_property "$1p1" ID_FS_UUID || lose "udev has probed $1p1"
+    ! has_property "$1p1" TEST_ACTIVATED || fail "LVM would activate $1p1"
+    ! has_property "$1p1" ID_FS_UUID || fail "udev has probed $1p1"
 }
 # passes FROM TO: writes a block to one device, and reads it from the other.
 passes() {
     head -c 4096 /dev/urandom > /tmp/written
-    dd if=/tmp/written of="$1" bs=4k seek=8192 oflag=direct conv=notrunc,nocreat status=none || lose "write to $1"
-    dd if="$2" of=/tmp/read bs=4k skip=8192 count=1 iflag=direct status=none || lose "read from $2"
-    cmp /tmp/written /tmp/read || lose "$2 lacks the write to $1"
+    dd if=/tmp/written of="$1" bs=4k seek=8192 oflag=direct conv=notrunc,nocreat status=none || fail "write to $1"
+    dd if="$2" of=/tmp/read bs=4k skip=8192 count=1 iflag=direct status=none || fail "read from $2"
+    cmp /tmp/written /tmp/read || fail "$2 lacks the write to $1"
 }
 restart_target() {
     kill -9 "$second"
@@ -62,10 +62,10 @@ source=$(ubsctl volume attach vm --on dev --vm --wait --timeout 60)
 is_ignored "$source"
 wait_for 60 "the second host" target_is_online
 target=$(ubsctl volume attach vm --on target --migrate --wait --timeout 60)
-[ "$source" != "$target" ] || lose "both hosts have the device $source"
+[ "$source" != "$target" ] || fail "both hosts have the device $source"
 is_ignored "$target"
 switchovers=$(ubsctl volume show vm -o json | field switchovers)
-[ "$switchovers" -le 10 ] || lose "the partition scan took $switchovers switchovers"
+[ "$switchovers" -le 10 ] || fail "the partition scan took $switchovers switchovers"
 
 say "the target restarts as the holder, and as the standby"
 passes "$source" "$target"

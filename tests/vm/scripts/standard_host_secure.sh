@@ -18,8 +18,6 @@ trap '[ $? = 0 ] || tail -n 30 $dir/*.log' EXIT
 UBS_METAD=$(sed -n 's/^export UBS_METAD=//p' /tmp/up.out)
 export UBS_METAD
 
-# json KEY: the first text value of this key on standard input.
-json() { sed -n "s/.*\"$1\": *\"\([^\"]*\)\".*/\1/p" | head -n 1; }
 # connect_with OPTIONS...: connects once, without retries.
 connect_with() { nvme connect -t tcp -a "$ADDRESS" -s "$PORT" -n "$NQN" --ctrl-loss-tmo=0 "$@"; }
 # logged TEXT: the number of lines in storaged's log that contain TEXT.
@@ -38,8 +36,8 @@ rejected() {
 }
 # read_secrets HOST: sets $host_secret and $controller_secret.
 read_secrets() {
-    host_secret=$(ubsctl host secret "$1" -o json | json dhchapSecret)
-    controller_secret=$(ubsctl host secret "$1" -o json | json dhchapCtrlSecret)
+    host_secret=$(ubsctl host secret "$1" -o json | field dhchapSecret)
+    controller_secret=$(ubsctl host secret "$1" -o json | field dhchapCtrlSecret)
 }
 
 ubsctl volume create plain --size 128MiB --replicas 1 --stride 1 --open-access --wait

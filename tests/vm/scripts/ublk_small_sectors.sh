@@ -30,9 +30,9 @@ ubsctl dev kill --dir "$dir" clientd
 ubsctl dev start --dir "$dir" clientd
 cp /tmp/file /mnt/small/after
 umount /mnt/small
-e2fsck -fn "$dev" || lose "the file system is corrupt"
+e2fsck -fn "$dev" || fail "the file system is corrupt"
 mount -o ro "$dev" /mnt/small
-for name in before after; do cmp /tmp/file /mnt/small/$name || lose "the file $name differs"; done
+for name in before after; do cmp /tmp/file /mnt/small/$name || fail "the file $name differs"; done
 umount /mnt/small
 ubsctl volume detach small --wait
 cluster_down

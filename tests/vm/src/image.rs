@@ -103,6 +103,7 @@ const COLDPLUG: &str = "[Service]\nExecStart=\nExecStart=udevadm trigger --type=
     --subsystem-match=block --subsystem-match=net --subsystem-match=virtio-ports --prioritized-subsystem=block\n";
 /// The unit that starts the agent in a guest with systemd.
 const AGENT_UNIT: &str = include_str!("../guest/agent.service");
+const LIBRARY: &str = include_str!("../../lib.sh");
 const PRELUDE: &str = include_str!("../guest/prelude.sh");
 
 /// Writes the root image for `spec` to `image`, using `work` as a scratch directory.
@@ -130,6 +131,7 @@ pub fn build(kernel: &Kernel, spec: &Spec, work: &Path, image: &Path) -> Result<
     }
     tree.add_modules(kernel, spec)?;
     tree.write("usr/lib/ubs/agent.sh", AGENT, 0o755)?;
+    tree.write("usr/lib/ubs/lib.sh", LIBRARY, 0o644)?;
     tree.write("usr/lib/ubs/prelude.sh", PRELUDE, 0o644)?;
     make_ext4(&tree.root, image, spec.debian.is_some())?;
     fs::remove_dir_all(&tree.root)?;
