@@ -136,7 +136,7 @@ bench-metad: deps # Measure metad with thousands of simulated daemons, and data 
 .PHONY: bench-nbd
 bench-nbd: deps # Measure the NBD front end
 	deploy/build.sh release
-	UBS_PROGRAMS=$(TARGET)/release tests/nbd/bench.sh
+	$(TARGET)/release/ubs-bench suite --only T28 --pairs 9 --output target/bench/nbd.json
 
 STATES ?= 1000000
 .PHONY: crash
