@@ -48,9 +48,9 @@ verify: deps ## Run `make test`, the tests of the other crates and of the progra
 	@tests/ci/test.sh $(if $(AFTER_TEST),,core) system lint
 
 .PHONY: test-deep
-test-deep: deps ## Run the tests that take hours; GROUP=N or PART="NAME..." for some (tests/ci/deep-parts.txt)
-	$(if $(and $(filter command,$(origin GROUP)),$(PART)),$(error GROUP=$(GROUP) and PART=$(PART) are both set; use only one))
-	@tests/ci/test-deep.sh $(if $(filter command,$(origin GROUP)),--group $(GROUP),$(PART))
+test-deep: deps ## Run the long tests that have not passed on this tree (MINUTES= to limit, PART="NAME..." for some)
+	$(if $(filter command,$(origin GROUP)),$(error GROUP no longer exists; use MINUTES= or PART=))
+	@tests/ci/test-deep.sh $(if $(MINUTES),--minutes $(MINUTES)) $(PART)
 
 .PHONY: test-kubernetes
 test-kubernetes: # Test the Helm chart on real kubelets, in namespaces (root; SCENARIO="NAME..." for some)
@@ -59,7 +59,7 @@ test-kubernetes: # Test the Helm chart on real kubelets, in namespaces (root; SC
 
 .PHONY: test-kernels
 test-kernels: deps # Attach, use and detach a volume in a VM on Linux 6.1, 6.12 and the newest
-	@tests/ci/test-deep.sh vm-every_kernel
+	@tests/ci/test-deep.sh --ci vm-every_kernel
 
 .PHONY: test-postgres
 test-postgres: deps # Run PostgreSQL on a volume while daemons are killed (root; ON=native or ON=vm for one)
@@ -154,7 +154,7 @@ demo: ## Start a cluster, import a file system, kill servers under load, and ver
 	@PROFILE=$(if $(filter file,$(origin PROFILE)),quick,$(PROFILE)) tests/demo/run.sh
 
 .PHONY: upgrade
-upgrade: deps # Upgrade clusters of 0.3, 0.2 and 0.1 under load, and roll back (FROM= for one release)
+upgrade: deps # Upgrade clusters of 0.1 to 0.4 under load, and roll back (FROM= for one release)
 	@tests/upgrade/run.sh $(FROM)
 
 .PHONY: drills

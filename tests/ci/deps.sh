@@ -42,7 +42,7 @@ want_tests() {
     # are unpacked by tests/vm instead.
     packages+=(
         qemu-system-x86 busybox-static xfsprogs kmod xz-utils dash binutils util-linux
-        nvme-cli iproute2 cryptsetup-bin dmsetup strace libnbd-bin libfaketime libnl-genl-3-200 nftables jq
+        nvme-cli iproute2 cryptsetup-bin dmsetup strace libnbd-bin faketime libnl-genl-3-200 nftables jq
     )
     want_program java default-jre-headless
 }

@@ -62,6 +62,7 @@ system() {
     step proxmox-plugin prove tests/proxmox/plugin.t
     step layers program xtask layers
     step shared-build tests/ci/shared-build.sh
+    step shell-library tests/lib-test.sh
     step test-runner tests/ci/test-runner.sh
     step units tests/deploy/units.sh
     step monitoring tests/deploy/monitoring.sh
