@@ -7,8 +7,6 @@ use control_node::{Node, NodeConfig};
 use futures::future::LocalBoxFuture;
 use std::path::Path;
 use std::process::{Command, Output};
-use std::rc::Rc;
-use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 /// The liveness timeouts for tests that wait until a daemon is offline. The daemons of these tests report every 100 ms,
