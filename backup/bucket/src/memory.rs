@@ -197,11 +197,14 @@ impl Inner {
         done
     }
 
-    /// Returns the sizes by name that a listing shows, which may be stale.
-    fn listed(&mut self, prefix: &str) -> BTreeMap<String, u64> {
-        let sizes = self.objects.range(prefix.to_owned()..);
+    /// Returns the sizes by name that a listing shows, which may be stale. They suffice for the page that follows
+    /// `after`, and to tell whether another page follows.
+    fn listed(&mut self, prefix: &str, after: &str) -> BTreeMap<String, u64> {
+        let sizes = self.objects.range(prefix.max(after).to_owned()..);
         let sizes = sizes.take_while(|(name, _)| name.starts_with(prefix));
         let mut sizes: BTreeMap<_, _> = sizes
+            .filter(|(name, _)| *name != after)
+            .take(PAGE_NAMES + 1 + STALE_CHANGES_MAX)
             .map(|(name, content)| (name.clone(), content.len() as u64))
             .collect();
         if self.happens(self.faults.stale) {
@@ -255,7 +258,7 @@ impl Bucket for MemoryBucket {
                         has_more: more,
                     });
                 }
-                let listed = inner.listed(prefix);
+                let listed = inner.listed(prefix, after);
                 let mut names = listed
                     .into_iter()
                     .filter(|(name, _)| name.starts_with(prefix) && name.as_str() > after)

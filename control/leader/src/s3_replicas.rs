@@ -161,7 +161,7 @@ impl LeaderView<'_> {
             .or_else(recorded)
     }
 
-    pub(crate) fn s3_replica(&self, id: VolumeId, volume: &Volume) -> Option<S3ReplicaView> {
+    pub fn s3_replica(&self, id: VolumeId, volume: &Volume) -> Option<S3ReplicaView> {
         let s3 = volume.s3_replica.as_ref()?;
         let gateways = self.gateways(volume);
         let relevant = relevant_to_problems(s3, &gateways);

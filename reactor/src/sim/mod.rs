@@ -450,7 +450,7 @@ impl SimWorld {
             } => {
                 state.on_syn_answer(node, incarnation, key, link);
             }
-            Action::Arrive { end, bytes } => state.on_arrive(end, &bytes),
+            Action::Arrive { end, bytes } => state.on_arrive(end, bytes),
             Action::Fin { end } => state.on_fin(end),
             Action::Reset { end } => state.on_reset(end),
         }

@@ -147,6 +147,7 @@ impl State {
             "reactor: two sends in flight on one socket"
         );
         side.sending = Some(key);
+        side.queued.reserve(total_bytes(&op.op) as usize);
         parts
             .iter()
             .for_each(|part| side.queued.extend(part.bytes()));
@@ -179,8 +180,7 @@ impl State {
             let latency_ns = self.latency_ns();
             let now_ns = self.now_ns;
             let from = self.side(end).expect("as above");
-            let mut bytes = vec![0; cut];
-            take_front(&mut from.queued, &mut bytes);
+            let mut bytes = take_segment(&mut from.queued, cut);
             if cut >= PAYLOAD_BYTES && !from.handshake.has_begun() {
                 self.corrupt_if_due(end.other(), &mut bytes);
             }
@@ -312,7 +312,7 @@ impl State {
         }
     }
 
-    pub(super) fn on_arrive(&mut self, end: LinkEnd, bytes: &[u8]) {
+    pub(super) fn on_arrive(&mut self, end: LinkEnd, bytes: Vec<u8>) {
         let Some(node) = self.side(end).map(|side| side.node) else {
             return;
         };
@@ -322,7 +322,11 @@ impl State {
             EndState::Open => {
                 side.on_wire_bytes -= bytes.len();
                 if side.aborted.is_none() {
-                    side.arrived.extend(bytes);
+                    if side.arrived.is_empty() {
+                        side.arrived = bytes.into();
+                    } else {
+                        side.arrived.extend(&bytes);
+                    }
                     self.serve_recvs(end);
                 }
             }
@@ -454,6 +458,16 @@ impl State {
             self.links.remove(&link);
         }
     }
+}
+
+/// Removes `count` bytes from the front of `from`. If those are all, it takes the buffer instead of copying it.
+fn take_segment(from: &mut VecDeque<u8>, count: usize) -> Vec<u8> {
+    if count == from.len() {
+        return std::mem::take(from).into();
+    }
+    let segment = from.make_contiguous()[..count].to_vec();
+    from.drain(..count);
+    segment
 }
 
 /// Fills `into` with bytes removed from the front of `from`.

@@ -42,6 +42,12 @@ impl Prng {
     pub const fn fork(&mut self) -> Self {
         Self::new(self.next_u64())
     }
+
+    /// Returns a block of incompressible data.
+    pub fn block(&mut self) -> Vec<u8> {
+        let words: [_; 512] = std::array::from_fn(|_| self.next_u64().to_le_bytes());
+        words.as_flattened().to_vec()
+    }
 }
 
 #[cfg(test)]

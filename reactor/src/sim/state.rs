@@ -103,23 +103,21 @@ pub(super) struct Clock {
     pub(super) jumped_ns: u64,
 }
 
-const MILLION: u128 = 1_000_000;
+const MILLION: u64 = 1_000_000;
 
 impl Clock {
-    fn rate(self) -> u128 {
-        MILLION + u128::from(self.fast_ppm)
-    }
-
     /// Converts world time to the node's local time.
     pub(super) fn local_ns(self, world_ns: u64) -> u64 {
-        let shown = u128::from(world_ns + self.jumped_ns) * self.rate() / MILLION;
-        self.ahead_ns + u64::try_from(shown).expect("a few hours")
+        // Every event reads the clock, so this avoids a division of 128 bits.
+        let (ns, ppm) = (world_ns + self.jumped_ns, u64::from(self.fast_ppm));
+        self.ahead_ns + ns + ns / MILLION * ppm + ns % MILLION * ppm / MILLION
     }
 
     /// Converts local time to a timer deadline: the earliest one at which the node's clock shows `local_ns`.
     pub(super) fn timer_ns(self, local_ns: u64) -> u64 {
         let shown = u128::from(local_ns.saturating_sub(self.ahead_ns));
-        u64::try_from((shown * MILLION).div_ceil(self.rate())).unwrap_or(u64::MAX)
+        let rate = u128::from(MILLION + u64::from(self.fast_ppm));
+        u64::try_from((shown * u128::from(MILLION)).div_ceil(rate)).unwrap_or(u64::MAX)
     }
 }
 

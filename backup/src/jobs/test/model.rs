@@ -21,9 +21,7 @@ pub(super) type Contents = BTreeMap<u64, u64>;
 
 /// Returns the data of a block. It is incompressible, so that the stored size of the live data is known.
 pub(super) fn block(seed: u64) -> Vec<u8> {
-    let mut data = vec![0; 4096];
-    fastrand::Rng::with_seed(seed).fill(&mut data);
-    data
+    reactor::sim::Prng::new(seed).block()
 }
 
 #[derive(Clone)]

@@ -5,7 +5,7 @@ use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::metad::VOLUME;
 use crate::sim::task::Task;
-use control_api::VolumeView;
+use control_api::{S3ReplicaView, VolumeView};
 use control_health::assessment::{Health, assess};
 use control_health::guards::stop;
 use control_leader::Page;
@@ -35,6 +35,12 @@ impl Sim {
         let name = Uuid::from_bytes(id.0).to_string();
         let (views, _) = self.leader_view().volumes(&name, Page::ALL)?;
         views.into_iter().next()
+    }
+
+    /// Returns the leader's description of a volume's S3 replica, which costs less than that of the whole volume.
+    pub(crate) fn s3_replica_view(&self, id: VolumeId) -> Option<S3ReplicaView> {
+        self.leader_view()
+            .s3_replica(id, self.metad.state.volumes.get(&id)?)
     }
 
     /// Logs the leader's description of a volume, and the corrupt blocks that the servers know of.

@@ -262,7 +262,7 @@ impl Sim {
     /// Writes the leader's view of every S3 replica to the timeline.
     pub(crate) fn log_s3_replicas(&mut self) {
         for id in self.metad.state.volumes.keys().copied().collect::<Vec<_>>() {
-            if let Some(s3) = self.volume_view(id).and_then(|view| view.s3_replica) {
+            if let Some(s3) = self.s3_replica_view(id) {
                 self.log(format_args!("volume {id} has {s3:?}"));
             }
         }
@@ -279,7 +279,7 @@ impl Sim {
 
     /// Returns whether the operator wants the main volume to have an S3 replica.
     fn wants_s3_replica(&self) -> bool {
-        let view = self.volume_view(VOLUME).and_then(|view| view.s3_replica);
+        let view = self.s3_replica_view(VOLUME);
         view.is_some_and(|s3| s3.state != control_api::S3ReplicaState::Removing)
     }
 }

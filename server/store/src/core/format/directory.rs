@@ -106,9 +106,15 @@ pub fn decode(bytes: &[u8], store: [u8; 16], index: u32) -> Result<Vec<PageCopy>
     if raw.index.get() != index {
         return Err(Corrupt::Misplaced);
     }
-    (0..PAGES_PER_DIRECTORY_PAGE as usize)
-        .map(|i| PageCopy::from_bits((raw.states[i / 4] >> (i % 4 * 2)) & 3))
-        .collect()
+    let mut copies = vec![PageCopy::Free; PAGES_PER_DIRECTORY_PAGE as usize];
+    for (four, &byte) in copies.chunks_mut(4).zip(&raw.states) {
+        if byte != 0 {
+            for (i, copy) in four.iter_mut().enumerate() {
+                *copy = PageCopy::from_bits((byte >> (i * 2)) & 3)?;
+            }
+        }
+    }
+    Ok(copies)
 }
 
 #[cfg(test)]

@@ -263,7 +263,7 @@ impl Sim {
         let (now_ns, runner) = (self.world.now_ns(), &self.s3().runner);
         let started_ns = |id: &VolumeId| runner.started_ns.get(id).copied().unwrap_or(0);
         let is_due = |id: &VolumeId| {
-            let view = self.volume_view(*id).and_then(|view| view.s3_replica);
+            let view = self.s3_replica_view(*id);
             let Some(s3) = view.filter(|s3| s3.state != S3ReplicaState::Removing) else {
                 return false;
             };

@@ -31,7 +31,11 @@ impl Sim {
     /// true for a volume that has none.
     pub(crate) fn s3_replica_is_settled(&self, volume: VolumeId) -> bool {
         let Some(s3) = &self.s3 else { return true };
-        let Some(view) = self.volume_view(volume).and_then(|view| view.s3_replica) else {
+        // Waits call this after every event, so the cheap condition comes first.
+        if !s3.runner.is_idle() && !self.has_moves() {
+            return false;
+        }
+        let Some(view) = self.s3_replica_view(volume) else {
             return s3.runner.is_idle();
         };
         // The operator may have drained or cordoned all other stores.
@@ -293,7 +297,7 @@ impl Sim {
         s3.runner.is_paused = false;
         self.start_some_writes();
         self.wait_for(2 * STEP_S, "the S3 replica has new backups", |sim| {
-            let view = sim.volume_view(VOLUME).and_then(|view| view.s3_replica);
+            let view = sim.s3_replica_view(VOLUME);
             view.is_some_and(|s3| s3.offloaded >= head)
         });
     }

@@ -52,7 +52,7 @@ impl Sim {
         }
         let volume = self.main_volume();
         let is_in_sync = volume.out_of_sync().all(|s| volume.map.is_s3_store(s));
-        let view = self.volume_view(VOLUME).and_then(|view| view.s3_replica);
+        let view = self.s3_replica_view(VOLUME);
         if is_in_sync && view.is_some_and(|view| view.damaged) {
             self.set_s3_replica(false);
         }
