@@ -30,7 +30,8 @@ vm_tests() { # vm_tests PART_OF_A_NAME: scripts of tests/vm/scripts
     [ -z "$why" ] || { echo "$why"; return 77; }
 }
 storaged_process_tests() {
-    "$cargo" build -q --workspace --bin metad --bin storaged --bin clientd --bin ubsctl || return
+    "$cargo" build -q --workspace --bin metad --bin storaged --bin clientd --bin ubsctl --bin ubs-rescue || return
+    export UBS_PROGRAMS_BUILT=1
     if has cargo-nextest; then
         "$cargo" nextest run --workspace --no-fail-fast --test-threads $((2 * $(nproc))) -E 'binary_id(storaged::processes)'
     else

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Tests the commands that a Rust developer types: without make, nextest or privileges.
+#   tests/ci/plain-cargo.sh [ARGUMENT...]   passes the arguments to `cargo test --workspace`
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/lib.sh
@@ -10,7 +11,7 @@ unset UBS_PROGRAMS_BUILT
 if [ "$(id -u)" = 0 ]; then
     # In a user namespace, root keeps its files but has no capabilities.
     unshare --user true || { echo "needs an ordinary user, or user namespaces"; exit 77; }
-    exec unshare --map-user=1000 --map-group=1000 tests/ci/plain-cargo.sh
+    exec unshare --map-user=1000 --map-group=1000 tests/ci/plain-cargo.sh "$@"
 fi
 
 built=$("$cargo" build --message-format=json-render-diagnostics | jq -r 'select(.executable) | .target.name' | LC_ALL=C sort | xargs)
@@ -24,5 +25,5 @@ cp "$(type -P false)" "$programs/clientd"
 "$programs/metad" --version || fail "the tests did not build metad"
 "$programs/clientd" --version || fail "the tests kept an outdated clientd"
 
-"$cargo" test --workspace --no-fail-fast
+"$cargo" test --workspace --no-fail-fast "$@"
 echo "plain-cargo: ok"

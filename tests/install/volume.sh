@@ -30,8 +30,8 @@ cd "$work"
 
 for program in metad storaged clientd ubsctl ubs-rescue ubs-bench ubs-verify ubs-csi-controller ubs-csi-node ubs-enroll; do
     "$bin/$program" --version
-    if [[ $program != ubs-csi-* ]] && grep -qaF 'built without S3 support' "$bin/$program"; then
-        fail "$program lacks the S3 client; enable the feature bucket/s3 in its Cargo.toml"
+    if grep -qaF 'built without S3 support' "$bin/$program"; then
+        fail "$program lacks the S3 client; enable the feature bucket-s3/default in its Cargo.toml"
     fi
 done
 

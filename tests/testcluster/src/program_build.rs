@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 /// These are built together, because `ubsctl dev up` starts the daemons that are beside it.
 const PROGRAMS: [&str; 5] = ["clientd", "metad", "storaged", "ubs-rescue", "ubsctl"];
-/// A script that has just built the programs sets this variable, so that its test processes do not each run cargo.
+/// A script that has just built the programs sets this to 1, so that its test processes do not each run cargo.
 const BUILT_VARIABLE: &str = "UBS_PROGRAMS_BUILT";
 
 static BUILD: LazyLock<Result<(), String>> = LazyLock::new(build);
@@ -48,7 +48,7 @@ pub(crate) fn build_before_timeouts() {
 }
 
 fn build() -> Result<(), String> {
-    if std::env::var_os(BUILT_VARIABLE).is_some() {
+    if std::env::var_os(BUILT_VARIABLE).is_some_and(|value| value == "1") {
         return Ok(());
     }
     let mut cargo = build_command(&profile_dir());
@@ -73,7 +73,14 @@ fn build_command(profile_dir: &Path) -> Command {
     cargo.current_dir(env!("CARGO_MANIFEST_DIR"));
     cargo.args(["build", "--workspace"]);
     cargo.args(PROGRAMS.map(|name| format!("--bin={name}")));
-    cargo.arg("--target-dir").arg(profile_dir.parent().unwrap());
+    let mut target_dir = profile_dir.parent().unwrap();
+    // With an explicit target, the profiles are in a directory such as `target/x86_64-unknown-linux-gnu`.
+    let name = target_dir.file_name().unwrap_or_default().to_string_lossy();
+    if name.starts_with(&format!("{}-unknown-linux-", std::env::consts::ARCH)) {
+        cargo.args(["--target", &name]);
+        target_dir = target_dir.parent().unwrap();
+    }
+    cargo.arg("--target-dir").arg(target_dir);
     if !profile_dir.ends_with("debug") {
         cargo.arg("--profile").arg(profile_dir.file_name().unwrap());
     }

@@ -13,8 +13,9 @@ fn message(of: &Output) -> String {
 #[test]
 fn without_metad_a_command_fails_in_seconds_and_lists_the_addresses_tried() {
     let address = free_address();
+    let ubsctl = testcluster::program("ubsctl");
     let started = Instant::now();
-    let ended = Command::new(testcluster::program("ubsctl"))
+    let ended = Command::new(ubsctl)
         .env("UBS_METAD", &address)
         .args(["volume", "ls"])
         .output()
