@@ -45,7 +45,7 @@ test: ## Test the core crates, and whole clusters in the simulator
 
 .PHONY: verify
 verify: deps ## Run `make test`, the tests of the other crates and of the programs, and the linters (AFTER_TEST=1 omits the first)
-	@tests/ci/test.sh $(if $(AFTER_TEST),,core) system lint
+	@tests/ci/test.sh $(if $(filter 1,$(AFTER_TEST)),,core) system lint
 
 .PHONY: test-deep
 test-deep: deps ## Run the long tests that have not passed on this tree (MINUTES= to limit, PART="NAME..." for some)

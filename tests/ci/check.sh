@@ -9,7 +9,7 @@ cd "$(dirname "$0")/../.." || exit
 . tests/ci/steps.sh
 
 refuse() { echo "check: $*" >&2; exit 2; }
-changed_files() { { git diff -z --name-only --no-renames "$1" -- && git ls-files -z --others --exclude-standard; } | tr '\0' '\n'; }
+changed_files() { { git diff -z --name-only --no-renames "$1" -- ':!tests/ci/deep-results.txt' && git ls-files -z --others --exclude-standard; } | tr '\0' '\n'; }
 # Reads file names, and prints the folder of each crate that contains one.
 crate_folders() {
     local path
@@ -52,6 +52,8 @@ done
 if [ -z "${TEST:-}" ]; then
     step fmt "$cargo" fmt --all --check
     step layers program xtask layers
+else
+    skip "fmt and layers" "TEST=$TEST selects only tests"
 fi
 [ ${#libraries[@]} = 0 ] || step "libraries: ${libraries[*]}" cargo_test --lib "${libraries[@]/#/--package=}"
 [ ${#programs[@]} = 0 ] || step "programs: ${programs[*]}" cargo_test --workspace "${programs[@]/#/--bin=}"

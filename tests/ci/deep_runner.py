@@ -21,7 +21,7 @@ MINUTE, HOUR = 60, 3600
 TESTS_HEAD = ("install",)
 
 
-def positive(text: str) -> float:
+def number(text: str) -> float:
     if not 0 < float(text) < math.inf:
         raise argparse.ArgumentTypeError(f"{text} is not a positive number")
     return float(text)
@@ -36,9 +36,9 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("parts", nargs="*", metavar="PART", help="run these parts; without --minutes, even if they passed")
     parser.add_argument("--short", action="store_true", help="shorten the parts")
-    parser.add_argument("--limit-s", type=positive, metavar="S", help="fail a part after this many seconds")
+    parser.add_argument("--limit-s", type=number, metavar="S", help="fail a part after this many seconds")
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--minutes", type=positive, metavar="N", help="start only the remaining parts that fit into this time")
+    mode.add_argument("--minutes", type=number, metavar="N", help="start only the remaining parts that fit into this time")
     mode.add_argument("--status", action="store_true", help="print what has passed and what remains")
     mode.add_argument("--list", action="store_true", help="print the names of all parts")
     mode.add_argument(
@@ -107,6 +107,8 @@ class Runner:
         if result == "passed" and length != "full":
             reason = f"not a full pass, because of {overrides or '--short'}"
         ended = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        # A pass from a machine whose clock was ahead must not hide this result.
+        ended = max([ended, *(record.ended for record in self.history.of(part))])
         Record(ended, tree.hash, part, length, result, seconds, overrides).save()
         self.history = History()
         return result, reason, seconds
@@ -172,6 +174,8 @@ def main() -> int:
     if options.list:
         print("\n".join(settings.read_parts()))
         return 0
+    # No part may reach the caller's own cluster.
+    os.environ.pop("UBS_METAD", None)
     runner = Runner(options)
     if options.status:
         return runner.status()

@@ -3,24 +3,17 @@
 cargo=${CARGO:-cargo}
 export CARGO=$cargo
 passed=() failed=() skipped=()
-# Single tests, as the summary lines of the runners count them.
-tests_passed=0 tests_failed=0
+# Single tests and seeds, as the summary lines of the runners count them.
+tests_passed=0
 
 has() { command -v "$1" > /dev/null; }
 # Prints the CPU seconds of the finished children of a process.
 cpu_seconds() { sed 's/.*) //' "/proc/$1/stat" | awk -v ticks="$(getconf CLK_TCK)" '{ print int(($14 + $15) / ticks) }'; }
-count_tests() { # count_tests OUTPUT_FILE
-    local good bad
-    read -r good bad < <(sed 's/\x1b\[[0-9;]*m//g' "$1" | awk '
-        /^test result: |^ +Summary \[/ {
-            for (i = 2; i <= NF; i++) {
-                if ($i ~ /^passed/) good += $(i - 1)
-                if ($i ~ /^(failed|timed|exec)/) bad += $(i - 1)
-            }
-        }
-        /^[0-9]+ seeds, .* failed$/ { good += $1 - $(NF - 1); bad += $(NF - 1) }
-        END { print good + 0, bad + 0 }')
-    tests_passed=$((tests_passed + good)) tests_failed=$((tests_failed + bad))
+count_passed() { # count_passed OUTPUT_FILE
+    sed 's/\x1b\[[0-9;]*m//g' "$1" | awk '
+        /^test result: |^ +Summary \[/ { for (i = 2; i <= NF; i++) if ($i ~ /^passed/) count += $(i - 1) }
+        /^[0-9]+ seeds, .* failed$/ { count += $1 - $(NF - 1) }
+        END { print count + 0 }'
 }
 # step NAME COMMAND...
 # Exit code 77 means that the step was skipped; the last line of its output gives the reason.
@@ -37,7 +30,7 @@ step() {
         124) failed+=("$name: timed out after $((SECONDS - began)) s") ;;
         *) failed+=("$name") ;;
     esac
-    count_tests "$out"
+    tests_passed=$((tests_passed + $(count_passed "$out")))
     rm -f "$out"
 }
 needs_root() { [ "$(id -u)" = 0 ] || { echo "needs root"; return 77; }; }

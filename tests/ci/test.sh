@@ -87,6 +87,8 @@ for tier in "${@:-}"; do
     [[ $tier =~ ^(core|system|lint)$ ]] || { echo "test.sh: '$tier' is not a tier; use core, system or lint" >&2; exit 2; }
 done
 for tier; do "$tier"; done
-report || { echo "FAILED: ${failed[*]} ($tests_failed of $((tests_passed + tests_failed)) tests and seeds)"; exit 1; }
-[ "$*" = lint ] || echo "tests: $tests_passed passed, $tests_failed failed"
+report || exit
+[ "$*" != lint ] || exit 0
+[ "$tests_passed" -gt 0 ] || { echo "test.sh: no test has run; check CARGO=$cargo" >&2; exit 1; }
+echo "tests: $tests_passed passed, 0 failed"
 [ "$*" != core ] || echo "These were the core crates and the simulator. To test the programs and everything else, run: make verify"

@@ -95,6 +95,20 @@ class Runner(Repository):
         self.write(RESULTS, "2000 old b full passed 1\n2001 old a full passed 1\n")
         self.deep("", 0, "build c b a")
 
+    def test_a_full_pass_ends_the_priority_of_a_failure(self):
+        self.write(RESULTS, "2000 old a full failed 1\n2001 old a full passed 1\n")
+        self.deep("", 0, "build b c a")
+
+    def test_a_failure_cancels_a_pass_from_a_clock_that_was_ahead(self):
+        self.deep("a", 0, "build a")
+        self.shell(f"sed -i s/^2/9/ {RESULTS}")
+        self.deep("a", 1, "build a", mock_a="false")
+        self.deep("--status a", 3, "")
+
+    def test_the_callers_cluster_and_a_nested_repository_are_ignored(self):
+        self.shell("git init -q nested; touch nested/file")
+        self.deep("", 0, "build a b c", UBS_METAD="127.0.0.1:1", mock_a='test -z "$UBS_METAD"')
+
     def test_a_named_part_runs_again_and_its_failure_cancels_the_pass(self):
         self.deep("a", 0, "build a")
         self.deep("--minutes 9 a b", 0, "build b")

@@ -64,6 +64,11 @@ class History:
 
     def by_urgency(self, parts: list[str]) -> list[str]:
         """Puts the most recently failed parts first, and then those that have not run for the longest time."""
-        failed = {record.part: at for at, record in enumerate(self.records, 1) if record.result in FAILURES}
+        failed: dict[str, int] = {}
+        for at, record in enumerate(self.records, 1):
+            if record.result in FAILURES:
+                failed[record.part] = at
+            elif (record.result, record.length) == ("passed", "full"):
+                failed.pop(record.part, None)
         ran = {record.part: at for at, record in enumerate(self.records, 1)}
         return sorted(parts, key=lambda part: (-failed.get(part, 0), ran.get(part, 0)))

@@ -28,7 +28,8 @@ PACKAGED_PAGES = ("README.md", "CHANGELOG.md")
 def is_hashed(name: str) -> bool:
     if name.startswith("docs/") or name.endswith(".md"):
         return any(fnmatchcase(name, pattern) for pattern in TESTED_PAGES)
-    return name != str(RESULTS)
+    # Git lists a nested repository as a directory.
+    return name != str(RESULTS) and not name.endswith("/")
 
 
 def git_files(*arguments: str) -> set[str]:
