@@ -14,6 +14,9 @@ if [ "$(id -u)" = 0 ]; then
     exec unshare --map-user=1000 --map-group=1000 tests/ci/plain-cargo.sh "$@"
 fi
 
+# Debian's default for an ordinary user.
+ulimit -S -n 1024
+
 built=$("$cargo" build --message-format=json-render-diagnostics | jq -r 'select(.executable) | .target.name' | LC_ALL=C sort | xargs)
 shipped='clientd metad storaged ubs-bench ubs-csi-controller ubs-csi-node ubs-enroll ubs-rescue ubs-verify ubsctl'
 [ "$built" = "$shipped" ] || fail "cargo build makes $built, but the packages have $shipped"

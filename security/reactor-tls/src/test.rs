@@ -85,6 +85,10 @@ fn driver(kind: DriverKind, slot_counts: [u32; 3]) -> AnyDriver {
 }
 
 fn driver_with(kind: DriverKind, slot_counts: [u32; 3], zero_copy_sends: bool) -> AnyDriver {
+    // One test has 1024 sockets, which is the default limit of an ordinary user.
+    let mut limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    limit.current = limit.maximum;
+    rustix::process::setrlimit(rustix::process::Resource::Nofile, limit).unwrap();
     let config = UringConfig {
         ops_max: 4096,
         zero_copy_sends,
