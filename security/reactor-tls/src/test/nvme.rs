@@ -302,10 +302,9 @@ fn extra_queues_are_encrypted_even_after_the_server_has_renewed_its_certificate(
         assert!(host.counters().encrypted >= 5);
         // A revocation of the old certificate must still end the association.
         assert_eq!(client.1.app().0.peer(association), proved(SERVER, true));
-        assert_eq!(
-            client.0.counters().zero_copy_sends > 0,
-            kind == DriverKind::Uring
-        );
+        // A driver copies its sends if its arena exceeds the limit on locked memory, as it does for an ordinary user.
+        let may_lend = matches!(&client.0, AnyDriver::Uring(io) if io.memlock_shortage().is_none());
+        assert_eq!(client.0.counters().zero_copy_sends > 0, may_lend);
         reactor.stop();
     }
 }
