@@ -113,6 +113,8 @@ mechanisms! {
     FlattenOldest = "flatten-oldest";
     /// Hazard: a store that was reverted to an older image is treated as up to date.
     RevertDetection = "lives";
+    /// Hazard: a store that was reverted to an image of its running server still has the newest open ID.
+    AdvanceOpenId = "advance-open-id";
     /// Hazard: the superblock refers to metadata that a store growth has written but a power cut can still lose.
     GrowthFlush = "growth-flush";
     /// Hazard: a rollback is reported as complete, and a power cut then undoes part of it.

@@ -95,9 +95,9 @@ pub struct AttachGrant {
 /// metad has granted another epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Equal {
-    /// The version of the membership.
+    /// The version of the membership. Zero if the stores may differ, so that the report only passes on their open IDs.
     pub seq: MembershipSeq,
-    /// The open ID of each in-sync store. They are only compared, and never presented to a store.
+    /// The last open ID that the holder saw on each in-sync store. The next holder presents it to that store.
     pub open_ids: BTreeMap<ReplicaId, OpenId>,
     pub resume_point: Option<ResumePoint>,
 }

@@ -149,13 +149,31 @@ number!(
     Incarnation(u64), "incarnation "
 );
 number!(
-    /// An open ID: identifies one opening or one clean stop of a store. The high 32 bits increase and the low 32 bits
-    /// are random. Zero means unknown. metad and clients remember the last open ID, which lets them detect later that
-    /// the store was reverted to an older image.
+    /// An open ID: identifies a point in a store's history. Each opening and each clean stop has one, and it advances
+    /// while the store changes. The high 32 bits increase and the low 32 bits are random. Zero means unknown. metad and
+    /// clients remember the last open ID, which lets them detect later that the store was reverted to an older image.
     OpenId(u64), "open ID "
 );
 
 impl OpenId {
+    /// The random bits that all IDs of one opening share.
+    pub const OPENING_BITS: u64 = 0xffff;
+
+    /// Returns the increasing part.
+    pub const fn number(self) -> u64 {
+        self.0 >> 32
+    }
+
+    /// Returns an ID with this number that no store issues, because its random bits are zero.
+    pub const fn unissued(number: u64) -> Self {
+        Self(number << 32)
+    }
+
+    /// Returns whether this ID is `earlier`, or a later one of the same opening. One in 65 536 later openings passes too.
+    pub const fn continues(self, earlier: Self) -> bool {
+        self.0 >= earlier.0 && (self.0 ^ earlier.0) & Self::OPENING_BITS == 0
+    }
+
     /// Returns false for the upper half of the IDs, which no store reaches by counting. A reverted store continues to
     /// count above the ID that revealed the revert. If a host could name any ID, it could make that counter overflow,
     /// and the store would never detect a revert again.

@@ -5,6 +5,7 @@
 //! `storaged` and `ubsctl` all use these types. [`wire`] defines their encoding as NVMe commands.
 
 pub mod growth;
+pub mod history;
 pub mod id_map;
 pub mod inspect_replica;
 pub mod members;
@@ -14,6 +15,7 @@ pub mod wire;
 
 pub use members::Members;
 
+use history::{History, IssuedOpenId};
 use recovery::{BlockReport, Confirmation, UnflushedBlocks, WrittenSet};
 use roaring::RoaringBitmap;
 use shardmap::dirty::{BlockSet, RegionSet};
@@ -141,6 +143,12 @@ pub enum Command<R, W, L = Infallible> {
     SetUnflushed(UnflushedBlocks),
     /// Reads those blocks.
     ReadUnflushed,
+    /// Reads how far the store and the slice have advanced.
+    ReadHistory {
+        with_lists: bool,
+    },
+    /// Leaves the open IDs of the volume's other stores in the store's memory, for the next client.
+    SetPeerOpenIds(Vec<IssuedOpenId>),
     /// A command from a server to its own store. It is never sent over the network.
     Local(L),
 }
@@ -183,8 +191,8 @@ pub struct SliceStatus {
     /// The current value of the slice's logical clock.
     pub tick: WriteTick,
     pub snapshot_count: u32,
-    /// The store's open ID, which the client sends back when it next opens the slice. Zero if the store does not report
-    /// one.
+    /// The ID with which the store has opened. The client sends it or a later one back when it next opens the slice.
+    /// Zero if the store does not report one.
     pub open_id: OpenId,
     /// storaged's proof that it has issued `open_id`, which the client sends back with it. Zero if there is none.
     pub open_id_proof: u64,
@@ -195,6 +203,8 @@ pub struct SliceStatus {
     pub offloaded: Generation,
     /// The store accepts Inspect and the other commands for crash recovery. Release 0.3 and earlier do not.
     pub tracks_blocks: bool,
+    /// The store accepts ReadHistory and SetPeerOpenIds. Release 0.4 and earlier do not.
+    pub reports_history: bool,
     /// The store has crashed, and the slice may have doubtful blocks.
     pub unchecked: bool,
     /// The stores that hold a legal value of each doubtful block, except those of [`Command::ReadUnflushed`].
@@ -287,6 +297,8 @@ pub enum Response<P = BlockSet, L = Infallible> {
     Opened(Incarnation),
     /// The response to [`Command::SliceState`].
     Status(SliceStatus),
+    /// The response to [`Command::ReadHistory`].
+    History(Box<History>),
     /// The response to a [`Command::Read`] into a copy buffer: one bit for each block that is all zeroes.
     Copied {
         zero_blocks: u32,

@@ -5,6 +5,7 @@
 //! `docs/internals/protocol.md` describes the same bytes.
 
 mod field;
+mod history;
 mod recovery;
 mod responses;
 #[cfg(test)]
@@ -182,6 +183,10 @@ commands! {
     0xf5 SET_UNFLUSHED record SetUnflushed(blocks);
     /// Reads the blocks that the crash peers may have lost.
     0xf6 READ_UNFLUSHED words ReadUnflushed -> 4 + UNFLUSHED_RUNS_MAX * 16;
+    /// Leaves the open IDs of the volume's other stores on the slice.
+    0xf9 SET_PEER_OPEN_IDS record SetPeerOpenIds(peers);
+    /// Reads the newest open ID and the slice's count of writes.
+    0xfa READ_HISTORY words ReadHistory { with_lists } -> history::history_bytes(*with_lists);
     others:
     /// Like [`READ_PRESENCE`], but includes the blocks that a clone inherits from its parents.
     0xd6 READ_SHOWN;

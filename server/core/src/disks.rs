@@ -35,6 +35,8 @@ pub(crate) struct Disk {
     pub(crate) duplicate_of: Option<usize>,
     /// The slices that no client has reconciled since the store crashed.
     pub(crate) unchecked: BTreeSet<Nsid>,
+    /// The last check of metad's record was a periodic one, which does not concern the inventory.
+    pub(crate) is_rechecked: bool,
 }
 
 impl Disk {
@@ -173,6 +175,7 @@ impl Server {
             StoreUpdate::Released => self.reopen_schedule.released(index, now),
             StoreUpdate::UnknownOpenId(open_id) => self.on_unknown_open_id(index, open_id, out),
             StoreUpdate::OpenIdConfirmed(open_id) => self.on_open_id_confirmed(index, open_id),
+            StoreUpdate::OpenIdAdvanced(open_id) => self.on_open_id_advanced(index, open_id),
             StoreUpdate::Inventory(page) => self.inventory_reports.on_read(now, index, page),
             StoreUpdate::Stopped(open_id) => {
                 self.reopen_schedule.closed(index, now);
@@ -199,12 +202,15 @@ impl Server {
     }
 
     fn on_open_id_confirmed(&mut self, index: usize, open_id: OpenId) {
+        let is_rechecked = std::mem::take(&mut self.disks[index].is_rechecked);
         let disk = &self.disks[index];
         if let Some(store) = disk.id {
             let command = Command::RecordOpenId { store, open_id };
             self.metad_queue.push_back(MetadRequest::Command(command));
         }
-        if let Some(open) = &disk.open_status {
+        if let Some(open) = &disk.open_status
+            && !is_rechecked
+        {
             self.inventory_reports
                 .on_trusted(index, Uuid::from_bytes(open.store));
         }
@@ -363,6 +369,7 @@ impl Server {
         }
         if let Some(open_id) = open_id {
             let store_index = index;
+            self.disks[index].is_rechecked = false;
             out.push(Effect::Request(Request::CheckOpenId {
                 store_index,
                 open_id,

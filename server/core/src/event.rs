@@ -78,6 +78,8 @@ pub enum StoreUpdate {
     UnknownOpenId(OpenId),
     /// The store recognises the open ID in question. The value is its current open ID.
     OpenIdConfirmed(OpenId),
+    /// The store has changed, and has this new open ID.
+    OpenIdAdvanced(OpenId),
     /// The store stopped cleanly. The value is the open ID of that stop.
     Stopped(OpenId),
     /// The device stopped responding (`true`) or responds again. In between, the store accepts no requests.
@@ -324,6 +326,8 @@ pub enum Request {
     ///
     /// This also tells the reactor that every host returns the proofs of open IDs.
     EnableChecksumJournal,
+    /// Let the open IDs of all stores advance, including those of stores that open later.
+    AdvanceOpenIds,
     Hosts(Vec<String>),
     /// Apply new access rules, and close the associations that they no longer admit.
     Access(AccessUpdate),
@@ -346,7 +350,11 @@ impl Request {
             | Self::ServeReverted { store_index, .. }
             | Self::UpdateGuesses { store_index, .. }
             | Self::KeepGenerations { store_index, .. } => Some(*store_index),
-            Self::Listen | Self::EnableChecksumJournal | Self::Hosts(_) | Self::Access(_) => None,
+            Self::Listen
+            | Self::EnableChecksumJournal
+            | Self::AdvanceOpenIds
+            | Self::Hosts(_)
+            | Self::Access(_) => None,
         }
     }
 }

@@ -40,6 +40,7 @@ mod metad_queue;
 pub mod offline_resilver;
 pub mod offload;
 pub mod open_id_proofs;
+mod open_id_reports;
 pub mod preparation;
 pub mod reactor_count;
 mod reactors;

@@ -19,6 +19,8 @@ pub(crate) enum MetadRequest {
     RegisterStore(usize, NewStore),
     /// Looks up the open ID that metad has recorded for a registered store.
     FindOpenId(usize, Uuid, StoreId),
+    /// Repeats that lookup while the store serves.
+    RecheckOpenId(usize, Uuid),
     /// Looks up the ID of a store that is not open.
     FindStoreId(usize, Uuid),
     /// Looks up whether metad knows a reverted store.
@@ -35,6 +37,7 @@ impl MetadRequest {
     fn call(&self) -> MetadCall {
         MetadCall::from(match self {
             Self::FindOpenId(_, store, _)
+            | Self::RecheckOpenId(_, store)
             | Self::FindStoreId(_, store)
             | Self::FindReverted(_, store) => {
                 return MetadCall::FindStore(*store);

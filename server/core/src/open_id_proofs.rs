@@ -9,8 +9,8 @@ use shardmap::units::{Moment, Nsid, OpenId};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// The number of openings and stops that a host may claim a store has lost. Without this limit, one false claim could
-/// advance the store's counter to where its real IDs are no longer plausible.
+/// The number of open IDs that a host may claim a store has lost, unless it has a proof. Without this limit, one false
+/// claim could advance the store's counter to where its real IDs are no longer plausible.
 const LOST_OPEN_IDS_MAX: u64 = 1 << 16;
 /// How long hosts have to reconnect to a store for which they may hold proofs under another secret.
 const GRACE_MS: u64 = 600_000;
@@ -115,7 +115,8 @@ impl OpenIdProofs {
         requires_security: bool,
     ) -> ClaimOutcome {
         let lost = claim.unknown.0.saturating_sub(claim.current.0) >> 32;
-        if !claim.unknown.is_plausible() || lost > LOST_OPEN_IDS_MAX {
+        let is_proved = self.proof(index, claim.unknown) == Some(claim.proof);
+        if !claim.unknown.is_plausible() || lost > LOST_OPEN_IDS_MAX && !is_proved {
             ClaimOutcome::Impossible
         } else if self.accepts(now, index, claim, requires_security) {
             ClaimOutcome::CloseStore
@@ -199,6 +200,28 @@ mod test {
         assert_eq!(
             proofs.on_claim(START, 0, UNPROVED, true),
             ClaimOutcome::CloseSlice
+        );
+    }
+
+    #[test]
+    fn an_id_that_is_days_ahead_needs_a_proof_even_without_security() {
+        let mut proofs = server(b"a", &STORES);
+        let unknown = OpenId(1_000_000 << 32);
+        let outcomes = [0, proofs.proof(0, unknown).unwrap()].map(|proof| {
+            proofs.on_claim(
+                START,
+                0,
+                RevertClaim {
+                    unknown,
+                    proof,
+                    ..UNPROVED
+                },
+                false,
+            )
+        });
+        assert_eq!(
+            outcomes,
+            [ClaimOutcome::Impossible, ClaimOutcome::CloseStore]
         );
     }
 

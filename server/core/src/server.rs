@@ -11,6 +11,7 @@ use crate::guess_reports::GuessStep;
 use crate::inventory_reports::InventoryReports;
 use crate::metad_queue::{MetadQueue, MetadRequest};
 use crate::offload::{Offloads, S3SliceStatus, SavedS3Slice};
+use crate::open_id_reports::OpenIdReports;
 use crate::reactors::Reactors;
 use crate::reopen::ReopenSchedule;
 use crate::revert_reports::RevertReports;
@@ -41,6 +42,8 @@ const STORE_RETRY_MS: u64 = 5000;
 const METAD_RETRY_MS: u64 = 30_000;
 /// From this level on, metad refuses the daemons that cannot work with the checksum journal.
 const CHECKSUM_JOURNAL_SINCE: Level = Level(14);
+/// From this level on, no storaged can return to a release that knows only the last ID of each run.
+const ADVANCING_OPEN_IDS_SINCE: Level = Level(15);
 /// metad refuses a report that lists more unchecked slices for one store.
 const UNCHECKED_SLICES_MAX: usize = 4096;
 
@@ -81,6 +84,7 @@ pub struct Server {
     pub(crate) slices: DesiredSlices,
     pub(crate) inventory_reports: InventoryReports,
     pub(crate) offloads: Offloads,
+    pub(crate) open_id_reports: OpenIdReports,
     pub(crate) metad_queue: MetadQueue,
     access: AccessTracker,
     /// The store that last opened at each path.
@@ -135,6 +139,7 @@ impl Server {
             slices: DesiredSlices::default(),
             inventory_reports: InventoryReports::default(),
             offloads: Offloads::new(saved_state.s3_slices),
+            open_id_reports: OpenIdReports::default(),
             metad_queue: MetadQueue::default(),
             access: AccessTracker::begin(saved_state.access, verifier, out),
             stores: saved_state.stores,
@@ -171,7 +176,7 @@ impl Server {
                 registration,
             } => self.on_listening(reactor, registration),
             Event::Answer(answer) => self.on_answer(now, answer, out),
-            Event::Level(level) => self.on_level(level, out),
+            Event::Level(level) => self.on_level(now, level, out),
             Event::RecordedAddresses(server, stores) => self.on_recorded_addresses(server, &stores),
             Event::Desired {
                 index,
@@ -189,6 +194,7 @@ impl Server {
     pub fn next_due(&self) -> Option<Moment> {
         let due = self.reopen_schedule.next_at().into_iter();
         let due = due.chain(self.offloads.next_due());
+        let due = due.chain(self.open_id_reports.next_due());
         let due = due.chain(self.slices.guesses.next_due());
         let due = due.chain(self.slices.next_repeated_removal());
         let due = due.chain(self.inventory_reports.next_due());
@@ -293,6 +299,7 @@ impl Server {
         self.metad_queue.push_commands(self.slices.take_commands());
         // A removal is saved before metad learns of it, so that a restart does not forget the slice's pins.
         self.offloads.advance(now, out);
+        self.report_open_ids(now, out);
         self.metad_queue.send_next(out);
     }
 
@@ -350,6 +357,7 @@ impl Server {
             } => {
                 let report = self.reverts.on_claim(store_index, nsid, volume);
                 self.metad_queue.push_commands([report]);
+                self.open_id_reports.on_unproved_claim(store_index);
             }
             SliceUpdate::CloneWaits => self.slices.wait_for_parent(nsid),
             SliceUpdate::Changed => self.slices.parent_changed(nsid),
@@ -408,7 +416,7 @@ impl Server {
         }
     }
 
-    fn on_level(&mut self, level: Level, out: &mut Vec<Effect>) {
+    fn on_level(&mut self, now: Moment, level: Level, out: &mut Vec<Effect>) {
         let before = self.level.replace(level);
         self.slices.flattens.set_level(level);
         if before.is_none_or(|before| before < POOLS_SINCE && level >= POOLS_SINCE) {
@@ -416,6 +424,10 @@ impl Server {
         }
         if before < Some(CHECKSUM_JOURNAL_SINCE) && level >= CHECKSUM_JOURNAL_SINCE {
             out.push(Effect::Request(Request::EnableChecksumJournal));
+        }
+        if before < Some(ADVANCING_OPEN_IDS_SINCE) && level >= ADVANCING_OPEN_IDS_SINCE {
+            out.push(Effect::Request(Request::AdvanceOpenIds));
+            self.open_id_reports.schedule_check_of_all(now);
         }
     }
 
@@ -491,6 +503,9 @@ impl Server {
                 let open_id = known.and_then(|known| known.open_id);
                 self.on_store_registered(index, store, id, open_id, out);
             }
+            (MetadRequest::RecheckOpenId(index, store), Answer::Found(Some(known))) => {
+                self.on_record_found(index, store, known, out)
+            }
             (MetadRequest::FindStoreId(index, store), Answer::Found(Some(known))) => {
                 if Some(known.server) == self.id {
                     self.on_store_id(index, store, known.id);
@@ -524,7 +539,12 @@ impl Server {
                 self.retry_by(now.plus_ms(METAD_RETRY_MS));
             }
             // The shell has already logged any refusal.
-            (MetadRequest::FindOpenId(..) | MetadRequest::FindStoreId(..), _) => {}
+            (
+                MetadRequest::FindOpenId(..)
+                | MetadRequest::RecheckOpenId(..)
+                | MetadRequest::FindStoreId(..),
+                _,
+            ) => {}
         }
     }
 

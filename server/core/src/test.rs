@@ -3,6 +3,7 @@
 mod crash_trace;
 pub(crate) mod deletion;
 mod guesses;
+mod open_id_reports;
 mod pools;
 mod restored_metad;
 mod reverted_slices;

@@ -238,6 +238,7 @@ impl Storaged {
                 page,
             } => self.read_inventory(store_index, &nsids, page),
             Request::Listen => self.listen(io),
+            Request::AdvanceOpenIds => self.slices.advance_open_ids(io),
             Request::EnableChecksumJournal => self.slices.enable_checksum_journal(io),
             Request::Create {
                 store_index,
@@ -501,6 +502,7 @@ fn log(path: &Path, event: &StoreUpdate) {
         | StoreUpdate::Inventory(_)
         | StoreUpdate::Released
         | StoreUpdate::UnknownOpenId(_)
+        | StoreUpdate::OpenIdAdvanced(_)
         | StoreUpdate::OpenIdConfirmed(_) => {}
     }
 }

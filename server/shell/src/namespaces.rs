@@ -105,6 +105,8 @@ pub struct Slices {
     pub(crate) trim_files: bool,
     /// Whether stores gain the checksum journal when they open.
     wants_checksum_journal: bool,
+    /// The open IDs of all stores advance while they change.
+    advances_open_ids: bool,
     /// The configured memory budgets of the checksum caches, by store index.
     pub(crate) checksum_cache_bytes: Vec<Option<u64>>,
     /// The number of garbage collection requests in flight.

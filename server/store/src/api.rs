@@ -6,7 +6,7 @@ use crate::core::io::Response;
 use crate::core::status::{BadBlock, GuessUpdate, HealSource, Offloaded, OpenStatus, SliceSpec};
 use reactor::{Buf, BufMut};
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BlockRange, Generation, Lba, Nsid};
+use shardmap::units::{BlockRange, Generation, Lba, Nsid, OpenId};
 use slice::recovery::Confirmation;
 use uuid::Uuid;
 
@@ -131,6 +131,8 @@ pub enum StoreReply {
 #[derive(Debug)]
 pub enum StoreEvent {
     Opened(Box<OpenStatus>),
+    /// The store has a new open ID, which is durable.
+    OpenIdAdvanced(OpenId),
     /// The store could not be opened, and its device has been closed.
     OpenFailed(StoreFault),
     Reply {

@@ -132,6 +132,8 @@ pub const CHECKSUM_CACHE_BYTES_MIN: u64 = 1 << 20;
 /// How long a finished write may wait for the store to flush it and to journal its checksum. Clients settle once a
 /// second, and then usually need not wait.
 pub const SYNC_DELAY_MS: u64 = 800;
+/// The minimum time between two advances of the open ID. At this rate its numbers last for 68 years.
+pub const OPEN_ID_PERIOD_MS: u64 = 1000;
 /// The number of unjournaled checksums at which the store starts a flush run early. At four times as many, writes wait.
 pub const CHECKSUMS_PENDING_MAX: u64 = 1 << 16;
 /// The number of checksums of durable data that get a journal record of their own, in the background. Fewer fit into

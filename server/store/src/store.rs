@@ -339,6 +339,16 @@ impl Store {
         self.core.open_id()
     }
 
+    /// Lets the open ID advance while the store changes. Release 0.4 and earlier would not recognise all of those IDs.
+    pub fn advance_open_ids(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
+        self.step(io, CoreEvent::AdvanceOpenIds, out);
+    }
+
+    /// Returns the number of advances after which the open ID covers all changes so far.
+    pub fn pending_advances(&self) -> u32 {
+        self.core.pending_advances()
+    }
+
     /// Returns whether a command slot is free. Without one, a command fails with [`StoreFault::Busy`].
     pub const fn has_free_slot(&self) -> bool {
         // One slot is reserved for the hash request at the front of the queue.
@@ -762,6 +772,7 @@ impl Store {
                     "the flatten recorded an unreadable block as lost; its reads fail until it is overwritten");
             }
             Effect::Opened(status) => self.on_opened(io, status, out),
+            Effect::OpenIdAdvanced(open_id) => out.push(StoreEvent::OpenIdAdvanced(open_id)),
             Effect::OpenFailed(fault) => self.close(io, Ending::Failed(fault)),
             Effect::Poisoned(fault) => {
                 self.poisoned = Some(fault.clone());

@@ -139,6 +139,7 @@ impl Rig {
             | StoreEvent::NoChecksum { .. }
             | StoreEvent::Poisoned(_)
             | StoreEvent::Released
+            | StoreEvent::OpenIdAdvanced(_)
             | StoreEvent::Stopped => Ok(rig),
         }
     }

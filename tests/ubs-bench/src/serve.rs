@@ -306,6 +306,7 @@ impl Server {
                         let first = blocks.first().map(ToString::to_string);
                         self.fail(first.unwrap_or_default());
                     }
+                    StoreEvent::OpenIdAdvanced(_) => {}
                     StoreEvent::Stopped | StoreEvent::Released => self.stage = Stage::Over,
                 }
             }

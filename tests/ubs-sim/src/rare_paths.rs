@@ -199,6 +199,7 @@ rare! {
     StoreWiped = "store wiped", true;
     /// A store returned with its disk reverted to an older image.
     StoreReverted = "store reverted to an older image", true;
+    RevertedToLiveImage = "server reverted to an image of its running store", false;
     /// A store grew into its enlarged disk.
     StoreGrown = "store grown", true;
     /// A store grew, and was killed before it could report that.

@@ -642,6 +642,7 @@ impl Sim {
             Task::FailDisk => self.on_disk_failure_due(),
             Task::Overwrite(block) => self.overwrite(block),
             Task::RevertDisk => self.on_revert_due(),
+            Task::TakeImage => self.on_image_due(),
             Task::Grow => self.on_grow(),
             Task::Move => self.on_move(),
             Task::ChangePool => self.on_pool_change_due(),
@@ -717,6 +718,7 @@ impl Sim {
             | Task::Restore
             | Task::AfterRestore
             | Task::RevertDisk
+            | Task::TakeImage
             | Task::Grow
             | Task::Move
             | Task::ChangePool

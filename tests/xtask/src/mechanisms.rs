@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The heading of each table, and the models whose mechanisms the table lists.
-const TABLES: [(&str, &[&str]); 14] = [
+const TABLES: [(&str, &[&str]); 15] = [
     ("## Replication", &["ReplicatedShard", "ResilverRecovery"]),
     ("## Checksums and crash recovery", &["CrashIntegrity"]),
     ("## Full stores", &["FullStores"]),
@@ -18,6 +18,7 @@ const TABLES: [(&str, &[&str]); 14] = [
     ("## Backups of an S3 replica", &[]),
     ("## The ublk device", &["UblkDrv"]),
     ("## Generations in a store", &["MergeForward"]),
+    ("## Images of a running server", &["LiveImage"]),
     ("## Data in the journal", &["JournaledData"]),
     ("## Packed cells", &["Packing"]),
     ("## S3 slices", &["OffloadedSlice", "ResilverRecovery"]),

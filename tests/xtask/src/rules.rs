@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use std::fs;
 
 /// The pages `docs/internals/replication-TOPIC.md` that define the rules.
-const TOPICS: [&str; 7] = [
+const TOPICS: [&str; 8] = [
+    "history",
     "io",
     "failures",
     "space",

@@ -153,6 +153,7 @@ impl Replicator {
             self.abort_resilver(step);
         }
         self.abort_catch_up(step);
+        self.poll_histories(step);
         // A release also flushes members without unflushed writes. Their answers show that this client is not fenced.
         let forced = self.detach.is_release;
         if forced && !enabled(Mechanism::SwitchoverFlush) {

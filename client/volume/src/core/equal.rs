@@ -24,7 +24,8 @@ impl EqualStores {
     /// Returns whether a store is in the report and has not restarted since. Its recent blocks then need no vote.
     pub(super) fn contains(&self, replica: &Replica) -> bool {
         let open_id = replica.status().open_id;
-        open_id != OpenId(0) && self.0.open_ids.get(&replica.store) == Some(&open_id)
+        let reported = self.0.open_ids.get(&replica.store);
+        open_id != OpenId(0) && reported.is_some_and(|reported| reported.continues(open_id))
     }
 
     /// Returns the reported resume point, if the report describes this membership.
@@ -42,7 +43,8 @@ impl EqualStores {
 }
 
 impl Replicator {
-    /// Returns the report, unless the members may differ or doubt a block. They must have just been flushed.
+    /// Returns the report. The members must have just been flushed. If they may differ or doubt a block, the report
+    /// names no membership and only passes on their open IDs (rule Z7).
     pub(super) fn report_equal(&self) -> Option<Equal> {
         let isr = self.membership.isr();
         let is_intact =
@@ -51,10 +53,25 @@ impl Replicator {
             && self.membership.is_settled()
             && self.reconcile.is_empty()
             && self.snapshots.known().pending().is_none();
-        let entry = |at: Position| (self.replicas[at].store, self.replicas[at].status().open_id);
-        are_equal.then(|| Equal {
+        let entry = |at: Position| {
+            let replica = &self.replicas[at];
+            let evidence = replica.history.evidence();
+            (
+                replica.store,
+                evidence.map_or(replica.status().open_id, |it| it.open_id),
+            )
+        };
+        let open_ids = isr.iter().map(entry).collect();
+        if !are_equal {
+            let advances = isr.iter().any(|at| self.replicas[at].history.advances);
+            return advances.then(|| Equal {
+                open_ids,
+                ..Equal::default()
+            });
+        }
+        Some(Equal {
             seq: self.membership.seq(),
-            open_ids: isr.iter().map(entry).collect(),
+            open_ids,
             resume_point: self.report_resume_point(),
         })
     }

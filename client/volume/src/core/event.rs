@@ -199,6 +199,8 @@ pub enum Timer {
     Reconcile,
     /// Settle the recent writes.
     Settle,
+    /// Asks the stores that have changed for their open IDs.
+    History,
     /// Check whether write-intent bits can be cleared.
     Stable,
     /// Check whether a member is slow.

@@ -139,6 +139,13 @@ impl Missed {
         self.todo.merge(&Todo::of_uncertain(at, blocks, layout));
     }
 
+    /// Records settled blocks, which the store has unless its crash was a revert (rule Z3).
+    pub(super) fn insert_uncovered(&mut self, mut blocks: BlockSet) {
+        blocks.subtract(&self.todo.blocks);
+        self.maybe_kept.merge(&blocks);
+        self.todo.to_compare.merge(&blocks);
+    }
+
     /// Records that the store in slot `at` has crashed, and may have these blocks without their checksums.
     pub(super) fn insert_doubtful(&mut self, at: Position, mut blocks: BlockSet, layout: &Layout) {
         blocks.subtract(&self.todo.blocks);

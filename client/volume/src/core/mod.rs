@@ -29,6 +29,7 @@ mod empty_ranges;
 mod equal;
 mod flush;
 mod former_member;
+mod history;
 mod host_io;
 mod layout;
 mod membership;
@@ -45,6 +46,7 @@ mod settle;
 mod snapshots;
 mod space_queue;
 mod step;
+mod store_history;
 mod unsettled;
 mod view;
 mod write_intent;
@@ -97,6 +99,8 @@ pub struct Replicator {
     copies: repair::Copies,
     /// Whether [`Timer::Settle`] is armed.
     is_settle_armed: bool,
+    /// The open IDs that earlier clients have seen.
+    histories: history::Histories,
     /// Blocks that may differ after a crash.
     reconcile: repair::reconcile::Reconcile,
     /// The resilver in progress. Before it starts, `catch_up` copies the snapshots that the store lacks.

@@ -21,6 +21,8 @@ pub(super) enum Purpose {
     Inspect(u64),
     Confirm(u64),
     Settle,
+    /// Reads the store's open ID, or leaves those of the other stores on it.
+    History,
     /// Asks what a store may have missed. Holds the number of the query.
     Changed(u64),
     /// A digest for comparing data that a target already has. Holds the number of the comparison.
@@ -46,6 +48,7 @@ pub(super) struct PieceId {
 pub(super) enum SessionStep {
     Open,
     Status,
+    History,
     Generations,
     Unflushed,
     Marks,
@@ -134,6 +137,7 @@ impl Purpose {
             | Self::Inspect(_)
             | Self::Confirm(_)
             | Self::Settle
+            | Self::History
             | Self::DigestCheck(..)
             | Self::Resilver(_)
             | Self::CatchUp(_)

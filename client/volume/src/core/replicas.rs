@@ -23,6 +23,7 @@ use super::members::{Members, Position};
 use super::missed_blocks::Missed;
 use super::purpose::{Purpose, SessionStep};
 use super::step::Step;
+use super::store_history::StoreHistory;
 use super::unsettled::Unsettled;
 use crate::core::latency::Latencies;
 use shardmap::canary::{Mechanism, enabled};
@@ -39,7 +40,7 @@ use std::ops::{Index, IndexMut};
 /// The state of a session.
 ///
 /// ```text
-/// Closed --OpenSlice sent--> Opening --SliceState sent--> Learning --[ReadGenerations]--
+/// Closed --OpenSlice sent--> Opening --SliceState sent--> Learning --[ReadHistory]----[ReadGenerations]--
 ///    ^                             --[Set- or ReadUnflushed]----[ReadMarks]--> Open
 ///    |__________ path lost, session refused or closed, from anywhere ______________|
 /// ```
@@ -137,6 +138,7 @@ pub(super) struct Replica {
     /// The blocks that the crash peers in its status may have lost.
     unflushed_on_peers: UnflushedBlocks,
     pub(super) unsettled: Unsettled,
+    pub(super) history: StoreHistory,
     /// The moving average of the read latency. Zero before the first read.
     read_ns: u64,
     /// When `read_ns` was last measured.

@@ -67,6 +67,7 @@ impl Replicator {
             marks: write_intent::Marks::new(&config),
             copies: repair::Copies::default(),
             is_settle_armed: false,
+            histories: super::history::Histories::default(),
             reconcile: repair::reconcile::Reconcile::default(),
             resilver: None,
             catch_up: None,
@@ -154,6 +155,7 @@ impl Replicator {
             Timer::Metad => self.on_metad_timer(step),
             Timer::Stable => self.on_marks_timer(step),
             Timer::Settle => self.on_settle_timer(step),
+            Timer::History => self.on_history_timer(step),
             Timer::Slow => self.on_slow_timer(step),
             Timer::LateReads => self.on_late_reads_timer(step),
             Timer::Snapshot => self.snapshots.on_timer(step),
@@ -189,6 +191,7 @@ impl Replicator {
         self.advance_snapshot(step);
         self.advance_marks(step);
         self.advance_settle(step);
+        self.arm_history(step);
         self.advance_catch_up(step);
         self.advance_resilver(step);
         self.advance_repairs(step);
@@ -224,6 +227,9 @@ impl Replicator {
             Err(fault) => self.on_fault(at, purpose, fault, step),
             Ok(answer) => {
                 self.replicas[at].note_answer(id);
+                if let Purpose::HostWrite(_) = purpose {
+                    self.replicas[at].history.count_write();
+                }
                 self.note_latency(&command, step);
                 // Bits and changed blocks arrive in pages. Only the last page counts as the answer.
                 let partial = matches!(answer, Answer::Marks(_, Some(_)))
@@ -258,6 +264,9 @@ impl Replicator {
                 self.on_opened(at, incarnation, step)
             }
             (SessionStep::Status, Answer::Status(status)) => self.on_slice_status(at, status, step),
+            (SessionStep::History, Answer::History(history)) => {
+                self.on_session_history(at, &history, step)
+            }
             (SessionStep::Generations, Answer::Generations(all)) => {
                 self.on_slice_generations(at, all, step);
             }
@@ -336,6 +345,10 @@ impl Replicator {
     ) {
         match (purpose, answer) {
             (Purpose::Settle, Answer::Done) => self.on_settled(at, step),
+            (Purpose::History, Answer::History(history)) => {
+                self.on_history_polled(at, &history, step)
+            }
+            (Purpose::History, Answer::Done) => self.replicas[at].history.is_sharing = false,
             (Purpose::Inspect(round), Answer::Inspected(blocks)) => {
                 self.on_inspected(round, at, blocks, step)
             }
@@ -486,6 +499,7 @@ impl Replicator {
             | Purpose::CopyWrite(..)
             | Purpose::Confirm(_)
             | Purpose::Settle
+            | Purpose::History
             | Purpose::Changed(_)
             | Purpose::Resilver(_)
             | Purpose::CatchUp(_) => self.fail_store(at, step),

@@ -21,6 +21,9 @@ impl Replicator {
         if replica.status().tracks_blocks {
             replica.unsettled.current.insert(range);
             replica.unsettled.rounds_left = ROUNDS;
+            if replica.history.on_change() {
+                self.arm_history(step);
+            }
             self.arm_settle(step);
         }
     }
@@ -34,15 +37,41 @@ impl Replicator {
         unsettled.barrier = self.host.last_start();
         let has_work = status.unchecked || status.mark_count > 0 || !unsettled.current.is_empty();
         unsettled.rounds_left = if has_work { ROUNDS } else { 0 };
-        let blocks = take(&mut unsettled.at_restart);
-        if !status.unchecked || !enabled(Mechanism::UnsettledBlocks) {
+        let mut blocks = take(&mut unsettled.at_restart);
+        let uncovered = take(&mut replica.history.at_restart);
+        let is_trusted = self.membership.ack_set().has(at) && !replica.is_suspect();
+        // A revert to an image of the last seconds looks like a crash, even like one without marked regions (rule Z3).
+        let compares = replica.history.advances
+            && !status.incomplete
+            && (!is_trusted || self.has_intact_peers(at));
+        let replica = &mut self.replicas[at];
+        if compares && is_trusted {
+            blocks.merge(&uncovered);
+            if !blocks.is_empty() {
+                (replica.history.is_compared, replica.unsettled.rounds_left) = (true, ROUNDS);
+            }
+        }
+        if !(status.unchecked || compares) || !enabled(Mechanism::UnsettledBlocks) {
             return;
         }
-        if self.membership.ack_set().has(at) && !replica.is_suspect() {
+        if is_trusted {
             self.reconcile_blocks(&blocks, step);
         } else {
             replica.missed.insert_doubtful(at, blocks, &self.layout);
+            if compares {
+                replica.missed.insert_uncovered(uncovered);
+            }
         }
+    }
+
+    /// Returns whether each shard has another member that has not crashed. Without one, a vote on a settled block could
+    /// turn its corruption into a guess.
+    fn has_intact_peers(&self, at: Position) -> bool {
+        let is_intact = |r: &Replica| r.is_usable() && !r.status().unchecked;
+        let peers = self
+            .replicas
+            .filter(self.membership.isr().without(at), is_intact);
+        self.layout.uncovered_replica_set(peers).is_none()
     }
 
     /// Settles every member again after a join, so that they can forget what the store had missed.
@@ -127,8 +156,10 @@ impl Replicator {
     pub(super) fn on_settled(&mut self, at: Position, step: &mut Step) {
         step.wake_waiting |= self.detach.is_settling();
         let replica = &mut self.replicas[at];
-        replica.unsettled.settling = None;
+        let settled = replica.unsettled.settling.take().unwrap_or_default();
+        replica.history.on_settled(&settled);
         replica.unsettled.barrier = self.host.last_start();
         replica.end_unchecked();
+        self.arm_history(step);
     }
 }

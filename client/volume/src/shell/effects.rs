@@ -2,6 +2,7 @@
 //! passes the answers back to them as events.
 
 use super::late_reads::CANCELLED;
+use super::open_ids::reported_open_id;
 use super::volume_state::CopyBuffer;
 use super::{PendingCommand, Volumes, nvme_requests, timer_value};
 use crate::api::VolumeEvent;
@@ -224,7 +225,7 @@ impl Volumes {
             }
         } else {
             let opener = Opener {
-                known: entry.open_ids.of(path.nsid),
+                known: entry.open_ids.of(path.nsid, entry.core.revert_claim(to)),
                 ..entry.opener
             };
             nvme_requests::request(nsid, &opener, &what)
@@ -430,12 +431,10 @@ impl Volumes {
                 .failed_commands;
             failed.record(path.store, what, status, Moment(io.now_ns()));
         }
-        if let Ok(Answer::Status(status)) = &result
+        if let Some((open_id, proof)) = result.as_ref().ok().and_then(reported_open_id)
             && let Some(entry) = self.entry(slot, slot_gen)
         {
-            entry
-                .open_ids
-                .record(path.nsid, status.open_id, status.open_id_proof);
+            entry.open_ids.record(path.nsid, open_id, proof);
         }
         self.step(io, slot, Event::Done { command, result });
     }

@@ -19,7 +19,7 @@ use shardmap::units::{
     BLOCK_BYTES, BlockRange, Epoch, Generation, Lba, MembershipSeq, Moment, ReplicaId, VolumeId,
 };
 use slice::id_map::IdMap;
-use slice::wire::Opener;
+use slice::wire::{KnownOpenIds, Opener};
 use smallvec::{SmallVec, smallvec};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -134,6 +134,13 @@ pub(super) enum Core {
 }
 
 impl Core {
+    pub(super) fn revert_claim(&self, at: Position) -> Option<KnownOpenIds> {
+        match self {
+            Self::Volume(core) => core.revert_claim(at),
+            Self::View(_) => None,
+        }
+    }
+
     pub(super) fn is_resilvering(&self) -> bool {
         matches!(self, Self::Volume(core) if core.is_resilvering())
     }
@@ -212,7 +219,11 @@ impl VolumeState {
             space_queue: SpaceQueue::new(grant.options.space_wait_ms),
             ticket: grant.ticket.clone(),
             // A restored metad may know an open ID from before a revert that the device has never seen.
-            open_ids: OpenIds::from_grant(&grant.slices, grant.resumes_device && grant.verified),
+            open_ids: OpenIds::from_grant(
+                &grant.slices,
+                grant.equal.as_ref(),
+                grant.resumes_device && grant.verified,
+            ),
             ..entry
         }
     }

@@ -6,6 +6,7 @@ use super::super::guesses::{GuessedRange, Guesses};
 use super::super::model::Phase;
 use super::super::refusal::Refusal;
 use super::Step;
+use shardmap::level::Level;
 use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId};
 
 /// The end of a range must have a byte offset. It may exceed the size that a restored metad has for the volume.
@@ -33,7 +34,10 @@ impl Step<'_> {
         }
         let mut guesses = volume.guesses.clone();
         let open_id = |store: StoreId| Some(self.state.store(store)?.open_id);
-        let is_new_recovery = guesses.open_ids.get(&store).copied() != open_id(store);
+        let is_new_recovery = match (guesses.open_ids.get(&store).copied(), open_id(store)) {
+            (Some(before), Some(now)) if self.state.level() >= Level(15) => !now.continues(before),
+            (before, now) => before != now,
+        };
         if is_new_recovery {
             let stores = volume.map.slots().map(|(_, s)| s.real_id()).chain([store]);
             guesses.open_ids = stores.filter_map(|s| Some((s, open_id(s)?))).collect();

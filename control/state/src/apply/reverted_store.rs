@@ -23,10 +23,13 @@ impl Step<'_> {
         id: StoreId,
         open_id: OpenId,
     ) -> Result<Reply, Refusal> {
+        let only_advances = self.state.level() >= Level(15);
         let store = self.state.stores.get_mut(&id);
-        store
-            .ok_or_else(|| Refusal::not_found("store", id))?
-            .open_id = open_id;
+        let store = store.ok_or_else(|| Refusal::not_found("store", id))?;
+        // A server that resumes from an image of its memory repeats the request that was in flight (rule Z5).
+        if !only_advances || open_id.number() >= store.open_id.number() {
+            store.open_id = open_id;
+        }
         Ok(Reply::Done)
     }
 
@@ -639,6 +642,9 @@ mod test {
         it.run(record_open_id(1, 5));
         it.run(record_open_id(1, 6));
         assert_eq!(it.state.stores[&StoreId(1)].open_id, OpenId(6));
+        it.run(record_open_id(1, 3 << 32));
+        it.run(record_open_id(1, 2 << 32));
+        assert_eq!(it.state.stores[&StoreId(1)].open_id, OpenId(3 << 32));
         assert_eq!(it.refused(record_open_id(9, 5)), RefusalCode::NotFound);
     }
 }

@@ -19,6 +19,7 @@ impl<L> Response<Presence, L> {
             | Self::Tick(WriteTick(result))
             | Self::MarksLeft(result) => (*result, Vec::new()),
             Self::Status(status) => (status.open_id_proof, bytes(status)),
+            Self::History(history) => (0, bytes(&**history)),
             Self::Marks(regions, next) => (encode_next(*next), bytes(regions)),
             Self::Presence(found) => {
                 let mut data = bytes(&found.blocks);
@@ -58,6 +59,7 @@ impl<R, W, L> Command<R, W, L> {
                 open_id_proof: result,
                 ..Field::take(data)?
             }),
+            Self::ReadHistory { .. } => Response::History(Box::new(Field::take(data)?)),
             Self::ReadMarks { .. } => Response::Marks(Field::take(data)?, region(result)?),
             Self::ReadPresence { from, .. } | Self::ReadWritten { from, .. } => {
                 Response::Presence(presence(*from, result, data)?.into())
@@ -137,6 +139,7 @@ impl Field for SliceStatus {
             | u16::from(self.has_parent == Some(true)) << 2
             | u16::from(self.has_parent.is_some()) << 3
             | u16::from(self.tracks_blocks) << 4
+            | u16::from(self.reports_history) << 12
             | u16::from(self.unchecked) << 5
             | u16::from(self.space >= StoreSpace::Low) << 6
             | u16::from(self.space == StoreSpace::Full) << 7;
@@ -181,6 +184,7 @@ impl Field for SliceStatus {
             size_blocks: Field::take(from)?,
             offloaded: Field::take(from)?,
             tracks_blocks: flags & 16 != 0,
+            reports_history: flags & 1 << 12 != 0,
             unchecked: flags & 32 != 0,
             crash_peers: Field::take(from)?,
             unfinished: Field::take(from)?,

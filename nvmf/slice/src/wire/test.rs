@@ -106,6 +106,13 @@ fn commands_encode_to_the_expected_bytes() {
             512,
         ),
         (Command::SetIncomplete, 0xd0, [0; 4], "", 0),
+        (
+            Command::ReadHistory { with_lists: false },
+            0xfa,
+            [0; 4],
+            "",
+            56,
+        ),
         (Command::ReadGenerations, 0xd2, [0; 4], "", 8200),
         (
             Command::BeginGeneration(Generation(8)),
@@ -386,6 +393,7 @@ fn responses_encode_to_the_expected_bytes() {
         size_blocks: 0x090a,
         offloaded: Generation(0x0b0c),
         tracks_blocks: true,
+        reports_history: false,
         unchecked: true,
         crash_peers: Members(6),
         earlier_peers: Members(8),

@@ -43,6 +43,8 @@ impl Operation {
             Command::MarkLost(..)
             | Command::Stamp(_)
             | Command::Tick
+            | Command::ReadHistory { .. }
+            | Command::SetPeerOpenIds(_)
             | Command::Inspect(..)
             | Command::Confirm(..)
             | Command::ReadWritten { .. }

@@ -41,6 +41,9 @@ impl Slices {
                 self.publish(index);
                 Some(AppEvent::Store(index, StoreUpdate::Opened(open_status)))
             }
+            StoreEvent::OpenIdAdvanced(id) => {
+                Some(AppEvent::Store(index, StoreUpdate::OpenIdAdvanced(id)))
+            }
             StoreEvent::OpenFailed(fault) => {
                 self.stores[index] = None;
                 let update = StoreUpdate::Failed(kind_of(&fault), fault.to_string());
@@ -72,38 +75,41 @@ impl Slices {
                 let open_id = self.on_closed(index);
                 Some(AppEvent::Store(index, StoreUpdate::Stopped(open_id)))
             }
-            StoreEvent::Reply { id, .. } if id & DISCONNECT_BIT != 0 => None,
-            StoreEvent::Reply { id, result } if id & GC_BIT != 0 => {
+            StoreEvent::Reply { id, result } => self.on_reply(io, index, id, result),
+        }
+    }
+
+    fn on_reply(
+        &mut self,
+        io: &dyn Driver,
+        index: usize,
+        id: u64,
+        result: Result<StoreReply, StoreFault>,
+    ) -> Option<AppEvent> {
+        match result {
+            _ if id & DISCONNECT_BIT != 0 => None,
+            _ if id & GC_BIT != 0 => {
                 self.on_gc_reply(id, result);
                 None
             }
-            StoreEvent::Reply {
-                id,
-                result: Err(StoreFault::ParentNotComplete { nsid, parent }),
-            } if id & CONTROL_BIT != 0 => {
+            Err(StoreFault::ParentNotComplete { nsid, parent }) if id & CONTROL_BIT != 0 => {
                 self.awaited_parents.insert(parent.nsid);
                 Some(AppEvent::Slice(nsid, SliceUpdate::CloneWaits))
             }
-            StoreEvent::Reply { id, result } if id & HEAL_BIT != 0 => {
+            _ if id & HEAL_BIT != 0 => {
                 self.on_heal_answer(result);
                 None
             }
-            StoreEvent::Reply { id, result } if id & RESTORE_BIT != 0 => {
-                self.on_restore_reply(id, result)
-            }
-            StoreEvent::Reply { id, result } if id & FLATTEN_BIT != 0 => {
-                Some(self.on_flatten_reply(index, id, result))
-            }
-            StoreEvent::Reply { id, result } if id & OFFLOAD_BIT != 0 => {
-                Some(self.on_offload_reply(id, result))
-            }
-            StoreEvent::Reply { id, result } if id & RESERVE_BIT != 0 => {
+            _ if id & RESTORE_BIT != 0 => self.on_restore_reply(id, result),
+            _ if id & FLATTEN_BIT != 0 => Some(self.on_flatten_reply(index, id, result)),
+            _ if id & OFFLOAD_BIT != 0 => Some(self.on_offload_reply(id, result)),
+            _ if id & RESERVE_BIT != 0 => {
                 Some(self.on_reserve_reply(index, id, result.err().map(|f| f.to_string())))
             }
-            StoreEvent::Reply { id, result } if id & CONTROL_BIT != 0 => {
+            _ if id & CONTROL_BIT != 0 => {
                 Some(self.on_slice_done(index, id, result.err().map(|f| f.to_string())))
             }
-            StoreEvent::Reply { id, result } => self.on_host_reply(io, index, id, result),
+            _ => self.on_host_reply(io, index, id, result),
         }
     }
 
@@ -117,6 +123,9 @@ impl Slices {
         if let Ok(StoreReply::Response(Response::Status(status))) = &mut result {
             let proof = self.open_id_proofs.proof(index, status.open_id);
             status.open_id_proof = proof.unwrap_or(0);
+        } else if let Ok(StoreReply::Response(Response::History(history))) = &mut result {
+            let proof = self.open_id_proofs.proof(index, history.current.open_id);
+            history.current.proof = proof.unwrap_or(0);
         }
         let pending = self.pending.remove(&id);
         let pending = pending.expect("a store answers each request once");

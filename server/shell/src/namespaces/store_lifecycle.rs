@@ -40,6 +40,9 @@ impl Slices {
                 if self.wants_checksum_journal {
                     store.enable_checksum_journal(io, &mut events);
                 }
+                if self.advances_open_ids {
+                    store.advance_open_ids(io, &mut events);
+                }
                 self.stores[index] = Some(store);
             }
             Err(fault) => events.push(StoreEvent::OpenFailed(fault)),
@@ -56,6 +59,18 @@ impl Slices {
             let mut events = std::mem::take(&mut self.scratch);
             if let Some(store) = &mut self.stores[index] {
                 store.enable_checksum_journal(io, &mut events);
+            }
+            self.queue_events(index, events);
+        }
+    }
+
+    /// Lets the open IDs of all stores advance, including those of stores that open later.
+    pub(crate) fn advance_open_ids(&mut self, io: &mut dyn Driver) {
+        self.advances_open_ids = true;
+        for index in 0..self.stores.len() {
+            let mut events = std::mem::take(&mut self.scratch);
+            if let Some(store) = &mut self.stores[index] {
+                store.advance_open_ids(io, &mut events);
             }
             self.queue_events(index, events);
         }

@@ -47,11 +47,15 @@ impl Core {
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         if needs_session(&command) {
-            let slice = self.slices.get(&nsid.0);
+            let slice = self.slices.get_mut(&nsid.0);
             let slice = slice.ok_or(StoreFault::UnknownSlice { nsid })?;
             if !slice.reads_only_snapshots(&command) {
                 slice.admit(association)?;
             }
+            slice.write_count += u64::from(matches!(
+                command,
+                Command::Write { .. } | Command::Zero { .. }
+            ));
         }
         match command {
             Command::Read {
@@ -121,6 +125,18 @@ impl Core {
                 upto,
                 with_parents,
             } => self.read_presence(id, nsid, after, upto, with_parents, (from, regions), out),
+            Command::ReadHistory { with_lists } => {
+                out.push(Effect::respond(id, Ok(self.read_history(nsid, with_lists))));
+                Ok(())
+            }
+            Command::SetPeerOpenIds(peers) => {
+                self.slices
+                    .get_mut(&nsid.0)
+                    .expect("admitted")
+                    .peer_open_ids = peers;
+                out.push(Effect::respond(id, Ok(Response::Done)));
+                Ok(())
+            }
             Command::ReadGenerations => self.read_generations(id, nsid, out),
             Command::BeginGeneration(generation) => {
                 self.change_generations(id, nsid, Change::Begin(generation.0), out)

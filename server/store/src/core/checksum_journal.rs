@@ -39,6 +39,7 @@ impl Core {
             .checksum_journal
             .deadline
             .into_iter()
+            .chain(self.advance_due())
             .chain(self.packing.due);
         deadlines
             .min()

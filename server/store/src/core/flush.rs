@@ -336,6 +336,7 @@ impl Core {
         }
         let run = self.flusher.run.as_ref().expect("the flush is in flight");
         self.flusher.flushed = run.covers;
+        self.advance.on_change();
         if self.journal.awaits_flush() {
             self.checksum_log.cover(run.checksums);
             self.on_journal_part(out);

@@ -8,7 +8,7 @@ use super::status::{
     Scrubbed, ScrubbedMetadata, SliceSpec,
 };
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BlockRange, Generation, Lba, Nsid};
+use shardmap::units::{BlockRange, Generation, Lba, Nsid, OpenId};
 use slice::Presence;
 use slice::recovery::Confirmation;
 
@@ -111,6 +111,8 @@ pub enum Event<'a> {
     CacheEnabled,
     /// The store may start to use the checksum journal. It may still be opening.
     EnableChecksumJournal,
+    /// The open ID may advance from now on. The store may still be opening.
+    AdvanceOpenIds,
     /// The device was removed or truncated. Requests fail with this description and error number.
     DeviceLost {
         what: &'static str,
@@ -199,6 +201,8 @@ pub enum Effect {
     /// A flatten has recorded this block of a clone as lost.
     LostInFlatten(BadBlock),
     Opened(Box<OpenStatus>),
+    /// The store has a new open ID, which is durable.
+    OpenIdAdvanced(OpenId),
     /// The store cannot be opened. No further effects follow.
     OpenFailed(StoreFault),
     /// Acknowledged writes that were not flushed can no longer be trusted. The store must be reopened.
@@ -262,6 +266,8 @@ pub(super) enum IoKind {
     Superblock,
     /// A write of one copy of the open history.
     OpenHistory,
+    /// The write of this copy of the open history, for an advance of the open ID.
+    OpenIdAdvance(usize),
     /// A metadata write of a growth, to a location that is not in use yet.
     Growth,
     GrowthFlush,

@@ -228,6 +228,10 @@ impl Core {
         if let Structure::Checksums(block) = structure {
             return self.checksums.as_ref()?.stored_version(block);
         }
+        if let Structure::OpenHistory(_) = structure {
+            let version = self.metadata_version()? + self.open_id().number();
+            return self.advance.previous.is_none().then_some(version);
+        }
         self.metadata_version()
     }
 
@@ -289,6 +293,10 @@ impl Core {
                 // The damaged copy is written first, so that a torn write cannot hit the only good one.
                 self.sb_next = copy;
                 Repair::Plain
+            }
+            // An advance rewrites all copies, and a checkpoint must not write one at the same time.
+            Structure::OpenHistory(_) if self.advance.is_active() => {
+                return self.advance.on_change();
             }
             Structure::OpenHistory(copy) => Repair::OpenHistory(copy),
             Structure::Copy(structure, role) if self.sb.checksum_journal => {

@@ -73,6 +73,7 @@ mod offload;
 mod offload_reclaim;
 mod open;
 mod open_damage;
+mod open_id_advance;
 mod open_progress;
 mod overflow_pages;
 mod packing;
@@ -155,6 +156,7 @@ pub struct Core {
     /// different openings never collide.
     first_tick: u64,
     open_history: OpenHistory,
+    advance: open_id_advance::OpenIdAdvance,
     /// The remaining writes of the open history, as offset and content. An open puts its repairs before them.
     serial_writes: VecDeque<(u64, Vec<u8>)>,
     /// Set while a reverted store is being opened: the open IDs that are missing from its history, and the status to
@@ -240,6 +242,7 @@ impl Core {
             Event::Timer => {}
             Event::CacheEnabled => self.on_cache_enabled(),
             Event::EnableChecksumJournal => self.journal_feature = JournalFeature::Wanted,
+            Event::AdvanceOpenIds => self.advance.enable(),
             Event::DeviceLost { what, errno } => self.poison(what, errno, out),
             Event::Stop => self.begin_stop(out),
         }
@@ -278,6 +281,7 @@ impl Core {
         self.continue_merge(out);
         self.start_trims(out);
         self.continue_mirrors(out);
+        self.advance_open_id_if_due(out);
         if let Phase::Stopping(_) = self.phase {
             self.continue_stop(out);
         }
@@ -348,6 +352,7 @@ impl Core {
             (IoKind::GrowthFlush, Err(errno)) => self.poison("device flush", errno, out),
             (IoKind::Superblock, result) => self.on_superblock(result, out),
             (IoKind::OpenHistory, result) => self.on_open_history_written(result, out),
+            (IoKind::OpenIdAdvance(copy), _) => self.on_advance_written(copy, result, out),
             (IoKind::Trim { first, count }, _) => self.on_trimmed(first, count, out),
             (IoKind::Open(what), Ok(())) => unreachable!("open read {what} without bytes"),
             (IoKind::Open(number), Err(errno)) => self.on_meta_read_failed(number, errno, out),
@@ -604,6 +609,7 @@ impl Core {
 
     fn on_journal_part(&mut self, out: &mut Outbox) {
         let durable = self.journal.part_done();
+        self.advance.on_change();
         if matches!(self.phase, Phase::Poisoned(_)) {
             return;
         }
@@ -677,7 +683,7 @@ impl Core {
         let unchecked = self.unchecked.get(&slice.spec.nsid.0);
         slice.state(
             &self.sb,
-            self.open_history.last(),
+            self.advance.opened_as,
             self.was_clean,
             self.space_left(Some(slice)),
             unchecked.map(|it| (it.crash_peers(slice.epoch), it.earlier_peers)),

@@ -9,7 +9,7 @@ use super::allocator::Allocator;
 use super::errors::OpenFault;
 use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PageCopy};
 use super::format::geometry::{ALL_SUPERBLOCK_OFFSETS, DEVICE_BYTES_MIN, Geometry, JOURNAL_OFFSET};
-use super::format::open_history::{OPEN_HISTORY_OFFSETS, OpenHistory, number};
+use super::format::open_history::{OPEN_HISTORY_OFFSETS, OpenHistory};
 use super::format::page::{
     CellRecord, MARK_REGIONS, PAGE_BYTES, PAGE_SNAPSHOTS, PageKind, PageView,
 };
@@ -56,6 +56,7 @@ impl Core {
             was_clean: false,
             first_tick: 0,
             open_history: OpenHistory::default(),
+            advance: Default::default(),
             serial_writes: VecDeque::new(),
             reverted: None,
             slices: BTreeMap::new(),
@@ -726,7 +727,7 @@ impl Core {
             return self.fail_open(OpenFault::Reverted { path }, out);
         }
         let [random, _] = self.config.revert_check.random;
-        let before = number(self.open_history.last());
+        let before = self.open_history.last().number();
         if reverted && !self.was_clean {
             // Clients may have written under the image's last open ID after the image was taken (rule B6).
             self.open_history.mark_last_as_foreign(&foreign);
@@ -736,7 +737,7 @@ impl Core {
         if reverted {
             // The next incarnation may already have been used in the lost history. Each open ID used at most one
             // incarnation, so advance by as much as the open ID has advanced.
-            self.sb.incarnation += (number(self.open_history.last()) - before).max(1);
+            self.sb.incarnation += (self.open_history.last().number() - before).max(1);
             self.sb.lost_at = self.sb.incarnation;
         } else if !self.was_clean {
             self.sb.incarnation += 1;
@@ -758,6 +759,7 @@ impl Core {
         let opening = std::mem::take(self.opening());
         let tick = self.sb.update << 32;
         self.first_tick = tick;
+        self.advance.on_opened(&self.open_history);
         self.slices.values_mut().for_each(|s| s.tick = tick);
         self.phase = Phase::Serving;
         let reverted = !opening.foreign.is_empty();

@@ -36,9 +36,11 @@ pub struct RevertCheck {
 pub(super) struct NoPages;
 
 impl Core {
-    /// Returns the open ID of the current opening or, after a clean stop, of that stop.
+    /// Returns the newest durable open ID of the current opening or, after a clean stop, the ID of that stop.
     pub fn open_id(&self) -> OpenId {
-        self.open_history.last()
+        self.advance
+            .previous
+            .unwrap_or_else(|| self.open_history.last())
     }
 
     /// Returns how an open ID relates to the store's history, which reveals whether the store was reverted.

@@ -43,6 +43,7 @@ impl Core {
             out.push(Effect::respond(older.command, result));
         }
         slice.revoked.remove(&association);
+        self.advance.on_session_changed();
         let interval = slice.drain.next_interval();
         let mut ticket = None;
         if epoch > slice.epoch {
@@ -83,6 +84,7 @@ impl Core {
         slice.session = None;
         let interval = slice.drain.next_interval();
         slice.closing.push((id, interval));
+        self.advance.on_session_changed();
         self.on_drained(nsid.0, out);
         Ok(())
     }
@@ -94,6 +96,7 @@ impl Core {
         association: u64,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
+        self.advance.on_association_gone();
         for (nsid, slice) in &mut self.slices {
             slice.revoked.remove(&association);
             if slice.session.is_some_and(|s| s.association == association) {

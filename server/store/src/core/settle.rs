@@ -34,6 +34,7 @@ impl Core {
         let Some((range, generation)) = active.kind.written() else {
             return;
         };
+        self.advance.on_change();
         self.note_watched_write(active.nsid, range, generation);
         let slice = self
             .slices

@@ -19,6 +19,7 @@ use roaring::RoaringBitmap;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{BlockRange, Epoch, Generation, Incarnation, OpenId, ShardIndex, WriteTick};
 use shardmap::units::{EXTENT_BLOCKS, Lba};
+use slice::history::IssuedOpenId;
 use slice::{Members, StoreSpace};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -76,6 +77,10 @@ pub(super) struct Slice {
     /// Covers the writes that had finished when the last Settle arrived.
     pub(super) last_settle: Option<SyncPoint>,
     pub(super) tick: u64,
+    /// The writes and zeroes that the slice has received since the store opened (rule Z4).
+    pub(super) write_count: u64,
+    /// The open IDs of the volume's other stores, as the last client knew them (rule Z6).
+    pub(super) peer_open_ids: Vec<IssuedOpenId>,
     pub(super) session: Option<Session>,
     pub(super) opening: Option<Opening>,
     /// The newest epoch whose open has seen the earlier commands finish, and the end of the checksum log at that time.
@@ -115,6 +120,8 @@ impl Slice {
             writes: WriteHistory::default(),
             written: WrittenBlocks::default(),
             last_settle: None,
+            write_count: 0,
+            peer_open_ids: Vec::new(),
             tick,
             session: None,
             opening: None,

@@ -115,6 +115,7 @@ impl SliceState {
             size_blocks: self.spec.size_blocks,
             offloaded: self.offloaded.map_or(Generation(0), |o| o.generation),
             tracks_blocks: true,
+            reports_history: true,
             unchecked: self.unchecked,
             crash_peers: self.crash_peers,
             earlier_peers: self.earlier_peers,

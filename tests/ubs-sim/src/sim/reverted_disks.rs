@@ -1,5 +1,5 @@
-//! Simulates storage servers whose disk is reverted to an image from an earlier clean stop. A reverted disk has lost
-//! everything written since, so this happens only while the disk could also be lost safely (see
+//! Simulates storage servers whose disk is reverted to an image, which is taken at any moment or at a clean stop. A
+//! reverted disk has lost everything written since, so this happens only while the disk could also be lost safely (see
 //! [`Sim::may_lose_a_disk`]).
 
 use crate::plan::index;
@@ -9,17 +9,27 @@ use crate::sim::bay::Bay;
 use crate::sim::task::Task;
 use control_state::Volume;
 use reactor::sim::{Image, Prng};
-use shardmap::units::{MembershipSeq, ReplicaId, StoreId};
+use shardmap::units::{BLOCK_BYTES, MembershipSeq, ReplicaId, StoreId};
 use std::collections::BTreeMap;
 use store::Store;
+use store::core::format::open_history::{OPEN_HISTORY_OFFSETS, OpenHistory, OpenIdMatch};
 
 const REVERT_SALT: u64 = 0x73_6574_2062_6163;
 const SECOND_NS: u64 = 1_000_000_000;
 
+struct SavedImage {
+    content: Image,
+    history: OpenHistory,
+    /// When the image was taken, if the store was open and had been told to advance its open ID.
+    live_at_ns: Option<u64>,
+}
+
 /// The saved disk images, and the pending revert.
 pub(crate) struct Reverts {
     prng: Prng,
-    images: BTreeMap<Bay, Image>,
+    images: BTreeMap<Bay, SavedImage>,
+    /// The disk of the last image that was taken at a random moment.
+    last_imaged: Option<Bay>,
     /// The disk to revert once its server has stopped, and the membership version when the stop began.
     due: Option<(Bay, MembershipSeq)>,
 }
@@ -31,6 +41,7 @@ impl Reverts {
         prng.chance(1, 4).then(|| Self {
             prng,
             images: BTreeMap::new(),
+            last_imaged: None,
             due: None,
         })
     }
@@ -48,6 +59,93 @@ impl Sim {
             let pause = reverts.prng.within(10 * SECOND_NS, 80 * SECOND_NS);
             self.schedule(pause, Task::RevertDisk);
         }
+    }
+
+    pub(crate) fn schedule_image(&mut self) {
+        if let Some(reverts) = &mut self.reverts {
+            let pause = reverts.prng.within(SECOND_NS, 30 * SECOND_NS);
+            self.schedule(pause, Task::TakeImage);
+        }
+    }
+
+    /// Takes an image of a disk, whatever its server is doing. May first roll the previous disk back.
+    pub(crate) fn on_image_due(&mut self) {
+        let Some(reverts) = self.reverts.as_mut().filter(|_| !self.faults_ended) else {
+            return;
+        };
+        let server = index(&mut reverts.prng, self.servers.len());
+        if let Some(previous) = reverts.last_imaged.filter(|_| reverts.prng.chance(1, 2)) {
+            self.roll_back_server(previous);
+        }
+        let bay = self.any_bay_of(server);
+        self.reverts.as_mut().expect("checked above").last_imaged = Some(bay);
+        self.log(format_args!("server {bay}: an image of its disk is taken"));
+        self.save_image(bay);
+        self.schedule_image();
+    }
+
+    /// Resets a running server, and reverts a disk together with the data directory.
+    fn roll_back_server(&mut self, bay: Bay) {
+        let server = &self.servers[bay.server];
+        if !server.listening || server.stopping || !self.may_lose_a_disk() {
+            return;
+        }
+        let at_rest = |it: &Store| (it.pending_advances() == 0).then(|| it.open_id().number());
+        let newest = self
+            .disk(bay)
+            .store
+            .and_then(|id| self.with_store(id, at_rest)?);
+        let image = self.reverts.as_ref().and_then(|it| it.images.get(&bay));
+        if !image.is_some_and(|image| self.is_metad_a_witness(bay, image, newest)) {
+            return;
+        }
+        let reverts = self.reverts.as_mut().expect("it has an image");
+        let image = reverts.images.remove(&bay).expect("just seen");
+        reverts.due = None;
+        self.log_fault(format_args!("server {bay}: power cut for a rollback"));
+        self.cut_server(bay.server);
+        self.revert_to_image(bay, &image, true);
+        self.restart_server(bay.server, (1_000_000, 8 * SECOND_NS));
+    }
+
+    fn save_image(&mut self, bay: Bay) {
+        // The simulated servers learn of the levels 14 and 15 together.
+        let store = self.disk(bay).store;
+        let is_live =
+            store.and_then(|id| self.with_store(id, Store::has_checksum_journal)) == Some(true);
+        let image = SavedImage {
+            content: self.medium(bay).image(),
+            history: self.open_history_of(bay),
+            live_at_ns: is_live.then(|| self.world.now_ns()),
+        };
+        let reverts = self.reverts.as_mut().expect("only then are images taken");
+        reverts.images.insert(bay, image);
+    }
+
+    fn open_history_of(&self, bay: Bay) -> OpenHistory {
+        let copies = OPEN_HISTORY_OFFSETS.map(|offset_bytes| {
+            let mut bytes = vec![0; BLOCK_BYTES as usize];
+            self.medium(bay).peek(offset_bytes, &mut bytes);
+            bytes
+        });
+        OpenHistory::choose(&copies, self.disk(bay).uuid.into_bytes())
+    }
+
+    /// Returns whether a server may lose its data directory too, which can leave metad as the only witness.
+    /// metad must know an ID that the image lacks, or the `newest` number, which covers all but the last second.
+    fn is_metad_a_witness(&self, bay: Bay, image: &SavedImage, newest: Option<u64>) -> bool {
+        let Some(record) = self
+            .disk(bay)
+            .store
+            .and_then(|id| self.metad.state.stores.get(&id))
+        else {
+            return false;
+        };
+        let is_current = newest == Some(record.open_id.number());
+        let is_old = image
+            .live_at_ns
+            .is_some_and(|at| at + 5 * SECOND_NS < self.world.now_ns());
+        is_current && is_old || image.history.match_open_id(record.open_id) == OpenIdMatch::Unknown
     }
 
     /// Returns whether a store may just have been reverted. It counts as in sync until that is detected.
@@ -107,9 +205,7 @@ impl Sim {
         let due = reverts.due.take_if(|(due, _)| *due == bay);
         let Some((_, of_seq)) = due else {
             if reverts.prng.chance(1, 2) {
-                let image = self.medium(bay).image();
-                let reverts = self.reverts.as_mut().expect("checked above");
-                reverts.images.insert(bay, image);
+                self.save_image(bay);
             }
             return;
         };
@@ -118,13 +214,24 @@ impl Sim {
         }
         let image = reverts.images.remove(&bay).expect("checked above");
         let with_directory = reverts.prng.chance(1, 2);
-        let with_directory = with_directory && self.forget_open_id(bay);
+        let before_stop = self.open_history_of(bay).last().number().checked_sub(1);
+        let with_directory = with_directory && self.is_metad_a_witness(bay, &image, before_stop);
+        self.revert_to_image(bay, &image, with_directory);
+    }
+
+    fn revert_to_image(&mut self, bay: Bay, image: &SavedImage, with_directory: bool) {
+        if with_directory {
+            let uuid = self.disk(bay).uuid;
+            self.servers[bay.server].saved_state.open_ids.remove(&uuid);
+            self.rare
+                .add(Rare::RevertedToLiveImage, image.live_at_ns.is_some().into());
+        }
         self.log(format_args!(
             "server {bay}: its disk is reverted, with its data directory {with_directory}"
         ));
         self.rare.note(Rare::StoreReverted);
-        self.wiped_at_seq = Some(seq);
-        self.revert_disk(bay, &image);
+        self.wiped_at_seq = Some(self.main_volume().seq);
+        self.revert_disk(bay, &image.content);
     }
 
     /// Reverts a disk of a stopped server.

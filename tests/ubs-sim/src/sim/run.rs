@@ -142,6 +142,7 @@ fn run_and_check(sim: &mut Sim, disasters: Disasters) {
     sim.schedule_neighbours();
     sim.schedule_groups();
     sim.schedule_revert();
+    sim.schedule_image();
     sim.begin_losses();
     sim.begin_s3_replicas();
     sim.begin_security();

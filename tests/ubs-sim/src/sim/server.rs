@@ -374,22 +374,6 @@ impl Sim {
         }
     }
 
-    /// Reverts the data directory too, by forgetting a store's open ID. This is done only if metad knows the current
-    /// open ID, since it is then the only witness. Returns whether it was done.
-    pub(crate) fn forget_open_id(&mut self, bay: Bay) -> bool {
-        let server = &mut self.servers[bay.server];
-        let disk = &server.disks[bay.disk];
-        let stores = &self.metad.state.stores;
-        let recorded = disk.store.and_then(|id| Some(stores.get(&id)?.open_id));
-        let control = server.control.as_ref();
-        let status = control.and_then(|control| control.open_status(bay.disk));
-        let is_known = recorded.is_some() && status.map(|status| status.open_id) == recorded;
-        if is_known {
-            server.saved_state.open_ids.remove(&disk.uuid);
-        }
-        is_known
-    }
-
     pub(crate) fn restart_server(&mut self, index: usize, after_ns: (u64, u64)) {
         let pause = self.control_prng.within(after_ns.0, after_ns.1);
         self.schedule(pause, Task::Boot(Party::Server(index)));

@@ -238,7 +238,10 @@ impl Sim {
             StoreUpdate::Grown(growth) => self.on_grown(bay, growth.capacity_bytes),
             // The store has passed metad's check, so its data must be right even if it was reverted.
             StoreUpdate::OpenIdConfirmed(_) => self.disk_mut(bay).is_reverted = false,
-            StoreUpdate::Released | StoreUpdate::Inventory(_) | StoreUpdate::Stopped(_) => {}
+            StoreUpdate::Released
+            | StoreUpdate::OpenIdAdvanced(_)
+            | StoreUpdate::Inventory(_)
+            | StoreUpdate::Stopped(_) => {}
         }
     }
 

@@ -65,6 +65,7 @@ pub(crate) enum Task {
     AfterRestore,
     /// A disk may be reverted to an older image.
     RevertDisk,
+    TakeImage,
     Grow,
     Move,
     ChangePool,

@@ -3,6 +3,7 @@
 
 use super::write_lag::WriteLag;
 use super::{Eviction, Replica, Session};
+use crate::core::store_history::StoreHistory;
 use crate::core::{
     Command, FailReason, Fault, Members, Phase, Position, PresentBlocks, Purpose, Replicator,
     SessionStep, SliceStatus, Step, Timer, TraceEvent,
@@ -131,6 +132,7 @@ impl Replicator {
         let was = replica.incarnation.replace(incarnation);
         if was != Some(incarnation) {
             replica.unsettled.on_restart();
+            replica.history.on_restart();
             let mut lost = replica.flushes.take_lost();
             let lost_some = replica.inherited || !lost.is_empty();
             let suspected = in_sync && enabled(Mechanism::Incarnation);
@@ -179,7 +181,18 @@ impl Replicator {
         if status.incomplete {
             self.on_incomplete(at);
         }
+        if status.reports_history {
+            let what = Command::ReadHistory { with_lists: true };
+            return self.ask_session(at, SessionStep::History, what, step);
+        }
+        // The server may have returned to an earlier release.
+        self.replicas[at].history = StoreHistory::default();
+        self.learn_generations(at, step);
+    }
+
+    pub(in crate::core) fn learn_generations(&mut self, at: Position, step: &mut Step) {
         let replica = &mut self.replicas[at];
+        let status = replica.status;
         replica.generations = VolumeGenerations {
             head: status.head,
             ..VolumeGenerations::default()
@@ -368,6 +381,7 @@ impl Replicator {
         ) = (false, false, false);
         replica.lag.restart();
         replica.unsettled.on_session_ended();
+        replica.history.on_session_ended();
         if let Some(probation) = &mut replica.probation {
             probation.fast_since = None;
         }

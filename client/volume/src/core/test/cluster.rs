@@ -282,6 +282,10 @@ impl Cluster {
     }
 
     fn perform(&mut self, command: CommandId, to: usize, what: Command) -> Event {
+        if self.client.machine.revert_claim(at(to)).is_some() {
+            let result = Err(Fault::Transient); // storaged closes the store
+            return Event::Done { command, result };
+        }
         let data = match what {
             Command::Write {
                 range,

@@ -18,6 +18,7 @@ mod growth;
 mod io_rules;
 mod join_stamps;
 mod late_reads;
+mod live_images;
 mod liveness;
 mod load;
 mod local_reads;

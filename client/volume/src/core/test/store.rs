@@ -63,7 +63,7 @@ pub(super) struct Message {
     pub(super) data: Vec<u64>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct FakeStore {
     pub(super) up: bool,
     /// Counts restarts. Messages sent before the last restart are lost.
@@ -87,6 +87,8 @@ pub(super) struct FakeStore {
     /// Set if the store holds a slice of the S3 replica.
     pub(super) s3: Option<S3Slice>,
     pub(super) release: Release,
+    /// The answer to ReadHistory, if the store accepts that command.
+    pub(super) history: Option<slice::history::History>,
     checksums: checksums::Checksums,
     written: written_blocks::WrittenBlocks,
     /// The blocks that were confirmed as guesses, with their values.
@@ -343,6 +345,11 @@ impl FakeStore {
             return Err(Fault::NotOpen);
         }
         self.check_s3(&message.what)?;
+        if let (Some(history), Command::Write { .. } | Command::Zero { .. }) =
+            (&mut self.history, &message.what)
+        {
+            (history.writes, history.pending) = (history.writes + 1, 1);
+        }
         let mut data = Vec::new();
         let answer = match &message.what {
             Command::Read {
@@ -441,6 +448,7 @@ impl FakeStore {
             snapshot_count: u32::try_from(self.generations.snapshots.len()).unwrap(),
             offloaded: self.offloaded(),
             tracks_blocks: self.release != Release::Old,
+            reports_history: self.history.is_some(),
             unchecked: self.is_unchecked(),
             crash_peers: self.checksums.crash_peers(self.epoch),
             earlier_peers: self.checksums.earlier_peers,
@@ -491,6 +499,11 @@ impl FakeStore {
                         .map(|c| self.digest(c, *generation))
                         .collect::<Result<_, _>>()?,
                 )
+            }
+            Command::ReadHistory { .. } => Answer::History(Box::new(self.history.clone().unwrap())),
+            Command::SetPeerOpenIds(peers) => {
+                self.history.as_mut().unwrap().peers.clone_from(peers);
+                Answer::Done
             }
             Command::ReadGenerations => Answer::Generations(self.generations.clone()),
             Command::BeginGeneration(head) if *head >= self.generations.head => {

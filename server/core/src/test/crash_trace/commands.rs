@@ -88,7 +88,11 @@ fn for_client(result: Result<Response, StoreFault>) -> Result<Answer, Fault> {
     Ok(match result {
         Ok(Response::Done) => Answer::Done,
         Ok(Response::Opened(incarnation)) => Answer::Opened(incarnation),
-        Ok(Response::Status(status)) => Answer::Status(status),
+        // The model has no reverts, and these stores have no open IDs.
+        Ok(Response::Status(status)) => Answer::Status(slice::SliceStatus {
+            reports_history: false,
+            ..status
+        }),
         Ok(Response::Unflushed(blocks)) => Answer::Unflushed(blocks),
         Ok(Response::Tick(tick)) => Answer::Tick(tick),
         Ok(Response::Marks(regions, next)) => Answer::Marks(regions, next),

@@ -1,6 +1,7 @@
 //! The format of the open history, which detects that a store was reverted to an older image.
 //!
-//! The history lists an open ID for each opening and each clean stop of the store, oldest first. metad and
+//! The history lists an open ID for each opening and each clean stop of the store, oldest first. While the store
+//! changes, the ID advances, which extends the last entry to a *run* of IDs or begins a new one. metad and
 //! clients remember the last ID that they received. If the store lacks that ID, it was reverted.
 //!
 //! An ID consists of an increasing number and random bits, which distinguish IDs with the same number. For an ID that
@@ -12,25 +13,31 @@
 
 use super::{Corrupt, VERSION, check, write_checksum};
 use shardmap::units::{BLOCK_BYTES, OpenId};
+use slice::history::{HISTORY_LIST_MAX, OpenIdRun};
 use std::mem::offset_of;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// The byte offsets of the copies. Releases 0.2 and 0.3 use only the first two.
 pub const OPEN_HISTORY_OFFSETS: [u64; 3] = [256 << 10, 320 << 10, 384 << 10];
-/// The maximum number of open IDs in the history. An older ID can no longer be verified.
+/// The maximum number of runs in the history. An older ID can no longer be verified.
 pub const OPEN_IDS_MAX: usize = 252;
 
 const MAGIC: [u8; 4] = *b"UBSV";
 /// Flag: this open ID is known elsewhere, but a revert has lost all or part of its opening.
 const FOREIGN: u32 = 1;
+/// Flag of the block: the open ID advances while the store changes.
+const ADVANCES: u16 = 1;
+/// The numbers that a reverted store skips. Other components may know slightly later IDs of the lost history than the
+/// one that revealed the revert, and those must not count as a second revert.
+const SKIPPED_AFTER_REVERT: u64 = 1024;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct RawOpenId {
     open_id: U64,
-    flags: U32, // bit 0: `FOREIGN`
-    reserved: U32,
+    flags: U32,   // bit 0: `FOREIGN`
+    earlier: U32, // the IDs of the run before `open_id`
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -39,7 +46,7 @@ struct Raw {
     checksum: U32, // CRC32C of every byte after this field
     magic: [u8; 4],
     version: U16,
-    reserved_a: U16,
+    flags: U16, // bit 0: `ADVANCES`
     count: U32, // number of valid entries in `lives`
     store: [u8; 16],
     update: U64, // counts writes of this block
@@ -47,6 +54,7 @@ struct Raw {
     open_ids: [RawOpenId; OPEN_IDS_MAX],
 }
 
+const _: () = assert!(OPEN_IDS_MAX <= HISTORY_LIST_MAX);
 const _: () = assert!(size_of::<Raw>() == BLOCK_BYTES as usize);
 const _: () = assert!(offset_of!(Raw, store) == 16 && offset_of!(Raw, open_ids) == 64);
 
@@ -65,38 +73,40 @@ pub enum OpenIdMatch {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OpenHistory {
     update: u64,
-    /// Each open ID, and whether it is foreign.
-    all: Vec<(OpenId, bool)>,
+    /// The open ID has advanced, and so continues to do so even if storaged cannot learn the cluster's level.
+    advances: bool,
+    /// Each run, and whether it is foreign, in the order of their last numbers.
+    all: Vec<(OpenIdRun, bool)>,
 }
 
 impl OpenHistory {
     /// Returns the current open ID, or zero if the history is empty.
     pub fn last(&self) -> OpenId {
-        self.all.last().map_or(OpenId(0), |(open_id, _)| *open_id)
+        self.all.last().map_or(OpenId(0), |(run, _)| run.last)
+    }
+
+    pub const fn advances(&self) -> bool {
+        self.advances
+    }
+
+    /// Returns the runs from which the store's state descends.
+    pub fn own_runs(&self) -> Vec<OpenIdRun> {
+        let own = self.all.iter().filter(|(_, foreign)| !foreign);
+        own.map(|(run, _)| *run).collect()
     }
 
     /// Returns how an open ID relates to this history. Zero, which means that the caller knows no ID, always matches.
     pub fn match_open_id(&self, open_id: OpenId) -> OpenIdMatch {
-        if open_id == OpenId(0) {
-            return OpenIdMatch::InHistory;
-        }
-        let exact = self.all.iter().position(|(known, _)| *known == open_id);
-        let next = || {
-            self.all
-                .iter()
-                .position(|(known, _)| number(*known) >= number(open_id))
-        };
-        let Some(at) = exact.or_else(next) else {
-            return OpenIdMatch::Unknown;
-        };
-        let (known, foreign) = self.all[at];
+        let number = open_id.number();
+        let is_own = |(run, foreign): &(OpenIdRun, bool)| !foreign && run.contains(open_id);
+        let handles = |(run, foreign): &(OpenIdRun, bool)| *foreign && number <= run.last.number();
         // Only a full list can have dropped old entries.
-        let is_full = self.all.len() == OPEN_IDS_MAX;
-        let was_dropped = at == 0 && is_full && number(open_id) < number(known);
-        if foreign {
-            OpenIdMatch::RevertHandled
-        } else if known == open_id || was_dropped {
+        let was_dropped = self.all.len() == OPEN_IDS_MAX
+            && matches!(self.all[0], (oldest, false) if number < oldest.first_number());
+        if open_id == OpenId(0) || was_dropped || self.all.iter().any(is_own) {
             OpenIdMatch::InHistory
+        } else if self.all.iter().any(handles) {
+            OpenIdMatch::RevertHandled
         } else {
             OpenIdMatch::Unknown
         }
@@ -108,33 +118,51 @@ impl OpenHistory {
         if random == 0 {
             return;
         }
-        let known = self.all.iter().map(|(open_id, _)| open_id);
-        let last = known.chain(foreign).copied().map(number).max();
-        let number = last.unwrap_or(0) + 1;
-        let open_id = OpenId(number << 32 | u64::from(random));
-        self.insert(open_id, false);
+        let lost = foreign.iter().map(|id| id.number() + SKIPPED_AFTER_REVERT);
+        let number = lost.fold(self.last().number(), u64::max) + 1;
+        self.insert(OpenId(number << 32 | u64::from(random)), false);
     }
 
-    /// Records an open ID as foreign: the store has accounted for the data that the revert lost. The ID must be older
-    /// than the current one.
+    /// Adds the next ID of the current opening. With `random` it begins a new run.
+    pub fn advance(&mut self, random: Option<u16>) {
+        self.advances = true;
+        let (run, _) = self.all.last_mut().expect("the opening has an ID");
+        let next = OpenId(run.last.0 + (1 << 32));
+        if let Some(random) = random {
+            let bits = u64::from(random.max(1)) << 16 | next.0 & OpenId::OPENING_BITS;
+            self.insert(OpenId(next.number() << 32 | bits), false);
+        } else {
+            (run.last, run.earlier) = (next, run.earlier + 1);
+        }
+    }
+
+    /// Records that the store has accounted for the data that a revert lost. That covers this open ID, which must be
+    /// older than the current one, and every other unknown ID up to the current one.
     pub fn record_foreign(&mut self, open_id: OpenId) {
-        self.insert(open_id, true);
+        let skipped = OpenId::unissued(self.last().number().saturating_sub(1));
+        for lost in [open_id, skipped] {
+            if self.match_open_id(lost) == OpenIdMatch::Unknown {
+                self.insert(lost, true);
+            }
+        }
     }
 
-    /// Marks the last open ID as foreign, because the store was reverted to an image that may lack the end of that
-    /// opening. Does nothing unless all `unknown` IDs are newer: the mark would otherwise make them count as handled
-    /// before the slices are incomplete.
+    /// Marks the IDs of the last opening as foreign, because the store was reverted to an image that may lack the end of
+    /// that opening. Does nothing unless all `unknown` IDs are newer: the mark would otherwise make them count as
+    /// handled before the slices are incomplete.
     pub fn mark_last_as_foreign(&mut self, unknown: &[OpenId]) {
-        if let Some((last, foreign)) = self.all.last_mut() {
-            let last = number(*last);
-            *foreign |= unknown.iter().all(|open_id| number(*open_id) > last);
+        let last = self.last();
+        if unknown.iter().all(|id| id.number() > last.number()) {
+            let runs = self.all.iter_mut().rev();
+            runs.take_while(|(run, _)| last.continues(run.last))
+                .for_each(|(_, foreign)| *foreign = true);
         }
     }
 
     fn insert(&mut self, open_id: OpenId, foreign: bool) {
-        let before = |(known, _): &(OpenId, bool)| number(*known) <= number(open_id);
+        let before = |(run, _): &(OpenIdRun, bool)| run.last.number() <= open_id.number();
         let at = self.all.partition_point(before);
-        self.all.insert(at, (open_id, foreign));
+        self.all.insert(at, (OpenIdRun::single(open_id), foreign));
         self.all
             .drain(..self.all.len().saturating_sub(OPEN_IDS_MAX));
     }
@@ -151,21 +179,22 @@ impl OpenHistory {
         let nothing = RawOpenId {
             open_id: 0.into(),
             flags: 0.into(),
-            reserved: 0.into(),
+            earlier: 0.into(),
         };
         let mut raw = Raw {
             checksum: 0.into(),
             magic: MAGIC,
             version: VERSION.into(),
-            reserved_a: 0.into(),
+            flags: (u16::from(self.advances) * ADVANCES).into(),
             count: u32::try_from(self.all.len()).expect("bounded").into(),
             store,
             update: self.update.into(),
             reserved_b: [0; 24],
             open_ids: [nothing; OPEN_IDS_MAX],
         };
-        for (raw, (open_id, foreign)) in raw.open_ids.iter_mut().zip(&self.all) {
-            raw.open_id = open_id.0.into();
+        for (raw, (run, foreign)) in raw.open_ids.iter_mut().zip(&self.all) {
+            raw.open_id = run.last.0.into();
+            raw.earlier = run.earlier.into();
             raw.flags = (u32::from(*foreign) * FOREIGN).into();
         }
         let mut bytes = raw.as_bytes().to_vec();
@@ -193,21 +222,20 @@ impl OpenHistory {
     }
 }
 
-/// Returns the sequence number of an open ID, without its random bits.
-pub const fn number(open_id: OpenId) -> u64 {
-    open_id.0 >> 32
-}
-
 fn decode(bytes: &[u8], store: [u8; 16]) -> Result<OpenHistory, Corrupt> {
     let raw = Raw::ref_from_bytes(bytes).map_err(|_| Corrupt::Length)?;
     let head = (raw.magic, raw.version.get(), raw.store);
     check(bytes, head, (MAGIC, store))?;
     let open_ids = raw.open_ids.get(..raw.count.get() as usize);
     let open_ids = open_ids.ok_or(Corrupt::Value)?.iter();
-    let open_id = |raw: &RawOpenId| (OpenId(raw.open_id.get()), raw.flags.get() & FOREIGN != 0);
+    let entry = |raw: &RawOpenId| {
+        let (last, earlier) = (OpenId(raw.open_id.get()), raw.earlier.get());
+        (OpenIdRun { last, earlier }, raw.flags.get() & FOREIGN != 0)
+    };
     Ok(OpenHistory {
         update: raw.update.get(),
-        all: open_ids.map(open_id).collect(),
+        advances: raw.flags.get() & ADVANCES != 0,
+        all: open_ids.map(entry).collect(),
     })
 }
 
@@ -247,15 +275,15 @@ mod test {
 
         open_history.begin(7, &[open_id(8)]);
         assert_eq!(
-            matches(&open_history, [5, 6, 8, 9, 10]),
+            matches(&open_history, [5, 6, 1032, 1033, 1034]),
             [InHistory, Unknown, Unknown, InHistory, Unknown]
         );
         open_history.record_foreign(open_id(8));
         assert_eq!(
-            matches(&open_history, [5, 6, 8, 9, 10]),
+            matches(&open_history, [5, 6, 1032, 1033, 1034]),
             [InHistory, RevertHandled, RevertHandled, InHistory, Unknown]
         );
-        assert_eq!(open_history.last(), open_id(9));
+        assert_eq!(open_history.last(), open_id(1033));
     }
 
     #[test]

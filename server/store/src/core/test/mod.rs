@@ -27,6 +27,7 @@ mod offload;
 mod offload_histories;
 mod offload_trace;
 mod open_cost;
+mod open_id_advance;
 mod overflow_pages;
 mod packing;
 mod preallocation;

@@ -358,6 +358,7 @@ impl Shell {
                 StoreEvent::Corrupt { blocks } | StoreEvent::NoChecksum { blocks } => {
                     self.problem = blocks.first().map(ToString::to_string)
                 }
+                StoreEvent::OpenIdAdvanced(_) => {}
                 StoreEvent::Stopped | StoreEvent::Released => self.stopped = true,
             }
         }

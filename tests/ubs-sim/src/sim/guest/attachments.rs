@@ -223,7 +223,7 @@ impl Sim {
             point.store == store
                 && point.snapshot.is_none()
                 && block < point.next.0
-                && self.with_store(store.real_id(), |it| it.open_id() == point.open_id)
+                && self.with_store(store.real_id(), |it| it.open_id().continues(point.open_id))
                     == Some(true)
         })
     }
@@ -233,6 +233,9 @@ impl Sim {
         let (volume, attach) = (self.guest_disk(), self.guest().newest);
         if volume.epoch != attach.epoch {
             return; // another holder may be writing, and metad ignores the report
+        }
+        if equal.seq.0 == 0 {
+            return; // the report only passes on open IDs
         }
         let differs = |block: &u64| {
             let is_covered = |&(store, nsid): &(ReplicaId, Nsid)| {

@@ -203,7 +203,7 @@ fn with_security_only_a_proved_open_id_closes_a_store() {
         twin.on_opened(0, uuid, true);
         assert_eq!(twin.proof(0, before.open_id), Some(before.open_id_proof));
 
-        let (lost, false_id) = (OpenId(100 << 32), OpenId(1000 << 32));
+        let (lost, false_id) = (OpenId(100 << 32), OpenId(10_000 << 32));
         let proof = twin.proof(0, lost).unwrap();
         for ids in [[false_id, OpenId(0)], [lost, OpenId(0)]] {
             until_async("the last copy is served", async || status().await.is_some()).await;

@@ -20,6 +20,8 @@ pub(super) struct Voters {
     /// The members that last had no space for the block. Their copy can be given to all.
     pub(super) refused: Members,
     pub(super) unchecked: Members,
+    /// The members whose crash may have been a revert, so that even a proven copy may be old (rule Z3).
+    pub(super) restarted: Members,
     pub(super) s3: Members,
     /// The out-of-sync stores that can answer, and those that are offline.
     pub(super) available: Members,
@@ -205,6 +207,7 @@ impl Ballot {
                 !voters.refused.has(*at),
                 unwritten.and(voters.s3).has(*at), // it would need the bucket
                 !voters.failed.has(*at),
+                voters.restarted.has(*at),
                 unwritten.has(*at),
                 Reverse(self.equal_to(*at).count()),
                 !voters.members.has(*at),

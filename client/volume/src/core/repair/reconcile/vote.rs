@@ -520,6 +520,7 @@ impl Replicator {
             full: vote.full,
             refused: Members::EMPTY,
             unchecked: self.replicas.filter(stores, |r| r.status().unchecked),
+            restarted: self.replicas.filter(members, |r| r.history.is_compared),
             s3: self.layout.s3(),
             available: self.replicas.filter(outside, can_answer),
             missing: offline

@@ -19,7 +19,7 @@ fn checksum(block: u64, value: u64) -> u32 {
     u32::try_from(value.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).unwrap() | 2
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Checksums {
     journaled: BTreeMap<Cell, u32>,
     /// The checksums that a crash loses.

@@ -12,7 +12,7 @@ fn blocks_of(region: u32) -> BlockRange {
     BlockRange::new(first, Blocks(REGION_BLOCKS)).unwrap()
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct WrittenBlocks {
     /// The blocks that the next Settle does not cover, and those that it does.
     current: BlockSet,

@@ -149,6 +149,7 @@ impl World {
                 self.record_opened();
             }
             Effect::Corrupt(blocks) => self.to_heal.extend(blocks),
+            Effect::OpenIdAdvanced(open_id) => assert_eq!(open_id, self.core.open_id()),
             Effect::LostInFlatten(block) => self.lost_in_flatten.push(block.lba.0),
             Effect::OpenFailed(fault) => self.failed = Some(fault),
             Effect::Poisoned(fault) => self.poisoned = Some(fault),

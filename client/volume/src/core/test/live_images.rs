@@ -1,0 +1,150 @@
+//! Tests of stores that are reverted to an image of their running server (rules Z3, Z4, Z6 and Z7).
+
+use super::cluster::{Cluster, NEW, REGIONS};
+use super::script::{at, grant, members};
+use super::store::FakeStore;
+use crate::core::{Command, Event};
+use shardmap::units::{MembershipSeq, OpenId};
+use slice::history::{History, IssuedOpenId, OpenIdRun};
+use std::collections::BTreeMap;
+
+/// Returns an idle volume with two replicas, whose open IDs cover all writes.
+fn cluster() -> Cluster {
+    let store = |index| {
+        let mut store = FakeStore::new();
+        store.history = Some(History {
+            current: IssuedOpenId {
+                store: [index; 16],
+                open_id: OpenId(1),
+                proof: 77,
+            },
+            advances: true,
+            runs: vec![OpenIdRun::single(OpenId(1))],
+            ..History::default()
+        });
+        store
+    };
+    let mut it = Cluster::with(grant(2, REGIONS), vec![store(1), store(2)]).fill();
+    advance(&mut it);
+    it
+}
+
+/// Advances the open IDs of all stores, and lets the client learn them. Returns the new ID.
+fn advance(it: &mut Cluster) -> OpenId {
+    let mut newest = OpenId(0);
+    for history in it.stores.iter_mut().filter_map(|s| s.history.as_mut()) {
+        newest = OpenId(history.current.open_id.0 + (1 << 32));
+        (history.current.open_id, history.pending) = (newest, 0);
+        history.runs.push(OpenIdRun::single(newest));
+    }
+    it.pass_ms(4000);
+    newest
+}
+
+#[test]
+fn writes_that_no_open_id_covers_are_repaired_from_the_member_that_has_not_restarted() {
+    // The write is settled or not, and the image has write-intent bits or not.
+    for (wait_ms, idle_ms) in [(0, 0), (5000, 0), (0, 600_000), (5000, 600_000)] {
+        let mut it = cluster();
+        it.pass_ms(idle_ms);
+        let mut image = it.stores[0].clone();
+        if idle_ms > 0 {
+            image.marks.clear();
+        }
+        it.write(3, NEW);
+        it.pass_ms(wait_ms);
+        it.stores[0] = image;
+        it.crash_and_start(&[0]);
+        assert_eq!(it.read(3), Ok(NEW), "{wait_ms} {idle_ms}");
+        advance(&mut it);
+        it.assert_recovers(3, NEW);
+    }
+}
+
+#[test]
+fn a_resilver_compares_the_uncovered_writes_and_copies_only_the_lost_ones() {
+    let mut it = cluster();
+    it.write(2, NEW);
+    it.pass_ms(3000);
+    let image = it.stores[0].clone();
+    it.write(3, NEW);
+    it.pass_ms(3000);
+    it.stores[0] = image;
+    it.crash(&[0]);
+    it.submit(super::script::write(9, true), NEW);
+    it.pass_ms(10_000);
+    it.client.sent.clear();
+    it.start(&[0]);
+    it.pass_ms(15_000);
+    advance(&mut it);
+    it.assert_recovers(3, NEW);
+    assert!(!it.copied(0).contains(&2));
+}
+
+#[test]
+fn a_crash_or_a_reconnection_is_no_revert_and_compares_no_covered_write() {
+    let mut it = cluster();
+    it.write(3, NEW);
+    advance(&mut it);
+    it.disconnect(&[1]);
+    it.start(&[1]);
+    it.crash_and_start(&[0]);
+    it.assert_recovers(3, NEW);
+    assert_eq!((it.compared(0), it.metad.seq), (vec![], MembershipSeq(1)));
+    assert_eq!(it.client.armed, BTreeMap::new());
+}
+
+#[test]
+fn a_store_that_resumes_from_its_memory_is_noticed_by_its_count_of_writes() {
+    let mut it = cluster();
+    let image = it.stores[0].clone();
+    it.write(3, NEW);
+    it.stores[0] = image;
+    it.disconnect(&[0]);
+    it.start(&[0]);
+    let claim = it.client.machine.revert_claim(at(0));
+    assert_eq!(
+        claim.map(|claim| claim.from_store),
+        Some(OpenId::unissued(1))
+    );
+    assert_eq!(it.read(3), Ok(NEW));
+}
+
+#[test]
+fn a_new_client_presents_the_open_id_that_another_replica_has_kept() {
+    for reverted in [0, 1] {
+        let mut it = cluster();
+        let image = it.stores[reverted].clone();
+        it.write(3, NEW);
+        let lost = advance(&mut it);
+        it.crash_host();
+        it.stores[reverted] = image;
+        it.attach();
+        let claim = it.client.machine.revert_claim(at(reverted));
+        assert_eq!(
+            claim.map(|claim| (claim.from_metad, claim.proof)),
+            Some((lost, 77))
+        );
+        assert_eq!(
+            (it.metad.isr, it.read(3)),
+            (members(&[1 - reverted]), Ok(NEW))
+        );
+    }
+}
+
+#[test]
+fn a_release_passes_on_the_newest_open_ids_even_if_the_members_may_differ() {
+    for may_differ in [false, true] {
+        let mut it = cluster();
+        it.write(3, NEW);
+        let newest = advance(&mut it);
+        if may_differ {
+            it.hold(|_, what| matches!(what, Command::Settle { .. }));
+            it.crash_and_start(&[0]);
+        }
+        it.step(Event::Release);
+        let report = it.metad.equal.expect("the holder reports");
+        assert_eq!(report.seq == MembershipSeq(0), may_differ);
+        assert_eq!(Vec::from_iter(report.open_ids.into_values()), [newest; 2]);
+    }
+}
