@@ -125,5 +125,6 @@ fn header(point: &BackupRecord) -> Header {
         volume_name: point.volume.name.clone(),
         name: point.snapshot.name.clone(),
         since_name: String::new(),
+        base_samples: Vec::new(),
     }
 }

@@ -10,6 +10,7 @@
 //! notices and progress to an [`Observer`].
 
 pub mod backup_export;
+mod base_samples;
 mod cluster;
 pub mod compare;
 mod destination;

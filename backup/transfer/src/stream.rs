@@ -46,6 +46,24 @@ pub struct Header {
     pub name: String,
     /// The name of the base snapshot. Empty for a full stream.
     pub since_name: String,
+    /// Empty for a full stream, and for the streams of releases up to 0.4.
+    pub base_samples: Vec<BaseSample>,
+}
+
+/// A block of the base snapshot that the stream does not change. If the target has other data there, the import cannot
+/// produce the snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BaseSample {
+    pub(crate) lba: Lba,
+    checksum: u64,
+}
+
+impl BaseSample {
+    pub(crate) fn of(lba: Lba, block: &[u8]) -> Self {
+        // Not CRC32C: blocks that end with their own CRC32C, as those of file systems do, would all have the same one.
+        let checksum = crc_fast::checksum(CrcAlgorithm::Crc64Nvme, block);
+        Self { lba, checksum }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -103,6 +121,10 @@ impl<W: Write> StreamWriter<W> {
             let len = u16::try_from(text.len()).expect("names are short");
             body.extend(len.to_le_bytes());
             body.extend(text.as_bytes());
+        }
+        for sample in &begin.base_samples {
+            body.extend(sample.lba.0.to_le_bytes());
+            body.extend(sample.checksum.to_le_bytes());
         }
         sink.frame(BEGIN, &[&body])?;
         Ok(sink)
@@ -385,6 +407,13 @@ fn parse_header(body: &[u8]) -> Option<Header> {
     if size_blocks == 0 || size_blocks > i64::MAX as u64 / u64::from(BLOCK_BYTES) {
         return None;
     }
+    let sample = |bytes| {
+        let [lba, checksum] = words(bytes)?;
+        (lba < size_blocks).then_some(BaseSample {
+            lba: Lba(lba),
+            checksum,
+        })
+    };
     Some(Header {
         volume: Uuid::from_slice(&fixed[8..24]).ok()?,
         size_blocks,
@@ -394,6 +423,7 @@ fn parse_header(body: &[u8]) -> Option<Header> {
         volume_name,
         name,
         since_name,
+        base_samples: texts.chunks(16).map(sample).collect::<Option<_>>()?,
     })
 }
 
@@ -429,6 +459,7 @@ mod test {
             volume_name: "data".into(),
             name: "b".into(),
             since_name: "a".into(),
+            base_samples: Vec::new(),
         }
     }
 
@@ -534,6 +565,7 @@ mod test {
             volume_name: "v".into(),
             name: "tue".into(),
             since_name: "mon".into(),
+            base_samples: Vec::new(),
         };
         for (base_blocks, expected) in [
             (40, &[(40, 10), (52, 48)][..]),

@@ -1,21 +1,25 @@
 //! Finds the blocks that changed between two snapshots, and writes them as a full or incremental stream.
 
+use crate::base_samples;
 use crate::cluster::{Cluster, check_complete, full_name};
 use crate::file_io::cannot;
 use crate::observer::Observer;
 use crate::partial_file::PartialFile;
 use crate::read_access;
-use crate::stream::{Header, StreamWriter, Summary, pieces};
+use crate::stream::{BaseSample, Header, StreamWriter, Summary, pieces};
 use backup::format::UnreadablePolicy;
 use backup::jobs::JobError;
 use backup::snapshot_reader::{ChangedBlocks, READS_MAX, SnapshotReader, runs};
-use control_api::{SnapshotView, VolumeView};
+use control_api::{Filter, SnapshotView, VolumeView};
 use futures::stream::{TryStreamExt as _, iter};
 use shardmap::units::{Generation, Lba};
 use std::fs::File;
 use std::io::{BufWriter, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
+
+/// An incremental stream distinguishes its base from this many of the preceding snapshots.
+const EARLIER_SNAPSHOTS: usize = 2;
 
 /// A snapshot (`of`), its optional base snapshot (`since`), and a reader for their volume.
 #[derive(Debug)]
@@ -158,6 +162,33 @@ async fn base_blocks(
     Ok(end.0)
 }
 
+/// Samples all data of the base, and its changes since the preceding snapshots, which reveal a skipped stream.
+async fn sample_base(
+    cluster: Cluster<'_>,
+    pair: &Pair,
+    end: Lba,
+) -> Result<Vec<BaseSample>, JobError> {
+    let since = |earlier| base_samples::between(&pair.reader, earlier, pair.after(), end);
+    let mut samples = since(Generation(0)).await?;
+    let filter = Filter {
+        name: pair.volume.id.to_string(),
+        version: 0,
+    };
+    let mut snapshots = cluster.client.snapshots(filter).await?.list;
+    snapshots.retain(|snapshot| snapshot.generation < pair.after());
+    for earlier in snapshots.iter().rev().take(EARLIER_SNAPSHOTS) {
+        match since(earlier.generation).await {
+            Ok(more) => samples.extend(more),
+            // The stream does not need that snapshot, and a schedule may have just deleted it.
+            Err(reason) => cluster.observer.notice(&format!(
+                "an import onto a device may mistake {} for the base of this stream: {reason}",
+                full_name(earlier)
+            )),
+        }
+    }
+    Ok(samples)
+}
+
 /// Writes the changes as a stream.
 pub async fn run(
     cluster: Cluster<'_>,
@@ -166,7 +197,7 @@ pub async fn run(
     policy: &UnreadablePolicy,
 ) -> Result<Summary, JobError> {
     let (out, to) = (output.out, &output.path);
-    let begin = Header {
+    let mut begin = Header {
         volume: Uuid::from_bytes(pair.volume.id.0),
         size_blocks: pair.of.blocks(&pair.volume),
         since: pair.after().0,
@@ -178,12 +209,16 @@ pub async fn run(
             .since
             .as_ref()
             .map_or(String::new(), |s| s.name.clone()),
+        base_samples: Vec::new(),
     };
+    let mut base_size = begin.size_blocks;
+    if let Some(since) = &pair.since {
+        base_size = base_blocks(cluster, &pair.volume, since).await?;
+        begin.base_samples = sample_base(cluster, pair, Lba(base_size)).await?;
+    }
     let broken = |e: std::io::Error| cannot("write", to, e);
     let mut sink = StreamWriter::new(BufWriter::new(out), &begin).map_err(broken)?;
-    if let Some(since) = &pair.since {
-        sink.set_base_size(base_blocks(cluster, &pair.volume, since).await?);
-    }
+    sink.set_base_size(base_size);
     let bar = cluster
         .observer
         .begin(full_name(&pair.of), pair.of.blocks(&pair.volume));

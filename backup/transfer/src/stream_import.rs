@@ -32,12 +32,16 @@ pub fn run(
         Box::new(BufReader::with_capacity(1 << 20, file))
     };
     let (mut source, begin) = StreamReader::new(input)?;
-    // `Target::open` explains a target that is missing or empty.
-    let has_data = std::fs::metadata(to).is_ok_and(|it| !it.is_file() || it.len() > 0);
-    if begin.since != 0 && has_data {
+    // `Target::open` explains a target that is missing, empty or unsuitable. For an incremental stream it may extend a
+    // file, but does not change a device.
+    let is_image = std::fs::metadata(to).is_ok_and(|it| it.is_file() && it.len() > 0);
+    if begin.since != 0 && is_image {
         base::check(to, &begin, overwrite, observer)?;
     }
     let target = Target::open(to, &begin, overwrite)?;
+    if begin.since != 0 && !is_image {
+        base::check(to, &begin, overwrite, observer)?;
+    }
     base::record_start(to, &begin, observer);
     let bar = observer.begin(to.display().to_string(), begin.size_blocks);
     let mut unreadable = UnreadableBlocks::default();
@@ -87,7 +91,7 @@ fn refuse_same_file(from: &Path, to: &Path) -> Result<(), JobError> {
 mod test {
     use super::*;
     use crate::observer::test::Silent;
-    use crate::stream::{Header, StreamWriter};
+    use crate::stream::{BaseSample, Header, StreamWriter};
     use shardmap::units::{BlockRange, Blocks, Lba};
     use std::os::unix::fs::FileExt as _;
     use uuid::Uuid;
@@ -102,6 +106,7 @@ mod test {
             volume_name: "data".into(),
             name: name.into(),
             since_name: if since == 0 { "" } else { "a" }.into(),
+            base_samples: Vec::new(),
         };
         let mut sink = StreamWriter::new(Vec::new(), &begin).unwrap();
         for (lba, fill) in blocks {
@@ -202,6 +207,29 @@ mod test {
         let changes = File::open(stream(dir.path(), "b", 1, &[(7, 1)])).unwrap();
         let (_, begin) = StreamReader::new(changes).unwrap();
         base::check(Path::new("/dev/null"), &begin, false, &Silent).unwrap();
+    }
+
+    #[test]
+    fn a_device_that_differs_from_a_sample_of_the_base_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let check = |fill, overwrite| {
+            let changes = File::open(stream(dir.path(), "b", 1, &[(7, 1)])).unwrap();
+            let (_, mut begin) = StreamReader::new(changes).unwrap();
+            begin.base_samples = vec![
+                BaseSample::of(Lba(1), &[0; 4096]),
+                BaseSample::of(Lba(2), &[fill; 4096]),
+            ];
+            let (bytes, _) = StreamWriter::new(Vec::new(), &begin)
+                .unwrap()
+                .end()
+                .unwrap();
+            let (_, begin) = StreamReader::new(&bytes[..]).unwrap();
+            base::check(Path::new("/dev/zero"), &begin, overwrite, &Silent)
+        };
+        check(0, false).unwrap();
+        let refused = check(1, false);
+        assert!(matches!(refused, Err(JobError::Unsafe(text)) if text.contains("offset 8192")));
+        check(1, true).unwrap();
     }
 
     #[test]

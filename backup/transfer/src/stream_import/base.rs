@@ -1,16 +1,18 @@
 //! Checks that an incremental stream is applied to the snapshot that it was made from.
 //!
 //! An image file cannot say which snapshot it holds, so each import records that in `IMAGE.ubs-import`, together with
-//! the size and the modification time of the image. A block device has no record.
+//! the size and the modification time of the image. A block device has no record, so it is compared with the
+//! stream's samples of the base.
 
 use crate::file_io::cannot;
 use crate::observer::Observer;
-use crate::stream::Header;
+use crate::stream::{BaseSample, Header};
 use backup::jobs::JobError;
 use serde::{Deserialize, Serialize};
+use shardmap::units::BLOCK_BYTES;
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
@@ -75,7 +77,23 @@ fn compare(stream: &Header, record: Option<Record>, image: Option<Fingerprint>) 
     }
 }
 
+/// Returns the offset of a sampled block that the device does not have.
+fn first_difference(device: &Path, samples: &[BaseSample]) -> Result<Option<u64>, JobError> {
+    let file = File::open(device).map_err(|e| cannot("open", device, e))?;
+    let mut block = [0; BLOCK_BYTES as usize];
+    for sample in samples {
+        let offset = sample.lba.0 * u64::from(BLOCK_BYTES);
+        file.read_exact_at(&mut block, offset)
+            .map_err(|e| cannot("read", device, e))?;
+        if BaseSample::of(sample.lba, &block) != *sample {
+            return Ok(Some(offset));
+        }
+    }
+    Ok(None)
+}
+
 /// Refuses an incremental stream unless an image file is known to hold its base, or the operator vouches for it.
+/// A device is refused only if it is known not to hold the base.
 pub(super) fn check(
     target: &Path,
     stream: &Header,
@@ -93,7 +111,23 @@ pub(super) fn check(
             "{shown} holds {holds}, but the stream contains the changes since {base}; import the streams in order, \
              up to {base} first"
         ))),
-        // A block device can never be verified, and scripts written for release 0.2 pass no option.
+        Base::Unknown(_) if image.is_none() && !stream.base_samples.is_empty() => {
+            let Some(offset) = first_difference(target, &stream.base_samples)? else {
+                observer.notice(&format!(
+                    "assuming that {shown} holds {base}, because a sample of its blocks matches"
+                ));
+                return Ok(());
+            };
+            let problem = format!("{shown} does not hold {base}: it differs at offset {offset}");
+            if overwrite {
+                observer.notice(&format!("{problem}; continuing because of --overwrite"));
+                return Ok(());
+            }
+            Err(JobError::Unsafe(format!(
+                "{problem}; import the streams in order, up to {base} first, or add --overwrite to keep the difference"
+            )))
+        }
+        // Nothing can verify this block device, and scripts written for release 0.2 pass no option.
         Base::Unknown(reason) if overwrite || image.is_none() => {
             observer.notice(&format!(
                 "assuming that {shown} holds {base}; this cannot be verified, because {reason}"

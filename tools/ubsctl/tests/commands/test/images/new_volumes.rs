@@ -33,6 +33,9 @@ fn an_incremental_stream_clears_the_old_data_beyond_its_base() {
     cluster.ok("snapshot create v@tue");
     cluster.ok("snapshot export v@mon --to mon.ubs");
     cluster.ok("snapshot export v@tue --since mon --to tue.ubs");
+    let stream = std::fs::read(cluster.path("tue.ubs")).unwrap();
+    let header_bytes = u32::from_le_bytes(stream[12..16].try_into().unwrap());
+    assert!(header_bytes > 16 * 16, "it has samples of the base");
     std::fs::write(cluster.path("used.raw"), pattern(2, 8 * MIB)).unwrap();
     cluster.ok("snapshot import --from mon.ubs --to used.raw --overwrite");
     cluster.ok("snapshot import --from tue.ubs --to used.raw");
