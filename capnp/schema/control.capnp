@@ -490,6 +490,7 @@ struct Command {
     security @114 :Security.SecurityChange;                                                          # level 13
     evacuateSlowStore @115 :UInt32;  # sent by the leader; level 14
     recovery @117 :Recovery.RecoveryChange;  # level 14
+    countRetention @119 :UInt64;  # milliseconds; sent by the leader; level 15
   }
 }
 

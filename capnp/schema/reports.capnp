@@ -161,4 +161,5 @@ struct Report @0x84a4c048fac5cdbb {
   dataPath @8 :Security.DataPathReport;
   bootId @9 :Uuid;           # identifies the machine until it reboots; nil: not reported
   slowReplicas @10 :List(Faults.SlowReplica);
+  unixMs @11 :UInt64;        # the daemon's wall clock; 0: not reported
 }

@@ -49,6 +49,7 @@ struct MemberStatus @0xe6b6d2bc25853bb1 {
   makesMetadataBackups @20 :Bool;
   metadataBackupLagS @21 :UInt64;
   isRelaxPending @22 :Bool;  # it refuses plaintext only because it is catching up
+  unixMs @23 :UInt64;        # its wall clock; 0: not reported
 }
 
 struct MemberView @0xaad4ca96b710f24d {
@@ -281,6 +282,13 @@ struct SchedulesView @0xdf94737647bf16d1 {
   nowUnixMs @1 :UInt64;      # the leader's wall clock
   list @2 :List(Schedule);
   restoredUnixMs @3 :UInt64; # as in ClusterView
+  holdsAfterRestore @4 :Bool;  # the leaders have not measured seven days since then
+  daemonClocks @5 :List(DaemonClock);  # some of those that differ from the leader's
+}
+
+struct DaemonClock {
+  name @0 :Text;             # such as "server a"
+  unixMs @1 :UInt64;
 }
 
 struct VolumeDoubt @0xccfd36e563af040a {

@@ -15,6 +15,7 @@ pub mod frame;
 mod listing;
 pub mod memory;
 pub mod metadata_backups;
+pub mod retention_tier;
 
 pub use backoff::{Backoff, Retrying};
 use bytes::Bytes;

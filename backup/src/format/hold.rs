@@ -123,6 +123,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
         let number = |found: &ObjectInfo| match prefix.parse(&found.name)? {
             (_, Object::Hold(_, number)) => Some(number),
             (_, Object::Heartbeat(_) | Object::Claim | Object::Map(_) | Object::Pack(_))
+            | (_, Object::Uploaded | Object::VerificationFailed)
             | (_, Object::Checkpoint(_) | Object::Record | Object::Void | Object::Voiding) => None,
         };
         let last = before.iter().filter_map(number).max();

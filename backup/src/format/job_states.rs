@@ -14,6 +14,8 @@ struct JobObjects {
     record: bool,
     reader: bool,
     checkpoint: bool,
+    uploaded: bool,
+    verification_failed: bool,
     void: bool,
 }
 
@@ -73,6 +75,8 @@ impl JobStates {
             Object::Record => seen.record = true,
             Object::Hold(..) => seen.reader = true,
             Object::Checkpoint(_) => seen.checkpoint = true,
+            Object::Uploaded => seen.uploaded = true,
+            Object::VerificationFailed => seen.verification_failed = true,
             Object::Void => seen.void = true,
             Object::Heartbeat(_) | Object::Map(_) | Object::Pack(_) | Object::Voiding => {}
         }
@@ -105,6 +109,27 @@ impl JobStates {
     pub(super) fn in_state(&self, state: JobState) -> impl DoubleEndedIterator<Item = Job> {
         let jobs = self.jobs.keys().copied();
         jobs.filter(move |job| self.state(*job) == state)
+    }
+
+    /// Returns the newest backup that has lost its claim or its record, with that object. A job that has neither was
+    /// deleted by a release that does not know [`Object::Uploaded`].
+    pub(super) fn newest_lost(&self) -> Option<(Job, Object)> {
+        let mut jobs = self.jobs.iter();
+        let (job, seen) = jobs.rfind(|(_, it)| it.uploaded && !it.void && it.claim != it.record)?;
+        Some((
+            *job,
+            if seen.claim {
+                Object::Record
+            } else {
+                Object::Claim
+            },
+        ))
+    }
+
+    pub(super) fn has_failed_verification(&self, job: Job) -> bool {
+        self.jobs
+            .get(&job)
+            .is_some_and(|seen| seen.verification_failed)
     }
 
     /// Returns the deleted backups that may still have a reader.

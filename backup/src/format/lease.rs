@@ -395,7 +395,11 @@ async fn withdraw(bucket: &impl Bucket, prefix: &VolumePrefix, job: Job) -> Resu
 async fn mark_void(bucket: &impl Bucket, prefix: &VolumePrefix, job: Job) -> Result<(), Fault> {
     let name = prefix.name(job, Object::Void);
     match bucket.put(&name, marker(prefix)).await {
-        Err(Fault::Full(_)) => bucket.delete(&prefix.name(job, Object::Claim)).await,
+        Err(Fault::Full(_)) => {
+            // In this order, the claim never looks lost.
+            bucket.delete(&prefix.name(job, Object::Uploaded)).await?;
+            bucket.delete(&prefix.name(job, Object::Claim)).await
+        }
         done => done,
     }
 }
@@ -441,7 +445,7 @@ pub(super) async fn is_valid_job(
 }
 
 /// Returns the content of a marker object, which carries information only in its name.
-fn marker(prefix: &VolumePrefix) -> bytes::Bytes {
+pub(super) fn marker(prefix: &VolumePrefix) -> bytes::Bytes {
     frame::finish(frame::begin(&Header::plain(Kind::Claim, prefix.cluster)))
 }
 
@@ -464,7 +468,7 @@ pub(super) async fn has_heartbeat(
 }
 
 /// Reads a job's claim. Returns `None` if the claim is missing, corrupt or archived.
-async fn read_claim(
+pub async fn read_claim(
     bucket: &impl Bucket,
     prefix: &VolumePrefix,
     job: Job,

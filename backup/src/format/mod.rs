@@ -11,6 +11,8 @@
 //! point       the volume, the snapshot, and the maps         written last; commits the backup
 //! r00000000…  holds: a process reads the backup              while it reads
 //! r70696e21…  pins: an S3 replica reads the backup           until the replica has a newer one
+//! uploaded    the backup was committed                       as long as the backup
+//! verification-failed                                        as long as the backup
 //! void        the job failed, or its backup was deleted      until a sweep has deleted the rest
 //! ```
 //!
@@ -30,6 +32,7 @@ mod job_states;
 mod lease;
 mod listing;
 mod map;
+mod markers;
 mod merge;
 mod name;
 mod pack;
@@ -57,8 +60,9 @@ pub use compact::CompactionPolicy;
 pub use error::BackupError;
 pub use hold::{ActiveReader, Hold};
 pub use inventory::{LossKind, LostObject};
-pub use lease::{Clock, Lease, LeaseClock, with_heartbeats};
+pub use lease::{Clock, Lease, LeaseClock, read_claim, with_heartbeats};
 pub use map::{Map, PackRun};
+pub use markers::{mark_verification_failed, newest_lost_backup};
 pub use name::{BackupAddress, Job, Object, VolumePrefix};
 pub use read::{BackupReader, Batch, Blocks, Fetched, Page, StoredBlocks};
 pub use record::{

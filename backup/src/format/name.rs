@@ -75,6 +75,10 @@ pub enum Object {
     Hold(u64, u32),
     /// The progress of a full backup.
     Checkpoint(u32),
+    /// The job has committed its backup. It shows the loss of the claim or the record.
+    Uploaded,
+    /// The backup has failed its verification, so retention does not count it.
+    VerificationFailed,
     /// The job has failed, or its backup was deleted.
     Void,
     /// Another job considers this one dead, and makes it void unless it finds the record. The name begins with that of
@@ -92,6 +96,8 @@ impl fmt::Display for Object {
             Self::Record => write!(f, "point"),
             Self::Hold(reader_id, number) => write!(f, "r{reader_id:016x}-{number:08}"),
             Self::Checkpoint(number) => write!(f, "s{number:08}"),
+            Self::Uploaded => write!(f, "uploaded"),
+            Self::VerificationFailed => write!(f, "verification-failed"),
             Self::Void => write!(f, "void"),
             Self::Voiding => write!(f, "voiding"),
         }
@@ -111,6 +117,8 @@ impl FromStr for Object {
         let object = match (text, text.as_bytes().first()) {
             ("claim", _) => Some(Self::Claim),
             ("point", _) => Some(Self::Record),
+            ("uploaded", _) => Some(Self::Uploaded),
+            ("verification-failed", _) => Some(Self::VerificationFailed),
             ("void", _) => Some(Self::Void),
             ("voiding", _) => Some(Self::Voiding),
             (_, Some(b'b')) => number().map(Self::Heartbeat),
@@ -237,6 +245,8 @@ mod test {
             Object::Hold(7, 10),
             Object::Hold(u64::MAX, 0),
             Object::Checkpoint(2),
+            Object::Uploaded,
+            Object::VerificationFailed,
             Object::Void,
             Object::Voiding,
         ];

@@ -49,6 +49,7 @@ impl RetainedSet {
             Object::Map(number) => may_be_needed || self.needed.has_map(job, number),
             Object::Pack(number) => may_be_needed || self.needed.has_pack(job, number),
             Object::Heartbeat(_) | Object::Checkpoint(_) => false,
+            Object::Uploaded | Object::VerificationFailed => state == JobState::Complete,
             // A complete job may have become void since the listing, and must stay void.
             Object::Claim | Object::Record | Object::Hold(..) | Object::Void | Object::Voiding => {
                 state == JobState::Complete || self.being_read.contains(&job)
@@ -62,7 +63,7 @@ impl RetainedSet {
 fn phase(object: Object) -> usize {
     match object {
         Object::Heartbeat(_) | Object::Checkpoint(_) | Object::Map(_) | Object::Pack(_) => 0,
-        Object::Claim | Object::Hold(..) => 0,
+        Object::Claim | Object::Hold(..) | Object::Uploaded | Object::VerificationFailed => 0,
         Object::Record => 1,
         Object::Void | Object::Voiding => 2,
     }

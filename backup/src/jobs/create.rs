@@ -623,6 +623,9 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
             let text = format!("the backup is complete, but {what}: {reason}");
             self.runtime.warning(&text);
         };
+        if let Err(reason) = self.lease.mark_uploaded().await {
+            warn("a loss of its record would not be detected", reason.into());
+        }
         self.finish_lease().await;
         if options.record
             && let Err(reason) = publish(self.cluster, bucket, &created).await

@@ -6,7 +6,7 @@
 use super::{Cluster, JobError, Repository, VolumeInfo};
 use crate::format::{
     BackupError, BackupRecord, Job, StoredBackup, VolumePrefix, complete_jobs,
-    list_volume_prefixes, newest_backup, read_backup,
+    list_volume_prefixes, newest_backup, newest_lost_backup, read_backup, read_claim,
 };
 use crate::mechanism::{Mechanism, enabled};
 use bucket::Bucket;
@@ -137,6 +137,9 @@ pub struct StoredVolume {
     newest_unix_ms: u64,
     /// Why its latest backup cannot be read.
     unreadable: Option<String>,
+    /// Set if the bucket has lost or damaged the records with its name: when its oldest backup began, or the maximum if
+    /// that is unknown too.
+    nameless_since_unix_ms: Option<u64>,
     /// `false` if the bucket has only the data of failed or deleted backups.
     has_backups: bool,
     /// Other volumes in the bucket that had the name by which this one was found.
@@ -150,6 +153,7 @@ impl StoredVolume {
             name,
             newest_unix_ms: 0,
             unreadable: None,
+            nameless_since_unix_ms: None,
             has_backups: true,
             same_name: Vec::new(),
         }
@@ -228,9 +232,10 @@ impl ClusterVolumes {
 async fn volumes_with_objects(
     repository: &Repository<impl Bucket>,
 ) -> Result<Vec<StoredVolume>, JobError> {
+    let bucket = &repository.bucket;
     let look_up = |prefix: VolumePrefix| async move {
         let unnamed = StoredVolume::new(prefix, prefix.volume.to_string());
-        let newest = newest_backup(&repository.bucket, &prefix, &repository.cipher).await?;
+        let newest = newest_backup(bucket, &prefix, &repository.cipher).await?;
         Ok::<_, JobError>(match newest.map(|backup| backup.record) {
             Some(Ok(record)) => StoredVolume {
                 name: record.volume.name,
@@ -247,20 +252,44 @@ async fn volumes_with_objects(
                     newest_unix_ms: record.snapshot.created_unix_ms,
                     ..unnamed
                 },
+                None => {
+                    let oldest = complete_jobs(bucket, &prefix).await?.first().copied();
+                    nameless(bucket, unnamed, oldest, reason.to_string()).await?
+                }
+            },
+            None => match newest_lost_backup(bucket, &prefix).await? {
+                Some((job, object)) => {
+                    let reason = format!("{} is missing", prefix.name(job, object));
+                    nameless(bucket, unnamed, Some(job), reason).await?
+                }
                 None => StoredVolume {
-                    unreadable: Some(reason.to_string()),
+                    has_backups: false,
                     ..unnamed
                 },
-            },
-            None => StoredVolume {
-                has_backups: false,
-                ..unnamed
             },
         })
     };
     let prefixes = list_volume_prefixes(&repository.bucket).await?;
     let found = stream::iter(prefixes).map(look_up).buffered(LOOKUPS_MAX);
     found.try_collect().await
+}
+
+/// Describes a volume whose name cannot be read because of damage.
+async fn nameless(
+    bucket: &impl Bucket,
+    volume: StoredVolume,
+    oldest: Option<Job>,
+    reason: String,
+) -> Result<StoredVolume, JobError> {
+    let claim = match oldest {
+        Some(job) => read_claim(bucket, &volume.prefix, job).await?,
+        None => None,
+    };
+    Ok(StoredVolume {
+        unreadable: Some(reason),
+        nameless_since_unix_ms: Some(claim.map_or(u64::MAX, |it| it.claim.began_unix_ms)),
+        ..volume
+    })
 }
 
 /// Returns the record of a recent backup that can be read, so that one corrupt record does not hide the name of a
@@ -308,13 +337,37 @@ pub async fn backup(
         Some(_) => complete_jobs(bucket, &volume.prefix).await?,
         None => {
             let newest = newest_backup(bucket, &volume.prefix, cipher).await?;
-            Vec::from_iter(newest.filter(|b| !b.is_late()).map(|b| b.job))
+            let newest = newest.filter(|b| !b.is_late()).map(|b| b.job);
+            check_none_lost_after(repository, &volume, newest).await?;
+            Vec::from_iter(newest)
         }
     };
     let job = name.select(&jobs, &repository.name)?;
     let found = read_backup(bucket, &volume.prefix, job, cipher).await?;
     let found = found.ok_or_else(|| name.not_found(&repository.name))?;
     Ok((volume, found))
+}
+
+/// Refuses to take `newest` as a volume's newest backup if the bucket has lost a later one.
+async fn check_none_lost_after(
+    repository: &Repository<impl Bucket>,
+    volume: &StoredVolume,
+    newest: Option<Job>,
+) -> Result<(), JobError> {
+    let lost = newest_lost_backup(&repository.bucket, &volume.prefix).await?;
+    let Some((job, object)) = lost.filter(|(job, _)| Some(*job) > newest) else {
+        return Ok(());
+    };
+    let name = &volume.name;
+    let older = newest.map_or(String::new(), |job| {
+        format!(", or use the older backup {name}@{}", job.number)
+    });
+    Err(JobError::Unsafe(format!(
+        "the newest backup, {name}@{}, cannot be read, because bucket {} has lost {}; recover that object{older}",
+        job.number,
+        repository.name,
+        volume.prefix.name(job, object)
+    )))
 }
 
 /// Finds the volume whose backups a job deletes.
@@ -363,11 +416,13 @@ fn resolve(
     bucket: &str,
     cluster: &[VolumeInfo],
 ) -> Result<StoredVolume, JobError> {
-    let mut cluster = cluster.iter();
-    let Some(live) = cluster.find(|v| v.record.name == wanted && !v.deleted) else {
-        let mut found = named(all, wanted, bucket)?;
+    let Some(live) = cluster
+        .iter()
+        .find(|v| v.record.name == wanted && !v.deleted)
+    else {
+        let mut found = named(all.clone(), wanted, bucket)?;
         return match found.len() {
-            1 => Ok(found.remove(0)),
+            1 => check_no_successor(&found[0], &all, wanted, cluster).map(|()| found.remove(0)),
             _ => Err(JobError::Usage(format!(
                 "bucket {bucket} has backups of several volumes that were named {wanted}; name one by its UUID: {}",
                 list_uuids(found)
@@ -387,6 +442,34 @@ fn resolve(
          name one of them by its UUID: {}",
         list_uuids(others)
     )))
+}
+
+/// Refuses a name that may have passed from `found` to a volume whose name cannot be read. A volume that had backups at
+/// the same time as `found` had another name.
+fn check_no_successor(
+    found: &StoredVolume,
+    all: &[StoredVolume],
+    wanted: &str,
+    cluster: &[VolumeInfo],
+) -> Result<(), JobError> {
+    if Uuid::try_parse(wanted) == Ok(found.prefix.volume) {
+        return Ok(());
+    }
+    for other in all {
+        let may_have_name = match cluster.iter().find(|v| v.record.id == other.prefix.volume) {
+            Some(known) => known.record.name == wanted,
+            None => other.nameless_since_unix_ms >= Some(found.newest_unix_ms),
+        };
+        if may_have_name && let Some(reason) = &other.unreadable {
+            return Err(JobError::Usage(format!(
+                "{wanted} is ambiguous, because the name of volume {} cannot be read ({reason}); use that UUID, or \
+                 the UUID of the volume that is known to have had this name: {}",
+                other.prefix.volume,
+                list_uuids(vec![found.clone()])
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn named(

@@ -113,8 +113,9 @@ impl Cluster for MetadCluster {
         let found = self.client.volumes(filter(volume, 0)).await?.list;
         let times = self.client.schedules().await?;
         let trusted_from = times.restored_unix_ms.saturating_add(RESTORE_HOLD_S * 1000);
-        let is_trusted =
-            times.now_unix_ms >= trusted_from && found.iter().all(|view| view.unverified.is_none());
+        let is_trusted = times.now_unix_ms >= trusted_from
+            && !times.holds_after_restore
+            && found.iter().all(|view| view.unverified.is_none());
         let slices = found.iter().flat_map(|view| &view.slices);
         Ok(is_trusted.then(|| slices.map(|slice| slice.nsid).collect()))
     }

@@ -403,7 +403,22 @@ async fn retained(
     let (unknown, known): (Vec<_>, Vec<_>) = times
         .into_iter()
         .partition(|backup| has_schedules && backup.created_unix_ms.is_none());
-    let mut keep = retention(&known);
+    // A corrupt backup must not displace a good one. Most of its data may be readable, so it expires no earlier either.
+    let is_corrupt = |backup: &&StoredBackup| {
+        lease.has_failed_verification(backup.job)
+            || matches!(backup.record, Err(BackupError::Corrupt { .. }))
+    };
+    let corrupt: BTreeSet<u32> = backups
+        .iter()
+        .filter(is_corrupt)
+        .map(|b| b.job.number)
+        .collect();
+    let mut good = known.clone();
+    good.retain(|backup| !corrupt.contains(&backup.number));
+    let mut keep = retention(&good);
+    if good.len() < known.len() {
+        keep.extend(retention(&known));
+    }
     keep.extend(unknown.iter().map(|backup| backup.number));
     Ok(keep)
 }

@@ -7,7 +7,7 @@
 pub mod core;
 mod environment;
 mod prune;
-mod real_environment;
+pub(crate) mod real_environment;
 mod run;
 mod runner;
 #[cfg(test)]

@@ -2,14 +2,14 @@
 
 use super::core::{Job, Policy, RunResult, Task, tasks};
 use super::{Environment, Event, Observation, RunError, kept_backups};
-use crate::format::BackupError;
+use crate::format::{BackupError, mark_verification_failed};
 use crate::jobs::find::StoredVolume;
 use crate::jobs::{
     self, BackupCheck, BackupTime, CreateOptions, CreatedBackup, JobError, MetadCluster, Outcome,
     Repository, Runtime,
 };
 use crate::restore::{SAMPLE_EXTENTS, verify_sample};
-use bucket::{Connect, Fault};
+use bucket::{Bucket, Connect, Fault};
 use control_api::client::{MetadClient, MetadError};
 use control_api::wall_clock::unix_ms;
 use control_api::{Filter, SnapshotView};
@@ -93,6 +93,28 @@ impl From<JobError> for RunError {
             error,
         )
     }
+}
+
+/// Reads a sample of a backup, and marks the backup in the bucket if it is corrupt.
+pub(crate) async fn verify_new_backup(
+    repository: &Repository<impl Bucket>,
+    created: &CreatedBackup,
+    seed: u64,
+) -> Result<(), RunError> {
+    let Repository { bucket, cipher, .. } = repository;
+    let (prefix, job) = (created.prefix, created.job);
+    let reason = match verify_sample(bucket, prefix, job, cipher, SAMPLE_EXTENTS, seed).await {
+        Ok(_) => return Ok(()),
+        Err(reason) if reason.is_object_error() => reason,
+        Err(reason) => return Err(JobError::from(reason).into()),
+    };
+    let message = match mark_verification_failed(bucket, &prefix, job).await {
+        Ok(()) => reason.to_string(),
+        Err(fault) => format!(
+            "{reason}; delete the backup, because it could not be excluded from retention: {fault}"
+        ),
+    };
+    Err(RunError::new(RunResult::Corrupt, message))
 }
 
 impl<R, L> RealEnvironment<R, L> {
@@ -228,23 +250,7 @@ impl<R: Runtime, L: Listener> Environment for RealEnvironment<R, L> {
     }
 
     async fn verify(&self, (repository, created): &Self::Backup) -> Result<(), RunError> {
-        let seed = fastrand::u64(..);
-        match verify_sample(
-            &repository.bucket,
-            created.prefix,
-            created.job,
-            &repository.cipher,
-            SAMPLE_EXTENTS,
-            seed,
-        )
-        .await
-        {
-            Ok(_) => Ok(()),
-            Err(reason) if reason.is_object_error() => {
-                Err(RunError::new(RunResult::Corrupt, reason))
-            }
-            Err(reason) => Err(JobError::from(reason).into()),
-        }
+        verify_new_backup(repository, created, fastrand::u64(..)).await
     }
 
     async fn publish(&self, (repository, created): &Self::Backup) -> Result<(), RunError> {

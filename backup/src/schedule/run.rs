@@ -389,6 +389,7 @@ impl<E: Environment> Run<'_, E> {
             zone: task.zone,
             now_unix_ms: self.trusted_unix_ms,
             keep_before_unix_ms: task.keep_before_unix_ms,
+            interval_ms: Some(task.timing.period_s() * 1000),
         }))
     }
 

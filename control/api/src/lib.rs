@@ -7,6 +7,7 @@ mod any_command;
 pub mod client;
 pub mod connection_errors;
 mod credentials;
+mod daemon_clock;
 mod flatten;
 mod guesses;
 mod health_summary;
@@ -31,6 +32,7 @@ pub mod wall_clock;
 mod wire;
 
 pub use control_state::{CorruptSlice, Pool, SliceCounters};
+pub use daemon_clock::{CLOCK_DIFFERENCE_MS_MAX, DaemonClock};
 pub use flatten::{FlattenReport, FlattenView};
 pub use guesses::GuessesView;
 pub use health_summary::HealthSummary;
@@ -177,6 +179,9 @@ pub struct MemberStatus {
     /// On the leader, the age of the oldest change that is in no metadata backup.
     #[serde(skip)]
     pub metadata_backup_lag_s: u64,
+    /// Its wall clock. Releases up to 0.4 report 0.
+    #[serde(skip)]
+    pub unix_ms: u64,
 }
 
 /// A member of metad as the leader sees it.
@@ -438,6 +443,8 @@ pub struct Report {
     pub contents: Option<ReportContents>,
     /// The [boot ID](machine::boot_id) of the daemon's machine. Releases up to 0.3 report nil.
     pub boot_id: Uuid,
+    /// The daemon's wall clock. Releases up to 0.4 report 0.
+    pub unix_ms: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
@@ -715,6 +722,12 @@ pub struct SchedulesView {
     pub list: Vec<Schedule>,
     /// See [`ClusterView::restored_unix_ms`].
     pub restored_unix_ms: u64,
+    /// Whether the leaders are still measuring the hold after that restore. Always false below level 15.
+    #[serde(skip)]
+    pub holds_after_restore: bool,
+    /// Some of the daemons whose clocks differ from the leader's.
+    #[serde(skip)]
+    pub daemon_clocks: Vec<DaemonClock>,
 }
 
 /// What prevents the verification of a volume. If all fields are empty, it is about to be verified.

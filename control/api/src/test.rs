@@ -221,6 +221,7 @@ fn the_inventories_of_a_server_with_a_hundred_full_stores_fit_into_a_message() {
         run: Uuid::nil(),
         client: None,
         boot_id: Uuid::nil(),
+        unix_ms: 0,
         version: 1,
         contents: Some(contents),
     });

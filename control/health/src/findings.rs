@@ -1,6 +1,7 @@
 //! Lists what needs attention in a cluster. `ubsctl status`, `ubsctl doctor`, the dashboard's banner and the metric
 //! `ubs_metad_cluster_health` all show the result of [`of_cluster`].
 
+mod clocks;
 mod cluster;
 mod finding;
 mod flattens;
@@ -12,6 +13,7 @@ mod s3_replicas;
 mod schedules;
 mod space;
 
+pub use clocks::local_clock;
 pub use cluster::{fsck, members, needs_initial_scrub, stuck};
 pub use finding::{Finding, Level};
 
@@ -24,6 +26,7 @@ use std::cmp::Reverse;
 pub fn of_cluster(replies: &[MemberReply], listings: &Listings) -> Vec<Finding> {
     let mut found = members(replies, &listings.members);
     found.extend(cluster::check_listings(listings));
+    found.extend(clocks::finding(replies, listings));
     found.extend(pools::findings(listings));
     found.extend(migrations::finding(
         &listings.volumes,

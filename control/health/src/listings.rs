@@ -4,7 +4,8 @@ use crate::admission::Admission;
 use crate::schedules::{Observation, tasks};
 use control_api::client::ClusterListings;
 use control_api::{
-    ClusterView, HostView, MemberView, MoveView, Resilvers, ServerView, StoreView, VolumeView,
+    ClusterView, DaemonClock, HostView, MemberView, MoveView, Resilvers, ServerView, StoreView,
+    VolumeView,
 };
 use control_state::EventRecord;
 use jiff::tz::TimeZone;
@@ -31,6 +32,7 @@ pub struct Listings {
     pub moves: Vec<MoveView>,
     pub resilvers: Resilvers,
     pub schedules: Observation,
+    pub daemon_clocks: Vec<DaemonClock>,
     pub admission: Admission,
     /// The events, which explain late backups below level 13. Empty if they are not needed.
     pub events: Vec<EventRecord>,
@@ -45,6 +47,7 @@ impl Listings {
                 tasks: tasks(&all.schedules, &all.volumes, find_zone),
                 leader_unix_ms: all.schedules.now_unix_ms,
             },
+            daemon_clocks: all.schedules.daemon_clocks,
             cluster: all.cluster,
             members: all.members,
             servers: all.daemons.servers,

@@ -215,7 +215,7 @@ pub(crate) fn postponed_deletions(listings: &Listings) -> Vec<Finding> {
     let retention = is_held.then(|| {
         let until = time(restored + RESTORE_HOLD_S * 1000);
         let found = format!(
-            "until {until}, schedules delete no snapshot or backup from before the restore of metad"
+            "at least until {until}, schedules delete no snapshot or backup from before the restore of metad"
         );
         let remedy = "check `ubsctl schedule ls`, and repeat changes that were made after the metadata backup";
         Finding::new(Level::Hint, "recovery", found, remedy)

@@ -263,7 +263,9 @@ impl<'a> Rules<'a> {
             }
             Command::Recovery(change) if is_operator_request(change) => false,
             // Only the leader proposes these.
-            Command::InitSecureCluster { .. } | Command::Recovery(_) => return Verdict::Forbidden,
+            Command::InitSecureCluster { .. }
+            | Command::Recovery(_)
+            | Command::CountRetention { .. } => return Verdict::Forbidden,
             Command::RegisterServer(new) => self.is(Role::Storage, new.uuid),
             Command::RegisterHost(new) => {
                 let own_nqn = format!("{CLIENTD_NQN_PREFIX}{}", new.uuid);

@@ -85,7 +85,11 @@ mod test {
     /// Builds a leader, and a volume whose retention has expired.
     fn expired() -> (Leader, TestCluster) {
         let leader = Leader::new(Config::default(), Moment(0));
-        (leader, with_volume_in_trash())
+        let mut it = with_volume_in_trash();
+        for elapsed_ms in [0, 1_000] {
+            it.run(Command::CountRetention { elapsed_ms });
+        }
+        (leader, it)
     }
 
     fn admit_restore(leader: &mut Leader, state: &State) -> Result<(), Refusal> {

@@ -22,6 +22,7 @@ pub(crate) const fn first_report(from: Reporter, contents: ReportContents) -> Re
         run: Uuid::nil(),
         client: None,
         boot_id: Uuid::nil(),
+        unix_ms: 0,
         version: 1,
         contents: Some(contents),
     }

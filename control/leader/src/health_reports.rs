@@ -33,6 +33,8 @@ struct LastReport {
     version: u64,
     contents: ReportContents,
     at: Moment,
+    /// The daemon's wall clock at that moment, or 0.
+    unix_ms: u64,
     connection: u64,
     liveness: Liveness,
 }
@@ -101,6 +103,16 @@ impl HealthReports {
         last.map_or(Uuid::nil(), |last| last.boot_id)
     }
 
+    /// Returns what the wall clocks of the online daemons show at `now`.
+    pub(crate) fn clocks(&self, now: Moment) -> impl Iterator<Item = (Reporter, u64)> {
+        self.reports.iter().filter_map(move |(daemon, last)| {
+            let unix_ms = last
+                .unix_ms
+                .saturating_add(now.since_ns(last.at) / 1_000_000);
+            (last.liveness == Liveness::Online && last.unix_ms > 0).then_some((*daemon, unix_ms))
+        })
+    }
+
     /// Returns the unauthenticated peers in a server's last report.
     pub(crate) fn plaintext_peers(&self, server: ServerId) -> &[DataPathPeer] {
         let last = self.reports.get(&Reporter::Server(server));
@@ -136,6 +148,7 @@ impl HealthReports {
             version,
             contents,
             boot_id,
+            unix_ms,
         } = report;
         let mut events = Vec::new();
         let Some(mut contents) = contents else {
@@ -146,7 +159,7 @@ impl HealthReports {
             else {
                 return (false, events);
             };
-            last.at = now;
+            (last.at, last.unix_ms) = (now, unix_ms);
             last.connection = connection;
             if last.liveness != Liveness::Online {
                 last.liveness = Liveness::Online;
@@ -183,6 +196,7 @@ impl HealthReports {
                 version,
                 contents,
                 at: now,
+                unix_ms,
                 connection,
                 liveness,
             },

@@ -23,6 +23,7 @@ pub mod access;
 mod adoption;
 mod blocked_growth;
 mod command_admission;
+mod daemon_clocks;
 pub mod data_path;
 mod events;
 mod expiry_guard;
@@ -44,6 +45,7 @@ mod periodic_duties;
 mod report_limits;
 mod reservations;
 mod retained_snapshots;
+mod retention_timers;
 mod reverted_stores;
 mod s3_replicas;
 mod slow_stores;
@@ -73,6 +75,7 @@ use full_stores::FullStores;
 use health_reports::HealthReports;
 use members::Members;
 use periodic_duties::DutySchedule;
+use retention_timers::RetentionTimers;
 use shardmap::units::Moment;
 use std::rc::Rc;
 use unchecked_volumes::CrashChecks;
@@ -122,6 +125,7 @@ pub struct Leader {
     schedule: DutySchedule,
     members: Members,
     expiry_guard: ExpiryGuard,
+    retention_timers: RetentionTimers,
     growth_attempts: GrowthAttempts,
     crash_checks: CrashChecks,
     full_stores: FullStores,
@@ -152,6 +156,7 @@ impl Leader {
             full_stores: FullStores::default(),
             members,
             expiry_guard: ExpiryGuard::default(),
+            retention_timers: RetentionTimers::new(now),
             events: Vec::new(),
         }
     }

@@ -26,6 +26,7 @@ enum Duty {
     UnblockGrowth,
     CheckAfterCrash,
     ExpireTrash,
+    CountRetention,
     CountTrashUsage,
     DropRetainedSnapshots,
     EndMaintenanceMode,
@@ -43,6 +44,7 @@ const ROUND: &[Duty] = &[
     Duty::UnblockGrowth,
     Duty::CheckAfterCrash,
     Duty::ExpireTrash,
+    Duty::CountRetention,
     Duty::CountTrashUsage,
     Duty::DropRetainedSnapshots,
     Duty::EndMaintenanceMode,
@@ -218,10 +220,13 @@ impl Leader {
                     .start_due(LeaderView { state, health, now })
             }
             Duty::ExpireTrash => {
-                let mut commands = self.view(state, now).expire_trash(unix_ms);
+                self.retention_timers.observe(state, now);
+                let has_elapsed = |volume| self.retention_timers.has_elapsed(volume, now);
+                let mut commands = self.view(state, now).expire_trash(unix_ms, has_elapsed);
                 self.expiry_guard.filter(state, now, &mut commands);
                 commands
             }
+            Duty::CountRetention => Vec::from_iter(self.retention_timers.count(state, now)),
             Duty::CountTrashUsage => self.view(state, now).count_trash_usage(),
             Duty::DropRetainedSnapshots => {
                 self.health.expire_resilvers(now);

@@ -4,14 +4,21 @@
 use crate::LeaderView;
 use control_state::{Command, Phase};
 use shardmap::canary::{Mechanism, enabled};
+use shardmap::units::VolumeId;
 
 /// The maximum number of volumes that one round deletes.
 const DELETED_PER_ROUND: usize = 64;
 
 impl LeaderView<'_> {
-    pub(crate) fn expire_trash(&self, unix_ms: u64) -> Vec<Command> {
+    /// A retention must have passed on the wall clock and, as `has_elapsed` says, on the monotonic clocks.
+    pub(crate) fn expire_trash(
+        &self,
+        unix_ms: u64,
+        has_elapsed: impl Fn(VolumeId) -> bool,
+    ) -> Vec<Command> {
         let volumes = self.state.volumes.iter();
         let due = volumes.filter(|(_, v)| v.trash.is_some_and(|t| t.until_unix_ms <= unix_ms));
+        let due = due.filter(|(id, _)| has_elapsed(**id));
         let due = due.filter(|(_, v)| !v.retired && v.phase != Phase::Deleting);
         // A restored metad deletes nothing until the stores have confirmed its record.
         let due = due.filter(|(_, v)| !v.awaits_verification());
@@ -40,8 +47,11 @@ mod test {
     fn a_restored_volume_expires_only_after_it_is_verified() {
         let mut it = with_volume_in_trash();
         let health = HealthReports::new(10, 30);
-        let expired =
-            |it: &TestCluster, unix_ms| view(&it.state, &health, 0).expire_trash(unix_ms).len();
+        let expired = |it: &TestCluster, unix_ms| {
+            view(&it.state, &health, 0)
+                .expire_trash(unix_ms, |_| true)
+                .len()
+        };
         assert_eq!(expired(&it, 2_000), 1);
         it.run(Command::BeginLineage { lineage: 2 });
         assert_eq!(expired(&it, u64::MAX), 0);

@@ -17,7 +17,7 @@ impl LeaderView<'_> {
         if self.state.level() < Level(14) {
             return Vec::new();
         }
-        let stays = |t: Trash| t.until_unix_ms.saturating_sub(t.since_unix_ms) >= RETENTION_MS_MIN;
+        let stays = |t: Trash| t.retention_ms() >= RETENTION_MS_MIN;
         let volumes = self.state.volumes.iter();
         let volumes = volumes.filter(|(_, v)| {
             v.trash.is_some_and(stays) && v.phase == Phase::Ready && !v.awaits_verification()

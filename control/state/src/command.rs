@@ -353,6 +353,11 @@ pub enum Command {
     },
     /// Adopt or delete slices that metad has no record of.
     Recovery(RecoveryChange),
+    /// Reduce the countdowns of the trash and of the hold after a restore. The leader proposes this.
+    CountRetention {
+        /// The time on the leader's monotonic clock since its previous count, or since its term began.
+        elapsed_ms: u64,
+    },
 }
 
 impl From<SnapshotReport> for Command {

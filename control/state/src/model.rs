@@ -2,11 +2,13 @@
 //!
 //! Only `apply` changes them. All maps are ordered, so that iteration is the same on every member.
 
+mod countdown;
 mod ids;
 mod pair;
 mod recovery;
 mod volume;
 
+pub use countdown::Countdown;
 pub use ids::{HostId, SetId};
 pub use pair::{Pair, PairHost};
 pub use recovery::{Approval, InventoryCheck, Recovery};
@@ -81,6 +83,9 @@ pub struct Cluster {
     /// When the current lineage began with a restore; 0 in the first lineage. Read it with [`State::restored_unix_ms`].
     #[serde(with = "Since::<13>")]
     pub restored_unix_ms: u64,
+    /// What remains of [`limits::RESTORE_HOLD_S`] after that restore.
+    #[serde(with = "Since::<15>")]
+    pub restore_hold: Countdown,
     #[serde(with = "Since::<13>")]
     pub security: Security,
     #[serde(with = "Since::<14>")]

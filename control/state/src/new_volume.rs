@@ -42,6 +42,7 @@ impl Volume {
             declared_lost: BTreeSet::new(),
             labels: BTreeMap::new(),
             trash: None,
+            trash_countdown: Default::default(),
             retired: false,
             content: Content::Unknown,
             published: None,

@@ -83,6 +83,32 @@ fn retention_keeps_hourly_and_daily_backups() {
 }
 
 #[test]
+fn a_leader_whose_clock_is_60_days_wrong_displaces_no_daily_backup() {
+    for skew_s in [-60 * 86_400, 60 * 86_400] {
+        let mut backups = BTreeSet::new();
+        for hour in 0..40 * 24 {
+            // In the last ten days, that member leads for some hours of each day.
+            let is_wrong = hour >= 30 * 24 && (6..12).contains(&(hour % 24));
+            let at_s: u64 = (100 * 24 + hour) * 3600;
+            backups.insert(backup(
+                1,
+                hour,
+                at_s.saturating_add_signed(skew_s * i64::from(is_wrong)),
+            ));
+            if let Some(old) = oldest_expired(&backups) {
+                backups.remove(&old);
+            }
+        }
+        for day in 10..40 {
+            assert!(
+                backups.iter().any(|it| it.index == day * 24 + 23),
+                "day {day}"
+            );
+        }
+    }
+}
+
+#[test]
 fn a_clock_jump_deletes_no_recent_backup() {
     let mut backups: BTreeSet<_> = (0..200).map(|n| backup(1, n, n * 3600)).collect();
     // The clock jumps ten years ahead, and then back.

@@ -2,6 +2,7 @@
 //!
 //! Each test in this file injects one fault. [`seeded`] combines the faults at random.
 
+mod damaged_backups;
 mod model;
 mod oracle;
 mod s3_replica;

@@ -5,6 +5,7 @@ mod world;
 
 use super::Runner;
 use super::core::{Activity, Status};
+use control_state::model::Countdown;
 use control_state::{
     Command, Retention, Schedule, ScheduleAction, Selector, SnapshotOwner, Timing, VolumeChange,
 };
@@ -312,6 +313,60 @@ fn retention_keeps_items_from_before_a_metad_restore_for_a_week() {
     assert_eq!(counts(), (4, 4), "two from before, and two new ones");
     world.run_for(2 * 24 * HOUR);
     assert_eq!(counts(), (2, 2));
+}
+
+#[test]
+fn a_clock_that_is_60_days_behind_at_a_metad_restore_does_not_end_the_hold() {
+    let world = World::new(1, Level::NEWEST, 1);
+    world.create(hourly("remote", Some("site"), 2));
+    world.run_for(90 * MINUTE);
+    world.skew_ms.set(-60 * 86_400_000);
+    world.note_restore();
+    world
+        .state
+        .borrow_mut()
+        .cluster
+        .as_mut()
+        .unwrap()
+        .restore_hold = Countdown::new(1);
+    for skew_days in [-60, 0] {
+        world.skew_ms.set(skew_days * 86_400_000);
+        world.run_for(3 * HOUR);
+        assert_eq!(world.remaining("site")[..2], [1, 2]);
+    }
+}
+
+#[test]
+fn backups_and_snapshots_survive_a_clock_that_is_60_days_ahead_or_behind() {
+    for (skew_days, is_leader) in [(-60, false), (-60, true), (60, false), (60, true)] {
+        let world = World::new(1, Level::NEWEST, 1);
+        let retention = Retention {
+            hourly: 6,
+            ..Retention::default()
+        };
+        for (name, bucket) in [("local", None), ("remote", Some("site"))] {
+            world.create(schedule(name, bucket, Timing::Every(3600), retention));
+        }
+        let machine = Machine {
+            is_leader,
+            ..world.machine("alpha")
+        };
+        world.run_for(8 * HOUR + 30 * MINUTE);
+        for days in [skew_days, 0] {
+            world.skew_ms.set(days * 86_400_000);
+            world.time.run(serve(&machine, 2 * HOUR));
+            let mut backups = world.backups_of(id(1), "site");
+            let is_recent = |at: Duration| at + 6 * HOUR > world.now();
+            assert!(
+                backups.iter().all(|b| !b.deleted || !is_recent(b.at)),
+                "{skew_days}, {is_leader}"
+            );
+            backups.retain(|b| !b.deleted);
+            let mut snapshots = world.snapshots(id(1));
+            snapshots.retain(|s| s.name.starts_with("local-"));
+            assert_eq!(snapshots.len(), backups.len());
+        }
+    }
 }
 
 #[test]

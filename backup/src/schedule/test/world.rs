@@ -223,6 +223,8 @@ impl World {
             now_unix_ms: self.leader_unix_ms(),
             list: state.schedules().cloned().collect(),
             restored_unix_ms: state.restored_unix_ms(),
+            holds_after_restore: state.holds_after_restore(),
+            daemon_clocks: Vec::new(),
         };
         let find_zone = |name: &str| match name {
             "UTC" => Some(TimeZone::UTC),

@@ -81,6 +81,7 @@ async fn run(client: MetadClient, from: Reporter, shared: Rc<Shared>) {
             version,
             contents,
             boot_id: crate::machine::boot_id(),
+            unix_ms: crate::wall_clock::unix_ms(),
         });
         match client.ask(&question).await {
             Ok(Answer::Reported(true)) => known_version = version,

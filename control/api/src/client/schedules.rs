@@ -73,6 +73,7 @@ impl MetadClient {
             now_unix_ms: unix_ms(),
             list: Vec::new(),
             restored_unix_ms: cluster.restored_unix_ms,
+            ..SchedulesView::default()
         })
     }
 }

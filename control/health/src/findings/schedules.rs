@@ -78,7 +78,7 @@ mod test {
             level: shardmap::level::Level::NEWEST,
             now_unix_ms,
             list: list.to_vec(),
-            restored_unix_ms: 0,
+            ..SchedulesView::default()
         };
         let tasks = tasks(&schedules, volumes, |_| Some(TimeZone::UTC));
         late(

@@ -113,13 +113,22 @@ pub fn tasks(
         let unnamed = volume.backups.iter().filter(|backups| backups.every_s > 0);
         all.extend(unnamed.map(|backups| Task::unnamed(volume, backups, schedules)));
     }
-    let restored = schedules.restored_unix_ms;
-    if schedules.now_unix_ms < restored.saturating_add(RESTORE_HOLD_S * 1000) {
-        for task in &mut all {
-            task.keep_before_unix_ms = restored;
-        }
+    for task in &mut all {
+        task.keep_before_unix_ms = keep_before_unix_ms(schedules);
     }
     all
+}
+
+/// Computes [`Task::keep_before_unix_ms`].
+const fn keep_before_unix_ms(schedules: &SchedulesView) -> u64 {
+    let restored = schedules.restored_unix_ms;
+    if schedules.now_unix_ms < restored.saturating_add(RESTORE_HOLD_S * 1000) {
+        restored
+    } else if schedules.holds_after_restore {
+        u64::MAX // the time of the restore may be wrong, so it cannot select the older items
+    } else {
+        0
+    }
 }
 
 /// Returns whether a schedule skips a volume that is still being filled.

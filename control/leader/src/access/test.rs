@@ -72,6 +72,7 @@ fn report(from: Reporter, stores: &[u32]) -> Report {
         run: Uuid::nil(),
         client: None,
         boot_id: Uuid::nil(),
+        unix_ms: 0,
         version: 1,
         contents: Some(ReportContents {
             stores: stores.iter().map(store).collect(),

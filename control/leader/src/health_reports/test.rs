@@ -13,6 +13,7 @@ fn report(version: u64, contents: Option<ReportContents>) -> Report {
         run: Uuid::from_u128(1),
         client: Some(FIRST),
         boot_id: Uuid::nil(),
+        unix_ms: 0,
         version,
         contents,
     }

@@ -268,6 +268,7 @@ impl Node {
             log_fill_percent: self.log_fill_percent(),
             max_level: *self.config.levels.end(),
             boot_id: control_api::machine::boot_id(),
+            unix_ms: control_api::wall_clock::unix_ms(),
             is_relax_pending: self.is_relax_pending(),
             makes_metadata_backups: backups.is_on,
             metadata_backup_lag_s: backups

@@ -33,11 +33,14 @@ fn resilvers(view: &LeaderView<'_>, version: u64) -> Answer {
 }
 
 fn schedules(view: &LeaderView<'_>) -> Answer {
+    let now_unix_ms = unix_ms();
     Answer::Schedules(SchedulesView {
         level: view.state.level(),
-        now_unix_ms: unix_ms(),
+        now_unix_ms,
         list: view.state.schedules().cloned().collect(),
         restored_unix_ms: view.state.restored_unix_ms(),
+        holds_after_restore: view.state.holds_after_restore(),
+        daemon_clocks: view.differing_clocks(now_unix_ms),
     })
 }
 

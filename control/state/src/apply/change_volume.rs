@@ -9,12 +9,13 @@
 
 use super::super::command::{Change, Command, Replication, Reply, VolumeChange, VolumeEvent};
 use super::super::limits;
-use super::super::model::{Phase, State, Trash, Volume};
+use super::super::model::{Countdown, Phase, State, Trash, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use super::checks::check_free_name;
 use super::clone::{Deletion, check_parent_not_in_trash};
 use super::cluster::check_labels_of;
+use super::countdowns::countdown_at;
 use super::snapshot_owner::has_needed_snapshots;
 use super::volume::check_min_in_sync;
 use crate::query::not_ready;
@@ -212,6 +213,7 @@ impl Step<'_> {
         check_retention(keep_s)?;
         self.may_delete(id, with_snapshots, Deletion::ToTrash)?;
         let trash = self.trash_for(keep_s);
+        let countdown = countdown_at(self.state.level(), trash.retention_ms());
         let may_have_data = self.is_outdated(id);
         let volume = self.volume(id)?;
         if volume.is_deleted() {
@@ -234,7 +236,7 @@ impl Step<'_> {
                 ),
             ));
         }
-        volume.trash = Some(trash);
+        (volume.trash, volume.trash_countdown) = (Some(trash), countdown);
         self.emit(Change::VolumeChanged(id, VolumeEvent::Trashed(keep_s)));
         self.set_reservation(id, Reservation::None);
         Ok(Reply::Done)
@@ -262,6 +264,7 @@ impl Step<'_> {
         self.provision_in_full(id)?;
         let volume = self.volume(id)?;
         (volume.name, volume.trash, volume.retired) = (name, None, false);
+        volume.trash_countdown = Countdown::default();
         self.apply_schedules(id, true);
         self.ensure_s3_schedule(id);
         self.emit(Change::VolumeChanged(id, VolumeEvent::Restored));
@@ -286,8 +289,10 @@ impl Step<'_> {
             return Err(not_ready(volume));
         }
         let trash = (keep_s > 0).then(|| self.trash_for(keep_s));
+        let countdown = countdown_at(self.state.level(), keep_s * 1000);
         let volume = self.volume(id)?;
         (volume.retired, volume.trash) = (true, trash);
+        volume.trash_countdown = countdown;
         self.emit(Change::VolumeChanged(id, VolumeEvent::Retired));
         self.set_reservation(id, Reservation::None);
         Ok(Reply::Done)
@@ -306,7 +311,7 @@ impl Step<'_> {
         let is_outdated = self.is_outdated(id);
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         let stays = |trash: Trash| trash.until_unix_ms > now || is_outdated;
-        if volume.trash.is_some_and(stays) {
+        if volume.trash.is_some_and(stays) || volume.trash_countdown.is_running() {
             volume.retired = false;
         } else {
             self.begin_deletion(id);

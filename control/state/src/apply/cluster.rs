@@ -41,6 +41,7 @@ impl Step<'_> {
             members: BTreeMap::new(),
             schedules: BTreeMap::new(),
             restored_unix_ms: 0,
+            restore_hold: Default::default(),
             security: Security::default(),
             recovery: Recovery::default(),
         });

@@ -56,6 +56,9 @@ impl Step<'_> {
         if level == Level(13) {
             self.adopt_backup_snapshots();
         }
+        if level == Level(15) {
+            self.start_countdowns();
+        }
         // From level 14, each storaged enables the checksum journal on its stores.
         if level >= Level(14) {
             self.wake_servers();

@@ -10,6 +10,7 @@ mod change_volume;
 mod checks;
 mod clone;
 mod cluster;
+mod countdowns;
 mod creation;
 mod data_path;
 mod device;
@@ -356,6 +357,7 @@ impl Step<'_> {
             Command::Security(change) => self.change_security(change),
             Command::EvacuateSlowStore { store } => self.evacuate_slow_store(store),
             Command::Recovery(change) => self.change_recovery(change),
+            Command::CountRetention { elapsed_ms } => Ok(self.count_retention(elapsed_ms)),
         }
     }
 

@@ -1,5 +1,6 @@
 //! The record of a volume, with its attachment, snapshots and backups.
 
+use super::countdown::Countdown;
 use super::ids::{HostId, SetId};
 use super::pair::Pair;
 use super::recovery::InventoryCheck;
@@ -147,8 +148,15 @@ pub struct Origin {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trash {
     pub since_unix_ms: u64,
-    /// When the retention expires and the volume may be deleted permanently.
+    /// The earliest time at which the volume may be deleted permanently. The leaders must also have measured the
+    /// retention.
     pub until_unix_ms: u64,
+}
+
+impl Trash {
+    pub const fn retention_ms(self) -> u64 {
+        self.until_unix_ms.saturating_sub(self.since_unix_ms)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -208,6 +216,9 @@ pub struct Volume {
     /// Set while the deleted volume is in the trash, where it cannot be used.
     #[serde(with = "Since::<12>")]
     pub trash: Option<Trash>,
+    /// What remains of its retention in the trash. Read it with `State::unmeasured_retention_ms`.
+    #[serde(with = "Since::<15>")]
+    pub trash_countdown: Countdown,
     /// The volume was deleted, but its snapshots are still needed. It is removed with the last of them.
     #[serde(with = "Since::<12>")]
     pub retired: bool,

@@ -118,6 +118,7 @@ impl Sim {
             run: Uuid::from_u64_pair(0, id),
             client: Some(client),
             boot_id: Uuid::nil(),
+            unix_ms: 0,
             version,
             contents: is_new.then(|| reporting.contents.clone()),
         };

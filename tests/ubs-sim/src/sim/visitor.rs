@@ -127,6 +127,7 @@ impl Sim {
             run: uuid,
             client: None,
             boot_id: Uuid::nil(),
+            unix_ms: 0,
             version: 1,
             contents: Some(ReportContents::default()),
         };

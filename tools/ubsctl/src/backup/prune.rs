@@ -151,6 +151,7 @@ async fn policy(context: &Context, args: &Args) -> Result<Policy, Failure> {
         zone: find_zone(&zone).ok_or_else(unknown)?,
         now_unix_ms: schedules.now_unix_ms.min(unix_ms()),
         keep_before_unix_ms: 0,
+        interval_ms: None,
     })
 }
 

@@ -73,6 +73,23 @@ pub(crate) struct Restore {
     pub(super) bucket: BucketArg,
 }
 
+/// Warns if metad has recorded a backup after `number`. That proves no loss, because the operator may have deleted it.
+fn warn_of_newer_backup(
+    cluster: &[VolumeInfo],
+    volume: &find::StoredVolume,
+    bucket: &str,
+    number: u32,
+) {
+    let known = cluster.iter().find(|v| v.record.id == volume.prefix.volume);
+    let last = known.and_then(|v| v.last_backups.get(bucket));
+    if let Some(last) = last.filter(|last| **last > number) {
+        let name = &volume.name;
+        eprint_line(&format!(
+            "ubsctl: using {name}@{number}, because the later backup {name}@{last} is no longer in bucket {bucket}"
+        ));
+    }
+}
+
 pub(super) async fn run(
     context: &Context,
     repository: &Repository,
@@ -93,6 +110,9 @@ pub(super) async fn run(
         eprint_line(&format!("ubsctl: {warning}"));
     }
     let (place, job) = (volume.prefix, stored.job);
+    if args.point.id.is_none() {
+        warn_of_newer_backup(&volumes, &volume, &repository.name, job.number);
+    }
     let point = stored.record?;
     let from = full_name(&point, job.number);
     let name = args.to.clone().unwrap_or(point.volume.name);

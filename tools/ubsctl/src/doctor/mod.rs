@@ -20,6 +20,7 @@ use crate::failure::Failure;
 use crate::listings::{check_access, fetch_listings, stuck_resilvers};
 use crate::output::{Format, count_of, document, print_line};
 use configs::Configs;
+use control_api::wall_clock::unix_ms;
 use control_health::findings;
 use control_health::findings::{Finding, Level, members};
 use control_health::listings::Listings;
@@ -137,6 +138,7 @@ async fn cluster_findings(context: &Context, replies: &[MemberReply]) -> Vec<Fin
         }
     };
     let mut found = findings::of_cluster(replies, &listings);
+    found.extend(findings::local_clock(&listings, unix_ms()));
     match leader_checks(context, &listings).await {
         Ok(more) => found.extend(more),
         Err(failure) => found.push(problem(failure)),

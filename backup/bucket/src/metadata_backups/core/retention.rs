@@ -2,6 +2,7 @@
 //! deletes nothing that is needed.
 
 use super::MetadataBackupId;
+use crate::retention_tier;
 use std::collections::BTreeSet;
 
 const KEEP_NEWEST: usize = 100;
@@ -12,8 +13,14 @@ const TIERS: [(u64, usize); 2] = [(3_600, 48), (86_400, 30)];
 pub fn oldest_expired(backups: &BTreeSet<MetadataBackupId>) -> Option<MetadataBackupId> {
     let newest = || backups.iter().rev();
     let mut kept: BTreeSet<MetadataBackupId> = newest().take(KEEP_NEWEST).copied().collect();
+    let dated: Vec<_> = newest().map(|backup| (*backup, backup.at_unix_s)).collect();
     for (seconds, count) in TIERS {
-        kept.extend(last_of_each(newest(), |backup| backup.at_unix_s / seconds).take(count));
+        kept.extend(retention_tier::kept(
+            &dated,
+            count,
+            |at| at / seconds,
+            2 * seconds,
+        ));
     }
     // Keep the last backup of each level and each lineage: a release reads only the levels that it knows, and a lineage
     // may have been started by mistake.

@@ -202,6 +202,12 @@ fn a_retired_volume_can_be_restored_during_the_trash_retention() {
     assert!(!it.state.volumes[&VOL].retired, "it is in the trash alone");
 
     late.state.volumes.get_mut(&VOL).unwrap().trash = Some(Trash::default());
+    let mut wrong_clock = late.clone();
+    wrong_clock.run(delete.clone());
+    assert_eq!(wrong_clock.state.volumes[&VOL].phase, Phase::Ready);
+    for elapsed_ms in [0, 60_000] {
+        late.run(Command::CountRetention { elapsed_ms });
+    }
     late.run(delete);
     assert_eq!(late.state.volumes[&VOL].phase, Phase::Deleting);
 }

@@ -49,6 +49,7 @@ impl Sim {
             run: Uuid::from_u128(now_ns.into()),
             client: None,
             boot_id: Uuid::nil(),
+            unix_ms: 0,
             version: 1,
             contents: Some(ReportContents {
                 stores: stores.collect(),
