@@ -43,15 +43,8 @@ impl<'a> Target<'a> {
                 begin.since_name
             )));
         }
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(false);
         let device = exists && is_device(path)?;
-        if device {
-            // With `O_EXCL`, the open fails if the device is mounted or is part of another device.
-            let excl = rustix::fs::OFlags::EXCL.bits();
-            options.custom_flags(i32::try_from(excl).expect("O_EXCL fits into an i32"));
-        }
-        let file = options.open(path).map_err(|e| cannot("open", path, e))?;
+        let file = open_file(path, device).map_err(|e| cannot("open", path, e))?;
         let target = Self { file, path };
         let have = target.len_bytes()?;
         if device && have < needed {
@@ -141,6 +134,20 @@ impl<'a> Target<'a> {
     }
 }
 
+fn open_file(path: &Path, is_device: bool) -> std::io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true);
+    if is_device {
+        // With `O_EXCL`, the open fails if the device is mounted or is part of another device. Together with `O_CREAT`,
+        // it would fail because the device exists.
+        let excl = rustix::fs::OFlags::EXCL.bits();
+        options.custom_flags(i32::try_from(excl).expect("O_EXCL fits into an i32"));
+    } else {
+        options.create(true).truncate(false);
+    }
+    options.open(path)
+}
+
 fn is_device(path: &Path) -> Result<bool, JobError> {
     let meta = std::fs::metadata(path).map_err(|e| cannot("examine", path, e))?;
     let kind = meta.file_type();
@@ -151,5 +158,15 @@ fn is_device(path: &Path) -> Result<bool, JobError> {
             "{} is neither a block device nor a file",
             path.display()
         )))
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn an_existing_device_can_be_opened() {
+        open_file(Path::new("/dev/null"), true).unwrap();
     }
 }
