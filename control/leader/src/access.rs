@@ -249,6 +249,11 @@ impl<'a> Rules<'a> {
         is_allowed.into()
     }
 
+    fn may_register_host(&self, new: &control_state::NewHost) -> bool {
+        let own_nqn = format!("{CLIENTD_NQN_PREFIX}{}", new.uuid);
+        self.is(Role::Client, new.uuid) && new.host_nqn == own_nqn
+    }
+
     fn command(&self, command: &Command) -> Verdict {
         let others_may = match command {
             Command::Security(change) => return self.security_change(change).into(),
@@ -267,10 +272,7 @@ impl<'a> Rules<'a> {
             | Command::Recovery(_)
             | Command::CountRetention { .. } => return Verdict::Forbidden,
             Command::RegisterServer(new) => self.is(Role::Storage, new.uuid),
-            Command::RegisterHost(new) => {
-                let own_nqn = format!("{CLIENTD_NQN_PREFIX}{}", new.uuid);
-                self.is(Role::Client, new.uuid) && new.host_nqn == own_nqn
-            }
+            Command::RegisterHost(new) => self.may_register_host(new),
             Command::RegisterStore(new) => self.is_server(new.server),
             Command::BeginOfflineResilver { server, .. } => self.is_server(*server),
             Command::Attach { host, .. } => self.is_host(*host),
