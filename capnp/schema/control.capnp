@@ -274,6 +274,7 @@ struct VolumeChange {
     leavePair :group { host @97 :UInt32; assignment @98 :UInt64; }
     forceRelease @99 :UInt32;          # the host
     reclaim :group { host @100 :UInt32; epoch @101 :UInt64; via @102 :Via; ticket @103 :List(UInt8); }
+    keepHeld @104 :Void;               # level 15
   }
 }
 
@@ -491,6 +492,8 @@ struct Command {
     evacuateSlowStore @115 :UInt32;  # sent by the leader; level 14
     recovery @117 :Recovery.RecoveryChange;  # level 14
     countRetention @119 :UInt64;  # milliseconds; sent by the leader; level 15
+    holdSlices @120 :UInt32;  # a store; sent by the leader; level 15
+    decideHeldSlice @121 :Recovery.HeldReport;  # level 15
   }
 }
 
@@ -561,6 +564,7 @@ struct DesiredSlice {
   awaitsInventory @20 :Bool; # do not create it if it is missing
   awaitedStamp @21 :UInt64;  # not 0: postpone `remove`, or else report a stamp with at least this seq
   guessesClearedIndex @22 :UInt64; # when the volume's guesses were last cleared, counted like a desired index; 0: never
+  held @23 :Bool;            # metad awaits `decideHeldSlice`, even if the slice is missing
 }
 
 struct DesiredAttachment {

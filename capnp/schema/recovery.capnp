@@ -33,6 +33,7 @@ struct InventorySlice {
   head @13 :UInt32;
   snapshots @14 :List(UInt32);
   pendingSnapshots @15 :List(UInt32);
+  held @16 :Bool;            # its store was reverted, and metad has not decided on it
 }
 
 struct Stamp {
@@ -102,4 +103,48 @@ struct Leftovers {
   list @0 :List(LeftoverView);
   omitted @1 :UInt32;
   silent @2 :List(UInt32);   # the stores that have sent no inventory
+}
+
+# ---- the slices of a reverted store; level 15 ---------------------------------------------------
+
+struct HeldImage {
+  head @0 :UInt32;
+  stampSeq @1 :UInt64;
+  epoch @2 :UInt64;
+}
+
+enum HoldState {
+  report @0;
+  otherSlices @1;
+  newerCopy @2;
+  verification @3;
+  operator @4;
+  clones @5;
+  kept @6;
+}
+
+struct SliceHold {
+  state @0 :HoldState;
+  image @1 :HeldImage;
+  accepted @2 :Bool;
+}
+
+struct HeldReport {
+  store @0 :UInt32;
+  nsid @1 :UInt32;
+  volume @2 :Uuid;
+  hasImage @3 :Bool;         # false: the slice is missing or incomplete
+  image @4 :HeldImage;
+  isFlagged @5 :Bool;
+  hasClones @6 :Bool;
+  sources @7 :List(UInt32);  # the leader overwrites this and the following fields
+  hasFound @8 :Bool;
+  found @9 :FoundMembers;
+}
+
+struct FoundMembers {
+  seq @0 :UInt64;
+  members @1 :List(UInt32);
+  held @2 :List(UInt32);
+  sizeBlocks @3 :UInt64;
 }

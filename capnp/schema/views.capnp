@@ -3,6 +3,7 @@
 # The compatibility rules of `control.capnp` apply. A type with an explicit ID was first defined in that file.
 
 using Faults = import "faults.capnp";
+using import "recovery.capnp".SliceHold;
 using import "reports.capnp".FlattenView;
 using import "reports.capnp".ResilverReport;
 using import "reports.capnp".StoreReport;
@@ -165,6 +166,8 @@ struct SliceView @0x8b9cddf669373a47 {
   recreationObstacle @15 :Text;  # why a divergent replica is not recreated yet; empty for any other
   corruptBlocks @16 :UInt32; # see CorruptSlice
   lostBlocks @17 :UInt32;
+  hasHold @18 :Bool;         # its store was reverted
+  hold @19 :SliceHold;
 }
 
 struct VolumeView @0xa8eff2e62e038c3d {

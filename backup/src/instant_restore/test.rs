@@ -46,6 +46,7 @@ pub(super) fn desired_slice(nsid: u32, size_blocks: u64, backup: String) -> Desi
         awaits_inventory: false,
         awaited_stamp: shardmap::units::MembershipSeq(0),
         guesses_cleared_index: 0,
+        held: false,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
     }

@@ -583,6 +583,10 @@ pub struct SliceView {
     /// For a [divergent](control_state::Volume::divergent) replica, why it is not recreated yet, and the remedy. Its
     /// address is then unreachable. Empty for any other replica.
     pub recreation_obstacle: String,
+    /// Set if its store was reverted, until the replica is discarded or the operator has accepted its old data.
+    #[wire(flag = has_hold)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hold: Option<control_state::SliceHold>,
     /// See [`CorruptSlice`].
     pub corrupt_blocks: u32,
     pub lost_blocks: u32,

@@ -192,6 +192,7 @@ fn the_inventories_of_a_server_with_a_hundred_full_stores_fit_into_a_message() {
         stamp: Stamp::default(),
         head: Generation(30),
         snapshots: (1..30).map(Generation).collect(),
+        held: false,
         pending_snapshots: [].into(),
     };
     let counters = SliceCounters {

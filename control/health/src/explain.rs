@@ -16,7 +16,7 @@ use crate::problem::Problem;
 use crate::recovery::{how_to_delete, verification_problems};
 use crate::slow_stores::replica_problem;
 use crate::text::{count_of, size, time};
-use crate::{io_limits, pools, s3_replica, vm};
+use crate::{held_slices, io_limits, pools, s3_replica, vm};
 use control_api::{
     Liveness, MoveStage, MoveView, SliceView, StoreHealth, StoreView, VolumeHealth, VolumeView,
     connection_errors,
@@ -247,6 +247,7 @@ pub fn problems(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     let others = reverted(v)
         .into_iter()
+        .chain(v.slices.iter().filter_map(|s| held_slices::problem(v, s)))
         .chain(verification_problems(v, cluster.admission))
         .chain(unfinished_operation(v))
         .chain(blocked_growth(v))
@@ -627,6 +628,9 @@ pub fn resilver_waits_for(v: &VolumeView, stores: &[StoreView]) -> Option<String
 }
 
 pub fn out_of_sync(v: &VolumeView, s: &SliceView, cluster: ClusterContext<'_>) -> Problem {
+    if let Some(problem) = held_slices::problem(v, s).filter(|_| held_slices::is_held(s)) {
+        return problem;
+    }
     let who = format!("{} on {} is out of sync", s.store.real_id(), s.server_name);
     if let Some((obstacle, remedy)) = s.recreation_obstacle.split_once("; ") {
         let what = format!("{who} and must be recreated, but {obstacle}");

@@ -9,6 +9,7 @@ mod guesses;
 mod migrations;
 mod pools;
 mod replicas;
+mod reverts;
 mod s3_replicas;
 mod schedules;
 mod space;

@@ -49,6 +49,7 @@ pub fn volume(in_sync: [bool; 3]) -> VolumeView {
         full: false,
         restore_blocked: false,
         recreation_obstacle: String::new(),
+        hold: None,
         corrupt_blocks: 0,
         lost_blocks: 0,
         liveness: if in_sync {

@@ -20,6 +20,7 @@ pub mod findings;
 pub mod fixtures;
 pub mod free_space;
 pub mod guards;
+pub mod held_slices;
 mod io_limits;
 pub mod listings;
 pub mod members;

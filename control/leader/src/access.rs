@@ -254,6 +254,7 @@ impl<'a> Rules<'a> {
         self.is(Role::Client, new.uuid) && new.host_nqn == own_nqn
     }
 
+    #[allow(clippy::too_many_lines, reason = "one arm per command")]
     fn command(&self, command: &Command) -> Verdict {
         let others_may = match command {
             Command::Security(change) => return self.security_change(change).into(),
@@ -281,6 +282,7 @@ impl<'a> Rules<'a> {
             | Command::ConfirmSliceGone { store, .. }
             | Command::RecordOpenId { store, .. }
             | Command::SliceRestored { store, .. } => self.serves_store(*store),
+            Command::DecideHeldSlice(report) => self.serves_store(report.store),
             // A reverted store opens, and is registered, only after this report.
             Command::ReportReverted { store } => {
                 self.serves_store(*store) || self.may_take_store(*store)
@@ -324,6 +326,7 @@ impl<'a> Rules<'a> {
             | Command::RestoreVolume { .. }
             | Command::SetSchedule { .. }
             | Command::DeleteSchedule { .. }
+            | Command::HoldSlices { .. }
             | Command::ReportRevertedWithGateways { .. } => false,
         };
         (self.is_admin() || others_may).into()
@@ -384,6 +387,7 @@ impl<'a> Rules<'a> {
             | VolumeChange::SnapshotOwner { .. }
             | VolumeChange::AcceptReverted(_)
             | VolumeChange::EndRevert
+            | VolumeChange::KeepHeld
             | VolumeChange::KeepSlowReplicas(_)
             | VolumeChange::AcceptUnfinished
             | VolumeChange::ClearGuesses(_)

@@ -5,7 +5,7 @@ use crate::inventories::AdoptionStatus;
 use crate::{LeaderView, Page};
 use control_api::{LeftoverState, LeftoverView, Leftovers, Liveness};
 use control_health::guards::stop;
-use control_rebuild::{Consent, Hold, Holdings, approval, plan};
+use control_rebuild::{Consent, Hold, Holdings, approval, members_beside_held, plan};
 use control_state::{
     Command, LeftoverSlice, Phase, RecoveryChange, Refusal, RefusalCode, State, Volume,
     check_slice_replacement,
@@ -53,6 +53,10 @@ pub(crate) fn adopt_volumes(view: LeaderView<'_>) -> (Vec<Command>, AdoptionStat
                 .into_iter()
                 .flat_map(|record| holdings.absent_members(id, record)),
         );
+        if let (Ok(None), Some(record)) = (&planned, record) {
+            let found = members_beside_held(&holdings, id, record);
+            status.found.extend(found.map(|found| (id, found)));
+        }
         match (planned, record) {
             (Ok(Some(adoption)), _) => changes.push(RecoveryChange::Adopt(Box::new(adoption))),
             (Ok(None), Some(record)) if record.inventory_check.needs_approval() => {

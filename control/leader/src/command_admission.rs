@@ -8,7 +8,7 @@ use crate::maintenance_mode::UNREADABLE_MAX;
 use crate::{Leader, LeaderView};
 use control_api::{Liveness, Reporter, StoreHealth};
 use control_state::{
-    ClientId, Command, HostId, NewStore, Refusal, RefusalCode, State, VolumeChange,
+    ClientId, Command, HOLDS_SINCE, HostId, NewStore, Refusal, RefusalCode, State, VolumeChange,
 };
 use shardmap::level::Level;
 use shardmap::units::{Moment, StoreId, VolumeId};
@@ -34,8 +34,10 @@ impl Leader {
         }
         if let Command::ReportReverted { store } = command {
             self.health.on_reverted(now, *store);
-            self.health.waiting_reverted.insert(*store);
-            self.view(state, now).check_report_reverted(*store)?;
+            if state.level() < HOLDS_SINCE {
+                self.health.waiting_reverted.insert(*store);
+                self.view(state, now).check_report_reverted(*store)?;
+            }
         }
         if let Command::ReportReverted { store } | Command::RecordOpenId { store, .. } = command {
             self.health.waiting_reverted.remove(store);
@@ -62,6 +64,16 @@ impl Leader {
             view.resolve_leftovers(change)?;
         }
         view.add_observations(command);
+        if let Command::DecideHeldSlice(report) = command {
+            view.check_held_slice(report)?;
+            if state
+                .volumes
+                .get(&report.volume)
+                .is_some_and(|it| !it.verified)
+            {
+                self.schedule.adopt_soon(now); // a changed membership needs a new approval
+            }
+        }
         Ok(())
     }
 
@@ -154,7 +166,13 @@ impl LeaderView<'_> {
         if let Command::ReportReverted { store }
         | Command::ReportRevertedWithGateways { store, .. } = *command
         {
-            *command = self.report_with_reverted_gateways(store);
+            *command = match self.state.level() >= HOLDS_SINCE {
+                true => Command::HoldSlices { store },
+                false => self.report_with_reverted_gateways(store),
+            };
+        }
+        if let Command::DecideHeldSlice(report) = command {
+            self.observe_held_slice(report);
         }
         if let Command::SetMaintenanceMode {
             server,

@@ -3,7 +3,7 @@
 use control_api::{Report, Reporter, StoreHealth};
 use control_rebuild::{Hold, Holdings};
 use control_state::inventory::{InventoryPage, Slice};
-use control_state::{InventoryCheck, State};
+use control_state::{FoundMembers, InventoryCheck, State};
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -30,6 +30,8 @@ pub(crate) struct AdoptionStatus {
     outdated: BTreeSet<VolumeId>,
     /// See [`Holdings::absent_members`].
     pub(crate) absent: BTreeSet<Nsid>,
+    /// See [`control_rebuild::members_beside_held`].
+    pub(crate) found: BTreeMap<VolumeId, FoundMembers>,
     /// The volumes that may still adopt leftovers on each store.
     pub(crate) pending: BTreeMap<StoreId, BTreeSet<VolumeId>>,
 }

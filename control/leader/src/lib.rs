@@ -32,6 +32,7 @@ mod fixtures;
 mod flatten_progress;
 mod full_stores;
 mod health_reports;
+mod held_slices;
 mod inventories;
 mod listings;
 mod lost_history;

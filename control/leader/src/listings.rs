@@ -379,7 +379,7 @@ impl LeaderView<'_> {
                 position: slice.position,
                 confirmed: slice.confirmed,
                 size_blocks: slice.size_blocks,
-                in_sync: in_sync.contains(&slice.store),
+                in_sync: in_sync.contains(&slice.store) && !volume.is_held(slice.store),
                 leaving: volume.leaving.contains(&slice.store),
                 joining: joining.contains(&slice.store),
                 layer: volume.map.group_of_slot(slice.position).replica_set,
@@ -390,6 +390,7 @@ impl LeaderView<'_> {
                 full: report.is_some_and(|report| is_full_for(report, *nsid)),
                 restore_blocked: self.is_restore_blocked(slice, store.server),
                 recreation_obstacle: is_divergent.then(obstacle).flatten().unwrap_or_default(),
+                hold: volume.holds.get(&slice.store).copied(),
                 corrupt_blocks: corrupt.map_or(0, |c| c.corrupt_blocks),
                 lost_blocks: corrupt.map_or(0, |c| c.lost_blocks),
             })

@@ -7,7 +7,7 @@ use crate::LeaderView;
 use control_api::{Liveness, Reporter, StoreHealth, VerificationBlockers};
 use control_health::copies::{fewest_copies, may_serve};
 use control_health::guards::discard::must_wait_for;
-use control_state::{Command, HostId, Refusal, RefusalCode, Volume};
+use control_state::{Command, HoldState, HostId, Refusal, RefusalCode, Volume};
 use shardmap::map::VolumeMap;
 use shardmap::units::{ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -19,6 +19,13 @@ fn not_now(volume: &Volume, reason: &str) -> Result<(), Refusal> {
     let sentence = format!("volume {}: {reason}", volume.name);
     let remedy = "see `ubsctl store ls` for offline or faulted stores; the resilver is retried automatically";
     Err(Refusal::new(RefusalCode::NotReady, sentence, remedy))
+}
+
+fn is_held_for_clones(volume: &Volume, replica: ReplicaId) -> bool {
+    volume
+        .holds
+        .get(&replica)
+        .is_some_and(|it| it.state == HoldState::Clones)
 }
 
 impl LeaderView<'_> {
@@ -43,6 +50,11 @@ impl LeaderView<'_> {
                  permanently lost, run `ubsctl host rm {host}`"
             );
             return Err(Refusal::new(RefusalCode::NotReady, sentence, remedy));
+        }
+        let is_awaited =
+            |it: &ReplicaId| self.is_available(*it) && !is_held_for_clones(volume, *it);
+        if volume.held_members().iter().any(is_awaited) {
+            return not_now(volume, "metad has not decided on a reverted replica");
         }
         let mut gone = volume.declared_lost.clone();
         if volume.verified {
@@ -69,6 +81,11 @@ impl LeaderView<'_> {
         if !volume.needs_only_resilver() || self.state.slices_awaiting_stamp(id).next().is_some() {
             return Ok(());
         }
+        self.check_resilver_targets(volume)
+    }
+
+    /// Refuses if no out-of-sync replica can be resilvered now.
+    fn check_resilver_targets(&self, volume: &Volume) -> Result<(), Refusal> {
         let mut behind = volume.out_of_sync().peekable();
         if behind.peek().is_none() {
             return Ok(());
@@ -77,7 +94,9 @@ impl LeaderView<'_> {
         if behind.peek().is_none() {
             return not_now(volume, "its out-of-sync replicas must be recreated first");
         }
-        let here: Vec<ReplicaId> = behind.filter(|store| self.is_available(*store)).collect();
+        let here: Vec<ReplicaId> = behind
+            .filter(|store| self.is_available(*store) && !volume.is_held(*store))
+            .collect();
         let Some(first) = here.first() else {
             return not_now(volume, "no store that is out of sync reports");
         };
@@ -100,7 +119,8 @@ impl LeaderView<'_> {
     /// awaited either, because every attempt might coincide with such a moment. It stays in sync if it answers.
     /// The same applies to offline stores that keep the volume from growing. A store is always awaited if some of its
     /// data could not be rebuilt without it.
-    /// A divergent member has no address, so it would never answer (rule B8).
+    /// A divergent member has no address, so it would never answer (rule B8). Neither would one that stays held for a
+    /// clone.
     pub(crate) fn stores_not_awaited(&self, id: VolumeId) -> BTreeSet<StoreId> {
         let volume = self.state.volumes.get(&id);
         let leaving = volume.iter().flat_map(|v| &v.leaving);
@@ -111,7 +131,12 @@ impl LeaderView<'_> {
             .chain(
                 volume
                     .iter()
-                    .flat_map(|v| &v.divergent & &v.isr)
+                    .flat_map(|v| {
+                        v.isr
+                            .iter()
+                            .copied()
+                            .filter(|it| v.divergent.contains(it) || is_held_for_clones(v, *it))
+                    })
                     .map(ReplicaId::real_id),
             )
             .chain(self.stores_to_replace())

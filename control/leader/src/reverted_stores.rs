@@ -126,7 +126,7 @@ impl LeaderView<'_> {
             })
     }
 
-    fn serves(&self, store: StoreId) -> bool {
+    pub(crate) fn serves(&self, store: StoreId) -> bool {
         let server = self.state.store(store).map(|s| s.server);
         server.is_some_and(|server| {
             let reported = self.health.reported_store(server, store);

@@ -26,7 +26,7 @@ pub use adoption::plan;
 pub use hold::{Consent, Hold};
 pub use holdings::Holdings;
 pub use inventory::{Inventory, InventoryError};
-pub use moved_volume::{approval, record_proves_member};
+pub use moved_volume::{approval, members_beside_held, record_proves_member};
 pub use report::{Doubt, LeftOut, Obstacle, Recovered, Refused, Report};
 pub use survey::{InputError, InventoryFile};
 

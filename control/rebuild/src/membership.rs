@@ -45,6 +45,8 @@ impl<'a> Membership<'a> {
         let missing = &stamp.in_sync - &slots_of(&members);
         let doubt = if !missing.is_empty() {
             Some(Doubt::MissingMembers(missing))
+        } else if members.iter().any(|found| found.slice.held) {
+            Some(Doubt::Reverted)
         } else {
             (ahead > 0).then_some(Doubt::NewerSnapshots)
         };

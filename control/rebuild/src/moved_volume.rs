@@ -8,12 +8,12 @@ mod placement;
 use crate::hold::{Consent, Hold, NOT_ALL_USABLE, UNTRUSTED};
 use crate::holdings::Holdings;
 use crate::inventory::Stamp;
-use crate::membership::{claims, may_have_diverged, newest_stamp, were_never_attached};
+use crate::membership::{claims, may_have_diverged, newest_stamp, slots_of, were_never_attached};
 use crate::report::Doubt;
 use crate::stamps::{Freshness, freshness, stamp_proves_member, was_joining};
 use crate::survey::Found;
 use crate::volume::is_usable;
-use control_state::{Adoption, Approval, Volume};
+use control_state::{Adoption, Approval, FoundMembers, Volume};
 use placement::Replicas;
 use shardmap::units::{MembershipSeq, Nsid, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -160,6 +160,41 @@ pub fn approval(holdings: &Holdings<'_>, id: VolumeId, record: &Volume) -> Appro
         seq,
         members: members.into_keys().collect(),
     }
+}
+
+/// Returns the newest membership of a volume that has held slices and whose record is kept (rule B25).
+///
+/// A reverted store may have lost the only stamp that names another store, so all stores must have reported.
+pub fn members_beside_held(
+    holdings: &Holdings<'_>,
+    id: VolumeId,
+    record: &Volume,
+) -> Option<FoundMembers> {
+    let mut recorded = holdings.slices_of(id).to_vec();
+    recorded.retain(|found| holdings.is_recorded(*found));
+    let has_held = !record.holds.is_empty() || recorded.iter().any(|found| found.slice.held);
+    if !has_held || !holdings.silent.is_empty() {
+        return None;
+    }
+    let stamp = newest_membership(record, &recorded).ok()?;
+    let members = approval(holdings, id, record).members;
+    recorded.retain(|found| members.contains(&found.slice.nsid));
+    let missing = &stamp.in_sync - &slots_of(&recorded);
+    let is_lost = |slot: &u16| match record.map.slots().find(|(it, _)| it == slot) {
+        Some((_, replica)) => record.declared_lost.contains(&replica),
+        None => !record.declared_lost.is_empty(),
+    };
+    let (held, intact): (Vec<_>, Vec<_>) =
+        recorded.iter().map(|it| it.slice).partition(|it| it.held);
+    let size_blocks = intact.iter().map(|it| it.size_blocks).min();
+    let size_blocks = size_blocks.or_else(|| held.iter().map(|it| it.size_blocks).max())?;
+    missing.iter().all(is_lost).then(|| FoundMembers {
+        // Another in-sync set needs a newer version, so that the first holder prefers it to the stamps.
+        seq: MembershipSeq(stamp.seq.0.saturating_add((!missing.is_empty()).into())),
+        members,
+        held: held.iter().map(|it| it.nsid).collect(),
+        size_blocks,
+    })
 }
 
 /// Returns whether a holder would count a slice that [`approval`] leaves out.

@@ -67,6 +67,8 @@ pub enum Doubt {
         "the replicas that were found were never attached, and a missing one may have the data"
     )]
     NeverStamped,
+    #[error("an in-sync replica was reverted to an old image, and may have had newer data")]
+    Reverted,
 }
 
 /// The reason why a volume is left out, with the remedy.

@@ -57,6 +57,7 @@ fn slice(nsid: u32, shape: Shape, slot: u16, stamp: Stamp) -> Slice {
         stamp,
         head: Generation(1),
         snapshots: BTreeSet::new(),
+        held: false,
         pending_snapshots: BTreeSet::new(),
     }
 }

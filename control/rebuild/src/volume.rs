@@ -194,9 +194,9 @@ fn choose_in_sync<'a>(
     let newest_epoch = members.iter().map(|found| found.slice.epoch).max();
     let mut lagging = members.to_vec();
     lagging.retain(|Found { slice, .. }| {
-        slice.stamp.seq != membership.stamp.seq || Some(slice.epoch) != newest_epoch
+        slice.held || slice.stamp.seq != membership.stamp.seq || Some(slice.epoch) != newest_epoch
     });
-    lagging.sort_by_key(|Found { slice, .. }| (slice.stamp.seq, slice.epoch));
+    lagging.sort_by_key(|Found { slice, .. }| (!slice.held, slice.stamp.seq, slice.epoch));
     let mut chosen = members.to_vec();
     for oldest in &lagging {
         let mut others = chosen.clone();

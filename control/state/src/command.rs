@@ -12,6 +12,7 @@ pub use shardmap::grant::{AttachGrant, SliceAddress};
 pub use volume_change::{Replication, VmRequest, VolumeChange};
 
 use super::adoption::RecoveryChange;
+use super::held::HeldReport;
 use super::model::{AdminState, HostId, Origin, Rollback};
 use super::schedule::Schedule;
 use super::security::{KeyId, SecurityChange};
@@ -358,6 +359,13 @@ pub enum Command {
         /// The time on the leader's monotonic clock since its previous count, or since its term began.
         elapsed_ms: u64,
     },
+    /// Record that a reverted store holds all its slices. From level 15, the leader proposes this instead of
+    /// [`Self::ReportReverted`].
+    HoldSlices {
+        store: StoreId,
+    },
+    /// Decide on a held slice. The reply `Kept` lists it unless it must be discarded. `Done` means that it stays held.
+    DecideHeldSlice(Box<HeldReport>),
 }
 
 impl From<SnapshotReport> for Command {

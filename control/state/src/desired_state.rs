@@ -102,6 +102,8 @@ pub struct DesiredSlice {
     /// The position at which the operator last cleared the volume's guesses, counted like a `desired_index`, or 0. The
     /// store may forget the guesses that metad recorded earlier in that lineage (rule Q5).
     pub guesses_cleared_index: u64,
+    /// metad awaits the report of a held slice, even if the slice is missing (rule B21).
+    pub held: bool,
 }
 
 /// The snapshot that a clone's slice starts from: a complete snapshot of another slice on the same store.
@@ -295,6 +297,7 @@ fn removal(
         awaits_inventory: false,
         awaited_stamp: MembershipSeq(0),
         guesses_cleared_index: 0,
+        held: false,
     }
 }
 
@@ -367,6 +370,7 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
         awaits_inventory: volume.awaits_inventory(),
         awaited_stamp: awaited_stamp(state, volume, slice),
         guesses_cleared_index: volume.guesses.cleared_index,
+        held: !slice.dropped && volume.is_held(slice.store),
         reserved_bytes: match slice.dropped {
             true => 0,
             false => volume.share_at(volume.reservation, volume.target_blocks(), slice.position),

@@ -157,6 +157,11 @@ fn check_slots(state: &State, volume: &Volume, found: &mut Findings) {
     found.unless(volume.divergent.iter().all(is_stale), || {
         format!("volume {name}: a divergent replica is in sync or has no replica slot")
     });
+    let counts_held =
+        !volume.awaits_verification() && !volume.held_members().is_subset(&volume.reverted_stores);
+    found.unless(!counts_held, || {
+        format!("volume {name}: a held replica counts as in sync")
+    });
     found.unique(
         &format!("stores of volume {name}"),
         volume.map.slots().map(|(_, store)| store),

@@ -86,6 +86,10 @@ pub struct Slice {
     pub s3: bool,
     /// The slice must be resilvered before it may be trusted.
     pub incomplete: bool,
+    /// Its store was reverted, and metad has not decided on it. Omitted if false, so that release 0.4 can read the
+    /// inventory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub held: bool,
     pub epoch: Epoch,
     pub stamp: Stamp,
     pub head: Generation,

@@ -17,6 +17,7 @@ pub mod desired_state;
 pub mod fixtures;
 pub mod fsck;
 mod guesses;
+mod held;
 mod indexes;
 pub mod inventory;
 pub mod limits;
@@ -54,6 +55,7 @@ pub use desired_state::{
 };
 pub use fsck::{Finding, fsck};
 pub use guesses::{GuessedRange, Guesses};
+pub use held::{FoundMembers, HOLDS_SINCE, HeldImage, HeldReport, HoldState, SliceHold};
 pub use indexes::{SliceKey, VolumeKey};
 pub use model::{
     AdminState, Approval, Attachment, Backups, CLIENTD_NQN_PREFIX, Cluster, Content,

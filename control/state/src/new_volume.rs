@@ -74,6 +74,7 @@ impl Volume {
             released: false,
             force_detached: BTreeSet::new(),
             reverted_since_restore: BTreeSet::new(),
+            holds: BTreeMap::new(),
             equal: None,
             pair: None,
         }

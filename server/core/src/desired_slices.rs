@@ -1,9 +1,10 @@
 //! Reconciles the slices on a server's stores with metad's desired state: creates, grows and removes slices, sets
 //! their reservations, and confirms the results to metad.
 
-use crate::event::{Request, SliceOutcome, SliceRestore};
+use crate::event::{Effect, Request, SliceOutcome, SliceRestore};
 use crate::flatten::Flattens;
 use crate::guess_reports::{GuessReport, GuessReports, GuessStep};
+use crate::held_slices::{HeldSlices, Location, Released};
 use crate::inventory::Inventory;
 use crate::stamp_reports::StampReports;
 use control_state::{Command, DesiredSlice};
@@ -59,6 +60,7 @@ pub(crate) struct DesiredSlices {
     pub(crate) flattens: Flattens,
     pub(crate) guesses: GuessReports,
     pub(crate) stamps: StampReports,
+    pub(crate) held: HeldSlices,
     /// Whether metad has sent a list yet.
     has_list: bool,
     /// The new size in bytes of each volume that metad has refused to grow to the size of its slice, and the reason.
@@ -76,6 +78,7 @@ impl DesiredSlices {
         if self.ids[store_index].replace(id) == Some(id) {
             return;
         }
+        self.held.review_all();
         let here = self.desired.values().filter(|s| s.store == id);
         for nsid in here.map(|s| s.nsid) {
             self.created.remove(&nsid);
@@ -87,6 +90,7 @@ impl DesiredSlices {
 
     /// Records the slices that the store at this index had when it opened.
     pub(crate) fn opened(&mut self, store_index: usize, slices: &[SliceState]) {
+        self.held.on_store_opened(store_index, slices);
         self.stamps.on_store_opened(store_index, slices);
         self.guesses.on_store_opened(store_index, slices);
         self.reservations
@@ -137,6 +141,7 @@ impl DesiredSlices {
 
     /// Records that the store at this index is out of service.
     pub(crate) fn on_store_closed(&mut self, store_index: usize) {
+        self.held.on_store_closed(store_index);
         self.flattens.on_store_closed(store_index);
         if let Some(id) = self.ids.get_mut(store_index) {
             *id = None;
@@ -157,6 +162,7 @@ impl DesiredSlices {
         self.due = self.desired.keys().copied().collect();
         self.refused.retain(|nsid, _| self.due.contains(nsid));
         self.flattens.retain(|nsid| self.due.contains(nsid));
+        self.held.review_all();
         self.has_list = true;
         self.refused_growths
             .retain(|volume, (size_bytes, _)| is_smaller(&self.desired, *volume, *size_bytes));
@@ -261,7 +267,7 @@ impl DesiredSlices {
             let Some(mut slice) = self.desired.get(&nsid).cloned() else {
                 continue;
             };
-            if self.skip_conflicting(&slice) {
+            if self.skip_held(&slice) || self.skip_conflicting(&slice) {
                 continue;
             }
             if let Some(confirmed_blocks) = self.confirmed.get(&nsid) {
@@ -281,6 +287,65 @@ impl DesiredSlices {
             }
         }
         None
+    }
+
+    /// Returns true if the slice is held, and must therefore be left as it is.
+    fn skip_held(&mut self, slice: &DesiredSlice) -> bool {
+        let Some(at) = self.index_of(slice).map(|index| (index, slice.nsid)) else {
+            return false;
+        };
+        if slice.held {
+            self.held.review(at);
+        }
+        let is_own = self.inventory.conflict(at.0, at.1, slice.volume).is_none();
+        self.held.is_releasing(at) || self.held.is_held(at) && is_own && !slice.remove
+    }
+
+    /// Returns the next question about a held slice. The first list and the registration of its store must precede it.
+    pub(crate) fn next_held_report(&mut self, now: Moment) -> Option<Command> {
+        loop {
+            let at @ (index, nsid) = self.held.next_slice(now)?;
+            let Some(store) = self
+                .ids
+                .get(index)
+                .copied()
+                .flatten()
+                .filter(|_| self.has_list)
+            else {
+                continue;
+            };
+            let is_flattened =
+                |clone| self.created.contains_key(&clone) && !self.flattens.is_linked(clone);
+            let has_clones = self
+                .held
+                .clones_of(at)
+                .any(|clone| self.held.is_held((index, clone)) || !is_flattened(clone));
+            if let Some(report) = self
+                .held
+                .ask(at, store, self.desired.get(&nsid), has_clones)
+            {
+                return Some(Command::DecideHeldSlice(Box::new(report)));
+            }
+        }
+    }
+
+    /// Handles a store's answer to the release of a held slice. Returns the effect that logs a new refusal.
+    pub(crate) fn on_released(
+        &mut self,
+        at @ (index, nsid): Location,
+        result: Result<(), String>,
+    ) -> Option<Effect> {
+        match self.held.on_released(at, result.is_ok()) {
+            Some(Released::Kept) => self.parent_changed(nsid),
+            Some(Released::Incomplete) => self.stamps.on_removed(index, nsid),
+            Some(Released::Removed) => self.forget_slice(at),
+            None => {}
+        }
+        self.due.insert(nsid);
+        let before = self.refused.remove(&nsid);
+        let refusal = (self.ids.get(index).copied().flatten()?, result.err()?);
+        self.refused.insert(nsid, refusal.clone());
+        (before.as_ref() != Some(&refusal)).then_some(Effect::SliceRefused(nsid, refusal.1))
     }
 
     /// Starts or reports the flatten of a slice, once its store has told whether it has a parent.
@@ -500,15 +565,18 @@ impl DesiredSlices {
                 self.flattens.observe(nsid, *has_parent, *lost_bytes);
             }
             SliceOutcome::Reserved(bytes) => self.record_reservation((store_index, nsid), *bytes),
-            SliceOutcome::Removed => {
-                self.inventory.remove(store_index, nsid);
-                self.stamps.on_removed(store_index, nsid);
-                self.guesses.set_retained((store_index, nsid), None);
-                self.record_reservation((store_index, nsid), 0);
-                self.flattens.observe(nsid, false, 0);
-            }
+            SliceOutcome::Removed => self.forget_slice((store_index, nsid)),
             SliceOutcome::Refused(_) => {}
         }
+    }
+
+    fn forget_slice(&mut self, (store_index, nsid): Location) {
+        self.inventory.remove(store_index, nsid);
+        self.stamps.on_removed(store_index, nsid);
+        self.guesses.set_retained((store_index, nsid), None);
+        self.record_reservation((store_index, nsid), 0);
+        self.flattens.observe(nsid, false, 0);
+        self.held.on_removed((store_index, nsid));
     }
 
     /// Handles a store's answer to a request, and returns the commands to send to metad.

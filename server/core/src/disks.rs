@@ -5,7 +5,7 @@ use crate::event::{Effect, RegisteredStore, Request, StoreUpdate};
 use crate::metad_queue::MetadRequest;
 use crate::reopen::Fault;
 use crate::server::Server;
-use control_state::{Command, NewStore, Pool, Refusal};
+use control_state::{Command, HOLDS_SINCE, NewStore, Pool, Refusal};
 use shardmap::level::Level;
 use shardmap::units::{Moment, Nsid, OpenId, StoreId};
 use std::collections::BTreeSet;
@@ -31,6 +31,8 @@ pub(crate) struct Disk {
     pub(crate) id: Option<StoreId>,
     /// For a reverted store, the slices that metad allows it to keep at the next open.
     retained_slices: Option<BTreeSet<Nsid>>,
+    /// metad allows the reverted store to hold its slices at the next open.
+    holds_slices: bool,
     /// The index of another disk that holds the same store and serves it, if the probe found a duplicate.
     pub(crate) duplicate_of: Option<usize>,
     /// The slices that no client has reconciled since the store crashed.
@@ -68,6 +70,7 @@ impl Server {
         let store = found.or_else(|| self.stores.get(&disk.path).copied());
         if disk.store != store {
             (disk.store, disk.id, disk.retained_slices) = (store, None, None);
+            disk.holds_slices = false;
         }
         let open_ids = self
             .open_ids
@@ -80,6 +83,7 @@ impl Server {
                 .map(|(store, open_id)| (store.into_bytes(), open_id))
                 .collect(),
             retained: disk.retained_slices.take(),
+            holds: std::mem::take(&mut disk.holds_slices),
         };
         out.push(Effect::Request(Request::Open {
             store_index: index,
@@ -386,7 +390,7 @@ impl Server {
         }
     }
 
-    /// Handles metad's record of a reverted store. If metad does not know the store, it has no slices to keep.
+    /// Handles metad's record of a reverted store. If metad does not know the store, all its slices are leftovers.
     pub(crate) fn on_reverted_found(
         &mut self,
         now: Moment,
@@ -395,6 +399,11 @@ impl Server {
         out: &mut Vec<Effect>,
     ) {
         match known {
+            None if self.level >= Some(HOLDS_SINCE) => self.hold_reverted(now, index),
+            None if self.level.is_none() => {
+                let reason = "metad has not reported the cluster's level yet";
+                self.defer_reverted(now, index, reason.into(), out);
+            }
             None => self.allow_reverted(now, index, BTreeSet::new()),
             Some(known) if known.open_id.is_some() => {
                 self.metad_queue
@@ -410,6 +419,12 @@ impl Server {
     /// Allows a reverted store to open. It keeps the slices in `kept`, and all others count as lost.
     pub(crate) fn allow_reverted(&mut self, now: Moment, index: usize, kept: BTreeSet<Nsid>) {
         self.disks[index].retained_slices = Some(kept);
+        self.reopen_schedule.closed(index, now);
+    }
+
+    /// Allows a reverted store to open with all its slices held.
+    pub(crate) fn hold_reverted(&mut self, now: Moment, index: usize) {
+        self.disks[index].holds_slices = true;
         self.reopen_schedule.closed(index, now);
     }
 

@@ -107,6 +107,11 @@ pub enum SliceUpdate {
     Flattened(Result<FlattenProgress, String>),
     /// The slice was unchecked when its store opened, and no longer is.
     Checked { store_index: usize },
+    /// The store has ended the hold on the slice, or has refused for this reason. Completes [`Request::Release`].
+    Released {
+        store_index: usize,
+        result: Result<(), String>,
+    },
     /// The holder has claimed a revert without a proof. The slice is not served until [`Request::ServeReverted`].
     RevertClaimed {
         store_index: usize,
@@ -316,6 +321,12 @@ pub enum Request {
         nsid: Nsid,
         update: GuessUpdate,
     },
+    /// Apply metad's decision on a held slice.
+    Release {
+        store_index: usize,
+        nsid: Nsid,
+        keep: bool,
+    },
     /// Set whether a slice is served after [`SliceUpdate::RevertClaimed`].
     ServeReverted {
         store_index: usize,
@@ -347,6 +358,7 @@ impl Request {
             | Self::Offload { store_index, .. }
             | Self::Flatten { store_index, .. }
             | Self::ReadGuesses { store_index, .. }
+            | Self::Release { store_index, .. }
             | Self::ServeReverted { store_index, .. }
             | Self::UpdateGuesses { store_index, .. }
             | Self::KeepGenerations { store_index, .. } => Some(*store_index),

@@ -55,6 +55,10 @@ impl Flattens {
         }
     }
 
+    pub(crate) fn is_linked(&self, nsid: Nsid) -> bool {
+        self.linked.contains(&nsid)
+    }
+
     fn set_loss(&mut self, nsid: Nsid, lost_bytes: u64) {
         if lost_bytes > 0 {
             self.losses.insert(nsid, lost_bytes);
@@ -190,6 +194,7 @@ mod test {
             awaits_inventory: false,
             awaited_stamp: shardmap::units::MembershipSeq(0),
             guesses_cleared_index: 0,
+            held: false,
             independent,
             ..slice(nsid, false)
         }

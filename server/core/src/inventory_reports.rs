@@ -136,6 +136,7 @@ pub fn describe_slice(state: &SliceState, generations: &VolumeGenerations) -> Sl
         restoring: spec.restoring,
         s3: spec.s3,
         incomplete: state.incomplete,
+        held: state.held,
         epoch: state.epoch,
         stamp: Stamp {
             seq: state.stamp.seq,

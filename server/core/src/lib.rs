@@ -32,6 +32,7 @@ mod event;
 mod flatten;
 mod guess_reports;
 pub mod heal;
+mod held_slices;
 pub mod integrity;
 mod inventory;
 mod inventory_reports;

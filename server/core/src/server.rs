@@ -197,6 +197,7 @@ impl Server {
         let due = due.chain(self.open_id_reports.next_due());
         let due = due.chain(self.slices.guesses.next_due());
         let due = due.chain(self.slices.next_repeated_removal());
+        let due = due.chain(self.slices.held.next_due());
         let due = due.chain(self.inventory_reports.next_due());
         due.chain(self.listen_at).chain(self.retry_at).min()
     }
@@ -297,6 +298,8 @@ impl Server {
         out.extend(reads.map(Effect::Request));
         self.inventory_reports.advance(now, &self.slices, out);
         self.metad_queue.push_commands(self.slices.take_commands());
+        self.metad_queue
+            .push_commands(self.slices.next_held_report(now));
         // A removal is saved before metad learns of it, so that a restart does not forget the slice's pins.
         self.offloads.advance(now, out);
         self.report_open_ids(now, out);
@@ -358,6 +361,12 @@ impl Server {
                 let report = self.reverts.on_claim(store_index, nsid, volume);
                 self.metad_queue.push_commands([report]);
                 self.open_id_reports.on_unproved_claim(store_index);
+            }
+            SliceUpdate::Released {
+                store_index,
+                result,
+            } => {
+                out.extend(self.slices.on_released((store_index, nsid), result));
             }
             SliceUpdate::CloneWaits => self.slices.wait_for_parent(nsid),
             SliceUpdate::Changed => self.slices.parent_changed(nsid),
@@ -514,6 +523,9 @@ impl Server {
             (MetadRequest::FindReverted(index, _), Answer::Found(known)) => {
                 self.on_reverted_found(now, index, known, out);
             }
+            (MetadRequest::ReportReverted(index, _), Answer::Reply(Reply::Done)) => {
+                self.hold_reverted(now, index)
+            }
             (MetadRequest::ReportReverted(index, _), Answer::Reply(Reply::Kept(kept))) => {
                 self.allow_reverted(now, index, kept);
             }
@@ -529,6 +541,10 @@ impl Server {
             }
             (MetadRequest::ReportGuesses(report), _) => {
                 self.slices.on_guesses_answered(now, report, None);
+            }
+            (MetadRequest::Command(Command::DecideHeldSlice(report)), answer) => {
+                let release = self.slices.held.on_answer(&report, &answer);
+                out.extend(release.map(Effect::Request));
             }
             (MetadRequest::Command(command), answer) => {
                 self.on_command_answer(now, command, answer, out)

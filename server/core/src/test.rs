@@ -331,6 +331,7 @@ fn a_reverted_store_opens_only_if_metad_allows_it() {
             ..SavedState::default()
         };
         let (mut fixture, _) = Fixture::begin(1, saved_state);
+        fixture.step(Event::Level(shardmap::level::Level(14)));
         fixture.probe(0, Some(A));
         fixture.store(0, StoreUpdate::Failed(Fault::Reverted, "reverted".into()));
         let last = answers
@@ -623,6 +624,7 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
         awaits_inventory: false,
         awaited_stamp: shardmap::units::MembershipSeq(0),
         guesses_cleared_index: 0,
+        held: false,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
     };

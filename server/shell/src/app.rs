@@ -276,6 +276,11 @@ impl Storaged {
                 nsid,
                 update,
             } => self.slices.update_guesses(io, store_index, nsid, update),
+            Request::Release {
+                store_index,
+                nsid,
+                keep,
+            } => self.slices.release(io, store_index, nsid, keep),
             Request::ServeReverted {
                 store_index,
                 nsid,

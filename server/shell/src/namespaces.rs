@@ -6,6 +6,7 @@ mod deallocate;
 mod flatten;
 mod growth;
 mod heal;
+mod held_slices;
 mod instant_restore;
 mod offload;
 mod pending;
@@ -62,8 +63,11 @@ const OFFLOAD_BIT: u64 = 1 << 58;
 const FLATTEN_BIT: u64 = 1 << 57;
 /// Marks changes of a reservation. The ID also holds the NSID.
 const RESERVE_BIT: u64 = 1 << 56;
+/// Marks the releases of held slices. The ID also holds the NSID.
+const RELEASE_BIT: u64 = 1 << 54;
 const ANY_BIT: u64 = CONTROL_BIT
     | RESERVE_BIT
+    | RELEASE_BIT
     | DISCONNECT_BIT
     | GC_BIT
     | HEAL_BIT

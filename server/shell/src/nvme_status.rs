@@ -54,7 +54,9 @@ pub(crate) fn status_of(fault: &StoreFault) -> Status {
         StoreFault::Busy { .. } | StoreFault::NoBuffer => Status::COMMAND_INTERRUPTED,
         StoreFault::Open(_) => Status::STORE_FAULTED,
         // The store will return. Until then its path is down, as if the server were offline.
-        StoreFault::Stopping | StoreFault::Poisoned { .. } => Status::PATH_INACCESSIBLE,
+        StoreFault::Stopping | StoreFault::Poisoned { .. } | StoreFault::Held { .. } => {
+            Status::PATH_INACCESSIBLE
+        }
     }
 }
 

@@ -88,6 +88,9 @@ pub enum LocalOp {
     },
     /// Ends the restore, after which the slice is an ordinary one. Fails until all blocks of the backup are durable.
     FinishRestore,
+    /// Ends the hold on a slice of a reverted store. A kept slice gets all write-intent bits. Any other becomes
+    /// incomplete, or is deleted if it is a clone.
+    Release { keep: bool },
     /// Performs one bounded step of making a clone's slice independent of its parent. The response is
     /// `LocalResponse::Flattened`, and the caller repeats the request until that reports completion. A store accepts one
     /// such request at a time. It succeeds for a slice that has no parent.

@@ -263,6 +263,8 @@ rare! {
     CloneRebuilt = "a rebuild recovered a clone", false;
     MetadReverted = "a reverted metad stopped and was recovered", true;
     RevertAccepted = "the operator accepted a reverted last replica", true;
+    HeldSliceAccepted = "the operator accepted the last copy of only some shards", false;
+    HeldAcrossRestore = "metad was restored between a revert and its repair", false;
     LeftoversDeleted = "the operator deleted leftover slices", true;
     UntrashLost = "a restore put a volume that is in use back into the trash", true;
     DeletionLost = "a restore lost the deletion of a volume", true;

@@ -18,6 +18,7 @@ mod faults;
 mod growth;
 mod guest;
 mod health;
+mod held_slices;
 mod host;
 mod host_control;
 mod host_reactors;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 const TABLES: [(&str, &[&str]); 15] = [
     ("## Replication", &["ReplicatedShard", "ResilverRecovery"]),
     ("## Checksums and crash recovery", &["CrashIntegrity"]),
+    ("## Held slices", &["HeldSlices"]),
     ("## Full stores", &["FullStores"]),
     ("## Volumes that move", &["MetadShardDispatcher"]),
     ("## The leader and its log", &[]),

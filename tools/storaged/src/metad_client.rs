@@ -117,7 +117,12 @@ fn log_refusal(call: &MetadCall, error: &MetadError) {
         }) => {
             tracing::warn!(%nsid, %error, "metad cannot decide yet whether to keep a reverted slice; it is not served");
         }
-        Some(Command::RegisterServer(_) | Command::ReportReverted { .. }) | None => {}
+        Some(
+            Command::RegisterServer(_)
+            | Command::ReportReverted { .. }
+            | Command::DecideHeldSlice(_),
+        )
+        | None => {}
         Some(command) => {
             tracing::warn!(?command, %error, "metad refused the confirmation");
         }

@@ -347,10 +347,6 @@ methods! {
         run(Command::ReportBlankSlice { store, nsid });
     /// For storaged: reports a store's current open ID.
     record_open_id(store: StoreId, open_id: OpenId) -> () = run(Command::RecordOpenId { store, open_id });
-    /// For storaged: reports that a store was reverted to an old image. Returns the slices to keep; all others are
-    /// lost.
-    report_reverted(store: StoreId) -> BTreeSet<Nsid> = run(Command::ReportReverted { store });
-
     cluster() -> ClusterView = query(Question::Cluster);
     /// Returns the members of metad, as the leader sees them. Older releases do not support this query.
     members() -> Vec<MemberView> = query(Question::Members);

@@ -27,6 +27,7 @@ fn volume(stores: &[Liveness]) -> VolumeView {
         full: false,
         restore_blocked: false,
         recreation_obstacle: String::new(),
+        hold: None,
         corrupt_blocks: 0,
         lost_blocks: 0,
     };

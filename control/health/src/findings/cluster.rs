@@ -210,6 +210,7 @@ pub(super) fn check_listings(listings: &Listings) -> Vec<Finding> {
     }
     volumes.splice(0..0, unhealthy(others.into_iter()));
     volumes.extend(super::guesses::finding(&listings.volumes));
+    volumes.extend(super::reverts::finding(&listings.volumes));
     if volumes.is_empty() {
         let text = match listings.volumes.len() {
             0 => "there are no volumes".to_owned(),

@@ -2,6 +2,7 @@
 //! that ends a move or replaces a failed store.
 
 use crate::copies::{in_sync_replicas, is_repair_source, is_usable, may_serve, why_unusable};
+use crate::held_slices::is_held;
 use crate::text::some_names;
 use control_api::{Liveness, SliceView, StoreHealth, StoreView, VolumeView};
 use control_state::Phase;
@@ -105,9 +106,10 @@ pub fn check_not_last_replica(old: &StoreView, volumes: &[VolumeView]) -> Result
 /// Refuses if some data of a lost store has no other usable copy. The store's data is discarded even if it returns, and
 /// the other copies might be the ones that never recover. The stores of an unverified volume decide this themselves.
 pub fn check_others_usable(store: StoreId, volumes: &[VolumeView]) -> Result<(), String> {
-    // metad itself refuses to declare the last in-sync replica lost.
+    // metad itself refuses to declare the last in-sync replica lost, unless a held one can take its place.
     let is_at_stake = |v: &&VolumeView| {
-        v.unverified.is_none() && depends_on(v, &[store]) && !has_last_copy(v, store)
+        let is_refused = has_last_copy(v, store) && !v.slices.iter().any(is_held);
+        v.unverified.is_none() && depends_on(v, &[store]) && !is_refused
     };
     let at_stake: Vec<&VolumeView> = volumes.iter().filter(is_at_stake).collect();
     let Some(first) = at_stake.first() else {

@@ -56,7 +56,7 @@ impl Progress {
 
 /// Refuses if the in-sync replicas of a shard differ, as they do after a revert that the store could not detect (rule
 /// B7). Accepting the older replica would delete snapshots that the newer one has, and make clients trust its stale
-/// data.
+/// data. A held replica that the operator has accepted is exempt (rule B24).
 pub fn check_no_newer_replica(
     volume: &VolumeView,
     progress: &BTreeMap<Nsid, Progress>,
@@ -68,7 +68,10 @@ pub fn check_no_newer_replica(
             .filter_map(|slice| Some((*progress.get(&slice.nsid)?, slice)))
             .collect();
         found.sort_by_key(|(progress, _)| *progress);
-        if let [(least, older), .., (most, newer)] = found[..]
+        let oldest = found
+            .iter()
+            .find(|(_, slice)| slice.hold.is_none_or(|hold| !hold.accepted));
+        if let Some(((least, older), (most, newer))) = oldest.zip(found.last())
             && least < most
         {
             return Err(format!(

@@ -130,6 +130,7 @@ fn a_daemon_acts_only_for_itself() {
             (host(Uuid::from_u128(2002)), ""),
             (Command::ReportBlankSlice { store, nsid }, "s2"),
             (Command::ReportReverted { store }, "s2"),
+            (Command::HoldSlices { store }, ""),
             (change(VOL, VolumeChange::SliceFlattened(nsid)), "s2"),
             (
                 change(VOL, VolumeChange::ReportGuesses { nsid, ranges }),

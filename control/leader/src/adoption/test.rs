@@ -1,6 +1,7 @@
 //! Tests a restored leader with stores that report hand-made inventories. Store N is on server N.
 
 mod approvals;
+mod held_slices;
 mod limits;
 mod new_volumes;
 mod operator;
@@ -96,6 +97,7 @@ impl Lab {
                 stamp: stamp.clone(),
                 head: Generation(1),
                 snapshots: [].into(),
+                held: false,
                 pending_snapshots: [].into(),
             };
             self.disks.push((store, slice));

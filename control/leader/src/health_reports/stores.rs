@@ -76,6 +76,12 @@ impl HealthReports {
         self.reverted.insert(store, now);
     }
 
+    /// Returns whether a server has reported since this store's last report of a revert.
+    pub(crate) fn has_reported_since_revert(&self, server: ServerId, store: StoreId) -> bool {
+        let last = self.reports.get(&Reporter::Server(server));
+        last.is_some_and(|last| self.reverted.get(&store).is_none_or(|at| last.at > *at))
+    }
+
     /// Returns whether the store reported a revert recently enough to be still retrying.
     pub(crate) fn was_reverted(&self, now: Moment, store: StoreId) -> bool {
         let asked = self.reverted.get(&store);

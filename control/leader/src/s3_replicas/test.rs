@@ -284,9 +284,11 @@ fn a_snapshot_whose_backup_a_restore_has_forgotten_is_not_retained() {
 }
 
 #[test]
-fn the_full_replica_survives_whichever_reverted_store_reports_first() {
+fn the_full_replica_survives_whichever_reverted_store_reports_first_at_level_14() {
     for order in [[1, 2, 1], [2, 1, 2]] {
         let mut it = TestCluster::with_s3_replica(2);
+        it.level = shardmap::level::Level(14);
+        it.state.cluster.as_mut().unwrap().level = it.level;
         let mut leader = Leader::new(Config::default(), Moment(0));
         let kept = order.map(|store| {
             let mut command = Command::ReportReverted {

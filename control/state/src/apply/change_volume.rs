@@ -107,6 +107,7 @@ impl Step<'_> {
             } => self.end_run(id, schedule, version, outcome),
             V::AcceptReverted(lost) => self.accept_reverted(id, &lost),
             V::EndRevert => self.end_revert(id),
+            V::KeepHeld => self.keep_held(id),
             V::RecreateReplica {
                 epoch,
                 store,

@@ -189,6 +189,7 @@ fn in_sync_for_clone(
 ) -> Result<BTreeSet<ReplicaId>, Refusal> {
     let members = map.slots().map(|(_, store)| store);
     let members = members.filter(|store| !parent.divergent.contains(store)); // rule B8
+    let members = members.filter(|store| !parent.is_held(*store));
     let members: BTreeSet<ReplicaId> = members.filter(|s| parent.isr.contains(s)).collect();
     let mut present = members.clone();
     present.retain(|store| !avoid.contains(&store.real_id()));

@@ -186,7 +186,7 @@ impl Step<'_> {
     /// of its request can still be granted.
     ///
     /// A divergent replica is rejected in the same way (rule T17). So is a set that leaves a shard with only divergent
-    /// members, which have no address (rule B8).
+    /// or held members, which have no address (rule B8).
     pub(super) fn reject_unfit_slices(
         &mut self,
         id: VolumeId,
@@ -198,9 +198,10 @@ impl Step<'_> {
             joining.contains(&store)
                 && (self.has_missed_growth(nsid) || volume.divergent.contains(&store))
         });
-        let relies_on_divergent = !new_isr.is_disjoint(&volume.divergent)
-            && shard_without(&volume.map, &(new_isr - &volume.divergent)).is_some();
-        if !adds_unfit && !relies_on_divergent {
+        let outdated = &volume.divergent | &volume.held_members();
+        let relies_on_outdated = !new_isr.is_disjoint(&outdated)
+            && shard_without(&volume.map, &(new_isr - &outdated)).is_some();
+        if !adds_unfit && !relies_on_outdated {
             return None;
         }
         let volume = self.state.volumes.get_mut(&id).expect("just read");

@@ -107,7 +107,8 @@ impl Step<'_> {
 /// Refuses to declare the last in-sync replica lost. An unverified volume passes, because its in-sync set is not known
 /// yet.
 fn check_not_last(id: StoreId, volume: &Volume) -> Result<(), Refusal> {
-    let intact = &volume.isr - &volume.reverted_stores;
+    // A held member becomes the last copy if the others are lost.
+    let intact = &(&volume.isr - &volume.reverted_stores) | &volume.held_members();
     let others: BTreeSet<ReplicaId> = &intact - &volume.aliases_on(id).collect();
     if !volume.verified || others == intact || shard_without(&volume.map, &others).is_none() {
         return Ok(());

@@ -181,6 +181,10 @@ impl Step<'_> {
             volume.unfenced = true; // its holder in the lost lineage may still write
             volume.reads.lowest = 0; // and its views may still be read
             volume.reverted_since_restore.clear();
+            // The stores report the slices that they still hold.
+            let held = &volume.held_members() - &volume.divergent;
+            volume.reverted_stores.retain(|it| !held.contains(it));
+            volume.holds.clear();
             // A view has no membership to verify.
             volume.verified = volume.origin.is_some();
         }
@@ -249,6 +253,7 @@ impl Step<'_> {
         self.confirm_in_sync_slices(id);
         self.adopt_size(id, found.size_blocks);
         self.remove_reverted_members(id); // the adopted size decides which shards exist
+        self.check_kept_images(id);
         self.adopt_unfinished(id, found.unfinished);
         self.end_reads_of_lost_lineages(id);
         let volume = &self.state.volumes[&id];

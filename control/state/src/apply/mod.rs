@@ -20,6 +20,7 @@ mod flatten;
 mod group_snapshot;
 mod grow;
 mod guesses;
+mod held_slices;
 mod identity;
 mod instant_restore;
 mod io_limits;
@@ -333,6 +334,8 @@ impl Step<'_> {
             Command::ReportRevertedWithGateways { store, gateways } => {
                 self.report_reverted(store, &gateways)
             }
+            Command::HoldSlices { store } => self.hold_slices(store),
+            Command::DecideHeldSlice(report) => Ok(self.decide_held_slice(&report)),
             Command::DeclareStoreLost { store } => self.declare_store_lost(store),
             Command::ChangeVolume { volume, change } => self.change_volume(volume, change),
             Command::SetMember {

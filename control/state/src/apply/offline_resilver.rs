@@ -39,6 +39,7 @@ impl Step<'_> {
 
     pub(super) fn review_touched(&mut self) {
         while let Some(id) = self.touched.pop_first() {
+            self.review_holds(id);
             self.reset_via(id);
             self.review_vm(id);
             self.inherit_divergence(id);

@@ -1,5 +1,6 @@
 //! Handles stores whose disks were reverted to an old image, for example by a VM snapshot. Records the ID of each
 //! store's latest opening (*open ID*), which a reverted disk lacks, and decides which of its replicas are discarded.
+//! From level 15, `held_slices.rs` makes that decision, except for the slices of rule B8.
 
 use super::super::command::{Change, Reply, SnapshotEvent, VolumeEvent};
 use super::super::indexes::SliceKey;
@@ -87,7 +88,7 @@ impl Step<'_> {
     }
 
     /// Reports that an in-sync replica has lost its data, also to the volume's holder (rule B9).
-    fn announce_blank(&mut self, volume: VolumeId, store: StoreId) {
+    pub(super) fn announce_blank(&mut self, volume: VolumeId, store: StoreId) {
         self.emit(Change::SliceBlank(volume, store));
         if self.state.level() >= Level(14) {
             self.wake_holders(volume);
@@ -129,7 +130,7 @@ impl Step<'_> {
 
     /// Flags a volume whose last replica was reverted. A volume that has never had a snapshot needs no flag, and can be
     /// attached as it is. Neither does an unverified volume, whose stores decide which snapshots exist.
-    fn note_reverted(&mut self, id: VolumeId) {
+    pub(super) fn note_reverted(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
         if self.state.level() >= Level(13) && volume.verified && volume.head > FIRST_GENERATION {
             self.state.volumes.get_mut(&id).expect("just read").reverted = true;
@@ -155,7 +156,7 @@ impl Step<'_> {
 
     /// Records a revert for [`Self::remove_reverted_members`] and [`Self::fence_if_reverted`]. Only the verification
     /// shows whether it affects a last copy.
-    fn note_unverified_revert(&mut self, id: VolumeId, store: StoreId) {
+    pub(super) fn note_unverified_revert(&mut self, id: VolumeId, store: StoreId) {
         if self.tracks_reverts_of(id) {
             let volume = self.state.volumes.get_mut(&id).expect("just read");
             volume.reverted_since_restore.insert(store);
@@ -211,7 +212,10 @@ impl Step<'_> {
     }
 
     pub(super) fn end_revert(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
-        if std::mem::take(&mut self.volume(id)?.reverted) {
+        let volume = self.volume(id)?;
+        let holds = volume.holds.len();
+        volume.holds.retain(|_, hold| hold.is_undecided());
+        if std::mem::take(&mut volume.reverted) || volume.holds.len() < holds {
             self.emit(Change::VolumeChanged(id, VolumeEvent::RevertAccepted));
         }
         Ok(Reply::Done)

@@ -252,6 +252,8 @@ pub enum VolumeChange {
         #[serde(skip)]
         ticket: Vec<u8>,
     },
+    /// Allow a held replica to be kept although other replicas have other data in some of its shards (rule B24).
+    KeepHeld,
 }
 
 /// The arguments of [`VolumeChange::AttachForVm`].

@@ -6,6 +6,7 @@ use super::pair::Pair;
 use super::recovery::InventoryCheck;
 use crate::data_path::ReadNumbers;
 use crate::guesses::Guesses;
+use crate::held::SliceHold;
 use crate::pool::Pool;
 use crate::reservation::Reservation;
 use crate::s3_replica::S3Replica;
@@ -302,6 +303,10 @@ pub struct Volume {
     /// The stores that have reported a revert since the last restore of metad. The volume's verification clears it.
     #[serde(with = "Since::<14>")]
     pub reverted_since_restore: BTreeSet<StoreId>,
+    /// The replicas that reverted stores hold, and those that were kept. Once the volume is verified, its held members
+    /// are also in [`Self::reverted_stores`].
+    #[serde(with = "Since::<15>")]
+    pub holds: BTreeMap<ReplicaId, SliceHold>,
     /// The volume is attached as the disk of a virtual machine. This and the following fields are reset when no host
     /// uses the volume.
     #[serde(with = "Since::<14>")]

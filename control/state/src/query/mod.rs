@@ -3,6 +3,7 @@
 
 mod clones;
 mod data_path;
+pub(crate) mod held_slices;
 mod move_checks;
 mod nsids;
 mod offline_resilver;

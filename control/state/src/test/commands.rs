@@ -546,6 +546,28 @@ fn any_s3_replica() -> impl Strategy<Value = Command> {
         5 => (0u8..4, change).prop_map(|(id, change)| Command::ChangeVolume { volume: VolumeId([id; 16]), change }),
         1 => (store(), any_stores())
             .prop_map(|(store, gateways)| Command::ReportRevertedWithGateways { store, gateways }),
+        2 => any_held_slice(),
+    ]
+}
+
+fn any_held_slice() -> impl Strategy<Value = Command> {
+    let store = || (1u32..5).prop_map(StoreId);
+    let report = (store(), 1u32..8, 0u8..2, any::<[bool; 3]>(), any_isr());
+    let report = report.prop_map(
+        |(store, nsid, id, [has_image, is_flagged, has_clones], sources)| HeldReport {
+            store,
+            nsid: Nsid(nsid),
+            volume: VolumeId([id; 16]),
+            image: has_image.then(HeldImage::default),
+            is_flagged,
+            has_clones,
+            sources,
+            found: None,
+        },
+    );
+    prop_oneof![
+        store().prop_map(|store| Command::HoldSlices { store }),
+        report.prop_map(|it| Command::DecideHeldSlice(Box::new(it))),
     ]
 }
 

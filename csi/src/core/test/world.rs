@@ -257,6 +257,7 @@ impl World {
                 joining: false,
                 layer: ReplicaSet::FIRST,
                 recreation_obstacle: String::new(),
+                hold: None,
                 corrupt_blocks: 0,
                 lost_blocks: 0,
                 full: false,

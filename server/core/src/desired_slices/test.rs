@@ -43,6 +43,7 @@ fn desired(nsid: u32, confirmed: bool) -> DesiredSlice {
         awaits_inventory: false,
         awaited_stamp: MembershipSeq(0),
         guesses_cleared_index: 0,
+        held: false,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
     }

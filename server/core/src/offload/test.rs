@@ -48,6 +48,7 @@ fn desired(generation: u32, snapshots: &[u32]) -> DesiredSlice {
         awaits_inventory: false,
         awaited_stamp: shardmap::units::MembershipSeq(0),
         guesses_cleared_index: 0,
+        held: false,
         s3: Some(S3Backup {
             address: format!("site:{generation}"),
             generation: Generation(generation),

@@ -25,6 +25,7 @@ pub(crate) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
         awaits_inventory: false,
         awaited_stamp: shardmap::units::MembershipSeq(0),
         guesses_cleared_index: 0,
+        held: false,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
     }

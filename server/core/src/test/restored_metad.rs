@@ -220,6 +220,7 @@ fn a_page_with_too_many_snapshots_is_split_instead_of_reported() {
         stamp: Stamp::default(),
         head: Generation(1001),
         snapshots: (1..=1000).map(Generation).collect(),
+        held: false,
         pending_snapshots: [].into(),
     };
     page.slices = vec![described.clone(); 600];

@@ -1,4 +1,4 @@
-//! Tests the report of a revert that a host cannot prove (rule B8).
+//! Tests the report of a revert that a host cannot prove (rule B8), and of a store that metad does not know.
 
 use super::*;
 use control_state::VolumeChange;
@@ -36,4 +36,21 @@ fn an_unproved_revert_is_reported_until_metad_decides() {
         assert_eq!(fixture.reply(Reply::Kept(kept)), serve(is_kept));
         assert_eq!(fixture.wait(5000), []);
     }
+}
+
+#[test]
+fn a_reverted_store_that_metad_does_not_know_waits_for_the_level_and_holds_its_slices() {
+    let (mut fixture, _) = Fixture::begin(1, SavedState::default());
+    let fail = |fixture: &mut Fixture| {
+        fixture.probe(0, Some(A));
+        fixture.store(0, StoreUpdate::Failed(Fault::Reverted, "reverted".into()));
+        fixture
+            .step(Event::Answer(Answer::Found(None)))
+            .contains(&Effect::Probe(0))
+    };
+    assert!(!fail(&mut fixture));
+    fixture.step(Event::Level(control_state::HOLDS_SINCE));
+    fixture.wait(1000);
+    assert!(fail(&mut fixture));
+    assert!(opening(&fixture.probe(0, Some(A))).unwrap().holds);
 }

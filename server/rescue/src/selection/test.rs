@@ -64,6 +64,7 @@ fn replica(slot: u16, (stride, replicas): (u16, u8), (seq, isr): (u64, u64)) -> 
         earlier_peers: Members::EMPTY,
         space: slice::StoreSpace::Ample,
         guesses_recorded_index: None,
+        held: false,
     };
     Replica {
         disk: slot.into(),

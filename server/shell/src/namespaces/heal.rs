@@ -257,6 +257,7 @@ impl Slices {
                 Ok(_) => unreachable!("an inspection is answered with its reports"),
                 Err(
                     StoreFault::UnknownSlice { .. }
+                    | StoreFault::Held { .. }
                     | StoreFault::OutOfRange { .. }
                     | StoreFault::ShardNotHere { .. },
                 ) => Inspection::Freed,

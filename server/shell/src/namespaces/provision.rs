@@ -60,11 +60,30 @@ impl Slices {
     }
 
     pub(crate) fn remove(&mut self, io: &mut dyn Driver, index: usize, nsid: Nsid) {
+        self.note_removal_parent(nsid);
+        let id = CONTROL_BIT | u64::from(nsid.0) << 1 | 1;
+        self.submit_local(io, index, id, nsid, LocalOp::Remove);
+    }
+
+    /// Remembers the parent of a slice that may be removed.
+    pub(super) fn note_removal_parent(&mut self, nsid: Nsid) {
         if let Some(parent) = self.slice(nsid.0).and_then(|slice| slice.spec.parent) {
             self.removal_parents.insert(nsid, parent.nsid);
         }
-        let id = CONTROL_BIT | u64::from(nsid.0) << 1 | 1;
-        self.submit_local(io, index, id, nsid, LocalOp::Remove);
+    }
+
+    /// Forgets a slice that its store has removed.
+    pub(super) fn forget_slice(&mut self, index: usize, nsid: Nsid, parent: Option<Nsid>) {
+        self.gc.forget(nsid);
+        self.open_id_proofs.on_removed(index, nsid);
+        // If this store has missed a flatten, it may have refused to drop the parent's snapshot.
+        if let Some(parent) = parent {
+            self.gc.completed(parent);
+        }
+        self.store_of_slice.remove(&nsid.0);
+        self.standard.remove(&nsid.0);
+        self.access.remove_slice(nsid);
+        self.note_s3(nsid, None);
     }
 
     pub(super) fn on_slice_done(
@@ -80,16 +99,7 @@ impl Slices {
         let end = if let Some(reason) = refused {
             SliceOutcome::Refused(reason)
         } else if removal {
-            self.gc.forget(Nsid(nsid));
-            self.open_id_proofs.on_removed(index, Nsid(nsid));
-            // If this store has missed a flatten, it may have refused to drop the parent's snapshot.
-            if let Some(parent) = parent {
-                self.gc.completed(parent);
-            }
-            self.store_of_slice.remove(&nsid);
-            self.standard.remove(&nsid);
-            self.access.remove_slice(Nsid(nsid));
-            self.note_s3(Nsid(nsid), None);
+            self.forget_slice(index, Nsid(nsid), parent);
             SliceOutcome::Removed
         } else {
             self.store_of_slice.insert(nsid, index);

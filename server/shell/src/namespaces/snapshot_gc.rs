@@ -66,6 +66,7 @@ impl Slices {
                 let (nsid, reason) = (Nsid(nsid), fault.to_string());
                 tracing::warn!(%nsid, why = reason, "cannot drop a deleted generation yet");
             }
+            Err(StoreFault::Held { .. }) => {} // its release repeats the listing
             Err(fault) => tracing::warn!(nsid, %fault, "cannot list the generations of a slice"),
         }
     }

@@ -4,8 +4,8 @@ use super::growth::growth_of;
 use super::heal::CorruptBlock;
 use super::store_lifecycle::kind_of;
 use super::{
-    AppEvent, CONTROL_BIT, DISCONNECT_BIT, FLATTEN_BIT, GC_BIT, HEAL_BIT, OFFLOAD_BIT, RESERVE_BIT,
-    RESTORE_BIT, Slices,
+    AppEvent, CONTROL_BIT, DISCONNECT_BIT, FLATTEN_BIT, GC_BIT, HEAL_BIT, OFFLOAD_BIT, RELEASE_BIT,
+    RESERVE_BIT, RESTORE_BIT, Slices,
 };
 use reactor::Driver;
 use storaged_core::heal::FoundBy;
@@ -87,6 +87,7 @@ impl Slices {
         result: Result<StoreReply, StoreFault>,
     ) -> Option<AppEvent> {
         match result {
+            _ if id & RELEASE_BIT != 0 => Some(self.on_release_reply(index, id, result)),
             _ if id & DISCONNECT_BIT != 0 => None,
             _ if id & GC_BIT != 0 => {
                 self.on_gc_reply(id, result);

@@ -163,7 +163,9 @@ pub(super) enum Waiter {
     Changed(Nsid),
     /// A step of a merge is durable.
     Merged,
-    /// The slices of a reverted store are durably marked as incomplete.
+    /// The write-intent bits of a held slice that is kept are durable.
+    Release(CommandId),
+    /// The slices of a reverted store are durably held, or marked as incomplete.
     Invalidated,
 }
 

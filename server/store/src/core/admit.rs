@@ -46,6 +46,7 @@ impl Core {
         command: Command,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
+        self.check_not_held(nsid, &command)?;
         if needs_session(&command) {
             let slice = self.slices.get_mut(&nsid.0);
             let slice = slice.ok_or(StoreFault::UnknownSlice { nsid })?;
@@ -170,6 +171,7 @@ impl Core {
         match command {
             Local::Create { spec, incomplete } => self.create_slice(id, spec, incomplete, out),
             Local::Remove => self.remove_slice(id, nsid, out),
+            Local::Release { keep } => self.release_slice(id, nsid, keep, out),
             Local::Reserve { bytes } => self.reserve(id, nsid, bytes, out),
             Local::AssociationGone => self.association_gone(id, association, out),
             Local::DropGeneration(generation) => {

@@ -133,7 +133,9 @@ impl Core {
         let found = self.slices.get(&parent.nsid.0);
         let is_usable =
             |s: &&Slice| can_be_parent(s, generation) || !enabled(Mechanism::CloneParent);
-        let found = found.filter(|s| s.removing.is_none()).filter(is_usable);
+        let found = found
+            .filter(|s| s.removing.is_none() && !s.held)
+            .filter(is_usable);
         let found = found.filter(|s| !s.changes.is_completing());
         let stays = |s: &&Slice| !s.changes.is_running(&Change::Drop(generation));
         let Some(found) = found.filter(stays) else {

@@ -67,6 +67,8 @@ pub enum StoreFault {
     ShardNotHere { nsid: Nsid, shard: ShardIndex },
     #[error("{nsid} is incomplete and must be resilvered before it is read")]
     Incomplete { nsid: Nsid },
+    #[error("{nsid} is held until metad has decided on it, because its store was reverted")]
+    Held { nsid: Nsid },
     #[error("{lba} of {nsid} has not been restored from the backup yet")]
     NotRestoredYet { nsid: Nsid, lba: Lba },
     /// Until then the slice does not know what the volume contains, and a resilver would copy all of it.

@@ -63,6 +63,9 @@ pub enum Local {
     /// Writes blocks that were fetched from a backup. The shell holds the data, as for a write.
     RestoreBlocks(BlockRange),
     FinishRestore,
+    Release {
+        keep: bool,
+    },
     Flatten {
         irreparable: Vec<BadBlock>,
     },

@@ -54,6 +54,7 @@ mod freed;
 mod generations;
 mod grow;
 mod guesses;
+mod held_slices;
 mod in_flight;
 mod inspect;
 mod instant_restore;
@@ -659,6 +660,7 @@ impl Core {
             Waiter::Freed(extents) => self.quarantine(extents, Destination::Pool, out),
             Waiter::Changed(nsid) => self.on_changed(nsid.0, out),
             Waiter::Merged => self.on_merged(),
+            Waiter::Release(id) => self.finish_release(id),
             Waiter::Invalidated => self.on_invalidated(out),
         }
     }

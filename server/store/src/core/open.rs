@@ -459,6 +459,7 @@ impl Core {
                 slice.stamp = head.stamp;
                 slice.reserved_bytes = view.reserved_bytes();
                 slice.incomplete = head.incomplete;
+                slice.held = head.held;
                 let snapshots = view.snapshots()?.into_iter().collect();
                 slice.generations =
                     Generations::load(head.generation, snapshots).with_offloaded(head.offloaded);
@@ -722,7 +723,10 @@ impl Core {
     fn mark_in_use(&mut self, out: &mut Outbox) {
         let foreign = self.unknown_open_ids();
         let reverted = !foreign.is_empty();
-        if reverted && self.config.revert_check.retained.is_none() {
+        if reverted
+            && self.config.revert_check.retained.is_none()
+            && !self.config.revert_check.holds
+        {
             let path = self.config.path.clone();
             return self.fail_open(OpenFault::Reverted { path }, out);
         }
@@ -735,6 +739,7 @@ impl Core {
         self.open_history.begin(random, &foreign);
         self.opening().foreign = foreign;
         if reverted {
+            self.sb.held_slices |= self.config.revert_check.holds;
             // The next incarnation may already have been used in the lost history. Each open ID used at most one
             // incarnation, so advance by as much as the open ID has advanced.
             self.sb.incarnation += (self.open_history.last().number() - before).max(1);

@@ -39,6 +39,7 @@ impl Core {
             Entry::Incomplete(nsid, incomplete) => {
                 self.replay_slice(nsid.0, |slice| slice.incomplete = incomplete);
             }
+            Entry::Held(nsid, held) => self.replay_slice(nsid.0, |slice| slice.held = held),
             Entry::Reserved(nsid, bytes) => {
                 self.replay_slice(nsid.0, |slice| slice.reserved_bytes = bytes);
             }

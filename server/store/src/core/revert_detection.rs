@@ -4,17 +4,20 @@
 //! history with an ID for each time it was opened (`OpenHistory`), and metad and clients remember the last open ID that
 //! they received. A store whose history lacks that ID was reverted.
 //!
-//! A reverted store opens only after the server has asked metad which of its slices cannot be resilvered from other
+//! From level 15, a reverted store holds its slices (`held_slices.rs`).
+//! Below it, the store opens only after the server has asked metad which of its slices cannot be resilvered from other
 //! replicas. Those slices keep their data. The store treats everything else as lost: it starts a new incarnation, and
 //! the other slices are incomplete until they are resilvered. A client that had one of the retained slices open learns
 //! of the revert through [`Core::match_open_id`].
 
 use super::Core;
+use super::errors::StoreFault;
 use super::format::entry::Entry;
 use super::format::open_history::{OPEN_HISTORY_OFFSETS, OpenIdMatch};
 use super::io::{Effect, IoKind, Outbox};
 use super::journal::Ticket;
 use super::phase::{Phase, StopStage};
+use roaring::RoaringBitmap;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{Lba, Nsid, OpenId, REGION_BLOCKS, VolumeId};
 use std::collections::BTreeSet;
@@ -29,6 +32,8 @@ pub struct RevertCheck {
     /// The slices that keep their data if the store was reverted, because they cannot be resilvered from other
     /// replicas. `None` means that metad has not been asked yet, and a reverted store then does not open.
     pub retained: Option<BTreeSet<Nsid>>,
+    /// metad decides on each slice later, so a reverted store holds them all and needs no `retained`.
+    pub holds: bool,
 }
 
 /// No metadata page is free for the write-intent bits of the retained slices.
@@ -128,6 +133,9 @@ impl Core {
     /// A clone must not read through an incomplete parent, so its slice is deleted instead, and is recreated once the
     /// parent is complete.
     pub(super) fn invalidate_slices(&mut self) -> Result<Option<Ticket>, NoPages> {
+        if self.config.revert_check.holds {
+            return Ok(self.hold_slices());
+        }
         let retained = self.config.revert_check.retained.take().unwrap_or_default();
         let slices = self
             .slices
@@ -151,26 +159,36 @@ impl Core {
         Ok(ticket)
     }
 
-    /// Sets all write-intent bits of the retained slices. Any region may have been written since the image was taken,
-    /// with its bit cleared on the other stores, so every region must be compared or copied to them.
     fn mark_retained_slices(
         &mut self,
         retained: &BTreeSet<Nsid>,
     ) -> Result<Option<Ticket>, NoPages> {
         let mut ticket = None;
         for nsid in retained {
-            let Some(slice) = self.slices.get(&nsid.0) else {
-                continue; // created after the image was taken
-            };
-            let (shape, position) = (slice.spec.shape, slice.spec.position);
-            let regions = slice.spec.size_blocks.div_ceil(u64::from(REGION_BLOCKS));
-            let regions = 0..u32::try_from(regions).expect("below the largest volume");
-            let here = regions.filter(|region| {
-                let first = Lba(u64::from(*region) * u64::from(REGION_BLOCKS));
-                shape.holds(position, shape.shard_of(first))
-            });
-            let marked = self.mark(nsid.0, here).map_err(|_| NoPages)?;
-            ticket = ticket.max(marked);
+            ticket = ticket.max(self.mark_all_regions(*nsid).map_err(|_| NoPages)?);
+        }
+        Ok(ticket)
+    }
+
+    /// Sets all write-intent bits of a slice that is kept. Any region may have been written since the image was taken,
+    /// with its bit cleared on the other stores, so every region must be compared or copied to them.
+    pub(super) fn mark_all_regions(&mut self, nsid: Nsid) -> Result<Option<Ticket>, StoreFault> {
+        let Some(spec) = self.slices.get(&nsid.0).map(|slice| slice.spec) else {
+            return Ok(None); // created after the image was taken
+        };
+        let regions = spec.size_blocks.div_ceil(u64::from(REGION_BLOCKS));
+        let regions = 0..u32::try_from(regions).expect("below the largest volume");
+        let here = RoaringBitmap::from_iter(regions.filter(|region| {
+            let first = Lba(u64::from(*region) * u64::from(REGION_BLOCKS));
+            spec.shape.holds(spec.position, spec.shape.shard_of(first))
+        }));
+        let ticket = self.mark(nsid.0, here.iter())?;
+        if !spec.open_access {
+            self.slices
+                .get_mut(&nsid.0)
+                .expect("just seen")
+                .written
+                .record_regions(&here);
         }
         Ok(ticket)
     }

@@ -55,6 +55,8 @@ pub(super) struct Slice {
     pub(super) epoch: Epoch,
     pub(super) stamp: Stamp,
     pub(super) incomplete: bool,
+    /// See [`SliceState::held`].
+    pub(super) held: bool,
     pub(super) generations: Generations,
     pub(super) changes: Changes,
     pub(super) merging: Merging,
@@ -101,6 +103,7 @@ impl Slice {
             epoch: Epoch(0),
             stamp: Stamp::default(),
             incomplete: false,
+            held: false,
             generations: if spec.restoring {
                 restore_progress::initial_generations()
             } else {
@@ -244,6 +247,7 @@ impl Slice {
             epoch: self.epoch,
             stamp: self.stamp,
             incomplete: self.incomplete,
+            held: self.held,
             head: Generation(self.generations.head()),
             snapshot_count: u32::try_from(self.generations.snapshots().len()).expect("bounded"),
             mark_count: self.marks.len() + self.marking.len() as u64,
@@ -280,6 +284,7 @@ impl Slice {
             epoch: self.epoch.0,
             stamp: self.stamp,
             incomplete: self.incomplete,
+            held: self.held,
             closed: self.session.is_none(),
         }
     }

@@ -63,6 +63,8 @@ pub struct SliceState {
     pub stamp: Stamp,
     /// The slice must be resilvered before it may be trusted.
     pub incomplete: bool,
+    /// The store was reverted, and neither serves nor changes the slice until metad has decided on it.
+    pub held: bool,
     pub head: Generation,
     pub snapshot_count: u32,
     pub mark_count: u64,
@@ -264,7 +266,7 @@ pub struct OpenStatus {
     /// The open ID of this opening, which metad and clients remember.
     pub open_id: OpenId,
     /// The store was reverted to an older image: an open ID known elsewhere is missing from its history. Slices that
-    /// can be resilvered from other replicas are now incomplete.
+    /// can be resilvered from other replicas are now incomplete, or all slices are held.
     pub reverted: bool,
     /// How many of the two superblock copies were valid. A power cut can tear one copy. After a clean stop, an invalid
     /// copy means that the device corrupted it. Both are rewritten before the store serves requests.

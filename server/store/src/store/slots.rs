@@ -112,6 +112,7 @@ pub(super) fn split(
         LocalOp::SetChecksums { generation, blocks } => Local::SetChecksums { generation, blocks },
         LocalOp::UpdateGuesses(update) => Local::UpdateGuesses(update),
         LocalOp::FinishRestore => Local::FinishRestore,
+        LocalOp::Release { keep } => Local::Release { keep },
         LocalOp::Flatten { irreparable } => Local::Flatten { irreparable },
         LocalOp::Offload {
             offloaded,

@@ -15,7 +15,7 @@ use control_health::guards::reverted::{
 use control_state::{Command, Domain, NewHost, Reply, Role, VolumeChange};
 use reactor::sim::NodeId;
 use shardmap::generations::VolumeGenerations;
-use shardmap::units::{Nsid, ReplicaId};
+use shardmap::units::{Generation, Nsid, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
@@ -40,8 +40,10 @@ impl Sim {
         self.log_fault(format_args!("the disks of the only replica are reverted"));
         self.with_stopped_disks(|sim, bay| sim.revert_disk(bay, &images[&bay]))?;
         self.await_step("the reverted stores are online", |sim| {
-            sim.volume_view(VOLUME)
-                .is_some_and(|view| check_all_answer(&view).is_ok())
+            !sim.has_held_slices()
+                && sim
+                    .volume_view(VOLUME)
+                    .is_some_and(|view| check_all_answer(&view).is_ok())
         })?;
         let is_unavailable = self.reported_health(VOLUME) == Some(Health::Unavailable);
         self.require_that(
@@ -64,7 +66,7 @@ impl Sim {
         )
     }
 
-    fn change_main_volume(&mut self, change: VolumeChange) {
+    pub(super) fn change_main_volume(&mut self, change: VolumeChange) {
         self.execute_or_fail(Command::ChangeVolume {
             volume: VOLUME,
             change,
@@ -93,21 +95,38 @@ impl Sim {
     }
 
     /// Detaches the volume, and restarts each of its servers cleanly. Calls `act` for its disks while they are unused.
-    fn with_stopped_disks(&mut self, mut act: impl FnMut(&mut Self, Bay)) -> Option<()> {
+    pub(super) fn with_stopped_disks(&mut self, act: impl FnMut(&mut Self, Bay)) -> Option<()> {
         self.detach_and_wait()?;
         let slots = self.main_volume().map.slots();
         let bays: BTreeSet<Bay> = slots.map(|(_, store)| self.bay_of(store)).collect();
-        let servers: BTreeSet<usize> = bays.iter().map(|bay| bay.server).collect();
+        self.stop_disks(&bays, act)?;
+        self.await_open_disks(&bays)
+    }
+
+    /// Stops the servers of these disks at once, and calls `act` for each disk before its server restarts.
+    pub(super) fn stop_disks(
+        &mut self,
+        bays: &BTreeSet<Bay>,
+        mut act: impl FnMut(&mut Self, Bay),
+    ) -> Option<()> {
+        let mut servers: BTreeSet<usize> = bays.iter().map(|bay| bay.server).collect();
         if let Some(reverts) = &mut self.reverts {
             reverts.forget_images();
         }
-        for server in servers {
-            self.stop_server(server);
-            self.await_step("a server stops", |sim| !sim.servers[server].is_up())?;
+        servers.iter().for_each(|server| self.stop_server(*server));
+        while !servers.is_empty() {
+            let stopped = |sim: &Self| servers.iter().copied().find(|it| !sim.servers[*it].is_up());
+            self.await_step("a server stops", |sim| stopped(sim).is_some())?;
+            let server = stopped(self)?;
+            servers.remove(&server);
             for bay in bays.iter().filter(|bay| bay.server == server) {
                 act(self, *bay);
             }
         }
+        Some(())
+    }
+
+    pub(super) fn await_open_disks(&mut self, bays: &BTreeSet<Bay>) -> Option<()> {
         self.await_step("the stores open", |sim| {
             sim.open_replicas().is_some()
                 && bays.iter().all(|bay| {
@@ -123,13 +142,23 @@ impl Sim {
             .collect()
     }
 
-    fn accept_reverted(&mut self) -> Option<()> {
+    pub(super) fn accept_reverted(&mut self) -> Option<()> {
         self.await_step("the stores open", |sim| sim.open_replicas().is_some())?;
-        let (replicas, known) = (self.open_replicas()?, self.main_volume().generations());
+        let (mut replicas, known) = (self.open_replicas()?, self.main_volume().generations());
+        let in_sync = &self.main_volume().isr - &self.main_volume().reverted_stores;
+        replicas.retain(|(store, ..)| in_sync.contains(store));
+        let head = known.pending().unwrap_or(known.head);
+        if replicas
+            .iter()
+            .all(|(.., has)| stale_head(has, head).is_none())
+        {
+            self.change_main_volume(VolumeChange::EndRevert);
+            return Some(());
+        }
         let complete: Vec<_> = known.complete().collect();
         let progress = replicas
             .iter()
-            .map(|(_, nsid, has)| (*nsid, Progress::of(has, known.head, &complete)));
+            .map(|(_, nsid, has)| (*nsid, Progress::of(has, head, &complete)));
         let view = self.volume_view(VOLUME).expect("the volume exists");
         if let Err(refusal) = check_no_newer_replica(&view, &progress.collect()) {
             self.fail(format!("accept-reverted: {refusal}"));
@@ -162,7 +191,7 @@ impl Sim {
             .filter(|it| replicas.iter().any(|(.., has)| lacks_snapshot(has, *it)));
         self.change_main_volume(VolumeChange::AcceptReverted(lost.collect()));
         for replica in &replicas {
-            self.advance_replica(node, replica)?;
+            self.advance_replica(node, replica, head)?;
         }
         self.execute_or_fail(Command::ForceDetach { volume });
         self.execute_or_fail(Command::RemoveHost { host });
@@ -171,9 +200,16 @@ impl Sim {
     }
 
     /// Begins the volume's head on a slice.
-    fn advance_replica(&mut self, node: NodeId, (store, nsid, has): &Replica) -> Option<()> {
-        let (head, epoch) = (self.main_volume().head, self.main_volume().epoch);
-        let old_head = stale_head(has, head).expect("the image precedes a snapshot");
+    fn advance_replica(
+        &mut self,
+        node: NodeId,
+        (store, nsid, has): &Replica,
+        head: Generation,
+    ) -> Option<()> {
+        let epoch = self.main_volume().epoch;
+        let Some(old_head) = stale_head(has, head) else {
+            return Some(());
+        };
         let complete = ProbeCommand::CompleteGeneration(old_head);
         let commands = [
             ProbeCommand::Open(VOLUME, epoch),

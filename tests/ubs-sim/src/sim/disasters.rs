@@ -20,6 +20,7 @@ pub(crate) struct Disasters {
     pub(crate) reverts_metad: bool,
     pub(crate) rebuilds: bool,
     pub(crate) reverts_last_replica: bool,
+    pub(crate) reverts_any_disks: bool,
 }
 
 impl Disasters {
@@ -29,6 +30,7 @@ impl Disasters {
             reverts_metad: prng.chance(1, 4),
             rebuilds: prng.chance(1, 3),
             reverts_last_replica: prng.chance(1, 8),
+            reverts_any_disks: prng.chance(1, 4),
         }
     }
 }

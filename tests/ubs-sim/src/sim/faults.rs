@@ -669,14 +669,14 @@ impl Sim {
         self.slice_is_incomplete(store, nsid) == Some(true)
     }
 
-    /// Returns whether a slice is incomplete, or `None` if it is missing or its store is offline.
+    /// Returns whether a slice is incomplete or held, or `None` if it is missing or its store is offline.
     pub(crate) fn slice_is_incomplete(
         &self,
         store: ReplicaId,
         nsid: shardmap::units::Nsid,
     ) -> Option<bool> {
         let slice = self.with_store(store.real_id(), |s| s.slice(nsid))??;
-        Some(slice.incomplete)
+        Some(slice.incomplete || slice.held)
     }
 
     pub(crate) fn end_fault(&mut self, end: FaultEnd) {

@@ -31,7 +31,7 @@ const RETRY_NS: u64 = SECOND_NS / 2;
 /// The range of the time for which the volume stays detached after a restore.
 const IDLE_NS: (u64, u64) = (SECOND_NS / 2, 15 * SECOND_NS);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Backup {
     state: State,
     index: u64,
@@ -158,7 +158,7 @@ impl Sim {
             let slice = self
                 .with_store(store.real_id(), |it| it.slice(nsid))
                 .flatten();
-            let intact = slice.filter(|slice| !slice.incomplete);
+            let intact = slice.filter(|slice| !slice.incomplete && !slice.held);
             let is_current = intact.is_some_and(|s| s.stamp.seq == volume.seq || is_in_backup);
             !volume.isr.contains(&store) || is_current
         };
@@ -218,6 +218,26 @@ impl Sim {
         self.begin_lineage();
         if detaches || self.main_volume().desired.is_none() {
             self.detach_for(idle_ns);
+        }
+    }
+
+    /// Restores metad from the latest backup, which stays available.
+    pub(crate) fn restore_again(&mut self) {
+        let backup = self
+            .backups()
+            .latest
+            .clone()
+            .expect("the script has made one");
+        self.revert_metad(backup);
+        self.begin_lineage();
+    }
+
+    /// Has the operator check for leftovers again. A restored metad does not discard an unknown held slice (rule B26).
+    pub(crate) fn on_slices_held(&mut self) {
+        if self.metad.state.lineage() > 1
+            && !std::mem::replace(&mut self.backups().may_have_leftovers, true)
+        {
+            self.schedule(RETRY_NS, Task::AfterRestore);
         }
     }
 

@@ -203,7 +203,7 @@ impl Sim {
             volume.isr.contains(store)
                 && !self.is_revert_undetected(volume, *store)
                 && slice.is_some_and(|it| {
-                    !it.incomplete && it.stamp.unfinished.is_nothing() == is_unfinished
+                    !it.incomplete && !it.held && it.stamp.unfinished.is_nothing() == is_unfinished
                 })
         });
         if let Some((_, store, _)) = wrong.filter(|_| self.plan.damage.upgrade_at_s.is_none()) {

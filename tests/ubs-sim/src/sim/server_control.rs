@@ -285,8 +285,10 @@ impl Sim {
         let answer = if let Reply::Refused(refusal) = reply {
             // The leader defers the report of a reverted store while no other store serves the newer data, and the
             // registration of a moved disk while its last server seems to serve it.
-            let is_reverted = matches!(request.command, Command::ReportReverted { .. })
-                && refusal.code == RefusalCode::LastReplica;
+            let is_reverted = matches!(
+                request.command,
+                Command::ReportReverted { .. } | Command::DecideHeldSlice(_)
+            ) && refusal.code == RefusalCode::LastReplica;
             let has_moved = matches!(
                 request.command,
                 Command::RegisterStore(_) | Command::ReportReverted { .. }
@@ -308,6 +310,9 @@ impl Sim {
             if refusal.code != RefusalCode::NotFound && !is_outdated && !is_reverted && !has_moved {
                 let command = &request.command;
                 return self.fail(format!("server {index}: {command:?}: {refusal}"));
+            }
+            if is_reverted {
+                self.on_slices_held();
             }
             Answer::Refused(refusal.to_string())
         } else {

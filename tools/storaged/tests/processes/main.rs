@@ -16,6 +16,7 @@ mod test {
     mod groups;
     mod growth;
     mod healing;
+    mod held_slices;
     mod interface;
     mod many_slices;
     mod metad_restore;

@@ -5,6 +5,8 @@
 //! record, so no client trusts it. This command attaches the volume to a temporary host, deletes the snapshots that the
 //! replica lacks, and advances the replica to the volume's generation. It changes no data, and can be repeated after an
 //! interruption. metad reports the volume as unavailable until the last step.
+//!
+//! If the replica is the last copy of only some of its shards, its store holds it until this command consents.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -13,11 +15,14 @@ use crate::output::print_success;
 use backup::jobs::JobError;
 use backup::snapshot_reader::Connector;
 use control_api::VolumeView;
+use control_health::copies::fewest_copies;
 use control_health::guards::reverted::{
     Progress, check_all_answer, check_no_newer_replica, lacks_snapshot, stale_head,
 };
-use control_state::{Command, VolumeChange};
+use control_health::held_slices::{in_state, is_held};
+use control_state::{Command, HoldState, VolumeChange};
 use nvmf::initiator::{OneShotError, Reply};
+use nvmf::proto::status::Status;
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Generation, Nsid};
 use slice::Response;
@@ -36,7 +41,7 @@ struct Replica {
 }
 
 pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), Failure> {
-    let volume = context.volume(name).await?;
+    let volume = keep_held(context, context.volume(name).await?, yes).await?;
     check(&volume)?;
     let name = &volume.name;
     // metad is read before the stores, so a snapshot that completes in between does not look lost.
@@ -60,7 +65,7 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
         .map_err(Failure::Unsafe)?;
     let has_advanced = |replica: &Replica| stale_head(&replica.has, head).is_none();
     if lost.is_empty() && replicas.iter().all(has_advanced) && earlier_run(&volume).is_none() {
-        if volume.reverted {
+        if volume.reverted || in_state(&volume, HoldState::Kept).next().is_some() {
             end_revert(context, &volume).await?;
         }
         print_success(
@@ -70,10 +75,7 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
         return Ok(());
     }
     context.dry_run(vec![accept(&volume, lost)]).await?;
-    let deleted = match lost_names.is_empty() {
-        true => "none".to_owned(),
-        false => lost_names.join(", "),
-    };
+    let deleted = list_or_none(&lost_names);
     if !yes {
         return Err(Failure::Unsafe(format!(
             "a replica of volume {name} has older data than metad has recorded. Snapshots that would be deleted: {deleted}. \
@@ -92,6 +94,60 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
     Ok(())
 }
 
+fn list_or_none(names: &[&str]) -> String {
+    match names.is_empty() {
+        true => "none".to_owned(),
+        false => names.join(", "),
+    }
+}
+
+/// Lets metad keep the held replicas that wait for the operator (rule B24), and returns the volume once it has.
+async fn keep_held(
+    context: &Context,
+    volume: VolumeView,
+    yes: bool,
+) -> Result<VolumeView, Failure> {
+    let images = in_state(&volume, HoldState::Operator).filter_map(|slice| slice.hold);
+    let Some(head) = images.map(|hold| hold.image.head).min() else {
+        return Ok(volume);
+    };
+    check_all_answer(&volume).map_err(Failure::Unsafe)?;
+    let (id, name) = (volume.id.to_string(), &volume.name);
+    if !yes {
+        let snapshots = context.client.snapshots(named(&id)).await?.list;
+        let lost = snapshots
+            .iter()
+            .filter(|s| !s.pending && s.generation >= head);
+        let deleted = list_or_none(&Vec::from_iter(lost.map(|s| s.name.as_str())));
+        return Err(Failure::Unsafe(format!(
+            "a reverted replica has the last copy of a part of volume {name}, and its old data can also replace newer \
+             data in its other parts. Snapshots that would be deleted: {deleted}. Add --yes to continue with the older data"
+        )));
+    }
+    let command = Command::ChangeVolume {
+        volume: volume.id,
+        change: VolumeChange::KeepHeld,
+    };
+    context.client.run::<()>(command).await?;
+    let is_kept = |v: &VolumeView| v.unverified.is_none() && !awaits_decision(v);
+    let kept = async || {
+        Ok(context
+            .client
+            .volumes(named(&id))
+            .await?
+            .list
+            .into_iter()
+            .find(is_kept))
+    };
+    let what = format!("metad to keep the reverted replica of volume {name}");
+    Ok(context.cluster().poll(&what, kept).await?)
+}
+
+/// Returns whether some data has no in-sync replica, and may get a held one.
+fn awaits_decision(volume: &VolumeView) -> bool {
+    volume.slices.iter().any(is_held) && fewest_copies(volume, |_| true) == 0
+}
+
 fn check(volume: &VolumeView) -> Result<(), Failure> {
     let name = &volume.name;
     if !volume.shows.is_empty() {
@@ -103,6 +159,17 @@ fn check(volume: &VolumeView) -> Result<(), Failure> {
     if volume.unverified.is_some() {
         return Err(Failure::error(format!(
             "volume {name} has not been verified since metad was restored; see `ubsctl volume explain {name}`"
+        )));
+    }
+    if awaits_decision(volume) {
+        return Err(Failure::error(format!(
+            "metad has not decided on the reverted replicas of volume {name}; see `ubsctl volume explain {name}`"
+        )));
+    }
+    if fewest_copies(volume, |_| true) == 0 {
+        return Err(Failure::error(format!(
+            "no store has a complete replica of some data of volume {name}; the volume may be newer than the image. \
+             Restore it from a backup"
         )));
     }
     check_all_answer(volume).map_err(Failure::Unsafe)
@@ -318,17 +385,21 @@ async fn ask(
     command: SliceCommand,
 ) -> Result<Response, Failure> {
     let address = storaged.address;
-    let reply = async {
-        let reply = pool
-            .request(storaged, Query::Slice(nsid, command.clone()))
-            .await;
-        reply.map_err(|fault| {
-            JobError::Failed(format!("{nsid} at {address} {}", pool.explain(fault)))
-        })
+    let reply = async || match pool
+        .request(storaged, Query::Slice(nsid, command.clone()))
+        .await
+    {
+        Ok(reply) => Ok(Some(reply)),
+        // A store releases a held slice shortly after metad has decided on it.
+        Err(OneShotError::Refused(Status::PATH_INACCESSIBLE)) => Ok(None),
+        Err(fault) => Err(JobError::Failed(format!(
+            "{nsid} at {address} {}",
+            pool.explain(fault)
+        ))),
     };
     let Reply { result, data } = context
         .cluster()
-        .with_timeout(&format!("the storaged at {address}"), reply)
+        .poll(&format!("the storaged at {address}"), reply)
         .await?;
     command
         .decode_response(result, &data)

@@ -7,10 +7,8 @@ use crate::apply::Step;
 use crate::apply::volume::check_size;
 use crate::command::Change;
 use crate::limits::VOLUME_BYTES_MAX;
-use crate::model::Volume;
-use crate::query::{bytes_at, shard_without};
+use crate::query::bytes_at;
 use crate::refusal::Refusal;
-use shardmap::map::VolumeMap;
 use shardmap::units::{BLOCK_BYTES, VolumeId};
 
 /// Refuses a size that no volume can have.
@@ -19,30 +17,17 @@ pub(super) fn check(name: &str, size_blocks: u64) -> Result<(), Refusal> {
     check_size(name, size_blocks.min(too_large) * u64::from(BLOCK_BYTES))
 }
 
-/// Returns the largest size up to `size_blocks` at which every shard has an in-sync replica. If that is less than
-/// `size_blocks`, the growth never finished, and no host has written beyond it.
-fn covered_size(volume: &Volume, size_blocks: u64) -> u64 {
-    let grown = VolumeMap {
-        size_blocks,
-        ..volume.map.clone()
-    };
-    let uncovered = shard_without(&grown, &volume.isr);
-    uncovered.map_or(size_blocks, |shard| {
-        u64::from(shard.0) * u64::from(grown.shape.shard_blocks)
-    })
-}
-
 impl Step<'_> {
     /// Grows the volume to `found_blocks`, which all in-sync slices cover. This does not wait for the other slices and
     /// ignores the space limits, because the volume may already have data there.
-    pub(super) fn adopt_size(&mut self, id: VolumeId, found_blocks: u64) {
+    pub(in crate::apply) fn adopt_size(&mut self, id: VolumeId, found_blocks: u64) {
         if found_blocks <= self.state.volumes[&id].map.size_blocks {
             return;
         }
         let level = self.state.level();
         let volume = self.state.volumes.get_mut(&id).expect("just verified");
         let target = volume.growing_to.unwrap_or(0).max(found_blocks);
-        let size_blocks = covered_size(volume, found_blocks);
+        let size_blocks = volume.covered_size(found_blocks);
         let has_grown = size_blocks > volume.map.size_blocks;
         volume.map.size_blocks = size_blocks;
         volume.growing_to = (target > size_blocks).then_some(target);

@@ -224,6 +224,8 @@ pub enum Entry {
     Stamp(Nsid, Stamp),
     /// The slice's `incomplete` flag was set or cleared.
     Incomplete(Nsid, bool),
+    /// The slice's `held` flag was set or cleared.
+    Held(Nsid, bool),
     /// An extent's map changed. The data that the entry refers to is already durable, or is in the same record.
     Extent(ExtentChange),
     /// Whole extents became zero and have no physical extent.
@@ -287,6 +289,7 @@ mod tag {
     pub(super) const WRITTEN_SAVED: u8 = 30;
     pub(super) const WRITTEN_CHUNK: u8 = 31;
     pub(super) const DATA: u8 = 32;
+    pub(super) const HELD: u8 = 35;
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -400,7 +403,9 @@ impl Entry {
             | Self::Reserved(_, number)
             | Self::LeafDropped(_, number) => out.extend_from_slice(&number.to_le_bytes()),
             Self::Stamp(_, stamp) => RawStamp::encode(stamp, out),
-            Self::Incomplete(_, on) => out.extend_from_slice(&u32::from(*on).to_le_bytes()),
+            Self::Incomplete(_, on) | Self::Held(_, on) => {
+                out.extend_from_slice(&u32::from(*on).to_le_bytes())
+            }
             Self::Extent(c) => out.extend_from_slice(
                 RawExtent {
                     generation: c.generation.into(),
@@ -451,6 +456,7 @@ impl Entry {
             Self::Epoch(nsid, _) => (tag::EPOCH, nsid.0),
             Self::Stamp(nsid, _) => (tag::STAMP, nsid.0),
             Self::Incomplete(nsid, _) => (tag::INCOMPLETE, nsid.0),
+            Self::Held(nsid, _) => (tag::HELD, nsid.0),
             Self::Extent(change) => (tag::EXTENT, change.nsid),
             Self::ZeroRun { nsid, .. } => (tag::ZERO_RUN, nsid.0),
             Self::Marked(nsid, ..) => (tag::MARKED, nsid.0),
@@ -502,11 +508,8 @@ impl Entry {
             tag::LEAF_DROPPED => Self::LeafDropped(nsid, number()?),
             tag::PAGES_ADDED => Self::PagesAdded(OverflowExtent::decode(body)?),
             tag::STAMP => Self::Stamp(nsid, RawStamp::decode(body)?),
-            tag::INCOMPLETE => match u32::from_le_bytes(body.try_into().map_err(length)?) {
-                0 => Self::Incomplete(nsid, false),
-                1 => Self::Incomplete(nsid, true),
-                _ => return Err(Corrupt::Value),
-            },
+            tag::INCOMPLETE => Self::Incomplete(nsid, decode_flag(body)?),
+            tag::HELD => Self::Held(nsid, decode_flag(body)?),
             tag::EXTENT => Self::Extent(decode_extent(nsid, body)?),
             tag::ZERO_RUN => {
                 let raw = RawZeroRun::ref_from_bytes(body).map_err(|_| Corrupt::Length)?;
@@ -575,6 +578,14 @@ fn decode_merge(nsid: Nsid, body: &[u8]) -> Result<Merge, Corrupt> {
         extent: raw.extent.get(),
         count: raw.count.get(),
     })
+}
+
+fn decode_flag(body: &[u8]) -> Result<bool, Corrupt> {
+    match u32::from_le_bytes(body.try_into().map_err(|_| Corrupt::Length)?) {
+        0 => Ok(false),
+        1 => Ok(true),
+        _ => Err(Corrupt::Value),
+    }
 }
 
 fn decode_extent(nsid: Nsid, body: &[u8]) -> Result<ExtentChange, Corrupt> {
@@ -729,6 +740,7 @@ pub(crate) mod test {
                 )
             }),
             any::<bool>().prop_map(|on| Entry::Incomplete(Nsid(1), on)),
+            any::<bool>().prop_map(|on| Entry::Held(Nsid(1), on)),
             change.prop_map(|(extent, physical, present, zero)| {
                 let (nsid, generation) = (1, 1);
                 Entry::Extent(ExtentChange {

@@ -87,7 +87,7 @@ struct Raw {
     stamp_seq: U64,
     stamp_in_sync: U64,
     stamp_members: U64,
-    flags: U32, // bit 0: incomplete; bit 1: the slice had no session when this was written
+    flags: U32, // bit 0: incomplete; bit 1: the slice had no session when this was written; bit 6: held
     reserved_b: U32,
     checksum_extents: [U32; 4], // reserved for block checksums: none = ffff ffff
     unfinished: [U32; 3],       // of the stamp
@@ -118,6 +118,7 @@ pub struct PageHead {
     pub stamp: Stamp,
     /// The slice must be resilvered before it may be trusted.
     pub incomplete: bool,
+    pub held: bool,
     /// The slice had no session when the page was written.
     pub closed: bool,
 }
@@ -168,7 +169,8 @@ pub struct PageImage(Vec<u8>);
 
 impl PageImage {
     pub fn new(store: [u8; 16], page: u32, checkpoint: u64, head: &PageHead) -> Self {
-        let flags = u32::from(head.incomplete) | u32::from(head.closed) << 1;
+        let flags =
+            u32::from(head.incomplete) | u32::from(head.closed) << 1 | u32::from(head.held) << 6;
         let raw = Raw {
             checksum: 0.into(),
             magic: MAGIC,
@@ -289,6 +291,7 @@ impl<'a> PageView<'a> {
                     .ok_or(Corrupt::Unknown)?,
             },
             incomplete: raw.flags.get() & 1 != 0,
+            held: raw.flags.get() & 64 != 0,
             closed: raw.flags.get() & 2 != 0,
         };
         Ok(Self { raw, head })
@@ -406,6 +409,7 @@ mod test {
                 unfinished: Unfinished::Restore,
             },
             incomplete: true,
+            held: false,
             closed: false,
         }
     }

@@ -47,8 +47,10 @@ const GROWN: u64 = 4;
 const S3_SLICES: u64 = 8;
 /// Feature: the journal may hold the entries for recovery by block, and has two copies of each record (J1 to J4).
 const CHECKSUM_JOURNAL: u64 = 16;
+/// Feature: the store was reverted at level 15 or later, so slices may be held (rule B20).
+const HELD_SLICES: u64 = 64;
 /// All features that this release knows.
-const FEATURES: u64 = CHECKSUMS | FAILED | GROWN | S3_SLICES | CHECKSUM_JOURNAL;
+const FEATURES: u64 = CHECKSUMS | FAILED | GROWN | S3_SLICES | CHECKSUM_JOURNAL | HELD_SLICES;
 
 /// The on-disk superblock. There are two copies. The valid copy with the larger `update` is current, and the next
 /// update overwrites the other one first.
@@ -114,6 +116,8 @@ pub struct Superblock {
     pub growths: u32,
     /// The metadata may describe slices of S3 replicas, which earlier releases would misread.
     pub s3_slices: bool,
+    /// Slices may be held.
+    pub held_slices: bool,
     /// Rules J1 to J4 apply, and releases up to 0.3 refuse the store. It is never cleared. In a running store, it is
     /// true only once it is durable in both copies of the superblock.
     pub checksum_journal: bool,
@@ -164,6 +168,7 @@ impl Superblock {
             geometry,
             growths: 0,
             s3_slices: false,
+            held_slices: false,
             checksum_journal: false,
             clean: true,
             untrusted_checksums: false,
@@ -195,7 +200,13 @@ impl Superblock {
         let grown = u64::from(self.growths > 0) * GROWN;
         let s3_slices = u64::from(self.s3_slices) * S3_SLICES;
         let journal = u64::from(self.checksum_journal) * CHECKSUM_JOURNAL;
-        checksums | grown | s3_slices | journal | (u64::from(!self.failed.is_empty()) * FAILED)
+        let held = u64::from(self.held_slices) * HELD_SLICES;
+        checksums
+            | grown
+            | held
+            | s3_slices
+            | journal
+            | (u64::from(!self.failed.is_empty()) * FAILED)
     }
 
     fn raw_failed(&self) -> [RawFailed; FAILED_EXTENTS_MAX] {
@@ -304,6 +315,7 @@ impl Superblock {
             geometry,
             growths,
             s3_slices: raw.features.get() & S3_SLICES != 0,
+            held_slices: raw.features.get() & HELD_SLICES != 0,
             checksum_journal: raw.features.get() & CHECKSUM_JOURNAL != 0,
             clean: raw.flags.get() & CLEAN != 0,
             all_checksummed: raw.flags.get() & ALL_CHECKSUMMED != 0,

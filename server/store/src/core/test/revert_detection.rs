@@ -1,8 +1,9 @@
 //! Tests of the open history, which detects that a store was reverted to an older image.
 
 use super::world::{Pending, STORE, World, clone_of, create, spec, write};
+use crate::core::errors::StoreFault;
 use crate::core::format::open_history::{OPEN_HISTORY_OFFSETS, OpenIdMatch};
-use crate::core::io::{Command, Event};
+use crate::core::io::{Command, Event, Local};
 use crate::core::revert_detection::RevertCheck;
 use shardmap::units::{Generation, Nsid, OpenId};
 
@@ -27,7 +28,22 @@ impl World {
             random: [7, 8],
             known: known.iter().map(|open_id| (STORE, *open_id)).collect(),
             retained: retained.map(|retained| retained.iter().copied().map(Nsid).collect()),
+            holds: false,
         });
+    }
+
+    fn begin_holding(&mut self) {
+        self.start_with_revert_check(RevertCheck {
+            random: [7, 8],
+            known: vec![(STORE, FOREIGN_ID)],
+            retained: None,
+            holds: true,
+        });
+    }
+
+    fn held_slices(&self) -> Vec<u32> {
+        let slices = self.core.slices().filter(|s| s.held);
+        slices.map(|s| s.spec.nsid.0).collect()
     }
 
     fn incomplete(&self) -> Vec<u32> {
@@ -114,6 +130,68 @@ fn a_reverted_store_opens_only_once_it_knows_which_slices_to_retain() {
     assert!(world.is_reverted());
     assert!(world.incomplete().is_empty());
     assert_eq!(world.core.slices().count(), 4);
+}
+
+const fn release(keep: bool) -> Command {
+    Command::Local(Local::Release { keep })
+}
+
+#[test]
+fn a_held_slice_is_neither_served_nor_changed_until_it_is_released() {
+    let mut world = stopped();
+    world.begin_holding();
+    world.settle();
+    world.step(Event::Stop);
+    world.settle();
+    world.open_store(&[FOREIGN_ID]);
+    assert!(!world.is_reverted() && world.incomplete().is_empty());
+    let (nsid, epoch) = (Nsid(3), shardmap::units::Epoch(9));
+    for command in [
+        Command::OpenSlice { epoch },
+        Command::ReadReplica(shardmap::units::Lba(0), Generation(1)),
+        Command::Local(Local::DropGeneration(Generation(1))),
+    ] {
+        assert_eq!(world.run(3, command), Err(StoreFault::Held { nsid }));
+    }
+    let clone = Nsid(4);
+    assert_eq!(
+        world.run(3, release(false)),
+        Err(StoreFault::HasClones { nsid, clone })
+    );
+    for (nsid, keep) in [(4, false), (3, false), (1, true)] {
+        world.ok(nsid, release(keep));
+    }
+    world.run(1, release(false)).unwrap_err();
+    world.lose_power(|| false);
+    world.open_store(&[FOREIGN_ID]);
+    assert_eq!(
+        (world.held_slices(), world.incomplete()),
+        (vec![2], vec![3])
+    );
+    assert_eq!(world.core.slices().count(), 3, "the clone is deleted");
+}
+
+#[test]
+fn a_power_cut_ends_no_hold_without_its_decision() {
+    for completions in 0..30 {
+        let cut = |world: &mut World| {
+            (0..completions).for_each(|_| _ = world.complete(0));
+            world.lose_power(|| false);
+            world.begin_holding();
+            world.settle();
+        };
+        let mut world = stopped();
+        world.begin_holding();
+        cut(&mut world);
+        assert_eq!(world.held_slices(), [1, 2, 3, 4]);
+        world.submit(1, release(true));
+        world.submit(2, release(false));
+        cut(&mut world);
+        let held = world.held_slices();
+        assert!(held.contains(&1) || world.core.marked_regions(1).len() == 4);
+        assert!(held.contains(&2) || world.incomplete() == [2]);
+        assert!(completions < 29 || held == [3, 4]);
+    }
 }
 
 /// Either the next open detects the revert again, or the affected slices are already incomplete.

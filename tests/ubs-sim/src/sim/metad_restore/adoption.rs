@@ -77,7 +77,7 @@ impl Sim {
             let slice = self
                 .with_store(store.real_id(), |it| it.slice(nsid))
                 .flatten();
-            let Some(slice) = slice.filter(|s| !s.incomplete) else {
+            let Some(slice) = slice.filter(|s| !s.incomplete && !s.held) else {
                 return false;
             };
             if backup.slices.contains_key(&nsid) || !slice.spec.s3 && !slice.spec.restoring {

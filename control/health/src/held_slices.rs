@@ -1,0 +1,70 @@
+//! Describes the replicas that a reverted store holds, and those with whose old data a volume continues.
+
+use crate::problem::Problem;
+use control_api::{Liveness, SliceView, VolumeView};
+use control_state::{HoldState, SliceHold};
+
+/// Returns whether metad has yet to decide on the replica of a reverted store.
+pub fn is_held(slice: &SliceView) -> bool {
+    slice.hold.is_some_and(SliceHold::is_undecided)
+}
+
+/// Iterates over the replicas in this state.
+pub fn in_state(volume: &VolumeView, state: HoldState) -> impl Iterator<Item = &SliceView> {
+    volume
+        .slices
+        .iter()
+        .filter(move |it| it.hold.is_some_and(|hold| hold.state == state))
+}
+
+/// Says what a held replica waits for, or that the volume has lost writes.
+pub(crate) fn problem(volume: &VolumeView, slice: &SliceView) -> Option<Problem> {
+    let (name, store) = (&volume.name, slice.store.real_id());
+    let (what, remedy) = match slice.hold?.state {
+        HoldState::Report => (
+            "its replica is held until its storaged reports it",
+            format!("if this lasts, see `ubsctl store show {store}`"),
+        ),
+        HoldState::OtherSlices => (
+            "its replica is held until metad has decided on the other reverted replicas",
+            "keep all stores of the volume online".into(),
+        ),
+        HoldState::NewerCopy => ("its replica is held until one with newer data answers", how_to_reach_newer_data(volume)),
+        HoldState::Verification => (
+            "its replica is held until all stores have reported and the volume is verified",
+            "start all servers, or run `ubsctl store give-up` for the stores that are permanently lost".into(),
+        ),
+        HoldState::Operator => (
+            "its replica is held, because it is the last copy of only a part of its data",
+            format!("continue with the old data: `ubsctl volume accept-reverted {name}`"),
+        ),
+        HoldState::Clones => (
+            "its replica is held while a clone on that store reads from it",
+            "if this lasts, run `ubsctl volume flatten` for the clone, or see `ubsctl store leftovers`".into(),
+        ),
+        HoldState::Kept => (
+            "had the last copy of some data, so the writes since that image are lost",
+            format!("run `ubsctl volume accept-reverted {name}`, and check the file system"),
+        ),
+    };
+    let server = &slice.server_name;
+    Some(Problem::new(
+        format!("{store} on {server} was reverted to an old image, and {what}"),
+        remedy,
+    ))
+}
+
+fn how_to_reach_newer_data(volume: &VolumeView) -> String {
+    let offline = volume
+        .slices
+        .iter()
+        .filter(|it| it.in_sync && it.liveness >= Liveness::Suspect);
+    let stores = Vec::from_iter(offline.map(|it| it.store.real_id().to_string())).join(" ");
+    if stores.is_empty() {
+        return "if this lasts, repair the other replicas, or copy the old data with `ubs-rescue export`".into();
+    }
+    format!(
+        "restore access to {stores}, or, if the newer data is permanently lost, detach the volume and run `ubsctl store \
+         give-up {stores} --yes`"
+    )
+}

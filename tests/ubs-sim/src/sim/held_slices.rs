@@ -1,0 +1,156 @@
+//! Reverts any subset of the main volume's disks, with up to two restores of metad (rules B20 to B26). Every store must
+//! open, the volume must recover, and only the shards of a replica that metad reports as kept may have old data.
+
+use crate::rare_paths::Rare;
+use crate::sim::Sim;
+use crate::sim::bay::Bay;
+use crate::sim::metad::VOLUME;
+use control_health::guards::reverted::check_all_answer;
+use control_state::{HoldState, VolumeChange};
+use reactor::sim::Prng;
+use shardmap::map::VolumeMap;
+use shardmap::units::{Lba, ReplicaId};
+use std::collections::{BTreeMap, BTreeSet};
+
+const HELD_SALT: u64 = 0x6865_6c64;
+
+/// Blocks with their values.
+type Sample = Vec<(u64, u64)>;
+
+/// What the operator has seen and done.
+#[derive(Default)]
+struct Outcome {
+    kept: BTreeSet<ReplicaId>,
+    has_accepted_mix: bool,
+}
+
+impl Sim {
+    /// Must be called when the main volume is the only one.
+    pub(crate) fn check_held_slices(&mut self) -> Option<()> {
+        let mut prng = Prng::new(self.world.now_ns() ^ HELD_SALT);
+        let old = self.write_sample()?;
+        let mut images = BTreeMap::new();
+        self.with_stopped_disks(|sim, bay| drop(images.insert(bay, sim.medium(bay).image())))?;
+        let map = self.main_volume().map.clone();
+        self.attach_and_read()?;
+        let new = self.write_sample()?;
+        if prng.chance(1, 2) {
+            self.snapshot_and_wait()?;
+        }
+        self.detach_and_wait()?;
+        if self.main_volume().map != map {
+            return self.attach_and_read(); // the images lack the slices of a move
+        }
+        images.retain(|_, _| prng.chance(2, 3));
+        let bays: BTreeSet<Bay> = images.keys().copied().collect();
+        let restores = prng.below(3) * u64::from(self.backups.is_some());
+        self.log_fault(format_args!(
+            "the disks {bays:?} are reverted, and metad is restored {restores} times"
+        ));
+        self.back_up();
+        self.stop_disks(&bays, |sim, bay| sim.revert_disk(bay, &images[&bay]))?;
+        let mut outcome = Outcome::default();
+        for _ in 0..restores {
+            if !self.replicas_in(HoldState::Kept).is_empty() {
+                break; // a restore would forget that, which is a known defect
+            }
+            self.restore_again();
+            self.rare.note(Rare::HeldAcrossRestore);
+            self.await_open_disks(&bays)?;
+        }
+        self.await_open_disks(&bays)?;
+        self.decide_held_slices(&mut outcome)?;
+        let is_reverted = |store| bays.contains(&self.bay_of(store));
+        let has_lost_shard = map
+            .existing_period()
+            .any(|shard| map.stores_of(shard).all(is_reverted));
+        self.require_that(
+            has_lost_shard || outcome.kept.is_empty(),
+            "no image is kept if all data has a newer copy",
+        )?;
+        self.expect_old_data(&map, &outcome, (old, new));
+        if !outcome.kept.is_empty() {
+            self.accept_reverted()?;
+            self.on_generations_found();
+        }
+        self.attach_and_read()?;
+        self.write_sample()?;
+        self.require_that(self.main_volume().holds.is_empty(), "no slice stays held")
+    }
+
+    fn replicas_in(&self, state: HoldState) -> Vec<ReplicaId> {
+        let holds = self.main_volume().holds.iter();
+        holds
+            .filter(|(_, it)| it.state == state)
+            .map(|(store, _)| *store)
+            .collect()
+    }
+
+    /// Returns whether a store holds its slice, or metad awaits its report.
+    pub(crate) fn has_held_slices(&self) -> bool {
+        let volume = self.main_volume();
+        volume
+            .slices_by_slot()
+            .any(|(_, store, nsid)| volume.is_held(store) || self.is_held(store, nsid))
+    }
+
+    pub(crate) fn is_held(&self, store: ReplicaId, nsid: shardmap::units::Nsid) -> bool {
+        let slice = self.with_store(store.real_id(), |it| it.slice(nsid));
+        slice.flatten().is_some_and(|it| it.held)
+    }
+
+    /// Waits for metad's decisions, and gives the operator's consent if metad asks for it.
+    fn decide_held_slices(&mut self, outcome: &mut Outcome) -> Option<()> {
+        let is_decided = |sim: &Self| {
+            let all_answer = || {
+                sim.volume_view(VOLUME)
+                    .is_some_and(|it| check_all_answer(&it).is_ok())
+            };
+            sim.main_volume().verified && !sim.has_held_slices() && all_answer()
+        };
+        self.await_step(
+            "metad decides on the held slices, or asks the operator",
+            |sim| is_decided(sim) || !sim.replicas_in(HoldState::Operator).is_empty(),
+        )?;
+        if !is_decided(self) {
+            self.change_main_volume(VolumeChange::KeepHeld);
+            outcome.has_accepted_mix = true;
+            self.rare.note(Rare::HeldSliceAccepted);
+            self.await_step("metad decides on the held slices", is_decided)?;
+        }
+        outcome.kept.extend(self.replicas_in(HoldState::Kept));
+        self.log(format_args!(
+            "kept: {:?}, with consent: {}",
+            outcome.kept, outcome.has_accepted_mix
+        ));
+        Some(())
+    }
+
+    /// Tells the oracle of the old values in the shards of kept replicas. After the operator's consent, the new ones
+    /// stay legal too, as if both had been written at once.
+    fn expect_old_data(
+        &mut self,
+        map: &VolumeMap,
+        outcome: &Outcome,
+        (old, new): (Sample, Sample),
+    ) {
+        for ((block, old), (_, new)) in old.into_iter().zip(new) {
+            let mut stores = map.stores_of(map.shape.shard_of(Lba(block)));
+            if !stores.any(|it| outcome.kept.contains(&it)) {
+                continue;
+            }
+            let values = [Some(old), outcome.has_accepted_mix.then_some(new)];
+            let writes = Vec::from_iter(
+                values
+                    .into_iter()
+                    .flatten()
+                    .map(|it| (it, self.oracle.tick())),
+            );
+            let completed = self.oracle.tick();
+            for (value, issued) in writes {
+                self.oracle.write_issued(block, value, issued);
+                self.oracle.write_completed(block, issued, completed, true);
+            }
+        }
+    }
+}
