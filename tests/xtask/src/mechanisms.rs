@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The heading of each table, and the models whose mechanisms the table lists.
-const TABLES: [(&str, &[&str]); 15] = [
+const TABLES: [(&str, &[&str]); 16] = [
     ("## Replication", &["ReplicatedShard", "ResilverRecovery"]),
     ("## Checksums and crash recovery", &["CrashIntegrity"]),
     ("## Held slices", &["HeldSlices"]),
