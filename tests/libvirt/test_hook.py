@@ -41,7 +41,7 @@ class HookTest(unittest.TestCase):
         hook.subprocess, hook.syslog = mock.Mock(run=self.ubsctl), mock.Mock()
         hook.time = mock.Mock(monotonic=lambda: self.now)
         self.now = 100.0
-        self.volumes: dict[str, Any] = {name: {"id": f"id-{name}", "hosts": []} for name in "abc"}
+        self.volumes: dict[str, Any] = {name: {"id": f"id-{name}", "hosts": [], "labels": {}} for name in "abc"}
         self.disks = nbd("a") + nbd("b")
         self.commands: list[str] = []
         self.failing: set[tuple[str, str]] = set()
@@ -49,12 +49,19 @@ class HookTest(unittest.TestCase):
     def ubsctl(self, command: list[str], **_: object) -> "subprocess.CompletedProcess[str]":
         self.commands.append(" ".join(command))
         verb = command[command.index("volume") + 1]
-        name, volume = next((name, v) for name, v in self.volumes.items() if command[-1] in (name, v["id"]))
+        if verb == "ls":
+            key, value = command[command.index("--label") + 1].split("=")
+            items = [{"name": name, **v} for name, v in self.volumes.items() if v["labels"].get(key) == value]
+            return subprocess.CompletedProcess(command, 0, json.dumps({"items": items}), "")
+        operand = command[command.index("--") + 1]
+        name, volume = next((name, v) for name, v in self.volumes.items() if operand in (name, v["id"]))
         # An attach that times out stays requested.
         if verb == "attach":
             volume["hosts"] = sorted({*volume["hosts"], command[command.index("--on") + 1]})
         if (verb, name) in self.failing:
             return subprocess.CompletedProcess(command, 4, "", json.dumps({"message": f"{verb} timed out"}))
+        if verb == "label":
+            volume["labels"].update([command[-1].split("=")])
         if verb == "detach":
             volume["hosts"] = sorted({*volume["hosts"]} - {command[command.index("--from") + 1]})
         device = f"nbd+unix:///{name}" if f"name='{name}'" in self.disks else f"/dev/ublkstor/{name}"
@@ -110,6 +117,26 @@ class HookTest(unittest.TestCase):
         self.start_incoming_qemu(error="volume b is not attached on the source")
         self.call("release")
         self.check_hosts("there", "", "there")
+
+    def test_a_guest_does_not_migrate_onto_an_attached_volume_with_the_name_of_its_disk(self) -> None:
+        # In the second round, the guest was restarted after the rename, and the names are swapped back.
+        for _ in range(2):
+            self.call("prepare", "release")
+            for volume in self.volumes.values():
+                volume["hosts"] = ["there"]
+            self.call("migrate", "prepare", "release")
+            self.volumes["b"], self.volumes["c"] = self.volumes["c"], self.volumes["b"]
+            self.call("migrate")
+            self.call("prepare", error="disk b was renamed to c")
+            self.call("release")
+            self.check_hosts("there", "there", "there")
+            self.volumes["a"]["hosts"] = self.volumes["b"]["hosts"] = []
+
+    def test_a_guest_starts_although_its_volume_cannot_be_labelled(self) -> None:
+        self.failing = {("label", "a")}
+        self.call("prepare")
+        self.check_hosts("here", "here", "")
+        self.assertIn("rename of a", hook.syslog.syslog.call_args.args[1])
 
     def test_a_migration_does_not_copy_a_volume_onto_itself(self) -> None:
         self.run_elsewhere()
