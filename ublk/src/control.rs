@@ -10,7 +10,7 @@ use crate::limits::{
     BLOCK_BYTES, BLOCK_SECTORS, CONTROL_ANSWER_SECONDS, IO_BYTES_MAX, IO_OPTIMAL_SHIFT,
     NODE_WAIT_MS, OPENER_WAIT_MS, RANGE_BYTES_MAX, RETRY_PAUSE_MS, SECTOR_BYTES, STOP_WAIT_MS,
 };
-use crate::openers::find_opener;
+use crate::openers::{Use, find_use};
 use crate::sys::{CallFault, ControlRing};
 use crate::uapi::{self, CtrlCmd, DevInfo, Params};
 use reactor::Errno;
@@ -317,11 +317,13 @@ impl Control {
         if self.info(device)?.flags & uapi::F_SAFE_STOP_DEV != 0 {
             return Ok(());
         }
-        let search = || match find_opener(&block_path(device)).map_err(|e| errno_of(&e)) {
-            Ok(None) => Ok(()),
-            Ok(Some(pid)) => Err(ControlError::OpenedBy { device, pid }),
-            Err(errno) => Err(ControlError::OpenersUnknown { device, errno }),
-        };
+        let search =
+            || match find_use(Path::new("/proc"), &block_path(device)).map_err(|e| errno_of(&e)) {
+                Ok(None) => Ok(()),
+                Ok(Some(Use::Descriptor { pid })) => Err(ControlError::OpenedBy { device, pid }),
+                Ok(Some(Use::Lock | Use::NewOpen)) => Err(ControlError::InUse { device }),
+                Err(errno) => Err(ControlError::OpenersUnknown { device, errno }),
+            };
         // A search is too expensive for polling.
         search().or_else(|_| {
             std::thread::sleep(Duration::from_millis(OPENER_WAIT_MS));

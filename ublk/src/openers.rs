@@ -1,8 +1,9 @@
 //! Finds the processes that have a device open, by their descriptors in `/proc`. Before Linux 7.0 the driver reports
 //! only exclusive users, and QEMU is not one.
 
-use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, inotify, statx};
 use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
 /// The type, the major number and the minor number of a device node. A container may have its own node for a device, so
@@ -15,6 +16,56 @@ type Identity = (FileType, u32, u32);
 /// warning if it had to skip any. It reads all of `/proc`, so never call it from a reactor thread.
 pub fn find_opener(node: &Path) -> io::Result<Option<u32>> {
     find_in(Path::new("/proc"), node)
+}
+
+/// The evidence that a device is in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Use {
+    Descriptor {
+        pid: u32,
+    },
+    /// A process has locked the node, as QEMU does. That shows even if the process may not be inspected.
+    Lock,
+    /// A process has opened the node during the search, which may already have passed that process.
+    NewOpen,
+}
+
+/// Like [`find_opener`], but also notices users of this node whose descriptors the search misses. `proc` is `/proc`
+/// except in tests.
+pub(crate) fn find_use(proc: &Path, node: &Path) -> io::Result<Option<Use>> {
+    if !node.try_exists()? {
+        return Ok(None);
+    }
+    // Other programs can exhaust the inotify instances, which must not prevent every detach.
+    let opens = watch_opens(node).inspect_err(|error| {
+        tracing::warn!(device = %node.display(), %error, "cannot watch the device for new users; raise the limits in fs.inotify");
+    });
+    if let Some(pid) = find_in(proc, node)? {
+        return Ok(Some(Use::Descriptor { pid }));
+    }
+    if is_locked(proc, node)? {
+        return Ok(Some(Use::Lock));
+    }
+    let event_bytes = opens.map_or(Ok(0), rustix::io::ioctl_fionread)?;
+    Ok((event_bytes > 0).then_some(Use::NewOpen))
+}
+
+fn watch_opens(node: &Path) -> io::Result<OwnedFd> {
+    let events = inotify::init(inotify::CreateFlags::CLOEXEC)?;
+    inotify::add_watch(&events, node, inotify::WatchFlags::OPEN)?;
+    Ok(events)
+}
+
+fn is_locked(proc: &Path, node: &Path) -> io::Result<bool> {
+    let found = statx(CWD, node, AtFlags::empty(), StatxFlags::INO)?;
+    let inode = format!(
+        "{:02x}:{:02x}:{}",
+        found.stx_dev_major, found.stx_dev_minor, found.stx_ino
+    );
+    match std::fs::read_to_string(proc.join("locks")) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false), // mounted with `subset=pid`
+        locks => Ok(locks?.split_whitespace().any(|field| field == inode)),
+    }
 }
 
 fn find_in(proc: &Path, node: &Path) -> io::Result<Option<u32>> {
@@ -69,6 +120,36 @@ fn identity(path: &Path) -> io::Result<Identity> {
 #[cfg(test)]
 mod test {
     use super::*;
+    use rustix::fs::{FlockOperation, Mode, flock, mknodat};
+    use std::fs::File;
+
+    #[test]
+    fn a_lock_reveals_a_process_that_cannot_be_inspected() {
+        // As in `/dev`, and unlike on Btrfs, a file here has the device number of its file system.
+        let proc = tempfile::tempdir_in("/dev/shm").unwrap();
+        let (proc, node) = (proc.path(), proc.path().join("node"));
+        std::os::unix::fs::symlink("/proc/locks", proc.join("locks")).unwrap();
+        let user = File::create(&node).unwrap();
+        assert_eq!(find_use(proc, &node).unwrap(), None);
+        flock(&user, FlockOperation::LockShared).unwrap();
+        assert_eq!(find_use(proc, &node).unwrap(), Some(Use::Lock));
+    }
+
+    #[test]
+    fn a_process_that_opens_the_device_behind_the_search_is_noticed() {
+        let proc = tempfile::tempdir().unwrap();
+        let (node, locks) = (proc.path().join("node"), proc.path().join("locks"));
+        File::create(&node).unwrap();
+        // The pipe pauses the search after it has passed all processes.
+        mknodat(CWD, &locks, FileType::Fifo, Mode::RWXU, 0).unwrap();
+        let path = node.clone();
+        let user = std::thread::spawn(move || {
+            let _pause = File::create(locks).unwrap();
+            File::open(path).unwrap()
+        });
+        assert_eq!(find_use(proc.path(), &node).unwrap(), Some(Use::NewOpen));
+        user.join().unwrap();
+    }
 
     #[test]
     fn only_the_process_with_a_descriptor_of_the_device_is_found() {
