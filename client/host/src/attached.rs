@@ -173,6 +173,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             Request::Ticket(ticket) => {
                 self.volumes_mut().set_ticket(io, volume, ticket);
             }
+            Request::Fence => self.volumes_mut().fence(io, volume),
             Request::FenceIfStalled { timeout_ms } => self.fence_if_stalled(io, volume, timeout_ms),
             Request::CheckReclaim {
                 timeout_ms,

@@ -15,6 +15,7 @@ use control_api::host::{HeldVolume, HostServer, HostState, SOCKET};
 use control_api::identity_file::IdentityFile;
 use control_api::wall_clock::unix_ms;
 use control_api::{ReportContents, Reporter, VolumeHealth, VolumeReport};
+use control_state::desired_state::lineage_of;
 use control_state::{DesiredAttachment, HostId, NewHost, VolumeChange};
 use daemon::identity::Identity;
 use daemon::service;
@@ -159,6 +160,7 @@ impl Control {
                     let usable = self.config.usable_reactors(update.level, update.host_count, update.volumes.len());
                     self.host.use_reactors(usable);
                     self.step(id, Event::Policy(update.policy)).await;
+                    self.step(id, Event::Lineage(lineage_of(update.index))).await;
                     self.desired = update.volumes;
                     self.keep_used_leftovers().await?;
                     self.readiness.borrow_mut().on_desired(&self.desired);
@@ -417,6 +419,7 @@ impl Control {
             }
             Event::Volume(..)
             | Event::Policy(_)
+            | Event::Lineage(_)
             | Event::Certificate(_)
             | Event::Rates(_)
             | Event::Due

@@ -20,6 +20,8 @@ pub enum Event {
     Desired(Vec<DesiredAttachment>),
     /// metad's policy for the data path. It precedes the desired state with which it arrives.
     Policy(DataPathPolicy),
+    /// metad's lineage, as [`Epoch::lineage`] counts it. It precedes the desired state with which it arrives.
+    Lineage(u64),
     /// The host has its first or a new certificate. The number differs from that of the previous one.
     Certificate(u64),
     /// The time that [`crate::Host::next_due`] returned has come.
@@ -213,6 +215,8 @@ pub enum Request {
     CheckMembers,
     /// The limits on IOPS and bandwidth. A new attachment has none.
     Limits(RateLimits),
+    /// Fail the device, which is still in use after a forced detach.
+    Fence,
     /// Fail the device if an IO request or the detach has waited this long. metad has ended the attachment.
     FenceIfStalled {
         timeout_ms: u64,

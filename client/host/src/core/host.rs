@@ -1,6 +1,7 @@
 //! The host's state machine. It compares metad's desired state with the volumes that are attached, and decides when to
 //! attach, retry, take over and detach.
 
+mod forced_detach;
 mod reclaim;
 mod vm_disks;
 
@@ -30,6 +31,8 @@ const STALL_CHECK_MS: u64 = 10_000;
 pub struct Host {
     reactors: NonZeroUsize,
     desired: BTreeMap<VolumeId, DesiredAttachment>,
+    /// The lineage of metad that `desired` belongs to.
+    lineage: Option<u64>,
     volumes: BTreeMap<VolumeId, VolumeState>,
     /// Volumes that may have a device of an earlier process. The list is kept until metad has sent the desired state.
     leftovers: Vec<VolumeId>,
@@ -57,6 +60,7 @@ impl Host {
         Self {
             reactors,
             desired: BTreeMap::new(),
+            lineage: None,
             volumes: BTreeMap::new(),
             leftovers,
             in_use: BTreeSet::new(),
@@ -95,6 +99,7 @@ impl Host {
                 self.on_desired(now, desired, out);
                 self.check_stalls(now, out);
             }
+            Event::Lineage(lineage) => self.lineage = Some(lineage),
             Event::Policy(policy) => self.security.on_policy(policy),
             Event::Certificate(certificate) => self.security.on_certificate(certificate),
             Event::Due => self.on_due(now, out),
@@ -263,7 +268,9 @@ impl Host {
     }
 
     fn on_desired(&mut self, now: Moment, desired: Vec<DesiredAttachment>, out: &mut Vec<Effect>) {
-        self.desired = desired.into_iter().map(|d| (d.volume, d)).collect();
+        let desired = desired.into_iter().map(|d| (d.volume, d)).collect();
+        let previous = std::mem::replace(&mut self.desired, desired);
+        self.find_forced_detaches(&previous);
         for volume in std::mem::take(&mut self.leftovers) {
             if !self.begin_reclaim(volume, out) {
                 self.clear_unless_listed(volume, out);
@@ -657,7 +664,10 @@ impl Host {
                 state.note.clone_from(&reason);
                 state.no_device = Some(reason);
             }
-            VolumeEvent::DetachRefused(reason) => self.on_detach_refused(now, volume, reason),
+            VolumeEvent::DetachRefused(reason) => {
+                self.on_detach_refused(now, volume, reason);
+                self.fence_if_force_detached(volume, out);
+            }
             VolumeEvent::Detached if matches!(state.stage, Stage::Standby) => {
                 self.on_gone(now, volume, out);
             }

@@ -12,6 +12,7 @@ use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{Epoch, MembershipSeq, Moment, Nsid, ReplicaId, ServerId, VolumeId};
 use std::num::NonZeroUsize;
 
+mod forced_detach;
 mod placement;
 mod planned_stop;
 mod rate_limit;

@@ -76,6 +76,8 @@ pub(crate) struct Attachment {
     pub(crate) full_stores: BTreeSet<ReplicaId>,
     /// The device returns errors, regardless of the state of the stores.
     pub(crate) failed: bool,
+    /// metad has ended the attachment on purpose, and not by a restore.
+    pub(crate) is_force_detached: bool,
     /// When the host next checks for stalled requests, once metad has ended the attachment.
     pub(crate) stall_check: Option<Moment>,
 }
@@ -96,6 +98,7 @@ impl Attachment {
             slow_stores: BTreeSet::new(),
             full_stores: BTreeSet::new(),
             failed: false,
+            is_force_detached: false,
             stall_check: None,
         }
     }

@@ -519,6 +519,14 @@ impl Volumes {
             .any(|since| since.plus_ms(timeout_ms) <= now);
         if is_stalled {
             tracing::error!(%volume, timeout_ms, "a request or the detach has timed out, and metad has ended the attachment");
+            self.fence(io, volume);
+        }
+    }
+
+    /// Fails a volume whose attachment has ended. Does nothing for an unknown volume, or for a view, whose data cannot
+    /// become outdated.
+    pub fn fence(&mut self, io: &mut dyn Driver, volume: VolumeId) {
+        if self.replicator(volume).is_some() {
             let slot = self.by_id[&volume];
             self.close_space_queue(io, slot);
             self.step(io, slot, Event::Fence);

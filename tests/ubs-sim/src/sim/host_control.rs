@@ -6,7 +6,7 @@ use crate::sim::Sim;
 use crate::sim::guest::GUEST_DISK;
 use crate::sim::metad::{MetadRequest, Purpose, VOLUME, host_index};
 use crate::sim::task::{CriticalMoment, FaultEnd, Party, Task};
-use control_state::desired_state::{attachments_of_host, policy_of_host};
+use control_state::desired_state::{attachments_of_host, lineage_of, policy_of_host};
 use control_state::{Command, Reply, VolumeChange};
 use host::{Effect, Event, PairCall, Request, VolumeEvent};
 use shardmap::grant::AttachGrant;
@@ -84,6 +84,8 @@ impl Sim {
         {
             self.rare.note(Rare::EndedAndWanted);
         }
+        let lineage = lineage_of(self.hosts[index].seen_index);
+        self.step_host(index, Event::Lineage(lineage));
         self.step_host(index, Event::Desired(desired));
     }
 
@@ -210,6 +212,7 @@ impl Sim {
                 | Request::KeepSlowReplicas(_)
                 | Request::CheckMembers
                 | Request::Limits(_)
+                | Request::Fence
                 | Request::FenceIfStalled { .. }
                 | Request::CheckReclaim { .. }
                 | Request::Ticket(_),

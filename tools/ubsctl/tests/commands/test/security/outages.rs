@@ -46,6 +46,16 @@ fn a_holder_that_was_detached_by_force_gets_io_errors() {
     until("a write fails", || export.write(0, 2).is_err());
 }
 
+#[test]
+fn a_holder_that_was_detached_by_force_cannot_read_even_without_security() {
+    let cluster = DevCluster::start("--metads 1 --storageds 1");
+    cluster.ok("volume create data --size 4MiB --replicas 1 --wait");
+    let mut export = Export::attach(&cluster, "data");
+    export.read(0).unwrap();
+    cluster.ok("volume force-detach data --yes");
+    until("a read fails", || export.read(0).is_err());
+}
+
 /// Writes a script that runs a daemon with its wall clock set to the start of a year.
 fn program_in_year(directory: &Path, program: &str, year: u32) {
     let arch = std::env::consts::ARCH;
