@@ -104,6 +104,7 @@ struct ScrubReport @0xdde2177779d96893 {
   passedUnixMs @1 :UInt64;
   badBlocks @2 :UInt64;
   initial @3 :Bool; # the upgraded store may still have blocks without a checksum
+  rechecking @4 :Bool; # the counts of corrupt and lost blocks may be too low
 }
 
 struct VolumeReport @0x84a909f90ee0dec3 {

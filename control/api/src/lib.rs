@@ -345,6 +345,9 @@ pub struct ScrubReport {
     pub bad_blocks: u64,
     /// The store has gained the checksum journal, but no pass has shown yet that all its blocks have checksums.
     pub initial: bool,
+    /// The store has not yet read the corrupt and lost blocks that it had recorded, so its counts may be too low.
+    #[serde(skip)]
+    pub rechecking: bool,
 }
 
 /// The state of a volume as its holder reports it. The holder is a clientd, or a storaged that runs an offline

@@ -280,6 +280,7 @@ impl Slices {
             if let Some(healing) = healing {
                 self.store_stats[index].publish_corrupt(healing, index, store);
             }
+            self.store_stats[index].publish_recheck(store.is_rechecking());
             let outvoted = healing.map_or(0, |h| h.outvoted_blocks(index));
             self.store_stats[index].publish_outvoted(outvoted);
             if !self.s3_slices.is_empty() {

@@ -67,6 +67,8 @@ struct ScrubStats {
     damaged_metadata: AtomicU64,
     overdue: AtomicBool,
     initial: AtomicBool,
+    /// False until the reactor has published the damage that the store had recorded before it opened.
+    rechecked: AtomicBool,
     outvoted_blocks: AtomicU64,
 }
 
@@ -199,6 +201,16 @@ impl StoreStats {
 
     pub fn needs_initial_scrub(&self) -> bool {
         self.scrub.initial.load(Ordering::Relaxed)
+    }
+
+    /// Publishes whether the recheck runs. The reactor calls it after [`Self::publish_corrupt`].
+    pub(crate) fn publish_recheck(&self, is_running: bool) {
+        self.scrub.rechecked.store(!is_running, Ordering::Release);
+    }
+
+    /// Returns whether a later call of [`Self::corrupt_slices`] may lack damage that the store has recorded.
+    pub fn is_rechecking(&self) -> bool {
+        !self.scrub.rechecked.load(Ordering::Acquire)
     }
 
     /// Returns how often the store has found damaged metadata since it began to open.

@@ -226,6 +226,7 @@ fn scrub_report(stats: &StoreStats, passes: &mut Passes) -> ScrubReport {
         passed_unix_ms: passes.last_unix_ms,
         bad_blocks,
         initial: stats.needs_initial_scrub(),
+        rechecking: stats.is_rechecking(),
     }
 }
 

@@ -140,6 +140,11 @@ impl Store {
         self.counters.scrub
     }
 
+    /// Returns whether the scrub has yet to find the damage again that the store had recorded before it opened.
+    pub const fn is_rechecking(&self) -> bool {
+        self.core.is_rechecking()
+    }
+
     /// Returns whether the store has gained the checksum journal, but may still serve blocks without a checksum.
     pub fn needs_initial_scrub(&self) -> bool {
         self.core.needs_initial_scrub()

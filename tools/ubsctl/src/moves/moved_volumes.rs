@@ -3,15 +3,18 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::count_of;
-use control_api::{MoveStage, MoveView, VolumeView};
+use crate::lookup::named;
+use crate::output::{Format, count_of, eprint_line};
+use control_api::{Liveness, MoveStage, MoveView, VolumeView};
 use control_health::copies::lost_blocks;
 use control_state::Phase;
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// The maximum number of volumes that the error names.
 const LISTED_MAX: usize = 5;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Each volume, with the most blocks that were reported as lost during its moves.
 #[derive(Default)]
@@ -45,8 +48,59 @@ impl MovedVolumes {
         Ok(())
     }
 
+    /// Returns whether the counts of an in-sync replica are incomplete, because its storaged or metad's leader has just
+    /// started. A store that has failed or is offline does not count.
+    async fn lacks_counts(&self, context: &Context) -> Result<bool, Failure> {
+        let mut stores = context.client.stores(named("")).await?.list;
+        stores.retain(|store| {
+            store
+                .report
+                .as_ref()
+                .is_none_or(|report| report.scrub.rechecking)
+        });
+        if stores.is_empty() {
+            return Ok(false);
+        }
+        let volumes = context.client.volumes(named("")).await?.list;
+        let moved = volumes
+            .iter()
+            .filter(|v| self.0.contains_key(&v.id) && v.phase != Phase::Deleting);
+        Ok(moved.flat_map(|v| &v.slices).any(|slice| {
+            slice.in_sync
+                && matches!(slice.liveness, Liveness::Online | Liveness::Unknown)
+                && stores.iter().any(|store| store.id == slice.store.real_id())
+        }))
+    }
+
+    /// Waits until metad has the counts of unreadable blocks from the in-sync stores of the volumes.
+    async fn until_counted(&self, context: &Context) -> Result<(), Failure> {
+        if !self.lacks_counts(context).await? {
+            return Ok(());
+        }
+        if context.format == Format::Table {
+            eprint_line("waiting for the stores to report corrupt blocks after a restart");
+        }
+        let poll = async {
+            while self.lacks_counts(context).await? {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Ok(())
+        };
+        let ended = context
+            .interrupts
+            .during(tokio::time::timeout(context.timeout, poll))
+            .await;
+        ended.and_then(Result::ok).unwrap_or_else(|| {
+            Err(Failure::StillRunning(
+                "the moves are complete, but a store has not reported its corrupt blocks yet; check the health with \
+                 `ubsctl status` later".into(),
+            ))
+        })
+    }
+
     /// Fails if one of the volumes has unreadable blocks, or had lost blocks during its move.
     pub(crate) async fn check_readable(self, context: &Context) -> Result<(), Failure> {
+        self.until_counted(context).await?;
         let mut unreadable = Vec::new();
         for (id, lost) in self.0 {
             let volume = context.volume_by_id(id).await?;

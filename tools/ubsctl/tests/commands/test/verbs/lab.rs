@@ -16,6 +16,7 @@ use testcluster::metad::{Metad, single_member};
 use testcluster::mock::{self, HostEvent};
 use testcluster::{block_on, free_address};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use uuid::Uuid;
 
 /// A cluster with three servers and the host `h1`, whose mock daemons follow metad's desired state at once. The host
@@ -23,6 +24,8 @@ use uuid::Uuid;
 pub(super) struct Lab {
     pub(super) address: String,
     pub(super) dir: TempDir,
+    /// While this is true, the corrupt server reports a recheck instead of its lost blocks.
+    pub(super) rechecking: watch::Sender<bool>,
     stop: Option<tokio::sync::oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
@@ -65,6 +68,7 @@ impl Lab {
         let data = dir.path().join("metad");
         let (sender, address) = std::sync::mpsc::channel();
         let (stop, stopped) = tokio::sync::oneshot::channel();
+        let (rechecking, is_rechecking) = watch::channel(false);
         let thread = std::thread::spawn(move || {
             block_on(Box::pin(async {
                 // The port stays bound while metad restarts, because binding it again could fail.
@@ -99,7 +103,12 @@ impl Lab {
                 };
                 if extra == Some(Extra::CorruptServer) {
                     let (server, store) = mock::register_server(&client, 4).await;
-                    tokio::task::spawn_local(report_lost_blocks(client.clone(), server, store));
+                    tokio::task::spawn_local(report_lost_blocks(
+                        client.clone(),
+                        server,
+                        store,
+                        is_rechecking,
+                    ));
                 }
                 mock::register_host(&client, 9, "absent").await;
                 let host = mock::register_host(&client, 8, "h1").await;
@@ -119,6 +128,7 @@ impl Lab {
         Self {
             address,
             dir,
+            rechecking,
             stop: Some(stop),
             thread: Some(thread),
         }
@@ -219,10 +229,18 @@ impl Drop for Lab {
 }
 
 /// Creates and deletes the slices of a server, and reports three lost blocks in each.
-async fn report_lost_blocks(client: MetadClient, server: ServerId, store: StoreId) {
+async fn report_lost_blocks(
+    client: MetadClient,
+    server: ServerId,
+    store: StoreId,
+    mut rechecking: watch::Receiver<bool>,
+) {
     let reports = client.reporter(Reporter::Server(server));
     let mut after = 0;
-    while let Ok(desired) = client.watch_slices(server, after).await {
+    while let Ok(desired) = tokio::select! {
+        desired = client.watch_slices(server, after) => desired,
+        Ok(()) = rechecking.changed() => client.watch_slices(server, 0).await,
+    } {
         after = desired.index;
         let mut report = StoreReport {
             store,
@@ -243,6 +261,9 @@ async fn report_lost_blocks(client: MetadClient, server: ServerId, store: StoreI
                 corrupt_blocks: 0,
                 lost_blocks: 3,
             });
+        }
+        if *rechecking.borrow() {
+            (report.scrub.rechecking, report.corrupt_slices) = (true, Vec::new());
         }
         reports.change(|contents| contents.stores = vec![report]);
     }

@@ -1,7 +1,7 @@
 //! Tests that a command which waits for a move exits with code 1 if the moved volume has unreadable blocks.
 
 use super::lab::Lab;
-use std::io::{BufRead as _, BufReader, Read as _};
+use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
 /// The third store of the lab is nearly full, so no replica moves there.
@@ -53,8 +53,13 @@ fn wait_for_drain<const N: usize>(lab: &Lab, number: u32, lines: [&str; N]) -> [
     lab.degrade("v", NOT_A_MEMBER);
     lab.until(|| ok(lab, "volume show v -o json").contains(r#""leaving": true"#));
     lab.degrade("v", number);
-    waiting.map(|(mut child, mut stderr, mut text)| {
-        stderr.read_to_string(&mut text).unwrap();
+    waiting.map(|(mut child, stderr, mut text)| {
+        for line in stderr.lines() {
+            text += &line.unwrap();
+            if text.contains("to report corrupt blocks") {
+                lab.rechecking.send_replace(false);
+            }
+        }
         (child.wait().unwrap().code().unwrap(), text)
     })
 }
@@ -89,6 +94,16 @@ fn a_move_fails_if_only_the_replica_that_left_reported_lost_blocks() {
     ];
     let results = wait_for_drain(&lab, 4, lines);
     results.into_iter().for_each(assert_reports_blocks);
+}
+
+#[test]
+fn a_drain_waits_until_a_restarted_store_has_found_its_lost_blocks_again() {
+    let lab = lab_with_volume(2, "s2");
+    until_blocks_are_lost(&lab);
+    lab.rechecking.send_replace(true);
+    lab.until(|| !ok(&lab, "volume show v -o json").contains(r#""lostBlocks": 3"#));
+    let [result] = wait_for_drain(&lab, 1, ["server drain s1 --wait"]);
+    assert_reports_blocks(result);
 }
 
 #[test]
