@@ -82,6 +82,7 @@ struct NewToken {
   name @1 :Text;             # empty: any unused name
   member @2 :UInt64;         # for the role metad; otherwise 0
   validS @3 :UInt64;
+  onlyIfOffline @4 :Bool;    # the token cannot replace a daemon that is online at the join
 }
 
 struct Issued {

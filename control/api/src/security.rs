@@ -116,6 +116,8 @@ pub struct NewToken {
     pub member: u64,
     /// The lifetime in seconds. For the role metad, it is shortened to 10 minutes.
     pub valid_s: u64,
+    /// Whether metad refuses the join while a daemon of this role and name is online.
+    pub only_if_offline: bool,
 }
 
 /// The certificates that metad has issued for a public key.

@@ -4,7 +4,7 @@
 use crate::LeaderView;
 use crate::access::Caller;
 use control_api::{
-    DataPathPeer, HostSecrets, Liveness, PlaintextDataPeer, Report, Reporter, Secret,
+    DataPathPeer, HostSecrets, Liveness, PlaintextDataPeer, Question, Report, Reporter, Secret,
 };
 use control_state::{
     Command, Host, HostId, KeyId, Refusal, RefusalCode, Role, SecurityChange, SecurityMode, State,
@@ -38,6 +38,41 @@ pub fn recovered_revocations(state: &State, who: Caller, report: &Report) -> Opt
         revoked,
         is_last: lost.next().is_none(),
     }))
+}
+
+/// Returns why a request must wait, if a restore of metad may have lost the revocation of its caller, and no server has
+/// reported the revocations yet. Otherwise a revoked administrator could delete volumes, or obtain a new identity.
+///
+/// The daemons are exempt because the recovery needs them, and root because it cannot be revoked. The wait also ends if
+/// all servers are silent or a new one has joined, because an administrator must be able to replace lost servers.
+pub fn awaited_revocations(
+    view: &LeaderView<'_>,
+    who: Caller,
+    question: &Question,
+) -> Option<&'static str> {
+    let state = view.state;
+    let Caller::Certified(own) = who else {
+        return None;
+    };
+    let may_be_revoked =
+        !own.role.is_daemon() && !own.uuid.is_nil() && own.serial <= state.restored_unix_ms();
+    let is_change_or_secret = matches!(
+        question,
+        Question::Command { .. } | Question::Token(_) | Question::Rekey | Question::HostSecrets(_)
+    );
+    let is_running = |id: &_| !view.health.is_silent(view.now, Reporter::Server(*id));
+    let must_wait = may_be_revoked
+        && is_change_or_secret
+        && state.security().mode == SecurityMode::Required
+        && state.servers.keys().any(is_running)
+        && state
+            .servers
+            .values()
+            .all(|server| state.awaits_revocations_of(server.uuid));
+    must_wait.then_some(
+        "metad was restored, and no storage server has reported the revoked identities yet; try again, or run \
+         the command as root on a member of metad",
+    )
 }
 
 fn derive_secrets(ring: &KeyRing, host: &Host) -> Vec<HostSecrets> {

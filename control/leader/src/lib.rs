@@ -34,6 +34,7 @@ mod full_stores;
 mod health_reports;
 mod held_slices;
 mod inventories;
+mod join_admission;
 mod listings;
 mod lost_history;
 mod maintenance_mode;

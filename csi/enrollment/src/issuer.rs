@@ -137,6 +137,7 @@ impl<'a> Issuer<'a> {
             name: name.to_owned(),
             member: 0,
             valid_s: TOKEN_VALID_S,
+            only_if_offline: false, // Kubernetes has authenticated the node
         };
         let token = self.client.token(new).await?;
         let issued = self

@@ -99,6 +99,7 @@ pub(crate) const fn for_member(member: u64) -> NewToken {
         name: String::new(),
         member,
         valid_s: MEMBER_VALID_S,
+        only_if_offline: false,
     }
 }
 
@@ -109,6 +110,7 @@ impl Args {
             name: String::new(),
             member: 0,
             valid_s: self.hours.map_or(VALID_S, |hours| hours * 3_600),
+            only_if_offline: !self.force,
         };
         match (role, &self.name) {
             (Role::Metad, _) if self.hours.is_some() => {

@@ -244,6 +244,7 @@ fn questions_and_changes_of_security_need_their_roles() {
             name: String::new(),
             member: 0,
             valid_s: 1,
+            only_if_offline: false,
         })
     };
     let certificate = |uuid| Question::Certificate {

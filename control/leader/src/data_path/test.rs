@@ -65,6 +65,18 @@ fn a_server_is_believed_once_after_a_restore_and_only_about_older_certificates()
 }
 
 #[test]
+fn an_administrator_does_not_wait_for_the_revocations_of_lost_servers() {
+    let ((mut it, _), health) = (secured(), HealthReports::new(10, 30));
+    it.run(Command::Security(SecurityChange::Require { force: true }));
+    it.run(Command::BeginLineage { lineage: 2 });
+    let admin = certified(Role::Admin, 50);
+    let waits = |now_ms| {
+        awaited_revocations(&view(&it.state, &health, now_ms), admin, &Question::Rekey).is_some()
+    };
+    assert_eq!([9, 10].map(waits), [true, false]);
+}
+
+#[test]
 fn security_is_not_required_while_a_storaged_has_plaintext_peers() {
     let ((mut it, _), mut health) = (secured(), HealthReports::new(10, 30));
     it.run(standard_host(1));

@@ -4,6 +4,7 @@ use super::audit::{AuditLine, Origin, is_audited};
 use super::node::Node;
 use control_api::{Answer, Question};
 use control_leader::access::{Caller, Denial, may};
+use control_leader::data_path::awaited_revocations;
 use control_state::{Reply, Role, SecurityChange};
 use std::rc::Rc;
 
@@ -95,7 +96,13 @@ impl Node {
             return defer(Answer::Unavailable(reason));
         }
         // Nothing is awaited between this decision and the proposal of a daemon's command.
-        decide().map_or_else(Decision::Deny, |()| Decision::Serve)
+        if let Err(denial) = decide() {
+            return Decision::Deny(denial);
+        }
+        match self.with_view(|view| awaited_revocations(view, origin.caller, question)) {
+            Some(reason) => defer(Answer::Unavailable(reason.to_owned())),
+            None => Decision::Serve,
+        }
     }
 
     /// Records the caller's certificate if the state does not know it yet. After a failure, the caller's next request

@@ -12,12 +12,24 @@ use control_state::{
 };
 use std::rc::Rc;
 use trust::{CertificateRequest, Claims, KeyRing, Name, Token};
-use uuid::Uuid;
+use uuid::{Builder, Uuid, Version};
 
 /// The longest lifetime of a token, in seconds: ten years.
 const VALID_S_MAX: u64 = 10 * 365 * 86_400;
 /// The longest lifetime of a member's token, in seconds. It is short because the token yields the cluster key.
 const MEMBER_VALID_S_MAX: u64 = 600;
+
+/// The UUID version in the ID of a token that must not replace an online daemon. The ID is signed, and older releases
+/// accept any ID, whereas they could not parse a token with a further field.
+const ONLY_IF_OFFLINE: Version = Version::Custom;
+
+fn new_token_id(new: &NewToken) -> Uuid {
+    let mut id = Builder::from_bytes(Uuid::new_v4().into_bytes());
+    if new.only_if_offline {
+        id.set_version(ONLY_IF_OFFLINE);
+    }
+    id.into_uuid()
+}
 
 fn certificate_role(role: Role) -> trust::Role {
     let found = trust::Role::ALL.into_iter().find(|r| role_of(*r) == role);
@@ -107,7 +119,7 @@ impl Node {
         };
         members.retain(|member| !is_for_member || member.id == self.config.id);
         let claims = Claims {
-            id: Uuid::new_v4(),
+            id: new_token_id(&new),
             role: certificate_role(new.role),
             issued_unix_ms: now.max(self.earliest_takeover_ms(&new)),
             expires_at: now / 1_000 + valid_s,
@@ -191,6 +203,9 @@ impl Node {
             public_key,
             named_token_unix_ms: is_named.then_some(claims.issued_unix_ms),
         };
+        if claims.id.get_version() == Some(ONLY_IF_OFFLINE) {
+            self.with_view(|view| view.check_replaces_no_online_daemon(&new))?;
+        }
         self.change_security(SecurityChange::Join(new)).await?;
         let uuid = self.machine.state().uuid_named(role, &name);
         self.issue_recorded(uuid, request).await

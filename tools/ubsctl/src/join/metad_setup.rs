@@ -200,6 +200,7 @@ async fn join_daemons(
             },
             member: 0,
             valid_s: token::VALID_S,
+            only_if_offline: true,
         };
         tokens.push(token::request(context, new).await?);
     }

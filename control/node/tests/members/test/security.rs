@@ -94,6 +94,7 @@ async fn token(
         name,
         member,
         valid_s: 3_600,
+        only_if_offline: false,
     };
     Ok(by.token(new).await?.text)
 }
@@ -198,6 +199,49 @@ fn a_cluster_that_starts_with_a_key_serves_only_its_own_certificates() {
         register_server(&root, 1).await;
         cluster.restart(leader).await;
         assert!(!cluster.node(leader).accepts_plaintext());
+        cluster.stop_all().await;
+    });
+}
+
+#[test]
+fn a_token_does_not_replace_a_daemon_that_has_come_online_unless_it_was_forced() {
+    run(async {
+        let (cluster, _, root) = begin_secure(1).await;
+        let cautious_token = async || {
+            let new = NewToken {
+                role: Role::Client,
+                name: "h1".into(),
+                member: 0,
+                valid_s: 3_600,
+                only_if_offline: true,
+            };
+            root.token(new).await.unwrap().text
+        };
+        let lost = join(&root, Role::Client, "h1").await;
+        let host = root
+            .register_host(new_host(lost.name().uuid, "h1"))
+            .await
+            .unwrap();
+        let (used, key) = (cautious_token().await, PrivateKey::generate());
+        let public = public_key(&key);
+        let issued = anonymous(&used)
+            .join(&used, "h1", public.clone())
+            .await
+            .unwrap();
+        let daemon = client_as(&cluster, &Identity::new(key, &issued.certificates).unwrap());
+
+        let spare = cautious_token().await;
+        let _reports = daemon.reporter(control_api::Reporter::Host(host));
+        testcluster::mock::until_host_is_online(&root, "h1").await;
+        assert_refused(
+            join_with(&spare, "h1").await,
+            RefusalCode::NameTaken,
+            "is online",
+        );
+        let repeated = anonymous(&used).join(&used, "h1", public).await;
+        assert_eq!(repeated.unwrap(), issued);
+        daemon.cluster().await.unwrap();
+        join(&root, Role::Client, "h1").await;
         cluster.stop_all().await;
     });
 }

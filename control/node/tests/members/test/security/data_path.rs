@@ -222,6 +222,53 @@ fn a_revocation_that_a_restore_has_lost_is_recovered_from_a_storaged() {
 }
 
 #[test]
+fn after_a_restore_older_identities_change_nothing_until_a_server_has_reported_the_revocations() {
+    run(async {
+        let (mut cluster, ring, root) = begin_secure(1).await;
+        let (s1, server) = storaged(&cluster, &root, "s1").await;
+        register_server(&root, 2).await; // it never returns
+        let former = join(&root, Role::Admin, "former").await;
+        let alice = client_as(&cluster, &join(&root, Role::Admin, "alice").await);
+        let bytes = cluster.node(0).metadata_backup().await.unwrap().bytes;
+        let uuid = former.name().uuid;
+        root.change_security(SecurityChange::Revoke { uuid })
+            .await
+            .unwrap();
+        let known = s1.watch_slices(server, 0).await.unwrap().policy;
+        let backup = MetadataBackup::open_verified(&bytes, Some(&ring)).unwrap();
+        restore(&mut cluster, backup, &ring).await;
+
+        let reports = s1.reporter(Reporter::Server(server));
+        let is_online = async || {
+            root.servers(Filter::default()).await.unwrap().list[0].liveness == Liveness::Online
+        };
+        testcluster::until_async("s1 reports", is_online).await;
+        let bob = client_as(&cluster, &join(&root, Role::Admin, "bob").await);
+        token(&bob, Role::Client, "", 0).await.unwrap();
+        alice.volumes(Filter::default()).await.unwrap();
+        let link = links(&cluster, Some(&credentials(&former))).await.remove(0);
+        let change = Question::Command {
+            client: control_state::ClientId(Uuid::new_v4()),
+            sequence: 1,
+            command: control_state::Command::CreateVolume(volume(1)),
+        };
+        for question in [change, Question::Rekey] {
+            let answer = ask_on_link(&link, &question, "test", Level::NEWEST).await;
+            let waits = matches!(&answer, Ok(Answer::Unavailable(reason)) if reason.contains("revoked identities"));
+            assert!(waits, "{answer:?}");
+        }
+
+        let restored = s1.watch_slices(server, 0).await.unwrap().policy;
+        reports.change(|contents| {
+            contents.data_path.revoked = restored.succeeding(&known).revocations_to_report()
+        });
+        token(&alice, Role::Client, "", 0).await.unwrap();
+        assert_forbidden(client_as(&cluster, &former).cluster().await, "revoked");
+        cluster.stop_all().await;
+    });
+}
+
+#[test]
 fn a_server_gets_the_store_of_another_only_after_the_operator_has_allowed_it() {
     run(async {
         let (cluster, _, root) = begin_secure(1).await;
