@@ -130,6 +130,7 @@ struct Progress {
 enum Layout { ring @0; block @1; }
 enum Via { auto @0; ublk @1; nbd @2; nbdTcp @3; }
 enum SectorSize { bytes4096 @0; bytes512 @1; }
+enum DurableChecksums { unset @0; auto @1; on @2; off @3; }
 enum Wish { asItIs @0; no @1; yes @2; }
 enum Standing { active @0; cordoned @1; draining @2; }
 enum Content { unknown @0; unmade @1; ext4 @2; xfs @3; raw @4; luksExt4 @5; luksXfs @6; luksRaw @7; }
@@ -275,6 +276,7 @@ struct VolumeChange {
     forceRelease @99 :UInt32;          # the host
     reclaim :group { host @100 :UInt32; epoch @101 :UInt64; via @102 :Via; ticket @103 :List(UInt8); }
     keepHeld @104 :Void;               # level 15
+    durableChecksums @105 :DurableChecksums;  # level 15
   }
 }
 
@@ -409,6 +411,7 @@ struct NewVolume {
   server @18 :Text;          # the server of its only full replica; empty: any
   iopsMax @19 :UInt64;       # 0: no limit
   bytesPerSMax @20 :UInt64;
+  durableChecksums @21 :DurableChecksums; # level 15
 }
 
 struct Command {
@@ -565,6 +568,7 @@ struct DesiredSlice {
   awaitedStamp @21 :UInt64;  # not 0: postpone `remove`, or else report a stamp with at least this seq
   guessesClearedIndex @22 :UInt64; # when the volume's guesses were last cleared, counted like a desired index; 0: never
   held @23 :Bool;            # metad awaits `decideHeldSlice`, even if the slice is missing
+  durableChecksums @24 :Bool;
 }
 
 struct DesiredAttachment {

@@ -9,6 +9,7 @@ using import "reports.capnp".ResilverReport;
 using import "reports.capnp".StoreReport;
 using import "reports.capnp".VolumeReport;
 using import "control.capnp".Content;
+using import "control.capnp".DurableChecksums;
 using import "control.capnp".Label;
 using import "control.capnp".MemberAddress;
 using import "control.capnp".MemberFacts;
@@ -231,6 +232,7 @@ struct VolumeView @0xa8eff2e62e038c3d {
   vm @57 :Bool;
   isPaired @58 :Bool;
   pair @59 :PairView;
+  durableChecksums @60 :DurableChecksums;
 }
 
 struct PairView {            # the two hosts of a live migration, by name

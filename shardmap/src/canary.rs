@@ -197,6 +197,8 @@ mechanisms! {
     Revoked = "revoked";
     /// Hazard: a crash discards the checksums of marked regions, and a corrupt block is served. Model: `FKeep`.
     KeepChecksums = "keep-checksums";
+    /// Hazard: a power cut leaves intact blocks doubtful although the volume has durable checksums. Model: `FIntent`.
+    ChecksumIntent = "checksum-intent";
     /// Hazard: a doubtful block is healed from a stale replica that matches its old checksum. Model: `FNoHeal`.
     DoubtfulHeal = "doubtful-heal";
     /// Hazard: a store that has crashed reports no recent blocks, and replicas stay different. Model: `FCoarse`.

@@ -45,6 +45,7 @@ pub(super) fn desired_slice(nsid: u32, size_blocks: u64, backup: String) -> Desi
         independent: true,
         awaits_inventory: false,
         awaited_stamp: shardmap::units::MembershipSeq(0),
+        durable_checksums: false,
         guesses_cleared_index: 0,
         held: false,
         access: control_state::SliceAccess::default(),

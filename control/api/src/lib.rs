@@ -31,7 +31,7 @@ mod vm;
 pub mod wall_clock;
 mod wire;
 
-pub use control_state::{CorruptSlice, Pool, SliceCounters};
+pub use control_state::{CorruptSlice, DurableChecksums, Pool, SliceCounters};
 pub use daemon_clock::{CLOCK_DIFFERENCE_MS_MAX, DaemonClock};
 pub use flatten::{FlattenReport, FlattenView};
 pub use guesses::GuessesView;
@@ -682,6 +682,7 @@ pub struct VolumeView {
     pub slow_stores: BTreeSet<StoreId>,
     pub guesses: GuessesView,
     pub reservation: Reservation,
+    pub durable_checksums: DurableChecksums,
     /// The stores that have not reported their share of the reservation yet.
     pub unreserved_stores: BTreeSet<StoreId>,
     pub pool: Pool,
@@ -812,6 +813,10 @@ impl VolumeView {
     pub fn reserved_bytes(&self) -> u64 {
         let size_blocks = self.map.size_blocks.max(self.growing_to);
         self.reservation.bytes(size_blocks * u64::from(BLOCK_BYTES))
+    }
+
+    pub const fn has_durable_checksums(&self) -> bool {
+        self.durable_checksums.is_enabled(self.map.replicas())
     }
 
     /// Returns an in-sync slice whose store does not hold the reservation yet. A store that is out of sync may be

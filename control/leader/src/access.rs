@@ -360,6 +360,7 @@ impl<'a> Rules<'a> {
             | VolumeChange::Release { .. }
             | VolumeChange::Replication { .. }
             | VolumeChange::Reserve(_)
+            | VolumeChange::DurableChecksums(_)
             | VolumeChange::Pool(_)
             | VolumeChange::Limits { .. }
             | VolumeChange::Flatten => self.is_csi_of(volume),

@@ -314,6 +314,7 @@ impl LeaderView<'_> {
             slow_stores: self.slow_stores_of(id, volume),
             guesses: GuessesView::summary(&volume.guesses),
             reservation: volume.reservation,
+            durable_checksums: volume.durable_checksums,
             unreserved_stores: self.unreserved_stores(volume),
             pool: volume.pool.clone(),
             changing_pool: volume.changing_pool,

@@ -94,6 +94,8 @@ pub struct DesiredSlice {
     pub access: SliceAccess,
     /// The slice's share of the volume's reservation, in bytes.
     pub reserved_bytes: u64,
+    /// The store must make a block's new checksum durable before it overwrites the block (rule J5).
+    pub durable_checksums: bool,
     /// The slice must not be created if it is missing, because the volume may have left the store (rule T18).
     pub awaits_inventory: bool,
     /// If not zero, a removal waits for a stamp with at least this seq (rule V23). The storaged keeps a slice that it
@@ -296,6 +298,7 @@ fn removal(
         reserved_bytes: 0,
         awaits_inventory: false,
         awaited_stamp: MembershipSeq(0),
+        durable_checksums: false,
         guesses_cleared_index: 0,
         held: false,
     }
@@ -371,6 +374,7 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
         awaited_stamp: awaited_stamp(state, volume, slice),
         guesses_cleared_index: volume.guesses.cleared_index,
         held: !slice.dropped && volume.is_held(slice.store),
+        durable_checksums: volume.durable_checksums.is_enabled(volume.map.replicas()),
         reserved_bytes: match slice.dropped {
             true => 0,
             false => volume.share_at(volume.reservation, volume.target_blocks(), slice.position),

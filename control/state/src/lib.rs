@@ -13,6 +13,7 @@ pub mod apply;
 pub mod command;
 mod data_path;
 pub mod desired_state;
+mod durable_checksums;
 #[doc(hidden)]
 pub mod fixtures;
 pub mod fsck;
@@ -53,6 +54,7 @@ pub use desired_state::{
     DesiredAttachment, DesiredOfflineResilver, DesiredSlice, PairRole, SliceParent, StoreAddress,
     VmAttachment,
 };
+pub use durable_checksums::DurableChecksums;
 pub use fsck::{Finding, fsck};
 pub use guesses::{GuessedRange, Guesses};
 pub use held::{FoundMembers, HOLDS_SINCE, HeldImage, HeldReport, HoldState, SliceHold};

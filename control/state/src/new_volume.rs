@@ -1,6 +1,7 @@
 //! Builds the record of a new volume, so that the initial value of each field is defined once.
 
 use crate::data_path::ReadNumbers;
+use crate::durable_checksums::DurableChecksums;
 use crate::guesses::Guesses;
 use crate::model::{Content, InventoryCheck, Phase, SetId, Volume};
 use crate::pool::Pool;
@@ -64,6 +65,7 @@ impl Volume {
             flatten_losses: BTreeMap::new(),
             divergent: BTreeSet::new(),
             reservation: Reservation::None,
+            durable_checksums: DurableChecksums::Unset,
             inventory_check: InventoryCheck::NotNeeded,
             pool: Pool::default(),
             changing_pool: false,

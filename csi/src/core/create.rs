@@ -143,6 +143,11 @@ fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, Vo
     if let Some(change) = claim.class.io_limits.change(made) {
         return Next::Do(Command::ChangeVolume { volume, change });
     }
+    let wanted = claim.class.durable_checksums;
+    if let Some(wanted) = wanted.filter(|wanted| *wanted != made.durable_checksums) {
+        let change = VolumeChange::DurableChecksums(wanted);
+        return Next::Do(Command::ChangeVolume { volume, change });
+    }
     let mut labels = claim.labels.clone();
     if !claim.class.server.is_empty() && !made.labels.contains_key(SERVER_LABEL) {
         labels.insert(SERVER_LABEL.into(), claim.class.server.clone());

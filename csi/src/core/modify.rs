@@ -55,6 +55,10 @@ pub fn requests(volume: &VolumeView, wanted: &Attributes) -> Vec<VolumeChange> {
     let settings = [
         lower.map(VolumeChange::MinInSync),
         wanted.io_limits.change(volume),
+        wanted
+            .durable_checksums
+            .filter(|setting| *setting != volume.durable_checksums)
+            .map(VolumeChange::DurableChecksums),
     ];
     settings.into_iter().chain(placement).flatten().collect()
 }
@@ -136,6 +140,21 @@ fn adds_replica(volume: &VolumeView, part: &MoveView) -> bool {
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn an_attributes_class_changes_durable_checksums_once() {
+        let read =
+            |value: &str| Attributes::read(&[("durableChecksums".into(), value.into())].into());
+        let (mut volume, wanted) = (VolumeView::default(), read("on").unwrap());
+        let on = control_state::DurableChecksums::On;
+        assert_eq!(
+            requests(&volume, &wanted),
+            [VolumeChange::DurableChecksums(on)]
+        );
+        volume.durable_checksums = on;
+        assert_eq!(requests(&volume, &wanted), []);
+        assert!(read("yes").unwrap_err().contains("use on, off or auto"));
+    }
 
     #[test]
     fn added_replicas_are_planned_in_the_new_pool() {

@@ -3,7 +3,8 @@
 use super::topology::{NODE_KEY, Segments, node_of};
 use control_api::VolumeView;
 use control_state::{
-    Domain, NewVolume, Pool, Reservation, VolumeChange, check_io_limits, check_name, limits,
+    Domain, DurableChecksums, NewVolume, Pool, Reservation, VolumeChange, check_io_limits,
+    check_name, limits,
 };
 use input::size;
 use shardmap::device::SectorSize;
@@ -15,7 +16,7 @@ use std::num::{NonZeroU8, NonZeroU16};
 
 /// The parameters that a StorageClass may have.
 const KEYS: &str = "replicas, s3Replica, minInSync, shard, stride, layout, domain, sectorSize, reserve, encrypted, \
-     allowDegraded, trash, trim, pool, iopsMax, bytesPerSecondMax, local, migratable";
+     allowDegraded, trash, trim, pool, iopsMax, bytesPerSecondMax, local, migratable, durableChecksums";
 /// The nodes read this parameter from the volume context.
 const ENCRYPTED: &str = "encrypted";
 /// The controller reads this parameter from the volume context, and puts its decision into the publish context.
@@ -60,6 +61,7 @@ pub struct Class {
     pub trim: Option<bool>,
     pub pool: Option<Pool>,
     pub io_limits: IoLimits,
+    pub durable_checksums: Option<DurableChecksums>,
     /// Whether the only full replica is created on the node of the claim's first pod.
     pub local: bool,
     /// Whether block claims are disks of virtual machines, which may be ReadWriteMany.
@@ -133,6 +135,7 @@ impl Class {
             "pool" => self.pool = Some(value.parse()?),
             "iopsMax" => self.io_limits.iops_max = Some(iops_limit(key, value)?),
             "bytesPerSecondMax" => self.io_limits.bytes_per_s_max = Some(bytes_limit(key, value)?),
+            "durableChecksums" => self.durable_checksums = Some(value.parse()?),
             "local" => self.local = boolean(key, value)?,
             "shard" => {
                 let bytes = size::parse(value).map_err(|reason| format!("{key}: {reason}"))?;
@@ -195,6 +198,7 @@ impl Class {
             } else {
                 Reservation::None
             },
+            durable_checksums: self.durable_checksums.unwrap_or_default(),
             ..NewVolume::new(id, name, size_bytes)
         }
     }
@@ -252,6 +256,7 @@ pub struct Attributes {
     pub stride: Option<NonZeroU16>,
     pub pool: Option<Pool>,
     pub io_limits: IoLimits,
+    pub durable_checksums: Option<DurableChecksums>,
 }
 
 impl Attributes {
@@ -268,6 +273,7 @@ impl Attributes {
                 }
                 "minInSync" => attributes.min_in_sync = Some(number(key, value)?),
                 "stride" => attributes.stride = Some(number::<NonZeroU8>(key, value)?.into()),
+                "durableChecksums" => attributes.durable_checksums = Some(value.parse()?),
                 "pool" => attributes.pool = Some(value.parse()?),
                 "iopsMax" => attributes.io_limits.iops_max = Some(iops_limit(key, value)?),
                 "bytesPerSecondMax" => {
@@ -276,7 +282,7 @@ impl Attributes {
                 _ => {
                     return Err(format!(
                         "a VolumeAttributesClass has no parameter {key:?}; the valid parameters are replicas, \
-                         minInSync, stride, pool, iopsMax and bytesPerSecondMax"
+                         minInSync, stride, pool, iopsMax, bytesPerSecondMax and durableChecksums"
                     ));
                 }
             }
@@ -295,6 +301,7 @@ impl Attributes {
         class.min_in_sync = self.min_in_sync.or(class.min_in_sync);
         class.stride = self.stride.map(Into::into).or(class.stride);
         class.pool = self.pool.clone().or(class.pool.take());
+        class.durable_checksums = self.durable_checksums.or(class.durable_checksums);
         let (new, old) = (self.io_limits, class.io_limits);
         class.io_limits = IoLimits {
             iops_max: new.iops_max.or(old.iops_max),

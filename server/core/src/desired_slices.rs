@@ -40,8 +40,8 @@ pub(crate) struct DesiredSlices {
     accepted_removals: VecDeque<(Moment, Nsid)>,
     /// A request that follows the one just returned for the same slice.
     next: Option<Request>,
-    /// The size last requested for each existing slice, so that the request is repeated only to grow it.
-    created: BTreeMap<Nsid, u64>,
+    /// The size and `durable_checksums` last requested for each existing slice. The request is repeated if they change.
+    created: BTreeMap<Nsid, (u64, bool)>,
     /// The slices with a request in flight, each with the index of its store.
     in_flight: BTreeMap<Nsid, (usize, DesiredSlice)>,
     /// The slices whose request in flight dates from before a restore of metad. The request is repeated.
@@ -483,7 +483,7 @@ impl DesiredSlices {
             Request::Remove { store_index, nsid }
         } else if slice.awaits_inventory && !self.inventory.has(store_index, nsid) {
             return None;
-        } else if self.created.get(&nsid) != Some(&slice.size_blocks) {
+        } else if self.created.get(&nsid) != Some(&(slice.size_blocks, slice.durable_checksums)) {
             let spec = SliceSpec {
                 nsid,
                 volume: slice.volume,
@@ -497,6 +497,7 @@ impl DesiredSlices {
                 }),
                 restoring: !slice.backup.is_empty(),
                 s3: slice.s3.is_some(),
+                durable_checksums: slice.durable_checksums,
             };
             Request::Create {
                 store_index,
@@ -609,7 +610,8 @@ impl DesiredSlices {
                 ..
             } => (*incomplete, *restoring, *size_blocks),
         };
-        self.created.insert(nsid, slice.size_blocks);
+        self.created
+            .insert(nsid, (slice.size_blocks, slice.durable_checksums));
         // The desired size may have grown in the meantime.
         self.due.insert(nsid);
         let is_unconfirmed = !slice.confirmed || slice.has_blocks < slice.size_blocks;

@@ -193,6 +193,7 @@ mod test {
             parent: Some(parent),
             awaits_inventory: false,
             awaited_stamp: shardmap::units::MembershipSeq(0),
+            durable_checksums: false,
             guesses_cleared_index: 0,
             held: false,
             independent,

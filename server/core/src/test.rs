@@ -623,6 +623,7 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
         independent: true,
         awaits_inventory: false,
         awaited_stamp: shardmap::units::MembershipSeq(0),
+        durable_checksums: false,
         guesses_cleared_index: 0,
         held: false,
         access: control_state::SliceAccess::default(),

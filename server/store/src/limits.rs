@@ -150,6 +150,9 @@ pub const CHECKSUMS_JOURNALED_MAX: u64 = 6 << 20;
 pub const CHECKSUM_BATCH_STEP_BLOCKS_MAX: usize = 8 * CHECKSUM_WRITES_MAX;
 /// The maximum number of checksum blocks that are loaded in the background at a time. Commands keep the other reads.
 pub const CHECKSUM_BACKGROUND_READS_MAX: usize = 8;
+/// The number of unreadable blocks after which an open recovers no more checksums from intents. A drive can take
+/// seconds to fail a read.
+pub const INTENT_UNREADABLE_BLOCKS_MAX: usize = 64;
 /// The maximum number of bad blocks that an unchecked slice remembers for the healer. The scrub finds the others.
 pub const SUSPECTS_MAX: usize = 4096;
 /// The maximum number of corrupt blocks that a store records for all slices together. Adding one examines all others.

@@ -13,6 +13,7 @@ use crate::core::io::{Effect, Event};
 use crate::core::revert_detection::RevertCheck;
 use crate::core::status::OpenStatus;
 use crate::core::{Core, CoreConfig};
+use crate::hash::block_checksum;
 use crate::signature::{HEAD_BYTES, TAIL_BYTES, find};
 use crate::store::Store;
 use shardmap::units::{BLOCK_BYTES, Moment};
@@ -314,6 +315,16 @@ pub(crate) fn open_checked(
                         let result = Err(e.raw_os_error().unwrap_or(EIO));
                         Event::IoDone { io, result }
                     }
+                };
+                core.step(Moment(0), event, &mut out);
+            }
+            Some(Effect::ComputeChecksum { io, offset_bytes }) => {
+                let mut bytes = [0; BLOCK_BYTES as usize];
+                let read = target.file.read_exact_at(&mut bytes, offset_bytes);
+                let sums = &[block_checksum(&bytes)];
+                let event = match read.map_err(|e| e.raw_os_error().unwrap_or(EIO)) {
+                    Ok(()) => Event::DataDone { io, sums },
+                    result => Event::IoDone { io, result },
                 };
                 core.step(Moment(0), event, &mut out);
             }

@@ -450,14 +450,38 @@ impl Store {
             out.push(StoreEvent::Reply { id, result });
             return;
         };
+        self.submit_to_core(io, command_id, (slice, association), command, out);
+        self.continue_hashes(io, out);
+    }
+
+    fn submit_to_core(
+        &mut self,
+        io: &mut dyn Driver,
+        id: CommandId,
+        (nsid, association): (Nsid, u64),
+        command: Command,
+        out: &mut Vec<StoreEvent>,
+    ) {
+        if let Command::Write { range, .. } = command
+            && self.core.has_durable_checksums(nsid)
+        {
+            let sums = &checksums_of(self.data_of(id, 0, range.blocks().0).bytes());
+            let event = CoreEvent::WriteSubmitted {
+                id,
+                nsid,
+                association,
+                command,
+                sums,
+            };
+            return self.step(io, event, out);
+        }
         let event = CoreEvent::Submitted {
-            id: command_id,
-            nsid: slice,
+            id,
+            nsid,
             association,
             command,
         };
         self.step(io, event, out);
-        self.continue_hashes(io, out);
     }
 
     /// Reads a part of a hash request.
@@ -576,6 +600,11 @@ impl Store {
                 }
                 self.buffers.put(into);
             }
+            (OpContext::ComputeChecksum, Op::Read { into, .. }) => {
+                let sums = self.sums_of(result, into.bytes());
+                self.buffers.put(into);
+                self.on_transfer_done(io, id, result, sums, out);
+            }
             (OpContext::Data, Op::Write { from, .. }) => {
                 if result.is_ok() {
                     self.core.offer_written_data(id, from.bytes());
@@ -621,10 +650,7 @@ impl Store {
     /// Computes the checksums of the transferred blocks, if the transfer succeeded and the store keeps checksums.
     fn sums_of(&self, result: Result<(), i32>, bytes: &[u8]) -> Option<SmallVec<[u32; 32]>> {
         let wanted = result.is_ok() && self.core.has_checksums();
-        wanted.then(|| {
-            let blocks = bytes.chunks_exact(BLOCK_BYTES as usize);
-            blocks.map(block_checksum).collect()
-        })
+        wanted.then(|| checksums_of(bytes))
     }
 
     /// Reports a finished data transfer to the core.
@@ -735,6 +761,10 @@ impl Store {
             Effect::ReadChecksums { .. } | Effect::WriteChecksums { .. } => {
                 self.move_checksums(io, &effect);
             }
+            Effect::ComputeChecksum {
+                io: id,
+                offset_bytes,
+            } => self.read_block(io, id, offset_bytes, OpContext::ComputeChecksum),
             Effect::Copy {
                 io: id,
                 from_bytes,
@@ -818,7 +848,7 @@ impl Store {
             offset_bytes,
         } = effect
         {
-            self.read_checksums(io, id, offset_bytes);
+            self.read_block(io, id, offset_bytes, OpContext::MetaRead { rest: None });
         } else if let Effect::WriteChecksums {
             io: id,
             offset_bytes,
@@ -929,4 +959,9 @@ impl Store {
         });
         out.push(StoreEvent::Reply { id, result });
     }
+}
+
+fn checksums_of(bytes: &[u8]) -> SmallVec<[u32; 32]> {
+    let blocks = bytes.chunks_exact(BLOCK_BYTES as usize);
+    blocks.map(block_checksum).collect()
 }

@@ -83,6 +83,7 @@ fn spec(nsid: u32) -> SliceSpec {
         parent: None,
         restoring: false,
         s3: false,
+        durable_checksums: false,
         position: 0,
         open_access: false,
     }

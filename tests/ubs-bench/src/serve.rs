@@ -373,6 +373,7 @@ impl Served {
             parent: None,
             restoring: false,
             s3: false,
+            durable_checksums: false,
         };
         self.submit(
             io,

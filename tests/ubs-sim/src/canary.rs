@@ -34,13 +34,14 @@ const PAIR_CANARIES: [&str; 5] = [
     "resume-point",
 ];
 /// The canaries that cost seeds must catch.
-const COST_CANARIES: [&str; 13] = [
+const COST_CANARIES: [&str; 14] = [
     "join-flush",
     "reconcile-drain",
     "compare-first",
     "resilver-share",
     "remove-slow",
     "keep-checksums",
+    "checksum-intent",
     "doubtful-heal",
     "recent-after-crash",
     "record-copy",

@@ -639,6 +639,7 @@ impl Sim {
             Task::AfterRestore => self.after_restore(),
             Task::UserActs => self.use_snapshots(),
             Task::Corrupt => self.on_corruption_due(),
+            Task::ChangeChecksums => self.on_checksum_change_due(),
             Task::ClockJump => self.on_clock_jump(),
             Task::FailDisk => self.on_disk_failure_due(),
             Task::Overwrite(block) => self.overwrite(block),
@@ -711,6 +712,7 @@ impl Sim {
             | Task::User
             | Task::UserActs
             | Task::Corrupt
+            | Task::ChangeChecksums
             | Task::ClockJump
             | Task::FailDisk
             | Task::Overwrite(_)

@@ -130,6 +130,8 @@ pub fn to_json(v: &VolumeView) -> Value {
     });
     document["unfinished"] = v.unfinished.operation().into();
     document["guessedBytes"] = v.guesses.bytes.into();
+    document["durableChecksums"] = v.has_durable_checksums().into();
+    document["durableChecksumsSetting"] = v.durable_checksums.to_string().into();
     document["reservedBytes"] = v.reserved_bytes().into();
     document["reservesFullSize"] = (v.reservation == control_state::Reservation::Full).into();
     document["unreservedStores"] = v.unreserved_stores.iter().map(|store| store.0).collect();

@@ -7,6 +7,7 @@ mod attach;
 mod create;
 mod delete;
 mod detach;
+mod durable_checksums;
 mod earlier_users;
 pub(crate) mod existing;
 mod export;

@@ -5,6 +5,7 @@ use super::checks::check_new_name;
 use super::{Step, check_limit};
 use crate::adoption::Adoption;
 use crate::command::{Change, Subject, VolumeEvent};
+use crate::durable_checksums::DurableChecksums;
 use crate::limits::{SNAPSHOTS_CLUSTER_MAX, VOLUMES_MAX};
 use crate::model::{
     Approval, Content, DISCOVERED_SNAPSHOT_PREFIX, InventoryCheck, Origin, Phase, SetId, Slice,
@@ -183,6 +184,7 @@ fn new_record(state: &State, adoption: &Adoption, now_unix_ms: u64) -> Result<Vo
         unfenced: true,
         unfinished: adoption.unfinished,
         sector_size,
+        durable_checksums: DurableChecksums::Unset.or_default_at(state.level()),
         ..Volume::new(name, adoption.map.clone(), SetId::default())
     })
 }

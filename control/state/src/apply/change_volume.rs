@@ -137,6 +137,7 @@ impl Step<'_> {
             }
             V::KeepSlowReplicas(keep) => self.keep_slow_replicas(id, keep),
             V::Reserve(reservation) => self.reserve(id, reservation),
+            V::DurableChecksums(setting) => self.set_durable_checksums(id, setting),
             V::Pool(pool) => self.set_pool(id, pool),
             V::Limits {
                 iops_max,
@@ -376,6 +377,7 @@ fn used_by(command: &Command) -> Vec<VolumeId> {
             | VolumeChange::MinInSync(_)
             | VolumeChange::KeepSlowReplicas(_)
             | VolumeChange::Reserve(_)
+            | VolumeChange::DurableChecksums(_)
             | VolumeChange::Pool(_)
             | VolumeChange::Limits { .. }
             | VolumeChange::AcceptUnfinished

@@ -57,6 +57,7 @@ impl Step<'_> {
         let volume = Volume {
             min_in_sync: parent.min_in_sync,
             keep_slow_replicas: parent.keep_slow_replicas,
+            durable_checksums: parent.durable_checksums.or_default_at(self.state.level()),
             pool: parent.pool.clone(),
             changing_pool: parent.changing_pool,
             iops_max: parent.iops_max,

@@ -8,6 +8,7 @@ use super::super::limits;
 use super::super::model::{AdminState, HostId, Origin, SpaceLimits, State};
 use super::super::reservation::Reservation;
 use super::super::schedule::SnapshotOwner;
+use crate::durable_checksums::DurableChecksums;
 use crate::wording::{self, text};
 use shardmap::level::Level;
 use shardmap::units::{Epoch, MembershipSeq, ReplicaId, ServerId, StoreId, VolumeId, format_bytes};
@@ -351,6 +352,7 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
         VolumeEvent::ParentMissing(snapshot) => parent_missing(snapshot),
         VolumeEvent::KeepSlowReplicas(keep) => keep_slow_replicas(*keep),
         VolumeEvent::Reservation(reservation) => reserved(*reservation),
+        VolumeEvent::DurableChecksums(setting) => durable_checksums(*setting),
         VolumeEvent::Unfinished(operation) => unfinished(operation),
         VolumeEvent::UnfinishedAccepted(operation) => unfinished_accepted(operation),
         VolumeEvent::BlocksGuessed => blocks_guessed(&state.volume_name(id)),
@@ -414,6 +416,11 @@ fn reserved(reservation: Reservation) -> (&'static str, String) {
         Reservation::Full => "now reserves its whole size for each replica".to_owned(),
     };
     ("VolumeReservation", what)
+}
+
+fn durable_checksums(setting: DurableChecksums) -> (&'static str, String) {
+    let what = format!("now has durable checksums set to {setting}");
+    ("VolumeDurableChecksums", what)
 }
 
 fn keep_slow_replicas(keep: bool) -> (&'static str, String) {

@@ -15,6 +15,7 @@ mod creation;
 mod data_path;
 mod device;
 mod divergent;
+mod durable_checksums;
 mod event;
 mod flatten;
 mod group_snapshot;

@@ -134,6 +134,10 @@ impl Step<'_> {
         if is_unchanged && is_placed_correctly {
             return Ok(Reply::Done);
         }
+        let setting = volume.durable_checksums;
+        if setting.is_enabled(replicas) != setting.is_enabled(volume.map.replicas()) {
+            self.wake_stores(id);
+        }
         replication.apply_to(self.volume(id)?);
         for relative in replication::family(self.state, id) {
             let volume = self.volume(relative)?;

@@ -391,6 +391,7 @@ impl Step<'_> {
             min_in_sync: new.min_in_sync,
             keep_slow_replicas: new.keep_slow_replicas,
             reservation: new.reservation,
+            durable_checksums: new.durable_checksums.or_default_at(self.state.level()),
             pool: new.pool,
             iops_max: new.iops_max,
             bytes_per_s_max: new.bytes_per_s_max,

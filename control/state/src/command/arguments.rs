@@ -1,5 +1,6 @@
 //! The arguments of the commands that register daemons and stores, create volumes and set the cluster's limits.
 
+use crate::durable_checksums::DurableChecksums;
 use crate::model::Domain;
 use crate::pool::Pool;
 use crate::reservation::Reservation;
@@ -103,6 +104,8 @@ pub struct NewVolume {
     pub keep_slow_replicas: bool,
     #[serde(with = "Since::<14>")]
     pub reservation: Reservation,
+    #[serde(with = "Since::<15>")]
+    pub durable_checksums: DurableChecksums,
     /// Whether a minority of the replicas may start out of sync, if too few stores are available for all of them.
     #[serde(with = "Since::<14>")]
     pub allow_degraded: bool,
@@ -141,6 +144,7 @@ impl NewVolume {
             s3_replica: String::new(),
             keep_slow_replicas: false,
             reservation: Reservation::None,
+            durable_checksums: DurableChecksums::Unset,
             allow_degraded: false,
             offline: BTreeSet::new(),
             pool: Pool::default(),

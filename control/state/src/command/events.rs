@@ -1,5 +1,6 @@
 //! The changes that a command reports. `apply/event.rs` turns them into the texts of the event log.
 
+use crate::durable_checksums::DurableChecksums;
 use crate::model::{AdminState, Domain, HostId, SpaceLimits, Subject};
 use crate::pool::Pool;
 use crate::reservation::Reservation;
@@ -172,6 +173,7 @@ pub enum VolumeEvent {
     GuessesCleared,
     /// The volume now has this reservation.
     Reservation(Reservation),
+    DurableChecksums(DurableChecksums),
     /// The volume has begun to move into this pool.
     Pool(Pool),
     /// All replicas of the volume and of its clones are in this pool.

@@ -1,5 +1,6 @@
 //! The commands that change the record of one volume.
 
+use crate::durable_checksums::DurableChecksums;
 use crate::guesses::GuessedRange;
 use crate::model::{Content, Domain, HostId, Rollback};
 use crate::pool::Pool;
@@ -254,6 +255,8 @@ pub enum VolumeChange {
     },
     /// Allow a held replica to be kept although other replicas have other data in some of its shards (rule B24).
     KeepHeld,
+    /// Set whether the stores make a block's new checksum durable before they overwrite the block.
+    DurableChecksums(DurableChecksums),
 }
 
 /// The arguments of [`VolumeChange::AttachForVm`].

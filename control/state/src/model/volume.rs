@@ -5,6 +5,7 @@ use super::ids::{HostId, SetId};
 use super::pair::Pair;
 use super::recovery::InventoryCheck;
 use crate::data_path::ReadNumbers;
+use crate::durable_checksums::DurableChecksums;
 use crate::guesses::Guesses;
 use crate::held::SliceHold;
 use crate::pool::Pool;
@@ -283,6 +284,8 @@ pub struct Volume {
     /// The space that its stores keep for it. It ends when the volume is deleted, even if that can be undone.
     #[serde(with = "Since::<14>")]
     pub reservation: Reservation,
+    #[serde(with = "Since::<15>")]
+    pub durable_checksums: DurableChecksums,
     #[serde(with = "Since::<14>")]
     pub inventory_check: InventoryCheck,
     /// The pool that receives its new replicas. A clone or a view has its origin's pool.

@@ -291,6 +291,7 @@ impl World {
             begins_with: volume.clone_of,
             clone_depth: u8::try_from(self.state.clone_depth(volume)).expect("few"),
             reservation: volume.reservation,
+            durable_checksums: volume.durable_checksums,
             flatten: volume.flatten.as_ref().map(|_| FlattenView::default()),
             domain: self.state.sets[&volume.set].domain.to_string(),
             s3_replica: volume.s3_replica.as_ref().map(|replica| S3ReplicaView {

@@ -42,6 +42,7 @@ fn desired(nsid: u32, confirmed: bool) -> DesiredSlice {
         independent: true,
         awaits_inventory: false,
         awaited_stamp: MembershipSeq(0),
+        durable_checksums: false,
         guesses_cleared_index: 0,
         held: false,
         access: control_state::SliceAccess::default(),
@@ -480,4 +481,21 @@ fn a_refused_reservation_is_retried_until_it_is_withdrawn() {
     }
     assert_eq!(slices.requests(reserving(0)), []);
     assert!(!slices.has_refusals());
+}
+
+#[test]
+fn each_change_of_durable_checksums_reaches_the_store_once() {
+    let mut slices = desired_slices();
+    for durable_checksums in [true, false, true] {
+        let requests = slices.requests(vec![DesiredSlice {
+            durable_checksums,
+            ..desired(5, true)
+        }]);
+        let [Request::Create { spec, .. }] = requests[..] else {
+            panic!("{requests:?}")
+        };
+        assert_eq!(spec.durable_checksums, durable_checksums);
+        slices.done(Nsid(5), &COMPLETE);
+        assert_eq!(slices.due_requests(), []);
+    }
 }

@@ -47,6 +47,7 @@ fn desired(generation: u32, snapshots: &[u32]) -> DesiredSlice {
         independent: true,
         awaits_inventory: false,
         awaited_stamp: shardmap::units::MembershipSeq(0),
+        durable_checksums: false,
         guesses_cleared_index: 0,
         held: false,
         s3: Some(S3Backup {

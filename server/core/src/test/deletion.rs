@@ -24,6 +24,7 @@ pub(crate) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
         independent: true,
         awaits_inventory: false,
         awaited_stamp: shardmap::units::MembershipSeq(0),
+        durable_checksums: false,
         guesses_cleared_index: 0,
         held: false,
         access: control_state::SliceAccess::default(),

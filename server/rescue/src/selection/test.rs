@@ -36,6 +36,7 @@ fn replica(slot: u16, (stride, replicas): (u16, u8), (seq, isr): (u64, u64)) -> 
         parent: None,
         restoring: false,
         s3: false,
+        durable_checksums: false,
     };
     let slice = SliceState {
         spec,

@@ -35,6 +35,7 @@ pub(super) fn spec(position: u16, stride: u16, replicas: u8) -> SliceSpec {
         parent: None,
         restoring: false,
         s3: false,
+        durable_checksums: false,
     }
 }
 

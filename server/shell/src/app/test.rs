@@ -117,6 +117,7 @@ impl Rig {
             parent: None,
             restoring: false,
             s3: false,
+            durable_checksums: false,
         };
         self.request(Request::Create {
             store_index,

@@ -3,7 +3,7 @@
 
 use super::errors::StoreFault;
 use super::freed::Freed;
-use super::io::{CommandId, Response};
+use super::io::{CommandId, IoId, Response};
 use super::leaf::CellKey;
 use super::status::{HealSource, Scrubbed};
 use roaring::RoaringBitmap;
@@ -65,6 +65,8 @@ pub(super) enum Kind {
         marks_lost: bool,
         /// The write belongs to the snapshot that is being restored from a backup.
         restores: bool,
+        /// The checksums of the data, if they must be durable before an overwrite.
+        new_checksums: Option<Box<[u32]>>,
     },
     Zero {
         range: BlockRange,
@@ -137,6 +139,8 @@ pub(super) enum Waiter {
     Unmarked(CommandId),
     /// The write or zero may begin.
     Begin(CommandId),
+    /// The held device write may be issued.
+    Intent(IoId),
     /// An admitted command is done.
     Finish(CommandId),
     /// A control command is done.

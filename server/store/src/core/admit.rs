@@ -256,6 +256,7 @@ impl Core {
         let regions: SmallVec<[u32; 2]> = range.regions().map(|r| r.0).collect();
         let wait = self.require_marks(nsid.0, &regions)?;
         let first = SmallVec::new();
+        let new_checksums = self.intents.submitted.take();
         self.activate(
             id,
             nsid.0,
@@ -268,6 +269,7 @@ impl Core {
                 first,
                 marks_lost,
                 restores: false,
+                new_checksums,
             },
         );
         self.begin_after(id, wait, out);

@@ -2,16 +2,17 @@
 //! compare each of these decisions with the damage that it has done.
 
 use super::Core;
-use super::checksum_cache::Span;
 use super::format::geometry::Geometry;
 use super::status::BadBlock;
-use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, Nsid};
+use shardmap::units::Nsid;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AcceptedBlock {
     pub location: BadBlock,
     pub checksum: u32,
     pub is_guess: bool,
+    /// The block had a checksum, and did not match it.
+    pub was_doubtful: bool,
 }
 
 /// A bad block that was copied together with its stored checksum, and its two offsets on the device.
@@ -34,14 +35,10 @@ impl Core {
     }
 
     pub(super) fn note_moved_bad_block(&mut self, nsid: Nsid, from: u64, to: u64) {
+        let [from_bytes, to_bytes] = [from, to].map(|block| self.block_offset(block));
         let Some(decisions) = &mut self.decisions else {
             return;
         };
-        let [from_bytes, to_bytes] = [from, to].map(|block| {
-            let extent = *Span::of_block(block).extents().start();
-            self.sb.geometry.extent_offset(extent)
-                + block % u64::from(EXTENT_BLOCKS) * u64::from(BLOCK_BYTES)
-        });
         decisions.moved.push(MovedBadBlock {
             nsid,
             from_bytes,

@@ -82,7 +82,7 @@ impl Core {
         }
     }
 
-    fn is_failed(&self, block: u64) -> bool {
+    pub(super) fn is_failed(&self, block: u64) -> bool {
         self.failed.mask(Span::of_block(block)) != 0
     }
 

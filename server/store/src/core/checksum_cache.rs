@@ -227,7 +227,7 @@ pub(super) struct Checksums {
     batches: Vec<Batch>,
     pub(super) backlog: Backlog,
     pub(super) damaged: DamagedBlocks,
-    /// The batch of a checkpoint starts when the backlog is empty.
+    /// The batch of a checkpoint starts when the backlog is empty, and no write with an intent delays it.
     checkpoint_waits: bool,
     /// Extents whose on-disk checksums may be stale. These checksums are discarded when they are loaded.
     untrusted: RoaringBitmap,
@@ -303,11 +303,11 @@ impl Checksums {
         (batch.map_or(0, |b| b.left.len() as u64 + b.later.len()), 0)
     }
 
-    pub(super) fn continue_backlog(&mut self) {
+    pub(super) fn continue_backlog(&mut self, delays_checkpoint: impl FnOnce() -> bool) {
         while let Some(checksum_block) = self.backlog.next_load(CHECKSUM_BACKGROUND_READS_MAX) {
             self.load(checksum_block);
         }
-        if self.checkpoint_waits && self.backlog.is_empty() {
+        if self.checkpoint_waits && self.backlog.is_empty() && !delays_checkpoint() {
             self.checkpoint_waits = false;
             self.start_batch_of_all(false, AfterWrite::Checkpoint);
         }

@@ -151,26 +151,40 @@ impl Core {
     }
 
     pub(super) fn replay_checksums(&mut self, entry: &ChecksumChanges) -> Result<(), Corrupt> {
-        let blocks = u64::from(self.sb.geometry.extents()) * u64::from(EXTENT_BLOCKS);
-        let exist = entry.changes.iter().all(|change| change.block < blocks);
-        let checksums = self.checksums.as_mut().filter(|_| exist);
-        checksums.ok_or(Corrupt::Value)?.backlog.replay(entry);
+        self.check_blocks_exist(entry)?;
+        self.close_intents(entry);
+        self.checksums_mut().backlog.replay(entry);
         Ok(())
     }
 
+    pub(super) fn check_blocks_exist(&self, entry: &ChecksumChanges) -> Result<(), Corrupt> {
+        let blocks = u64::from(self.sb.geometry.extents()) * u64::from(EXTENT_BLOCKS);
+        let exist = entry.changes.iter().all(|change| change.block < blocks);
+        (exist && self.has_checksums())
+            .then_some(())
+            .ok_or(Corrupt::Value)
+    }
+
     /// Starts the checksum log after the replay. Every open and every checkpoint advances the superblock's update
-    /// count, so the new numbers exceed all earlier ones.
+    /// count, so the new numbers exceed all earlier ones. The checksums that were recovered from intents come first.
     pub(super) fn open_checksum_log(&mut self) {
         let mode = if self.sb.checksum_journal {
             Mode::Active
         } else {
             Mode::Off
         };
-        let replayed = self
-            .checksums
-            .as_mut()
-            .map_or(0, |c| c.backlog.finish_replay());
-        self.checksum_log = ChecksumLog::new(mode, (self.sb.update + 1) << 32, replayed);
+        let recovered = ChecksumChanges {
+            first_number: (self.sb.update + 1) << 32,
+            changes: std::mem::take(&mut self.opening().intents.recovered),
+        };
+        let replayed = self.checksums.as_mut().map_or(0, |c| {
+            c.backlog.replay(&recovered);
+            c.backlog.finish_replay()
+        });
+        self.checksum_log = ChecksumLog::new(mode, recovered.first_number, replayed);
+        for change in recovered.changes {
+            self.checksum_log.push(change.block, change.checksum);
+        }
         if let Some(checksums) = &self.checksums {
             self.checksum_log.cache_blocks = checksums.blocks_and_limit().1;
         }
@@ -213,6 +227,7 @@ impl Core {
             return false;
         };
         checksums.start_checkpoint();
+        self.intents.freed_by_checkpoint = self.journal.newest_in_ring();
         self.pump_again = true;
         true
     }

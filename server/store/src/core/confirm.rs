@@ -113,6 +113,7 @@ impl Core {
                 decisions.accepted.push(AcceptedBlock {
                     location: owner,
                     checksum: block.read,
+                    was_doubtful: block.state == BlockState::Doubtful,
                     is_guess,
                 });
             }

@@ -47,6 +47,7 @@ impl Core {
         if let Some(slice) = self.slices.get_mut(&nsid.0) {
             let grown = SliceSpec {
                 size_blocks: spec.size_blocks,
+                durable_checksums: spec.durable_checksums,
                 ..slice.spec
             };
             if slice.removing.is_some()
@@ -85,6 +86,7 @@ impl Core {
                 self.s3_feature.on_created();
             }
         }
+        self.intents.is_used |= spec.durable_checksums;
         let ticket = self.journal.append(&Entry::Slice { spec, incomplete });
         self.wait_for(ticket, Waiter::Respond(id, Response::Done));
         Ok(())

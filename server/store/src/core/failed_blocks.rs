@@ -288,7 +288,7 @@ impl Core {
     }
 
     /// Returns whether any generation of the slice maps `lba` to this block of the data area.
-    fn maps_to(&self, nsid: u32, lba: Lba, block: u64) -> bool {
+    pub(super) fn maps_to(&self, nsid: u32, lba: Lba, block: u64) -> bool {
         let slice = &self.slices[&nsid];
         let (leaf, index) = slice.locate(lba);
         let extent = u32::try_from(block / u64::from(EXTENT_BLOCKS)).expect("an extent");

@@ -233,6 +233,7 @@ impl Core {
             writes_through: false,
             first: SmallVec::new(),
             marks_lost: false,
+            new_checksums: None, // a restore never changes the content of a present block
             restores: true,
         };
         self.activate(id, nsid.0, kind);

@@ -90,6 +90,15 @@ pub enum Event<'a> {
         association: u64,
         command: Command,
     },
+    /// Replaces [`Event::Submitted`] for a write to a slice with [durable checksums](super::Core::has_durable_checksums).
+    WriteSubmitted {
+        id: CommandId,
+        nsid: Nsid,
+        association: u64,
+        command: Command,
+        /// [`block_checksum`](crate::hash::block_checksum) of each block of the data.
+        sums: &'a [u32],
+    },
     /// A device operation finished. On failure, `result` is the errno. A successful metadata read has its own event.
     IoDone {
         io: IoId,
@@ -177,6 +186,12 @@ pub enum Effect {
         offset_bytes: u64,
         /// One block.
         bytes: Vec<u8>,
+    },
+    /// Read a block of data while the store opens. Respond with [`Event::DataDone`], or with [`Event::IoDone`] on
+    /// failure. It may use the buffers of checksum blocks.
+    ComputeChecksum {
+        io: IoId,
+        offset_bytes: u64,
     },
     /// Copy data within the device. Respond once, when all of it has been written.
     Copy {
@@ -300,6 +315,11 @@ pub(super) enum IoKind {
     /// An open's write of a block whose data is in the journal.
     Redo {
         offset_bytes: u64,
+    },
+    /// An open's read of a block with an open intent.
+    Overwritten {
+        block: u64,
+        attempt: u32,
     },
     /// A metadata read of the scrub.
     MetadataScrub,

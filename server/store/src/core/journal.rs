@@ -252,6 +252,16 @@ impl Journal {
         self.used_bytes * 2 > self.ring_bytes
     }
 
+    /// Returns whether more than three quarters of the ring are used.
+    pub(super) const fn is_nearly_full(&self) -> bool {
+        self.used_bytes * 4 > self.ring_bytes * 3
+    }
+
+    /// Returns the newest entry that has its place in the ring.
+    pub(super) fn newest_in_ring(&self) -> Ticket {
+        self.running.as_ref().map_or(self.durable, |it| it.last)
+    }
+
     /// Returns whether more entries are queued than fit into the next record.
     pub(super) fn has_backlog(&self) -> bool {
         self.drafts.len() > 1

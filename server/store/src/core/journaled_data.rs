@@ -19,7 +19,7 @@ use super::io::{CommandId, Effect, IoId, IoKind, Outbox};
 use super::journal::Ticket;
 use super::phase::Phase;
 use crate::limits::JOURNALED_BLOCKS_MAX;
-use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS};
+use shardmap::units::BLOCK_BYTES;
 use std::collections::BTreeMap;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -34,7 +34,7 @@ pub(super) struct JournaledData {
     /// The writes that have overwritten one of those blocks, and the ticket that cancels its redo.
     overwrites: BTreeMap<CommandId, Ticket>,
     /// The data that the open has yet to write, by device offset. A check keeps it, because it writes nothing.
-    redo: BTreeMap<u64, Vec<u8>>,
+    redo: BTreeMap<u64, BlockData>,
 }
 
 impl JournaledData {
@@ -115,16 +115,15 @@ impl Core {
             first_number: data.change_number,
             changes: vec![BlockChecksum { block, checksum }],
         })?;
-        let extent = *Span::of_block(block).extents().start();
-        let within = (block % u64::from(EXTENT_BLOCKS)) * u64::from(BLOCK_BYTES);
-        let offset_bytes = self.sb.geometry.extent_offset(extent) + within;
-        self.journaled_data.redo.insert(offset_bytes, data.bytes);
+        let offset_bytes = self.block_offset(block);
+        self.journaled_data.redo.insert(offset_bytes, data);
         Ok(())
     }
 
     /// Writes the next block of the redo, or continues the open if none is left.
     pub(super) fn continue_redo(&mut self, out: &mut Outbox) {
-        let Some((offset_bytes, bytes)) = self.journaled_data.redo.pop_first() else {
+        let Some((offset_bytes, BlockData { bytes, .. })) = self.journaled_data.redo.pop_first()
+        else {
             return self.write_open_history(out);
         };
         let io = self.ios.start(IoKind::Redo { offset_bytes });
@@ -163,11 +162,17 @@ impl Core {
         self.continue_redo(out);
     }
 
+    /// Returns the checksum of the content that the redo will write to a block.
+    pub(super) fn redo_checksum(&self, block: u64) -> Option<u32> {
+        let data = self.journaled_data.redo.get(&self.block_offset(block));
+        data.map(|data| data.checksum)
+    }
+
     /// Returns the content that the next open will write to the block at this offset of a stopped store.
     pub(crate) fn redo_at(&self, offset_bytes: u64) -> Option<&[u8]> {
         self.journaled_data
             .redo
             .get(&offset_bytes)
-            .map(Vec::as_slice)
+            .map(|data| data.bytes.as_slice())
     }
 }

@@ -33,6 +33,7 @@ mod cell;
 mod checkpoint;
 mod checkpoint_pacing;
 mod checksum_cache;
+mod checksum_intents;
 mod checksum_journal;
 mod checksum_log;
 mod clones;
@@ -59,6 +60,7 @@ mod in_flight;
 mod inspect;
 mod instant_restore;
 mod integrity_records;
+mod intent_recovery;
 mod journal;
 mod journal_feature;
 mod journal_reader;
@@ -195,6 +197,7 @@ pub struct Core {
     checksums: Option<Checksums>,
     checksum_log: checksum_log::ChecksumLog,
     checksum_journal: checksum_journal::ChecksumJournal,
+    intents: checksum_intents::ChecksumIntents,
     /// The slices that may have doubtful blocks.
     unchecked: BTreeMap<u32, unchecked::Unchecked>,
     integrity: integrity_records::IntegrityRecords,
@@ -236,6 +239,17 @@ impl Core {
                 command,
             } => {
                 self.on_submitted(id, nsid, association, command, out);
+            }
+            Event::WriteSubmitted {
+                id,
+                nsid,
+                association,
+                command,
+                sums,
+            } => {
+                self.intents.submitted = Some(sums.into());
+                self.on_submitted(id, nsid, association, command, out);
+                self.intents.submitted = None;
             }
             Event::IoDone { io, result } => self.on_io_done(io, result.map(|()| &[][..]), out),
             Event::DataDone { io, sums } => self.on_io_done(io, Ok(sums), out),
@@ -289,6 +303,7 @@ impl Core {
     }
 
     /// Handles a finished device operation. `sums` holds the checksums of the transferred blocks, or the errno.
+    #[allow(clippy::too_many_lines, reason = "one arm per kind of operation")]
     fn on_io_done(&mut self, io: IoId, sums: Result<&[u32], i32>, out: &mut Outbox) {
         let result = sums.map(|_| ());
         match (self.ios.end(io), result) {
@@ -304,6 +319,7 @@ impl Core {
                 _,
             ) => {
                 self.data.leave(interval);
+                self.intents.on_data_io_ended(io);
                 self.note_outcome(command, lba, span, began, result, out);
                 self.on_data_io(command, lba, span, since, sums, out);
                 self.release_drained(out);
@@ -359,6 +375,9 @@ impl Core {
             (IoKind::Open(number), Err(errno)) => self.on_meta_read_failed(number, errno, out),
             (IoKind::OpenFlush, Err(errno)) => self.open_io_failed(errno, out),
             (IoKind::OpenFlush, Ok(())) => self.continue_redo(out),
+            (IoKind::Overwritten { block, attempt }, _) => {
+                self.on_overwritten_block_read(block, attempt, sums, out)
+            }
             (IoKind::Redo { offset_bytes }, _) => self.on_redone(offset_bytes, result, out),
         }
     }
@@ -454,6 +473,7 @@ impl Core {
         }
         // Commands with device operations in flight get their response when those operations finish.
         self.abort_checks();
+        self.abort_held_writes(errno, out);
         for index in 0..self.active.len() {
             if self.active[index].as_ref().is_some_and(|a| a.ios == 0) {
                 let id = CommandId(u32::try_from(index).expect("bounded"));
@@ -654,6 +674,7 @@ impl Core {
             Waiter::Unmark(id) => self.unmark_step(id, out),
             Waiter::CompleteSlice(id, stamp) => self.complete_slice(id, stamp),
             Waiter::Finding(block) => self.advance_finding(block),
+            Waiter::Intent(io) => self.on_intent_durable(io, out),
             Waiter::Written(id) => self.on_written(id, None, out),
             Waiter::Guessed(checks) => self.on_guesses_durable(checks, out),
             Waiter::Flushed => self.finish_flush_run(out),

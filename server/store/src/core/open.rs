@@ -88,6 +88,7 @@ impl Core {
             checksums: None,
             checksum_log: super::checksum_log::ChecksumLog::default(),
             checksum_journal: super::checksum_journal::ChecksumJournal::default(),
+            intents: Default::default(),
             unchecked: BTreeMap::new(),
             integrity: super::integrity_records::IntegrityRecords::default(),
             guessing: super::guesses::Guessing::default(),
@@ -265,8 +266,7 @@ impl Core {
                     self.finish_replay()?;
                     self.rebuild_space()?;
                     self.unlist_unmapped();
-                    self.distrust_marked();
-                    self.mark_in_use(out);
+                    self.continue_intent_recovery(out);
                     return Ok(());
                 }
             }
@@ -720,7 +720,7 @@ impl Core {
 
     /// Takes the store into use after all metadata has been validated. What was read may only be in the device's cache,
     /// so it is flushed before the superblock marks the store as in use.
-    fn mark_in_use(&mut self, out: &mut Outbox) {
+    pub(super) fn mark_in_use(&mut self, out: &mut Outbox) {
         let foreign = self.unknown_open_ids();
         let reverted = !foreign.is_empty();
         if reverted

@@ -2,6 +2,7 @@
 //! the metadata that has been loaded so far.
 
 use super::errors::OpenFault;
+use super::format::checksum_changes::BlockChecksum;
 use super::format::directory::PageCopy;
 use super::format::parity::PageSum;
 use super::journal_reader::JournalReader;
@@ -10,7 +11,7 @@ use super::mirrored::Mirrored;
 use super::status::MetadataDamage;
 use roaring::RoaringBitmap;
 use shardmap::units::OpenId;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The structure that a metadata read loads.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +64,7 @@ pub(super) struct Opening {
     pub(super) replayed: u64,
     pub(super) journal: Option<JournalReader>,
     pub(super) damage: OpenDamage,
+    pub(super) intents: OpenIntents,
     pub(super) stage: Stage,
 }
 
@@ -99,4 +101,16 @@ pub(super) struct OpenDamage {
     pub(super) unreadable: BTreeMap<u64, OpenFault>,
     /// The bad copy of the last record that was replayed, and the incarnation that wrote it.
     pub(super) last_bad_copy: Option<(MetadataDamage, u64)>,
+}
+
+/// The state of `intent_recovery.rs`.
+#[derive(Debug, Default)]
+pub(super) struct OpenIntents {
+    /// Each has a block, the number of the first change that closes it, and a checksum that the block may have.
+    pub(super) open: BTreeSet<(u64, u64, u32)>,
+    /// The reads of all lower blocks have begun.
+    pub(super) next_block: u64,
+    pub(super) reads: usize,
+    pub(super) unreadable: usize,
+    pub(super) recovered: Vec<BlockChecksum>,
 }

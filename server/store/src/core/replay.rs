@@ -70,6 +70,7 @@ impl Core {
             Entry::WrittenSaved(nsid) => self.replay_written(nsid.0, None),
             Entry::WrittenChunk(nsid, chunk) => self.replay_written(nsid.0, Some(chunk)),
             Entry::Checksums(changes) => self.replay_checksums(&changes)?,
+            Entry::Intent(intent) => self.replay_intent(&intent)?,
             Entry::Data(data) => self.replay_data(data)?,
             Entry::Integrity(nsid, record) => self.replay_integrity_record(nsid.0, record),
             Entry::Merged(merge) => self.replay_merge(&merge)?,

@@ -37,6 +37,9 @@ pub struct SliceSpec {
     /// The slice belongs to an S3 replica: it holds only what was written after its offloaded snapshot, and the rest is
     /// in backups. Such a slice has no parent, is not being restored, and has no open access.
     pub s3: bool,
+    /// A block's new checksum is durable before the block is overwritten. Creating the slice again changes this. It has
+    /// no effect on a store without checksums or without the checksum journal.
+    pub durable_checksums: bool,
 }
 
 /// Identifies the job that made a backup, and thereby the backup's objects in the bucket.

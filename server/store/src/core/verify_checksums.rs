@@ -15,7 +15,7 @@ use crate::limits::{
     CHECKSUM_CACHE_DIVISOR,
 };
 use shardmap::canary::{Mechanism, enabled};
-use shardmap::units::{EXTENT_BLOCKS, Lba, Nsid, REGION_BLOCKS};
+use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, Lba, Nsid, REGION_BLOCKS};
 use slice::recovery::BlockState;
 
 /// Returns the number of checksum blocks that fit into the configured memory budget, or into the default one.
@@ -56,6 +56,13 @@ impl Core {
     pub(super) fn span(&self, offset_bytes: u64, blocks: u32) -> Span {
         let first = self.sb.geometry.data_block(offset_bytes);
         Span { first, blocks }
+    }
+
+    /// Returns the device offset of a block of the data area.
+    pub(super) fn block_offset(&self, block: u64) -> u64 {
+        let extent = *Span::of_block(block).extents().start();
+        self.sb.geometry.extent_offset(extent)
+            + block % u64::from(EXTENT_BLOCKS) * u64::from(BLOCK_BYTES)
     }
 
     pub(super) fn begin_io(&mut self, span: Span, writes: bool) -> u64 {
@@ -200,7 +207,7 @@ impl Core {
         let Some(checksums) = &mut self.checksums else {
             return;
         };
-        checksums.continue_backlog();
+        checksums.continue_backlog(|| self.intents.delays_checkpoint());
         checksums.continue_batches();
         while let Some(checksum_block) = checksums.next_read() {
             self.counts.checksum_blocks_read += 1;
@@ -289,6 +296,7 @@ impl Core {
         for (check, sums) in checksums.on_read(checksum_block, values) {
             self.check(check, &sums, out);
         }
+        self.on_old_checksums_loaded(checksum_block);
     }
 
     fn on_checksum_lost(&mut self, checksum_block: u32) {

@@ -181,6 +181,7 @@ impl Core {
             || self.is_relocating(nsid, range, generation)
             || self.is_healing(nsid, range)
             || self.checksum_log.is_overfull()
+            || self.lacks_space_for_intent(id)
         {
             return self.parked.push_back(id);
         }
@@ -288,14 +289,19 @@ impl Core {
     ) {
         let lba = Lba(range.start().0 + u64::from(at_blocks));
         let io = self.start_data(id, lba, offset_bytes, blocks);
-        out.push(Effect::WriteData {
+        let effect = Effect::WriteData {
             io,
             command: id,
             at_blocks,
             blocks,
             offset_bytes,
             durable,
-        });
+        };
+        if self.intents.is_used {
+            self.write_after_intent(io, at_blocks, effect, out);
+        } else {
+            out.push(effect);
+        }
     }
 
     /// Parks a command until space is freed. Also requests a flush run, because freeing space may need a journal

@@ -30,6 +30,7 @@ pub(crate) enum OpContext {
         transfer: Transfer,
     },
     Data,
+    ComputeChecksum,
     /// A metadata read, with the unused rest of its buffer.
     MetaRead {
         rest: Option<BufMut>,
@@ -200,14 +201,20 @@ impl Store {
         self.start(io, id, OpContext::CopyWrite { whole, origin }, op);
     }
 
-    /// Reads a checksum block. Checksum blocks have their own buffers, so they never delay other metadata.
-    pub(crate) fn read_checksums(&mut self, io: &mut dyn Driver, id: IoId, offset_bytes: u64) {
+    /// Reads into a buffer for checksum blocks. These have their own buffers, so they never delay other metadata.
+    pub(crate) fn read_block(
+        &mut self,
+        io: &mut dyn Driver,
+        id: IoId,
+        offset_bytes: u64,
+        context: OpContext,
+    ) {
         let op = Op::Read {
             file: self.file,
             offset_bytes,
             into: self.buffers.take_checksums(),
         };
-        self.start(io, id, OpContext::MetaRead { rest: None }, op);
+        self.start(io, id, context, op);
     }
 
     pub(crate) fn write_checksums(

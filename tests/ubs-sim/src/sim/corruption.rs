@@ -4,6 +4,7 @@
 //! the blocks of volumes, and the other modules derive from it what the code under test may do.
 
 mod accepted_damage;
+mod durable_checksums;
 mod expected_reports;
 mod guesses;
 mod healing;
@@ -37,6 +38,8 @@ type Block = [u8; 4096];
 
 pub(crate) struct Corruption {
     prng: Prng,
+    /// Chooses the changes of durable checksums.
+    settings_prng: Prng,
     /// The block of the main volume's head that was last corrupted on each server.
     newest: BTreeMap<usize, u64>,
     /// Every store has gained the protection of an upgrade during the run.
@@ -48,6 +51,7 @@ impl Corruption {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             prng: Prng::new(seed ^ CORRUPTION_SALT),
+            settings_prng: Prng::new(!seed ^ CORRUPTION_SALT),
             newest: BTreeMap::new(),
             is_upgrade_complete: false,
             answers: StoreAnswers::default(),

@@ -19,6 +19,7 @@ use crate::cost_plan::Scenario;
 use crate::plan::index;
 use crate::sim::Sim;
 use crate::sim::bay::Bay;
+use control_state::DurableChecksums;
 
 /// The virtual seconds after which a step counts as stuck.
 const TIMEOUT_S: u64 = 300;
@@ -35,6 +36,11 @@ impl Sim {
 
     /// Runs a scenario. Like all of its steps, this returns `None` once there is a finding.
     fn run_scenario(&mut self, scenario: Scenario) -> Option<()> {
+        // The bounds and the hazards of the scenarios are those of volumes without durable checksums.
+        let volume = self.main_volume();
+        if volume.durable_checksums.is_enabled(volume.map.replicas()) {
+            self.set_durable_checksums(self.volume, DurableChecksums::Off);
+        }
         self.wait_until_in_sync()?;
         match scenario {
             Scenario::CopiedBytes(attachment) => self.check_copied_bytes(attachment),

@@ -131,6 +131,7 @@ fn run_and_check(sim: &mut Sim, disasters: Disasters) {
     sim.rare.add(Rare::ReplicasTogether, together);
     sim.schedule_user();
     sim.schedule_corruption();
+    sim.begin_checksum_changes();
     sim.schedule_clock_jump();
     sim.schedule_disk_failure();
     sim.schedule_backup();

@@ -105,6 +105,19 @@ impl Sim {
             Effect::Request(request) => {
                 if let Request::Open { store_index, .. } = request {
                     server.disks[store_index].may_fail = !self.faults_ended;
+                } else if let Request::Create {
+                    store_index: disk,
+                    spec,
+                    ..
+                } = request
+                {
+                    self.note_requested_slice(
+                        Bay {
+                            server: index,
+                            disk,
+                        },
+                        spec,
+                    );
                 }
                 self.send_to_reactors(index, ReactorRequest::Server(request));
             }

@@ -53,6 +53,8 @@ pub(crate) enum Task {
     UserActs,
     /// A disk or the network corrupts data.
     Corrupt,
+    /// The operator turns the durable checksums of a volume on or off.
+    ChangeChecksums,
     ClockJump,
     FailDisk,
     /// A host overwrites a corrupt block.

@@ -15,7 +15,8 @@ use control_api::client::MetadError;
 use control_api::{PlanView, VolumeView};
 use control_health::pools::other_server;
 use control_state::{
-    Command, Domain, NewVolume, Phase, Pool, Refusal, Reservation, VolumeChange, check_labels_of,
+    Command, Domain, DurableChecksums, NewVolume, Phase, Pool, Refusal, Reservation, VolumeChange,
+    check_labels_of,
 };
 use documents::volume::slow_replicas;
 use input::size::parse;
@@ -48,6 +49,11 @@ pub(crate) struct Create {
     /// reserves the size of the volume, also after it has grown.
     #[arg(long, value_name = "SIZE", value_parser = reservation::parse)]
     reserve: Option<Reservation>,
+    /// Make a block's new checksum durable before each overwrite, so that a power cut leaves no guessed blocks: on, off
+    /// or auto. Overwrites then take longer. `auto` enables it for volumes with one full replica
+    /// [default: auto]
+    #[arg(long, value_name = "SETTING")]
+    durable_checksums: Option<DurableChecksums>,
     /// Create the volume with a majority of its replicas if the other servers are offline or in maintenance mode. It
     /// gets the missing replicas when those servers return or are replaced.
     #[arg(long)]
@@ -190,6 +196,12 @@ impl Create {
             slow_replicas(v),
             action.as_ref().map(PossibleValue::get_name),
         )?;
+        existing::compare(
+            v,
+            "durable-checksums",
+            v.durable_checksums,
+            self.durable_checksums,
+        )?;
         if let Some(requested) = self.reserve {
             reservation::check_has(v, requested)?;
         }
@@ -226,6 +238,7 @@ impl Create {
             allow_degraded: self.allow_degraded,
             keep_slow_replicas: self.slow_replicas == Some(SlowReplicas::Keep),
             reservation: self.reserve.unwrap_or_default(),
+            durable_checksums: self.durable_checksums.unwrap_or_default(),
             s3_replica: self.s3_replica.clone().unwrap_or_default(),
             sector_size: given.sector_size.unwrap_or_default(),
             ..default

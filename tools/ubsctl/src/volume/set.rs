@@ -3,7 +3,7 @@
 //! replicas.
 
 use super::create::{SlowReplicas, domain};
-use super::{io_limits, pool, reservation};
+use super::{durable_checksums, io_limits, pool, reservation};
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -14,7 +14,7 @@ use crate::s3_replica;
 use clap::builder::NonEmptyStringValueParser;
 use control_api::{MoveView, VolumeView};
 use control_state::limits::STRIDE_WIDEST;
-use control_state::{Command, Pool, Replication, Reservation, VolumeChange};
+use control_state::{Command, DurableChecksums, Pool, Replication, Reservation, VolumeChange};
 use shardmap::device::SectorSize;
 
 /// The arguments of `volume set`.
@@ -84,9 +84,14 @@ struct Changes {
     #[arg(long, value_name = "SIZE", value_parser = io_limits::parse_bandwidth,
         conflicts_with_all = OTHER_CHANGES, conflicts_with_all = ["pool", "dry_run", "partly"])]
     bytes_per_s_max: Option<u64>,
+    /// Make a block's new checksum durable before each overwrite, so that a power cut leaves no guessed blocks: on, off
+    /// or auto. Overwrites then take longer. `auto` enables it for volumes with one full replica.
+    #[arg(long, value_name = "SETTING", conflicts_with_all = OTHER_CHANGES,
+        conflicts_with_all = ["pool", "iops_max", "bytes_per_s_max", "dry_run", "partly"])]
+    durable_checksums: Option<DurableChecksums>,
 }
 
-/// The options that cannot be combined with a change of the pool or of the IO limits.
+/// The options that cannot be combined with a change of the pool, the IO limits or the durable checksums.
 const OTHER_CHANGES: [&str; 9] = [
     "replicas",
     "s3_replica",
@@ -115,6 +120,9 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     }
     if let Some(requested) = set.what.reserve {
         return reservation::set(context, &volume, requested, set.how.wait).await;
+    }
+    if let Some(setting) = set.what.durable_checksums {
+        return durable_checksums::set(context, &volume, setting).await;
     }
     if let Some(requested) = &set.what.pool {
         return pool::set(context, &volume, requested, &set.how).await;

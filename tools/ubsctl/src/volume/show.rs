@@ -130,6 +130,10 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("replicas", replicas(v)),
         ("min in sync", v.min_in_sync.to_string()),
         ("slow replicas", slow_replicas(v).into()),
+        (
+            "durable checksums",
+            super::durable_checksums::describe(v, v.durable_checksums),
+        ),
     ];
     pairs.extend(guessed_amount(v).map(|amount| ("guessed blocks", amount)));
     pairs.extend(s3_replica::details(v));

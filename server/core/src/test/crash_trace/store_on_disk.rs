@@ -119,6 +119,7 @@ impl StoreOnDisk {
             parent: None,
             restoring: false,
             s3: false,
+            durable_checksums: false,
         };
         let incomplete = false;
         store

@@ -30,7 +30,7 @@ pub struct SliceRecord {
     position: U16,
     replicas: u8,
     layout: u8,              // 0 ring, 1 block
-    flags: U16, // bit 0: open access; bit 1, in entries only: created incomplete; bit 2: S3
+    flags: U16, // bit 0: open access; bit 1, in entries only: created incomplete; bit 2: S3; bit 7: durable checksums
     parent_nsid: U32, // of a clone; otherwise zero
     parent_generation: U32, // of a clone; 1 without a parent: the slice is being restored
     offloaded: RawOffloaded, // in pages only; zero before the first offload
@@ -39,6 +39,7 @@ pub struct SliceRecord {
 const OPEN_ACCESS: u16 = 1;
 const CREATED_INCOMPLETE: u16 = 2;
 const S3: u16 = 4;
+const DURABLE_CHECKSUMS: u16 = 0x80;
 /// The parent generation that, without a parent, marks a slice as being restored. Releases that do not know this value
 /// refuse to open the store.
 const RESTORING: u32 = 1;
@@ -58,7 +59,10 @@ impl From<&SliceSpec> for SliceRecord {
                 Layout::Ring => 0,
                 Layout::Block => 1,
             },
-            flags: ((u16::from(spec.open_access) * OPEN_ACCESS) | (u16::from(spec.s3) * S3)).into(),
+            flags: ((u16::from(spec.open_access) * OPEN_ACCESS)
+                | (u16::from(spec.s3) * S3)
+                | (u16::from(spec.durable_checksums) * DURABLE_CHECKSUMS))
+                .into(),
             parent_nsid: spec.parent.map_or(0, |p| p.nsid.0).into(),
             parent_generation: match spec.parent {
                 Some(parent) => parent.generation.0,
@@ -108,6 +112,7 @@ impl SliceRecord {
             parent: is_clone.then_some(parent),
             restoring,
             s3: self.flags.get() & S3 != 0,
+            durable_checksums: self.flags.get() & DURABLE_CHECKSUMS != 0,
         };
         if spec_error(&spec).is_some() {
             Err(Corrupt::Value)
@@ -250,6 +255,9 @@ pub enum Entry {
     Offloaded(Nsid, Offload),
     LeafFreed(LeafFreed),
     Checksums(ChecksumChanges),
+    /// The old and the new checksums of blocks that are about to be overwritten. A block may have any of them until
+    /// its first change with at least the entry's number.
+    Intent(ChecksumChanges),
     Integrity(Nsid, IntegrityRecord),
     /// The slice has a reservation of this many bytes.
     Reserved(Nsid, u64),
@@ -290,6 +298,7 @@ mod tag {
     pub(super) const WRITTEN_CHUNK: u8 = 31;
     pub(super) const DATA: u8 = 32;
     pub(super) const HELD: u8 = 35;
+    pub(super) const INTENT: u8 = 36;
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -441,7 +450,7 @@ impl Entry {
             Self::Offloaded(_, offload) => offload.encode(out),
             Self::LeafFreed(freed) => freed.encode(out),
             Self::PagesAdded(added) => added.encode(out),
-            Self::Checksums(changes) => changes.encode(out),
+            Self::Checksums(changes) | Self::Intent(changes) => changes.encode(out),
             Self::Data(data) => data.encode(out),
             Self::Integrity(_, record) => record.encode(out),
         }
@@ -470,6 +479,7 @@ impl Entry {
             Self::Offloaded(nsid, _) => (tag::OFFLOADED, nsid.0),
             Self::LeafFreed(freed) => (tag::LEAF_FREED, freed.nsid),
             Self::Checksums(_) => (tag::CHECKSUMS, 0),
+            Self::Intent(_) => (tag::INTENT, 0),
             Self::Data(_) => (tag::DATA, 0),
             Self::Reserved(nsid, _) => (tag::RESERVED, nsid.0),
             Self::LeafDropped(nsid, _) => (tag::LEAF_DROPPED, nsid.0),
@@ -538,6 +548,7 @@ impl Entry {
             tag::OFFLOADED => Self::Offloaded(nsid, Offload::decode(body)?),
             tag::LEAF_FREED => Self::LeafFreed(LeafFreed::decode(nsid, body)?),
             tag::CHECKSUMS => Self::Checksums(ChecksumChanges::decode(body)?),
+            tag::INTENT => Self::Intent(ChecksumChanges::decode(body)?),
             tag::DATA => Self::Data(BlockData::decode(body)?),
             tag::INTEGRITY => Self::Integrity(nsid, IntegrityRecord::decode(body)?),
             _ => return Err(Corrupt::Unknown),
@@ -668,6 +679,7 @@ pub(crate) mod test {
             }),
             restoring: nsid.is_multiple_of(4) && !nsid.is_multiple_of(3),
             s3: nsid % 12 == 2,
+            durable_checksums: nsid.is_multiple_of(5),
         }
     }
 

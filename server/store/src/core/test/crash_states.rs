@@ -136,6 +136,9 @@ fn history(Workload { script, read_all }: Workload, seed: u64, totals: &Totals, 
     if seed % 7 >= 5 {
         world.disable_cache();
     }
+    if seed % 13 % 3 == 1 {
+        (1..3).for_each(|nsid| world.set_durable_checksums(nsid, true));
+    }
     if seed.is_multiple_of(2) {
         fill_journal_almost_to_checkpoint(&mut world);
     }

@@ -690,8 +690,12 @@ pub(super) fn script(world: &mut World, seed: u64, steps: u64, cut: &mut dyn FnM
     assert_eq!(states(world, 0, 31, 1), [Corrupt]);
     world.promises.corrupt.insert((1, 31), right);
     world.ok(1, stamp(0b101));
+    // Only a write without durable checksums leaves doubtful blocks.
+    let is_durable = world.core.slices[&1].spec.durable_checksums;
+    world.set_durable_checksums(1, false);
     world.ok(1, write(0, blocks, true));
     power_cycle(world);
+    world.set_durable_checksums(1, is_durable);
     world
         .promises
         .guessed

@@ -3,6 +3,7 @@
 
 mod bad_sectors;
 mod checksum_cache;
+mod checksum_intents;
 mod checksum_journal;
 mod checksums;
 mod clones;

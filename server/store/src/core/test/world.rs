@@ -13,7 +13,7 @@ pub(super) use super::commands::{
 };
 use super::device::{BLOCK, Content, Device};
 use super::flatten;
-use super::model::{Model, backup};
+use super::model::{Model, backup, data};
 use super::tla_trace::Recorder;
 use super::torn::Torn;
 use crate::core::errors::StoreFault;
@@ -24,6 +24,7 @@ use crate::core::io::{Command, CommandId, Event, Local, LocalResponse, Response}
 use crate::core::revert_detection::RevertCheck;
 use crate::core::status::{BadBlock, OpenStatus, SliceSpec};
 use crate::core::{Core, CoreConfig};
+use crate::hash::block_checksum;
 use shardmap::map::Shape;
 use shardmap::units::{BlockRange, Blocks, Epoch, Lba, Moment, Nsid, VolumeId, WriteTick};
 use std::collections::BTreeMap;
@@ -145,6 +146,7 @@ pub(super) fn spec(nsid: u32, size_blocks: u64) -> SliceSpec {
         parent: None,
         restoring: false,
         s3: false,
+        durable_checksums: false,
     }
 }
 
@@ -368,14 +370,39 @@ impl World {
         };
         self.record_submitted(nsid, &outstanding.command, version);
         self.outstanding.insert(id, outstanding);
-        let id = CommandId(id);
+        self.send_to_core(CommandId(id), Nsid(nsid), association, command);
+        id
+    }
+
+    fn send_to_core(&mut self, id: CommandId, nsid: Nsid, association: u64, command: Command) {
+        if let Command::Write { range, .. } = command
+            && self.core.has_durable_checksums(nsid)
+        {
+            self.promises.with_intent.insert(self.version);
+            let checksum = |lba| block_checksum(&data(nsid.0, lba, self.version));
+            let sums = &Vec::from_iter((range.start().0..range.end().0).map(checksum));
+            return self.step(Event::WriteSubmitted {
+                id,
+                nsid,
+                association,
+                command,
+                sums,
+            });
+        }
         self.step(Event::Submitted {
             id,
-            nsid: Nsid(nsid),
+            nsid,
             association,
             command,
         });
-        id.0
+    }
+
+    pub(super) fn set_durable_checksums(&mut self, nsid: u32, durable_checksums: bool) {
+        let spec = SliceSpec {
+            durable_checksums,
+            ..self.core.slices[&nsid].spec
+        };
+        self.ok(nsid, create(spec));
     }
 
     /// Submits a command, completes all device operations, and expects success.

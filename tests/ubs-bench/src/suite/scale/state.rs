@@ -178,6 +178,7 @@ impl StateBuilder {
             s3_replica: String::new(),
             keep_slow_replicas: false,
             reservation: control_state::Reservation::None,
+            durable_checksums: control_state::DurableChecksums::Unset,
             allow_degraded: false,
             offline: BTreeSet::new(),
             pool: Pool::default(),

@@ -95,7 +95,7 @@ fn alone(dir: &Path, quick: bool) -> Result<Vec<Row>> {
     ] {
         let what = match access {
             Access::Read => "randread",
-            Access::Overwrite => "overwrites",
+            Access::Overwrite | Access::FlushedOverwrite => "overwrites",
         };
         let name = format!("store alone, {what} 4k QD{depth}");
         progress(&name);

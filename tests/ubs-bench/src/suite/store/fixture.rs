@@ -1,11 +1,13 @@
 //! The fixture of the store benchmarks: one store on its own reactor, behind a blocking interface.
 
+use super::observed_disk::{ObservedDisk, observe};
 use crate::cpu::thread_ns;
 use anyhow::{Context, Result, anyhow, bail};
 use hdrhistogram::Histogram;
 use reactor::{App, ArenaConfig, Completion, Driver, UringConfig, UringDriver};
 use shardmap::map::Shape;
 use shardmap::units::{BlockRange, Blocks, Generation, Lba, Nsid, VolumeId};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use store::{
@@ -30,6 +32,8 @@ const CHANGE: u64 = u64::MAX;
 pub(super) enum Access {
     Read,
     Overwrite,
+    /// An overwrite and then a flush. The depth must be 1.
+    FlushedOverwrite,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -37,11 +41,14 @@ pub(super) struct Rate {
     pub(super) iops: f64,
     /// The CPU time per request. Other processes on the machine affect it less than they affect IOPS.
     pub(super) cpu_us: f64,
+    /// The disk operations that run in turn during one request, if the disk is observed.
+    pub(super) steps: f64,
 }
 
 #[derive(Default)]
 struct Shell {
     store: Option<Store>,
+    disk: Option<ObservedDisk>,
     events: Vec<StoreEvent>,
     opened: bool,
     stopped: bool,
@@ -78,9 +85,24 @@ pub(super) fn prepare_with(
     Ok(())
 }
 
+/// Rewrites a whole file, so that its file system need not allocate blocks during a measurement.
+pub(super) fn allocate(path: &Path) -> Result<()> {
+    let file = std::fs::File::options().read(true).write(true).open(path)?;
+    let mut chunk = vec![0; 1 << 20];
+    for offset in (0..file.metadata()?.len()).step_by(chunk.len()) {
+        file.read_exact_at(&mut chunk, offset)?;
+        file.write_all_at(&chunk, offset)?;
+    }
+    Ok(file.sync_all()?)
+}
+
 impl StoreFixture {
     /// Opens the store. Also returns how long that took.
     pub(super) fn open(path: &Path) -> Result<(Self, Duration)> {
+        Self::open_on(path, None)
+    }
+
+    pub(super) fn open_on(path: &Path, mut disk: Option<ObservedDisk>) -> Result<(Self, Duration)> {
         let config = UringConfig {
             arena: ArenaConfig::default(),
             ..UringConfig::default()
@@ -88,10 +110,13 @@ impl StoreFixture {
         let mut driver = UringDriver::new(config).context("cannot start io_uring")?;
         let mut events = Vec::new();
         let began = Instant::now();
-        let mut store = Store::open(&mut driver, (OWNER_STORE, 0), path, CLUSTER, &mut events)?;
+        let mut store = observe(&mut disk, &mut driver, |io| {
+            Store::open(io, (OWNER_STORE, 0), path, CLUSTER, &mut events)
+        })?;
         store.enable_checksum_journal(&mut driver, &mut events);
         let shell = Shell {
             store: Some(store),
+            disk,
             events,
             ..Shell::default()
         };
@@ -130,7 +155,9 @@ impl StoreFixture {
             .store
             .as_mut()
             .expect("the store is open until it is stopped");
-        store.submit(&mut self.driver, request, &mut self.shell.events);
+        observe(&mut self.shell.disk, &mut self.driver, |io| {
+            store.submit(io, request, &mut self.shell.events)
+        });
         self.shell.handle_events();
     }
 
@@ -143,6 +170,16 @@ impl StoreFixture {
 
     /// Creates a slice of `size_blocks` blocks that accepts IO without a session.
     pub(super) fn create(&mut self, slice: u32, size_blocks: u64) -> Result<()> {
+        self.create_with(slice, size_blocks, false)
+    }
+
+    /// Creates a slice with or without durable checksums, or changes that for an existing one.
+    pub(super) fn create_with(
+        &mut self,
+        slice: u32,
+        size_blocks: u64,
+        durable_checksums: bool,
+    ) -> Result<()> {
         let spec = SliceSpec {
             nsid: Nsid(slice),
             volume: VolumeId([0xbe; 16]),
@@ -153,6 +190,7 @@ impl StoreFixture {
             parent: None,
             restoring: false,
             s3: false,
+            durable_checksums,
         };
         let create = LocalOp::Create {
             spec,
@@ -298,6 +336,8 @@ impl StoreFixture {
     ) -> Result<Rate> {
         let (began, cpu_before_ns) = (Instant::now(), thread_ns()?);
         let (mut done, mut in_flight) = (0u64, 0);
+        let steps = |shell: &Shell| shell.disk.as_ref().map_or(0, |disk| disk.steps);
+        let steps_before = steps(&self.shell);
         loop {
             while in_flight < depth && began.elapsed() < time {
                 let op = match access {
@@ -306,7 +346,7 @@ impl StoreFixture {
                         generation: Generation(0),
                         into: (self.driver.arena().take(4096)).context("the arena is too small")?,
                     },
-                    Access::Overwrite => self.write_one(address())?,
+                    Access::Overwrite | Access::FlushedOverwrite => self.write_one(address())?,
                 };
                 self.submit(0, slice, op);
                 in_flight += 1;
@@ -318,10 +358,15 @@ impl StoreFixture {
             let answered = self.shell.replies.drain(..).count();
             in_flight -= u32::try_from(answered)?;
             done += answered as u64;
+            if access == Access::FlushedOverwrite {
+                self.execute(slice, StoreOp::Flush)?;
+            }
         }
         let (done, seconds) = (crate::outcome::float(done), began.elapsed().as_secs_f64());
         Ok(Rate {
             iops: done / seconds,
+            steps: crate::outcome::float((steps(&self.shell) - steps_before) * u64::from(depth))
+                / done,
             cpu_us: crate::outcome::float(thread_ns()? - cpu_before_ns) / 1e3 / done,
         })
     }
@@ -368,7 +413,12 @@ impl Shell {
 impl App for Shell {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         if let Some(store) = &mut self.store {
-            store.on_completion(io, completion, &mut self.events);
+            if let Some(disk) = &mut self.disk {
+                disk.on_completion(completion.token);
+            }
+            observe(&mut self.disk, io, |io| {
+                store.on_completion(io, completion, &mut self.events)
+            });
         }
         self.handle_events();
     }

@@ -1,8 +1,10 @@
-//! `ubs-bench store`: measures snapshots, checksums, startup time and memory in a single store (S1 to S6).
+//! `ubs-bench store`: measures snapshots, checksums, startup time and memory in a single store (S1 to S7).
 
 mod checksums;
+mod durable_checksums;
 mod fixture;
 mod generations;
+mod observed_disk;
 mod opening;
 mod rows;
 mod workload;
@@ -33,11 +35,11 @@ pub(crate) struct StoreOptions {
     /// Write the report to this file
     #[arg(long, default_value = "target/bench/store.json")]
     output: PathBuf,
-    /// Put the stores in this directory. It should be in memory, so that no disk affects the results
+    /// Put the stores in this directory. Except for S7, it should be in memory, so that no disk affects the results
     #[arg(long, default_value = "/dev/shm")]
     scratch: PathBuf,
     /// Run only these benchmarks
-    #[arg(long, value_delimiter = ',', value_parser = ["S1", "S2", "S3", "S4", "S5", "S6"])]
+    #[arg(long, value_delimiter = ',', value_parser = ["S1", "S2", "S3", "S4", "S5", "S6", "S7"])]
     only: Vec<String>,
 }
 
@@ -51,13 +53,14 @@ pub(crate) fn run(options: &StoreOptions) -> Result<()> {
         .join(format!("ubs-bench-store-{}", std::process::id()));
     std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
     let scratch = Scratch(dir);
-    let measures: [(&str, Measure); 6] = [
+    let measures: [(&str, Measure); 7] = [
         ("S1", snapshots),
         ("S2", overwrites),
         ("S3", generations::measure),
         ("S4", opening::measure),
         ("S5", checksums::measure),
         ("S6", recycling),
+        ("S7", durable_checksums::measure),
     ];
     let is_wanted = |key: &str| options.only.is_empty() || options.only.iter().any(|o| o == key);
     let wanted = measures.into_iter().filter(|(key, _)| is_wanted(key));

@@ -17,6 +17,10 @@ pub(super) fn cpu_row(name: String, found: &Pairs<Rate>) -> Row {
     rate_row(name, found, "value", |rate| rate.cpu_us, Bound::AtMost)
 }
 
+pub(super) fn steps_row(name: String, found: &Pairs<Rate>) -> Row {
+    rate_row(name, found, "value", |rate| rate.steps, Bound::AtMost)
+}
+
 fn rate_row(
     name: String,
     found: &Pairs<Rate>,

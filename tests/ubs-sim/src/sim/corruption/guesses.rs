@@ -30,6 +30,9 @@ impl Sim {
         let Some(bay) = store.and_then(|store| self.find_bay(store.real_id())) else {
             return; // the slice has been deleted
         };
+        if let StoreAction::Opened(_) | StoreAction::Settled = command.action {
+            self.observe_durable_checksums(bay, nsid);
+        }
         let settles = self.disk_mut(bay).ledger.settles.entry(nsid).or_default();
         match command.action {
             StoreAction::Opened(_) => {
@@ -86,6 +89,7 @@ impl Sim {
             location,
             checksum,
             is_guess,
+            was_doubtful,
         }: AcceptedBlock,
     ) {
         let BadBlock {
@@ -125,6 +129,11 @@ impl Sim {
             && let Some(proven) = self.settled_good_copy(copy, generation)
         {
             return self.fail(format!("{what} is accepted without proof, although the member on server {} has a settled, intact copy at {}: {:?}", proven.bay, proven.offset_bytes, self.history_of(proven)));
+        }
+        if was_doubtful && self.must_be_proven(copy) {
+            return self.fail(format!(
+                "{what} is intact, and was doubtful in spite of durable checksums"
+            ));
         }
         if is_wrong && !is_guess && !self.is_on_another_disk(copy.bay, &content) {
             return self.fail(format!(

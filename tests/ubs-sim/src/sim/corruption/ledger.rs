@@ -40,9 +40,16 @@ pub(super) struct Settles {
     /// When the store answered the last two Settles of the session. The open counts as one.
     answered_ns: [u64; 2],
     settled_before_ns: u64,
+    pub(super) durable_checksums_since_ns: Option<u64>,
 }
 
 impl Settles {
+    /// Returns since when the slice has durable checksums, provided that all writes without them are settled.
+    pub(super) fn protected_since_ns(&self) -> Option<u64> {
+        self.durable_checksums_since_ns
+            .filter(|since_ns| *since_ns < self.settled_before_ns)
+    }
+
     pub(super) const fn on_opened(&mut self, now_ns: u64) {
         self.answered_ns = [self.settled_before_ns, now_ns];
     }

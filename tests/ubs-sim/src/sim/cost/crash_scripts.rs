@@ -12,6 +12,7 @@ use crate::sim::metad::replicas_of;
 use crate::sim::task::Party;
 use crate::sim::workload::Kind;
 use crate::stamp::HEAD;
+use control_state::DurableChecksums;
 
 /// What happens to the client when all servers lose power.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,7 +31,10 @@ impl Sim {
         let block = self.fault_prng.below(WORKING_SET_BLOCKS - 8);
         let bay = self.choose(&self.disks_in_sync());
         match script {
-            CrashScript::SecondCrash => self.crash_during_recovery(block),
+            CrashScript::SecondCrash => {
+                self.crash_during_recovery(block)?;
+                self.crash_with_durable_checksums(block)
+            }
             CrashScript::PendingSnapshot => self.crash_with_pending_snapshot(block),
             CrashScript::BootOneByOne => {
                 for outcome in [ClientOutcome::IsReplaced, ClientOutcome::Crashes] {
@@ -42,7 +46,10 @@ impl Sim {
             }
             CrashScript::StaleReplica => self.crash_beside_stale_replicas(bay, block),
             CrashScript::NewestRecord => self.corrupt_newest_records(),
-            CrashScript::OneReplica => self.crash_only_replica(bay, block),
+            CrashScript::OneReplica => {
+                self.crash_only_replica(bay, block)?;
+                self.crash_with_durable_checksums(block)
+            }
             CrashScript::StrayWrite { store_crashes } => {
                 self.write_to_one_member(bay, block, store_crashes)
             }
@@ -209,6 +216,33 @@ impl Sim {
         self.require_at_least("guesses on record after two crashes", is_recorded.into(), 1)?;
         self.fill(corrupt.0..corrupt.1)?;
         self.require_recovery(1)
+    }
+
+    /// Rules J5 and J6: the power fails after flushed and unflushed overwrites, and again during the recovery.
+    fn crash_with_durable_checksums(&mut self, first: u64) -> Option<()> {
+        self.set_durable_checksums(self.volume, DurableChecksums::On);
+        for bay in self.bays() {
+            self.medium_mut(bay).set_sector_bytes(4096);
+        }
+        let guesses = self.guesses.count;
+        for _ in 0..3 {
+            self.fill(first..first + 8)?;
+            self.run_for(SETTLED_S);
+        }
+        for _ in 0..3 {
+            self.fill(first..first + 4)?;
+            self.change_blocks(WRITE, &[first + 3, first + 4, first + 5])?;
+            self.must_start(0, WRITE, (first + 5, first + 8))?;
+            for _ in 0..2 {
+                self.run_for_up_to(2 * MS);
+                self.cut_all_power();
+                self.boot_all_servers()?;
+                self.boot_host(0);
+                self.wait_for_holder()?;
+            }
+            self.require_recovery(guesses)?;
+        }
+        Some(())
     }
 
     /// Rules P1 and P2: a write reaches only one member, and its host dies seconds later.

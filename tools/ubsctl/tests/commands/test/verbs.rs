@@ -5,6 +5,7 @@ mod bad_input;
 mod cancelled_waits;
 mod devices;
 mod doctor;
+mod durable_checksums;
 mod health;
 mod hosts;
 mod idempotence;

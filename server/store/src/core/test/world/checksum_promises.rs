@@ -15,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(in crate::core::test) struct Promises {
     /// The only blocks that a crash may make doubtful, with the version of their last write.
     pub(super) unsettled: BTreeMap<(u32, u64), u64>,
+    /// The versions of the writes with durable checksums, which make no block doubtful.
+    pub(super) with_intent: BTreeSet<u64>,
     /// The point that covers the writes before this version.
     pub(super) point: Option<(SyncPoint, u64)>,
     /// Blocks that the store has found corrupt, with their device block and their correct content.

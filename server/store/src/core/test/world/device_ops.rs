@@ -104,7 +104,8 @@ impl World {
                 };
                 self.pend(io, write);
             }
-            Effect::ReadChecksums { io, offset_bytes } => {
+            Effect::ReadChecksums { io, offset_bytes }
+            | Effect::ComputeChecksum { io, offset_bytes } => {
                 let (first, blocks) = (offset_bytes / BLOCK, 1);
                 self.pend(io, Pending::MetaRead { first, blocks });
             }
@@ -183,7 +184,9 @@ impl World {
         for lba in piece.clone() {
             let key = (out.nsid, u32::try_from(lba / 1024).unwrap());
             self.must_mark.insert(key, out.version);
-            self.promises.unsettled.insert((out.nsid, lba), out.version);
+            if !self.promises.with_intent.contains(&out.version) {
+                self.promises.unsettled.insert((out.nsid, lba), out.version);
+            }
         }
         (offset / BLOCK..)
             .zip(piece.map(|lba| data(out.nsid, lba, out.version)))
@@ -233,6 +236,11 @@ impl World {
                 } else {
                     self.done(io);
                 }
+            }
+            Pending::MetaRead { first, .. }
+                if matches!(self.core.ios.kind(IoId(io)), IoKind::Overwritten { .. }) =>
+            {
+                self.transfer_done(io, &[block_checksum(&self.device.read(first))]);
             }
             Pending::MetaRead { first, blocks } => {
                 let mut bytes = Vec::new();
