@@ -102,6 +102,10 @@ impl Step<'_> {
             .slices
             .get(&nsid)
             .filter(|slice| slice.volume == id);
+        if slice.is_some_and(|it| !it.dropped && self.state.volumes[&id].is_held(it.store)) {
+            // The store has noticed the revert too, and holds the slice until metad has decided on its image.
+            return Ok(Reply::Kept([nsid].into()));
+        }
         let volume = self.state.volumes.get(&id).filter(|volume| volume.verified);
         let (Some(slice), Some(volume)) = (slice, volume) else {
             if let Some(store) = slice.filter(|s| !s.dropped).map(|s| s.store.real_id()) {

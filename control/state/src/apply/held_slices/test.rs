@@ -237,6 +237,15 @@ fn a_late_change_of_the_membership_never_relies_on_a_held_slice() {
 }
 
 #[test]
+fn an_unproved_claim_does_not_discard_a_held_last_copy() {
+    let mut it = ring(2, 1);
+    revert(&mut it, &[1]);
+    let (volume, change) = (VOL, VolumeChange::SliceReverted(nsid_on(&it, VOL, 1)));
+    it.run(Command::ChangeVolume { volume, change });
+    assert_eq!(ask(&mut it, VOL, 1, |_| ()), KEPT);
+}
+
+#[test]
 fn a_report_that_follows_an_outdated_list_holds_nothing() {
     let mut it = ring(2, 2);
     ask(&mut it, VOL, 1, |it| {
