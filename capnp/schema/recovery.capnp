@@ -3,6 +3,7 @@
 
 using Faults = import "faults.capnp";
 using import "control.capnp".Domain;
+using import "control.capnp".S3Backup;
 using import "control.capnp".Shape;
 using import "control.capnp".Uuid;
 using import "control.capnp".VolumeGenerations;
@@ -34,6 +35,8 @@ struct InventorySlice {
   snapshots @14 :List(UInt32);
   pendingSnapshots @15 :List(UInt32);
   held @16 :Bool;            # its store was reverted, and metad has not decided on it
+  hasBackup @17 :Bool;
+  backup @18 :S3Backup;
 }
 
 struct Stamp {
@@ -75,6 +78,14 @@ struct Adoption {
   openAccess @10 :Bool;
   unfinished @11 :Faults.Unfinished;
   domain @12 :Domain;
+  backups @13 :AdoptedBackups;
+}
+
+struct AdoptedBackups {
+  hasS3 @0 :Bool;
+  s3 @1 :S3Backup;
+  instantRestore @2 :Text;
+  restoring @3 :List(UInt32);  # NSIDs
 }
 
 struct AdoptedSlice {

@@ -163,4 +163,10 @@ struct Report @0x84a4c048fac5cdbb {
   bootId @9 :Uuid;           # identifies the machine until it reboots; nil: not reported
   slowReplicas @10 :List(Faults.SlowReplica);
   unixMs @11 :UInt64;        # the daemon's wall clock; 0: not reported
+  history @12 :SeenHistory;
+}
+
+struct SeenHistory {         # what a storaged remembers of metad; 0: nothing, or not reported
+  listIndex @0 :UInt64;
+  level @1 :UInt16;
 }

@@ -1,6 +1,7 @@
 //! Applies a full or incremental snapshot stream to a block device or an image file.
 
 mod base;
+mod start_last;
 
 pub use crate::target_name::refuse_volume;
 
@@ -11,6 +12,7 @@ use crate::target::Target;
 use backup::format::UnreadableBlocks;
 use backup::jobs::JobError;
 use shardmap::units::BLOCK_BYTES;
+use start_last::StartLast;
 use std::fs::File;
 use std::io::{BufReader, Read};
 use std::os::unix::fs::MetadataExt as _;
@@ -44,12 +46,13 @@ pub fn run(
     }
     base::record_start(to, &begin, observer);
     let bar = observer.begin(to.display().to_string(), begin.size_blocks);
+    let mut writer = StartLast::new(&target, begin.since == 0 && !to.is_file())?;
     let mut unreadable = UnreadableBlocks::default();
     let totals = loop {
         match source.next()? {
             Frame::Begin(_) => unreachable!("only the first frame is a header"),
             Frame::Data(lba, bytes) => {
-                target.write(&bytes, lba.0 * u64::from(BLOCK_BYTES))?;
+                writer.write(&bytes, lba.0 * u64::from(BLOCK_BYTES))?;
                 bar.set_position(lba.0);
             }
             Frame::Zeroes(lba, blocks) => {
@@ -61,7 +64,7 @@ pub fn run(
         }
     };
     bar.finish();
-    target.sync()?;
+    writer.finish()?;
     base::record_end(to, &begin, observer);
     Ok(Summary {
         header: begin,

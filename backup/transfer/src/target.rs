@@ -13,7 +13,7 @@ use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 /// How many bytes at the start of a device must be zero for it to count as blank.
-const BLANK_CHECK_BYTES: usize = 1 << 20;
+pub(crate) const BLANK_CHECK_BYTES: usize = 1 << 20;
 /// The size of each write of zeroes if the target does not support punching holes.
 const ZERO_BYTES: usize = 1 << 20;
 

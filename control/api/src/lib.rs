@@ -448,6 +448,16 @@ pub struct Report {
     pub boot_id: Uuid,
     /// The daemon's wall clock. Releases up to 0.4 report 0.
     pub unix_ms: u64,
+    pub history: SeenHistory,
+}
+
+/// What a storaged remembers of metad, also across its restarts. Hosts and releases up to 0.4 report zeroes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
+pub struct SeenHistory {
+    /// The highest index of a desired state that it has received (rule T25).
+    pub list_index: u64,
+    /// The highest level that the cluster has had (rule T26).
+    pub level: Level,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]

@@ -194,6 +194,10 @@ fn the_inventories_of_a_server_with_a_hundred_full_stores_fit_into_a_message() {
         snapshots: (1..30).map(Generation).collect(),
         held: false,
         pending_snapshots: [].into(),
+        backup: Some(control_state::S3Backup {
+            address: "b".repeat(128),
+            generation: Generation(1),
+        }),
     };
     let counters = SliceCounters {
         nsid: slice.nsid,
@@ -219,6 +223,7 @@ fn the_inventories_of_a_server_with_a_hundred_full_stores_fit_into_a_message() {
     };
     let question = Question::Report(Report {
         from: Reporter::Server(ServerId(1)),
+        history: SeenHistory::default(),
         run: Uuid::nil(),
         client: None,
         boot_id: Uuid::nil(),

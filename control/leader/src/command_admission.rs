@@ -39,6 +39,7 @@ impl Leader {
                 self.view(state, now).check_report_reverted(*store)?;
             }
         }
+        self.view(state, now).check_level_is_restored(command)?;
         if let Command::ReportReverted { store } | Command::RecordOpenId { store, .. } = command {
             self.health.waiting_reverted.remove(store);
         }

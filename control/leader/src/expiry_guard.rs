@@ -76,7 +76,7 @@ impl ExpiryGuard {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::fixtures::with_volume_in_trash;
+    use crate::fixtures::{report_stores, with_volume_in_trash};
     use crate::{Config, Leader, Outcome, Time};
     use control_state::ClientId;
     use control_state::fixtures::{TestCluster, VOL};
@@ -111,9 +111,15 @@ mod test {
         );
     }
 
-    /// Runs a round until a tick deletes the volume, and leaves that tick open. Returns whether one did.
+    /// Runs the round that finds the expiry, and the one that follows the next reports.
     fn deletes(leader: &mut Leader, state: &State, now_ms: u64) -> bool {
+        deletes_in_round(leader, state, now_ms) || deletes_in_round(leader, state, now_ms + 5_000)
+    }
+
+    /// Runs a round until a tick deletes the volume, and leaves that tick open. Returns whether one did.
+    fn deletes_in_round(leader: &mut Leader, state: &State, now_ms: u64) -> bool {
         let now = Moment(0).plus_ms(now_ms);
+        report_stores(leader, state, now, &[1, 2, 3]);
         while leader.next_deadline() <= now {
             let commands = leader.tick(
                 state,

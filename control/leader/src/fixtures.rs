@@ -1,12 +1,14 @@
 //! Setup that the tests of this crate share.
 
-use crate::LeaderView;
 use crate::access::Caller;
 use crate::health_reports::HealthReports;
+use crate::{Connection, Leader, LeaderView, Program};
 use control_api::{Report, ReportContents, Reporter, StoreReport};
 use control_state::fixtures::{TestCluster, VOL};
 use control_state::{Certificate, Command, KeyId, Role, SecurityChange, State, VolumeChange};
-use shardmap::units::{Moment, ServerId};
+use shardmap::level::Level;
+use shardmap::units::{Moment, ServerId, StoreId};
+use std::rc::Rc;
 use trust::{ClusterKey, KeyRing};
 use uuid::Uuid;
 
@@ -16,9 +18,10 @@ pub(crate) fn view<'a>(state: &'a State, health: &'a HealthReports, now_ms: u64)
 }
 
 /// Builds the first report of a daemon.
-pub(crate) const fn first_report(from: Reporter, contents: ReportContents) -> Report {
+pub(crate) fn first_report(from: Reporter, contents: ReportContents) -> Report {
     Report {
         from,
+        history: control_api::SeenHistory::default(),
         run: Uuid::nil(),
         client: None,
         boot_id: Uuid::nil(),
@@ -34,6 +37,21 @@ pub(crate) fn server_report(server: u32, stores: Vec<StoreReport>) -> Report {
         ..ReportContents::default()
     };
     first_report(Reporter::Server(ServerId(server)), contents)
+}
+
+/// Lets each of these servers report the store that has its number.
+pub(crate) fn report_stores(leader: &mut Leader, state: &State, now: Moment, servers: &[u32]) {
+    let program = &Rc::new(Program::new("storaged/test".into(), Level::NEWEST.0));
+    for &number in servers {
+        let store = StoreReport {
+            store: StoreId(number),
+            ..StoreReport::default()
+        };
+        let (id, report) = (number.into(), server_report(number, vec![store]));
+        leader
+            .on_report(state, now, Connection { id, program }, report)
+            .unwrap();
+    }
 }
 
 /// Builds three servers, and a volume that stays in the trash for one second.

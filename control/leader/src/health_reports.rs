@@ -18,6 +18,7 @@ use control_api::{
 };
 use control_state::{ClientId, HostId};
 use resilvers::resilver_events;
+use shardmap::level::Level;
 use shardmap::units::{Generation, Moment, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -27,6 +28,7 @@ use uuid::Uuid;
 struct LastReport {
     boot_id: Uuid,
     run: Uuid,
+    seen_level: Level,
     /// When this process first reported.
     began: Moment,
     client: Option<ClientId>,
@@ -113,6 +115,14 @@ impl HealthReports {
         })
     }
 
+    /// Returns the highest level that the cluster has had, according to a server's last full report.
+    pub(crate) fn seen_level(&self, server: ServerId) -> Option<Level> {
+        let last = self.reports.get(&Reporter::Server(server))?;
+        // Release 0.4 reports no level, but its stores get the checksum journal only at level 14.
+        let has_journal = last.contents.stores.iter().any(|s| s.checksum_journal);
+        Some(last.seen_level).max(has_journal.then_some(Level(14)))
+    }
+
     /// Returns the unauthenticated peers in a server's last report.
     pub(crate) fn plaintext_peers(&self, server: ServerId) -> &[DataPathPeer] {
         let last = self.reports.get(&Reporter::Server(server));
@@ -143,6 +153,7 @@ impl HealthReports {
     ) -> (bool, Vec<Event>) {
         let Report {
             from,
+            history,
             run,
             client,
             version,
@@ -192,6 +203,7 @@ impl HealthReports {
                 boot_id,
                 run,
                 began,
+                seen_level: history.level,
                 client,
                 version,
                 contents,

@@ -27,6 +27,7 @@ mod daemon_clocks;
 pub mod data_path;
 mod events;
 mod expiry_guard;
+mod expiry_witnesses;
 #[cfg(test)]
 mod fixtures;
 mod flatten_progress;
@@ -46,6 +47,7 @@ mod pagination;
 mod periodic_duties;
 mod report_limits;
 mod reservations;
+mod restored_level;
 mod retained_snapshots;
 mod retention_timers;
 mod reverted_stores;
@@ -73,6 +75,7 @@ use control_api::Report;
 use control_state::{Refusal, State};
 use events::Event;
 use expiry_guard::ExpiryGuard;
+use expiry_witnesses::ExpiryWitnesses;
 use full_stores::FullStores;
 use health_reports::HealthReports;
 use members::Members;
@@ -129,6 +132,7 @@ pub struct Leader {
     expiry_guard: ExpiryGuard,
     retention_timers: RetentionTimers,
     growth_attempts: GrowthAttempts,
+    expiry_witnesses: ExpiryWitnesses,
     crash_checks: CrashChecks,
     full_stores: FullStores,
     /// The driver takes these after every call, so they do not accumulate.
@@ -154,6 +158,7 @@ impl Leader {
             health,
             schedule: DutySchedule::new(now),
             growth_attempts: GrowthAttempts::default(),
+            expiry_witnesses: ExpiryWitnesses::default(),
             crash_checks: CrashChecks::default(),
             full_stores: FullStores::default(),
             members,

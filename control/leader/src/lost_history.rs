@@ -7,32 +7,16 @@
 
 use crate::events::daemon_name;
 use control_api::{Report, Reporter, SliceCounters, StoreReport};
-use control_state::{Command, SecurityMode, State};
-use shardmap::units::{Moment, ServerId, StoreId};
-use std::collections::BTreeSet;
+use control_state::{SecurityMode, State};
+use shardmap::units::StoreId;
 
-/// What the watches of the daemons have shown since this member started. It outlives the member's terms.
-#[derive(Debug)]
+/// What the watches and reports of the daemons have shown since this member started. It outlives the member's terms.
+#[derive(Debug, Default)]
 pub struct HistoryCheck {
-    /// How long the other servers are awaited after the first one has confirmed the history.
-    timeout_ms: u64,
-    confirmed_by: BTreeSet<ServerId>,
-    first_confirmed: Option<Moment>,
-    is_confirmed: bool,
     loss: Option<String>,
 }
 
 impl HistoryCheck {
-    pub const fn new(timeout_ms: u64) -> Self {
-        Self {
-            timeout_ms,
-            confirmed_by: BTreeSet::new(),
-            first_confirmed: None,
-            is_confirmed: false,
-            loss: None,
-        }
-    }
-
     /// Whether the daemon has received a later list than the state has. This alone proves nothing, because a new or
     /// deposed leader is behind too.
     pub fn is_ahead(state: &State, daemon: Reporter, seen: u64) -> bool {
@@ -44,29 +28,25 @@ impl HistoryCheck {
     }
 
     /// Records a watch. If [`Self::is_ahead`] was true, the caller must first have completed a linearizable read.
-    pub fn on_watch(&mut self, state: &State, now: Moment, daemon: Reporter, seen: u64) {
+    pub fn on_watch(&mut self, state: &State, daemon: Reporter, seen: u64) {
         if Self::is_ahead(state, daemon, seen) {
             self.loss.get_or_insert_with(|| describe(state, daemon));
-        } else if let Reporter::Server(id) = daemon
-            && seen != 0
-            && state.servers.contains_key(&id)
-        {
-            self.confirmed_by.insert(id);
-            self.first_confirmed.get_or_insert(now);
         }
     }
 
-    /// Whether a store has an NSID, an epoch or a stamp of this lineage that the state has not issued (rule T24).
+    /// Whether a server has received a later list than the state has (rule T25), or a store has an NSID, an epoch or a
+    /// stamp of this lineage that the state has not issued (rule T24).
     pub fn is_report_ahead(state: &State, report: &Report) -> bool {
         let mut stores = report.contents.iter().flat_map(|contents| &contents.stores);
-        matches!(report.from, Reporter::Server(_))
-            && stores.any(|store| {
-                has_unassigned_nsid(state, store)
-                    || store
-                        .counters
-                        .iter()
-                        .any(|slice| exceeds_record(state, store.store, slice))
-            })
+        Self::is_ahead(state, report.from, report.history.list_index)
+            || matches!(report.from, Reporter::Server(_))
+                && stores.any(|store| {
+                    has_unassigned_nsid(state, store)
+                        || store
+                            .counters
+                            .iter()
+                            .any(|slice| exceeds_record(state, store.store, slice))
+                })
     }
 
     /// Records a report. If [`Self::is_report_ahead`] was true, the caller must first have completed a linearizable read.
@@ -80,20 +60,6 @@ impl HistoryCheck {
     /// Why this member must not serve, with the remedy.
     pub fn loss(&self) -> Option<&str> {
         self.loss.as_deref()
-    }
-
-    /// Removes the expiries from the commands of a tick until the servers have had the chance to show a loss.
-    pub fn postpone_expiries(&mut self, state: &State, now: Moment, commands: &mut Vec<Command>) {
-        let has_timed_out = |first: Moment| now >= first.plus_ms(self.timeout_ms);
-        self.is_confirmed = self.is_confirmed
-            || self.first_confirmed.is_some_and(has_timed_out)
-            || state
-                .servers
-                .keys()
-                .all(|id| self.confirmed_by.contains(id));
-        if !self.is_confirmed {
-            commands.retain(|command| !matches!(command, Command::DeleteVolume { .. }));
-        }
     }
 }
 
@@ -135,26 +101,22 @@ fn describe(state: &State, daemon: Reporter) -> String {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::fixtures::with_volume_in_trash;
-    use control_state::fixtures::{VOL, requests};
+    use crate::fixtures::{server_report, with_volume_in_trash};
+    use control_state::fixtures::VOL;
+    use control_state::{Command, VolumeChange};
+    use shardmap::units::ServerId;
 
     fn watch(check: &mut HistoryCheck, state: &State, server: u32, ahead: u64) {
         let id = ServerId(server);
         let seen = state.servers[&id].desired_index + ahead;
-        check.on_watch(state, Moment(0), Reporter::Server(id), seen);
-    }
-
-    fn expires(check: &mut HistoryCheck, state: &State, now_ms: u64) -> bool {
-        let mut commands = vec![requests::delete(VOL, true)];
-        check.postpone_expiries(state, Moment(0).plus_ms(now_ms), &mut commands);
-        !commands.is_empty()
+        check.on_watch(state, Reporter::Server(id), seen);
     }
 
     #[test]
     fn only_a_known_daemon_with_a_later_list_shows_a_loss() {
-        let (state, mut check) = (with_volume_in_trash().state, HistoryCheck::new(30));
+        let (state, mut check) = (with_volume_in_trash().state, HistoryCheck::default());
         watch(&mut check, &state, 1, 0);
-        check.on_watch(&state, Moment(0), Reporter::Server(ServerId(9)), u64::MAX);
+        check.on_watch(&state, Reporter::Server(ServerId(9)), u64::MAX);
         assert_eq!(check.loss(), None);
         watch(&mut check, &state, 2, 1);
         watch(&mut check, &state, 2, 0);
@@ -163,15 +125,27 @@ mod test {
     }
 
     #[test]
-    fn the_trash_waits_for_all_servers_or_for_a_timeout_after_the_first() {
-        let (state, mut check) = (with_volume_in_trash().state, HistoryCheck::new(30));
-        check.on_watch(&state, Moment(0), Reporter::Server(ServerId(1)), 0);
-        assert!(!expires(&mut check, &state, 1_000_000));
-        watch(&mut check, &state, 1, 0);
-        assert!(!expires(&mut check, &state, 29));
-        assert!(expires(&mut check, &state, 30));
-        let mut check = HistoryCheck::new(30);
-        (1..=3).for_each(|server| watch(&mut check, &state, server, 0));
-        assert!(expires(&mut check, &state, 0));
+    fn a_heartbeat_with_a_later_list_shows_a_loss() {
+        let state = with_volume_in_trash().state;
+        let mut report = server_report(1, Vec::new());
+        report.contents = None;
+        report.history.list_index = state.servers[&ServerId(1)].desired_index;
+        assert!(!HistoryCheck::is_report_ahead(&state, &report));
+        report.history.list_index += 1;
+        assert!(HistoryCheck::is_report_ahead(&state, &report));
+    }
+
+    #[test]
+    fn every_server_of_a_volume_reveals_a_lost_restore_from_the_trash() {
+        let mut it = with_volume_in_trash();
+        let (old, change) = (it.state.clone(), VolumeChange::Restore(String::new()));
+        it.run(Command::ChangeVolume {
+            volume: VOL,
+            change,
+        });
+        for (id, server) in it.state.servers.iter() {
+            let daemon = Reporter::Server(*id);
+            assert!(HistoryCheck::is_ahead(&old, daemon, server.desired_index));
+        }
     }
 }

@@ -189,6 +189,10 @@ impl Leader {
     }
 
     fn adopt_volumes(&mut self, state: &State, now: Moment) -> Vec<Command> {
+        let raises = self.view(state, now).raise_to_proved_level();
+        if !raises.is_empty() {
+            return raises; // the level decides what can be adopted
+        }
         let (mut commands, status) = adoption::adopt_volumes(self.view(state, now));
         let count = status.blocked();
         let before = std::mem::replace(&mut self.health.inventories.status, status);
@@ -223,6 +227,9 @@ impl Leader {
                 self.retention_timers.observe(state, now);
                 let has_elapsed = |volume| self.retention_timers.has_elapsed(volume, now);
                 let mut commands = self.view(state, now).expire_trash(unix_ms, has_elapsed);
+                let health = &self.health;
+                self.expiry_witnesses
+                    .filter(LeaderView { state, health, now }, &mut commands);
                 self.expiry_guard.filter(state, now, &mut commands);
                 commands
             }

@@ -69,6 +69,7 @@ impl RetentionTimers {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::fixtures::report_stores;
     use crate::{Config, Leader, Outcome, Time};
     use control_state::fixtures::{TestCluster, VOL};
     use control_state::{ClientId, Envelope, Phase, Reply, VolumeChange, apply};
@@ -146,6 +147,7 @@ mod test {
             for _ in 0..2 * hours {
                 self.now_ms += HOUR_MS / 2;
                 let time = self.time();
+                report_stores(&mut self.leader, &self.state, time.now, &[1, 2, 3]);
                 while self.leader.next_deadline() <= time.now {
                     for command in self.leader.tick(&self.state, time) {
                         self.apply(command);

@@ -6,9 +6,6 @@ use control_state::{Command, Phase};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::VolumeId;
 
-/// The maximum number of volumes that one round deletes.
-const DELETED_PER_ROUND: usize = 64;
-
 impl LeaderView<'_> {
     /// A retention must have passed on the wall clock and, as `has_elapsed` says, on the monotonic clocks.
     pub(crate) fn expire_trash(
@@ -32,7 +29,7 @@ impl LeaderView<'_> {
             volume: *id,
             with_snapshots: true,
         });
-        deletions.take(DELETED_PER_ROUND).collect()
+        deletions.collect()
     }
 }
 

@@ -38,6 +38,13 @@ pub fn first_level(members: &[ProgramView]) -> Level {
     known.min().unwrap_or(Level::FIRST)
 }
 
+/// Returns a running member that could not apply the entries of this level.
+pub fn older_member(members: &[ProgramView], level: Level) -> Option<&ProgramView> {
+    members
+        .iter()
+        .find(|m| m.max_level.is_some_and(|known| known < level))
+}
+
 /// Refuses a daemon that does not support the cluster's level, because it would misinterpret the answers.
 pub fn check_program(level: Level, of: &Program, question: &Question) -> Result<(), Refusal> {
     if of.max_level >= level || !is_of_daemon(question) {

@@ -68,7 +68,7 @@ impl LeaderView<'_> {
         };
         let daemon = Reporter::Server(server);
         let program = self.health.program(daemon);
-        if program.is_some_and(|it| it.max_level < Level(14)) {
+        if self.state.level() < Level(14) && program.is_some_and(|it| it.max_level < Level(14)) {
             return Ok(true); // such a release sends no inventory
         }
         if let Some(mut slices) = self.health.inventories.slices(self.state, store) {

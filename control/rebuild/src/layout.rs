@@ -11,7 +11,7 @@ use control_state::{State, Volume};
 use shardmap::map::{FREE_SLOT, Layout, Shape, VolumeMap};
 use shardmap::placement::REPLICAS_MAX;
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::ReplicaId;
+use shardmap::units::{ReplicaId, ShardIndex, StoreId};
 use std::collections::BTreeSet;
 
 /// The maximum number of strides among a volume's slices. It has two while it is widened, and removed stores may keep
@@ -25,10 +25,11 @@ pub(crate) fn map_of(slices: &[Found<'_>]) -> Result<VolumeMap, Obstacle> {
     let mut map = empty_map(first_shape(slices)?);
     for found in slices {
         let replica_set = replica_set_for(&map, *found).ok_or(SHAPES_DIFFER)?;
-        assign(&mut map, *found, replica_set);
+        assign_store(&mut map, found.slice.slot, found.store, replica_set);
     }
     // A change of the stride creates all slices again, so the newest slice shows the stride that was requested last.
-    let newest = slices.iter().max_by_key(|found| found.slice.nsid);
+    let full = slices.iter().filter(|found| !found.slice.s3);
+    let newest = full.max_by_key(|found| found.slice.nsid);
     let factor = newest.map_or(1, |found| found.slice.shape.stride / map.shape.stride);
     if factor > 1 {
         map.desired_stride_factor = u8::try_from(factor).expect("strides were checked");
@@ -47,7 +48,7 @@ pub(crate) fn map_of_clone(
     map.desired_stride_factor = parent.map.desired_stride_factor;
     for found in slices {
         let set = replica_set_beside(state, parent, *found).ok_or(SHAPES_DIFFER)?;
-        assign(&mut map, *found, set);
+        assign_store(&mut map, found.slice.slot, found.store, set);
     }
     Ok(map)
 }
@@ -59,6 +60,9 @@ pub(crate) fn replica_set_beside(
     found: Found<'_>,
 ) -> Option<ReplicaSet> {
     let Slice { shape, slot, .. } = *found.slice;
+    if found.slice.s3 {
+        return replica_set_for(&parent.map, found); // it has no parent
+    }
     let below = Some(found.slice.parent?.nsid).filter(|nsid| parent.slices.contains(nsid))?;
     let group = parent.map.group_of_slot(state.slices[&below].position);
     let (first, set) = (parent.map.shape, group.replica_set);
@@ -76,11 +80,20 @@ fn empty_map(shape: Shape) -> VolumeMap {
     }
 }
 
-fn assign(map: &mut VolumeMap, found: Found<'_>, replica_set: ReplicaSet) {
-    let mut aliases = found.store.replica_ids();
+pub(crate) fn has_full_replica(map: &VolumeMap, shard: ShardIndex) -> bool {
+    map.stores_of(shard).any(|store| !map.is_s3_store(store))
+}
+
+pub(crate) fn assign_store(
+    map: &mut VolumeMap,
+    slot: u16,
+    store: StoreId,
+    replica_set: ReplicaSet,
+) {
+    let mut aliases = store.replica_ids();
     let alias = aliases.find(|alias| map.slot_of(*alias).is_none());
     let alias = alias.expect("there are more aliases than replica slots");
-    map.assign_slot(found.slice.slot, alias, replica_set);
+    map.assign_slot(slot, alias, replica_set);
 }
 
 /// Returns the strides of these slices. Their number is limited, because a map's period is their common multiple.
@@ -114,6 +127,9 @@ fn first_shape(slices: &[Found<'_>]) -> Result<Shape, Obstacle> {
 /// slices on one store are never separate replicas.
 pub(crate) fn replica_set_for(map: &VolumeMap, found: Found<'_>) -> Option<ReplicaSet> {
     let Slice { shape, slot, .. } = *found.slice;
+    if found.slice.s3 {
+        return Some(ReplicaSet::S3).filter(|set| map.shape.of_replica_set(*set) == shape);
+    }
     let factor = u8::try_from(shape.stride / map.shape.stride).ok()?;
     let sets = || {
         let all = ReplicaSet::with_stride_factor(factor);

@@ -9,6 +9,8 @@
 //! The state never orders a deletion. A slice that cannot be used is not recorded, and stores keep such slices.
 
 mod adoption;
+mod backups;
+mod blank_replicas;
 mod cluster;
 mod hold;
 mod holdings;

@@ -3,15 +3,21 @@
 use crate::report::Recovered;
 use crate::volume::Plan;
 use control_state::{AdoptedSlice, Adoption, Domain, State, unfinished_remedy};
-use shardmap::units::{MembershipSeq, VolumeId};
+use shardmap::units::{MembershipSeq, Nsid, VolumeId};
 
 pub(crate) fn adoption_of(state: &State, volume: VolumeId, plan: &Plan<'_>) -> Adoption {
     let parent = plan.clone_of.map(|origin| &state.volumes[&origin.volume]);
     let inherited = parent.and_then(|parent| state.domain_of(parent)).cloned();
-    let slices = plan.slices.iter().map(|found| AdoptedSlice {
-        nsid: found.slice.nsid,
-        size_blocks: found.slice.size_blocks,
-        in_sync: plan.in_sync.contains(&found.slice.slot),
+    let existing = plan.slices.iter().map(|found| found.slice.nsid.0);
+    let mut last_nsid = existing.fold(state.last_ids.nsid, u32::max);
+    let slices = plan.map.slots().map(|(slot, _)| {
+        let found = plan.slices.iter().find(|found| found.slice.slot == slot);
+        last_nsid += u32::from(found.is_none()); // a blank replica
+        AdoptedSlice {
+            nsid: found.map_or(Nsid(last_nsid), |found| found.slice.nsid),
+            size_blocks: found.map_or(0, |found| found.slice.size_blocks),
+            in_sync: plan.in_sync.contains(&slot),
+        }
     });
     Adoption {
         volume,
@@ -22,6 +28,7 @@ pub(crate) fn adoption_of(state: &State, volume: VolumeId, plan: &Plan<'_>) -> A
         slices: slices.collect(),
         clone_of: plan.clone_of,
         may_be_stale: false,
+        backups: plan.backups.clone(),
         generations: plan.generations.clone(),
         open_access: plan.slices.iter().any(|found| found.slice.open_access),
         unfinished: plan.unfinished,
@@ -45,6 +52,7 @@ pub(crate) fn summary(state: &State, id: VolumeId, plan: Plan<'_>) -> Recovered 
         snapshots: volume.snapshots.len(),
         clone_of: plan.clone_of,
         had_s3_replica: plan.had_s3_replica,
+        s3_bucket: volume.s3_replica.as_ref().map(|s3| s3.bucket.clone()),
         lagging_slots: plan.lagging,
         doubt: plan.doubt,
         unfinished: plan
@@ -57,7 +65,9 @@ pub(crate) fn summary(state: &State, id: VolumeId, plan: Plan<'_>) -> Recovered 
 /// Returns the server as the failure domain, unless one server has two in-sync replicas of a shard.
 fn failure_domain(state: &State, plan: &Plan<'_>) -> Domain {
     let map = &plan.map;
-    let in_sync = map.slots().filter(|(slot, _)| plan.in_sync.contains(slot));
+    let in_sync = map
+        .full_slots()
+        .filter(|(slot, _)| plan.in_sync.contains(slot));
     let placed = in_sync.filter_map(|(slot, store)| {
         let server = state.store(store.real_id())?.server;
         Some((server, map.group_of_slot(slot)))

@@ -37,6 +37,8 @@ pub struct Recovered {
     pub snapshots: usize,
     pub clone_of: Option<Origin>,
     pub had_s3_replica: bool,
+    /// The bucket of its S3 replica, if that is recovered.
+    pub s3_bucket: Option<String>,
     /// The slots that are recorded as in sync although they missed the last stamp or attach, because a shard has no
     /// other replica.
     pub lagging_slots: BTreeSet<u16>,
@@ -84,12 +86,12 @@ pub enum Obstacle {
     )]
     MissingShard(ShardIndex),
     #[error(
-        "only the S3 replica of {0} is in sync, and the disks do not name its backup; add the inventory of a full \
+        "only the S3 replica of {0} is in sync, and its server has no record of its backup; add the inventory of a full \
          replica, or restore the volume from its newest backup"
     )]
     OnlyS3Replica(ShardIndex),
     #[error(
-        "an instant restore has not fetched all of {0}, and the disks do not name its backup; restore the backup again"
+        "an instant restore has not fetched all of {0}, and its server has no record of its backup; restore the backup again"
     )]
     UnfinishedRestore(ShardIndex),
     #[error("it is a clone, and the replicas of its parent that it reads from are not recovered")]
@@ -230,7 +232,12 @@ impl fmt::Display for Recovered {
                 self.lagging_slots
             )?;
         }
-        if self.had_s3_replica {
+        if let Some(bucket) = &self.s3_bucket {
+            writeln!(
+                f,
+                "    S3 replica in bucket {bucket}; it keeps all backups until you run `ubsctl backup schedule`"
+            )?;
+        } else if self.had_s3_replica {
             writeln!(
                 f,
                 "    WARNING: its S3 replica is not recovered; add one with `ubsctl volume set --s3-replica`"

@@ -1,5 +1,6 @@
 //! Tests of the rebuild with hand-made inventories. `test/histories.rs` derives inventories from random histories.
 
+mod backups;
 mod histories;
 mod input;
 mod model;
@@ -52,6 +53,7 @@ fn slice(nsid: u32, shape: Shape, slot: u16, stamp: Stamp) -> Slice {
         parent: None,
         restoring: false,
         s3: false,
+        backup: None,
         incomplete: false,
         epoch: Epoch::new(1, 5).unwrap(),
         stamp,
@@ -422,7 +424,7 @@ fn a_clone_with_one_flattened_slice_is_recovered_as_an_ordinary_volume() {
 }
 
 #[test]
-fn slices_that_read_from_a_bucket_are_witnesses_but_not_replicas() {
+fn slices_that_read_from_an_unknown_backup_are_witnesses_but_not_replicas() {
     let both = stamp(3, &[0, 1], &[0, 1]);
     let full = slice(1, shape(1, 1), 0, both.clone());
     for is_s3 in [true, false] {

@@ -1,11 +1,11 @@
 //! Decides whether a volume can be recovered from its slices, and with which replicas, size and snapshots.
 
-use crate::layout;
 use crate::membership::{Membership, slots_of};
 use crate::report::{Doubt, Obstacle};
 use crate::stamps::{Freshness, freshness, was_joining};
 use crate::survey::Found;
-use control_state::{Origin, State, Volume};
+use crate::{backups, blank_replicas, layout};
+use control_state::{AdoptedBackups, Origin, State, Volume};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::map::VolumeMap;
 use shardmap::unfinished::Unfinished;
@@ -18,7 +18,7 @@ pub(crate) const PARENTS_DIFFER: Obstacle = Obstacle::Contradiction("parents");
 #[derive(Debug)]
 pub(crate) struct Plan<'a> {
     pub(crate) map: VolumeMap,
-    /// The slices of the map, in slot order.
+    /// The slices of the map that exist, in slot order.
     pub(crate) slices: Vec<Found<'a>>,
     /// The replica slots that are in sync.
     pub(crate) in_sync: BTreeSet<u16>,
@@ -32,6 +32,7 @@ pub(crate) struct Plan<'a> {
     pub(crate) doubt: Option<Doubt>,
     /// The number of slices that are not in the map.
     pub(crate) unused_slices: usize,
+    pub(crate) backups: AdoptedBackups,
     pub(crate) had_s3_replica: bool,
     pub(crate) unfinished: Unfinished,
 }
@@ -47,14 +48,10 @@ pub(crate) fn recover<'a>(
 ) -> Result<Plan<'a>, Obstacle> {
     let membership = Membership::of(all)?;
     let parent = clone_of.map(|origin| &state.volumes[&origin.volume]);
-    let usable = |slices: &[Found<'a>]| -> Vec<Found<'a>> {
-        let slices = slices.iter().copied();
-        slices
-            .filter(|found| is_usable(state, *found, clone_of.is_some()))
-            .collect()
-    };
-    let (mut members, mut stale) = (usable(&membership.members), usable(&membership.stale));
+    let (mut members, mut stale) = usable_slices(state, &membership, clone_of.is_some());
     add_last_copies(&mut members, &mut stale, &membership, has_gaps);
+    // An out-of-sync slice may read from a backup that was deleted, or belongs to another history.
+    stale.retain(|found| !backups::reads_from_backup(found.slice));
     layout::checked_strides(&members)?;
     let (in_sync, lagging) = choose_in_sync(&members, &membership).map_err(|shard| {
         let holds = |m: &&Found<'_>| m.slice.shape.holds(m.slice.slot, shard);
@@ -75,11 +72,14 @@ pub(crate) fn recover<'a>(
         None => layout::map_of(&slices)?,
     };
     map.size_blocks = smallest_size(&in_sync);
+    set_replica_count(&mut map, parent, has_gaps, &membership, all);
+    if parent.is_none() {
+        blank_replicas::add(state, &mut map, all);
+    }
     // metad needs a store even for the shards that the volume would get if it grew.
-    if let Some(shard) = map.period().find(|s| map.stores_of(*s).next().is_none()) {
+    if let Some(shard) = map.period().find(|s| !layout::has_full_replica(&map, *s)) {
         return Err(Obstacle::MissingShard(shard));
     }
-    set_replica_count(&mut map, parent, has_gaps, &membership, all);
 
     let never_attached = || doubt_without_stamps(&map, parent, has_gaps, &membership);
     let doubt = membership.doubt.clone().or_else(never_attached);
@@ -98,6 +98,7 @@ pub(crate) fn recover<'a>(
         seq: MembershipSeq(seq),
         epoch: epochs.max().unwrap_or_default(),
         unused_slices: all.len() - slices.len(),
+        backups: backups::of_slices(&slices)?,
         had_s3_replica: all.iter().any(|found| found.slice.s3),
         map,
         slices,
@@ -107,6 +108,23 @@ pub(crate) fn recover<'a>(
         doubt,
         unfinished,
     })
+}
+
+/// Returns the members and the stale slices that metad can record.
+fn usable_slices<'a>(
+    state: &State,
+    membership: &Membership<'a>,
+    is_clone: bool,
+) -> (Vec<Found<'a>>, Vec<Found<'a>>) {
+    let usable = |slices: &[Found<'a>]| {
+        let mut slices = slices.to_vec();
+        slices.retain(|found| {
+            is_usable(state, *found, is_clone)
+                && !backups::has_missed_end_of_restore(found.slice, &membership.members)
+        });
+        slices
+    };
+    (usable(&membership.members), usable(&membership.stale))
 }
 
 /// If the members lack a shard, adds the slices that are in an in-sync slot but cannot prove that they are its member.
@@ -139,8 +157,8 @@ fn doubt_about_joins(membership: &Membership<'_>) -> Option<Doubt> {
     (!joining.is_empty()).then(|| Doubt::MissingMembers(slots_of(&joining)))
 }
 
-/// Returns whether the rebuilt metad can describe a slice to its store. It does not know the backups that an S3 slice
-/// and an unfinished instant restore read from.
+/// Returns whether the rebuilt metad can describe a slice to its store. It must know the backup or parent that the
+/// slice reads from.
 pub(crate) fn is_usable(state: &State, Found { store, slice }: Found<'_>, is_clone: bool) -> bool {
     let is_recorded = |nsid| {
         state
@@ -149,7 +167,8 @@ pub(crate) fn is_usable(state: &State, Found { store, slice }: Found<'_>, is_clo
             .is_some_and(|s| s.store.real_id() == store && !s.dropped)
     };
     let parent = slice.parent.filter(|_| is_clone);
-    !slice.s3 && !slice.restoring && parent.is_none_or(|parent| is_recorded(parent.nsid))
+    (!backups::reads_from_backup(slice) || backups::is_known(state, slice))
+        && parent.is_none_or(|parent| is_recorded(parent.nsid))
 }
 
 /// Returns the snapshot that a clone starts from, or `None` if the volume is not a clone. One slice without a parent
@@ -196,7 +215,11 @@ fn choose_in_sync<'a>(
     lagging.retain(|Found { slice, .. }| {
         slice.held || slice.stamp.seq != membership.stamp.seq || Some(slice.epoch) != newest_epoch
     });
-    lagging.sort_by_key(|Found { slice, .. }| (!slice.held, slice.stamp.seq, slice.epoch));
+    lagging.sort_by_key(|Found { slice, .. }| {
+        // A reverted S3 slice never takes precedence over a full replica (rule V17).
+        let is_reverted_s3 = slice.held && slice.s3;
+        (!is_reverted_s3, !slice.held, slice.stamp.seq, slice.epoch)
+    });
     let mut chosen = members.to_vec();
     for oldest in &lagging {
         let mut others = chosen.clone();

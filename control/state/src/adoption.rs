@@ -1,11 +1,14 @@
 //! The commands with which metad adopts or deletes the slices that it has no record of (ADR 0065).
 
 use crate::model::{Approval, Domain, Origin};
+use crate::s3_replica::S3Backup;
 use serde::{Deserialize, Serialize};
 use shardmap::generations::VolumeGenerations;
+use shardmap::level::Since;
 use shardmap::map::VolumeMap;
 use shardmap::unfinished::Unfinished;
 use shardmap::units::{Epoch, MembershipSeq, Nsid, StoreId, VolumeId};
+use std::collections::BTreeSet;
 use ubs_capnp::Wire;
 
 /// The change that `Command::Recovery` makes. The operator sends the first two, and only the leader proposes the
@@ -52,11 +55,24 @@ pub struct Adoption {
     pub clone_of: Option<Origin>,
     /// A missing replica may have had newer data, so the out-of-sync replicas are divergent (rule T17).
     pub may_be_stale: bool,
+    #[serde(with = "Since::<15>")]
+    pub backups: AdoptedBackups,
     /// An existing record keeps its own values of this field and the following ones.
     pub generations: VolumeGenerations,
     pub open_access: bool,
     pub unfinished: Unfinished,
     pub domain: Domain,
+}
+
+/// The backups that the newly recorded slices of an adoption read from (rule T27).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Wire)]
+pub struct AdoptedBackups {
+    /// The newest backup of the S3 slices.
+    #[wire(flag = has_s3)]
+    pub s3: Option<S3Backup>,
+    /// The address of the backup that the slices in `restoring` are still fetching.
+    pub instant_restore: String,
+    pub restoring: BTreeSet<Nsid>,
 }
 
 impl Adoption {

@@ -258,7 +258,8 @@ fn check_s3_replica(state: &State, volume: &Volume, found: &mut Findings) {
         format!("volume {name}: its S3 replica is being removed, but has no slices")
     });
     found.unless(
-        newest.is_none_or(|backup| backup.generation < volume.head),
+        // An adoption can record a backup whose snapshot only the verification finds.
+        newest.is_none_or(|backup| backup.generation < volume.head || !volume.verified),
         || {
             format!(
                 "volume {name}: the backup of its S3 replica is not older than its head, {}",

@@ -1,7 +1,8 @@
 //! What a store records about each of its slices. A running storaged reports this to a restored metad, and
 //! `ubs-rescue inventory` writes it to a file for a rebuild.
 
-use crate::limits::{NSIDS_SKIPPED, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+use crate::limits::{BACKUP_BYTES_MAX, NSIDS_SKIPPED, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+use crate::s3_replica::S3Backup;
 use serde::{Deserialize, Serialize};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::map::{Layout, SLOTS_MAX, Shape};
@@ -84,6 +85,11 @@ pub struct Slice {
     pub restoring: bool,
     /// The slice belongs to an S3 replica.
     pub s3: bool,
+    /// The backup of an S3 slice or an instant restore, if the server remembers it. Omitted otherwise, so that release
+    /// 0.4 can read the inventory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[wire(flag = has_backup)]
+    pub backup: Option<S3Backup>,
     /// The slice must be resilvered before it may be trusted.
     pub incomplete: bool,
     /// Its store was reverted, and metad has not decided on it. Omitted if false, so that release 0.4 can read the
@@ -170,6 +176,12 @@ impl Slice {
                 (1..u32::MAX - 2 * NSIDS_SKIPPED).contains(&self.nsid.0),
             ),
             ("shape", has_shape),
+            (
+                "backup",
+                self.backup
+                    .iter()
+                    .all(|it| (1..=BACKUP_BYTES_MAX).contains(&it.address.len())),
+            ),
             (
                 "size",
                 (VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&size_bytes),

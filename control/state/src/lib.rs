@@ -38,7 +38,7 @@ pub mod table;
 mod wire;
 mod wording;
 
-pub use adoption::{AdoptedSlice, Adoption, LeftoverSlice, RecoveryChange};
+pub use adoption::{AdoptedBackups, AdoptedSlice, Adoption, LeftoverSlice, RecoveryChange};
 pub use apply::{
     Woken, apply, apply_and_wake, apply_restore, check_adoption, check_io_limits, check_labels_of,
     check_name, check_slice_replacement, list_names, preview_pool_change, recreation_obstacle,

@@ -54,3 +54,12 @@ pub struct S3Backup {
     /// The snapshot that was backed up.
     pub generation: Generation,
 }
+
+impl S3Backup {
+    /// Returns the name of the bucket file, with which the address begins.
+    pub fn bucket(&self) -> &str {
+        self.address
+            .split_once(':')
+            .map_or("", |(bucket, _)| bucket)
+    }
+}

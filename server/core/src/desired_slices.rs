@@ -134,6 +134,10 @@ impl DesiredSlices {
             .collect()
     }
 
+    pub(crate) fn exists(&self, store_index: usize, nsid: Nsid) -> bool {
+        self.inventory.has(store_index, nsid)
+    }
+
     pub(crate) fn is_unsettled(&self, nsid: Nsid, volume: VolumeId) -> bool {
         let desired = self.desired.get(&nsid).filter(|s| s.volume == volume);
         desired.is_none_or(|s| s.generations.is_none() && !s.open_access && !s.remove)

@@ -180,7 +180,10 @@ impl Server {
             StoreUpdate::UnknownOpenId(open_id) => self.on_unknown_open_id(index, open_id, out),
             StoreUpdate::OpenIdConfirmed(open_id) => self.on_open_id_confirmed(index, open_id),
             StoreUpdate::OpenIdAdvanced(open_id) => self.on_open_id_advanced(index, open_id),
-            StoreUpdate::Inventory(page) => self.inventory_reports.on_read(now, index, page),
+            StoreUpdate::Inventory(mut page) => {
+                self.slice_backups.add_to(&mut page.slices);
+                self.inventory_reports.on_read(now, index, page);
+            }
             StoreUpdate::Stopped(open_id) => {
                 self.reopen_schedule.closed(index, now);
                 if let Some(store) = self.disks[index].store {

@@ -4,6 +4,7 @@
 use crate::access::{AccessRules, AccessUpdate, HostSecrets};
 use crate::offload::{BucketEvent, BucketTask, SavedS3Slice};
 use crate::reopen::Fault;
+use crate::slice_backups::SliceBackups;
 use control_state::inventory::InventoryPage;
 use control_state::{Command, DataPathPolicy, DesiredSlice, NewServer, Reply, StoreAddress};
 use shardmap::generations::VolumeGenerations;
@@ -192,6 +193,8 @@ pub enum Effect {
     SaveAccess(Arc<AccessRules>),
     /// Apply this policy to new TLS handshakes. Until then, they require TLS and encryption.
     SetPolicy(DataPathPolicy),
+    /// Save the backups of the slices durably, for a restore or rebuild of metad.
+    SaveSliceBackups(SliceBackups),
     /// Save the S3 slices for the next start.
     SaveS3Slices(BTreeMap<Nsid, SavedS3Slice>),
     /// Access the bucket of an S3 slice. Completed by [`Event::Bucket`] with [`BucketEvent::Done`].

@@ -116,7 +116,7 @@ fn page_of(volume: VolumeId, pages: u16) -> u16 {
     volume.0.into_iter().map(u16::from).sum::<u16>() % pages
 }
 
-/// Returns the entry of an inventory for one slice.
+/// Returns the entry of an inventory for one slice. [`SliceBackups`](crate::SliceBackups) adds its backup.
 pub fn describe_slice(state: &SliceState, generations: &VolumeGenerations) -> Slice {
     let slots = |members: Members| (0..64).filter(|slot| members.0 >> slot & 1 == 1).collect();
     let complete: BTreeSet<_> = generations.complete().collect();
@@ -135,6 +135,7 @@ pub fn describe_slice(state: &SliceState, generations: &VolumeGenerations) -> Sl
         }),
         restoring: spec.restoring,
         s3: spec.s3,
+        backup: None,
         incomplete: state.incomplete,
         held: state.held,
         epoch: state.epoch,

@@ -51,6 +51,7 @@ mod reopen;
 mod revert_reports;
 pub mod rollback;
 mod server;
+mod slice_backups;
 pub mod snapshot_gc;
 mod stamp_reports;
 #[cfg(test)]
@@ -67,3 +68,4 @@ pub use reactors::reactor_of;
 pub use recent_counters::RecentCounters;
 pub use reopen::Fault;
 pub use server::{SavedState, Server, ServerConfig};
+pub use slice_backups::SliceBackups;

@@ -15,6 +15,7 @@ use crate::open_id_reports::OpenIdReports;
 use crate::reactors::Reactors;
 use crate::reopen::ReopenSchedule;
 use crate::revert_reports::RevertReports;
+use crate::slice_backups::SliceBackups;
 use control_state::desired_state::{lineage_of, was_restored_between};
 use control_state::inventory::InventoryPage;
 use control_state::{
@@ -70,6 +71,8 @@ pub struct SavedState {
     pub hosts: Vec<String>,
     /// Saved by [`Effect::SaveS3Slices`].
     pub s3_slices: BTreeMap<Nsid, SavedS3Slice>,
+    /// Saved by [`Effect::SaveSliceBackups`].
+    pub slice_backups: SliceBackups,
     /// Saved by [`Effect::SaveAccess`]. `None` if the rules were never saved or are damaged.
     pub access: Option<Arc<AccessRules>>,
 }
@@ -85,6 +88,7 @@ pub struct Server {
     pub(crate) inventory_reports: InventoryReports,
     pub(crate) offloads: Offloads,
     pub(crate) open_id_reports: OpenIdReports,
+    pub(crate) slice_backups: SliceBackups,
     pub(crate) metad_queue: MetadQueue,
     access: AccessTracker,
     /// The store that last opened at each path.
@@ -140,6 +144,7 @@ impl Server {
             inventory_reports: InventoryReports::default(),
             offloads: Offloads::new(saved_state.s3_slices),
             open_id_reports: OpenIdReports::default(),
+            slice_backups: saved_state.slice_backups,
             metad_queue: MetadQueue::default(),
             access: AccessTracker::begin(saved_state.access, verifier, out),
             stores: saved_state.stores,
@@ -458,6 +463,13 @@ impl Server {
         // The rules precede the requests that create slices, so that no slice is served without its floors.
         self.access
             .on_desired(index, policy, (&slices, &host_nqns), host_secrets, out);
+        let may_exist = |nsid| {
+            let mut disks = self.disks.iter().enumerate();
+            disks.any(|(at, disk)| disk.open_status.is_none() || self.slices.exists(at, nsid))
+        };
+        if self.slice_backups.update(&slices, may_exist) {
+            out.push(Effect::SaveSliceBackups(self.slice_backups.clone()));
+        }
         self.offloads.set_desired(&slices);
         self.slices.guesses.set_lineage(lineage_of(index));
         self.slices.set_desired(slices);

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use storaged_core::describe_slice;
+use storaged_core::{SliceBackups, describe_slice};
 use uuid::Uuid;
 
 /// The settings of a storage server that an inventory needs.
@@ -102,6 +102,7 @@ pub fn take_inventory(settings: &ServerSettings) -> Result<Inventory, InventoryF
     let servers = hosts.lines();
     let servers =
         servers.filter_map(|nqn| nqn.strip_prefix(STORAGED_HOST_NQN_PREFIX)?.parse().ok());
+    let backups = SliceBackups::parse(&saved(SliceBackups::FILE)?);
     let excluded = settings.excluded.iter();
     Ok(Inventory {
         format: FORMAT.to_owned(),
@@ -118,7 +119,7 @@ pub fn take_inventory(settings: &ServerSettings) -> Result<Inventory, InventoryF
         excluded_stores: excluded.map(|path| path.display().to_string()).collect(),
         stores: disks
             .iter()
-            .map(|disk| describe_store(disk, settings))
+            .map(|disk| describe_store(disk, settings, &backups))
             .collect(),
     })
 }
@@ -152,7 +153,7 @@ fn is_reverted(disk: &Disk, open_ids: &str) -> bool {
     ours.any(|open_id| disk.store.is_older_than(OpenId(open_id)))
 }
 
-fn describe_store(disk: &Disk, settings: &ServerSettings) -> Store {
+fn describe_store(disk: &Disk, settings: &ServerSettings, backups: &SliceBackups) -> Store {
     let slices = disk.store.slices().map(|state| {
         let generations = disk.store.generations(state.spec.nsid);
         describe_slice(
@@ -160,11 +161,13 @@ fn describe_store(disk: &Disk, settings: &ServerSettings) -> Store {
             &generations.expect("the store has listed the slice"),
         )
     });
+    let mut slices: Vec<_> = slices.collect();
+    backups.add_to(&mut slices);
     Store {
         uuid: disk.uuid(),
         path: disk.path.display().to_string(),
         capacity_bytes: disk.store.status().capacity_bytes,
         pool: settings.pools.get(&disk.path).cloned().unwrap_or_default(),
-        slices: slices.collect(),
+        slices,
     }
 }

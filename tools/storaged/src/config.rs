@@ -23,9 +23,10 @@ use store::limits::CHECKSUM_CACHE_BYTES_MIN;
 pub(crate) struct StoragedConfig {
     /// The server's name: unique in the cluster, at most 63 bytes.
     pub(crate) name: String,
-    /// The directory that holds `identity.toml` (the UUIDs of the server and the cluster) and five files that storaged
+    /// The directory that holds `identity.toml` (the UUIDs of the server and the cluster) and the files that storaged
     /// reads after a restart: `hosts` (the admitted hosts), `stores` (the store at each path), `lives` (the last state
-    /// of each store, to detect a reverted disk), `s3-slices` (the bucket of each S3 slice) and `list-index` (to
+    /// of each store, to detect a reverted disk), `s3-slices` (the bucket of each S3 slice),
+    /// `slice-backups` and `level` (for a restore or rebuild of metad) and `list-index` (to
     /// detect a reverted metad). With [security](../operating/security.md), it also holds `identity.pem` and
     /// `access-rules`.
     pub(crate) data_dir: PathBuf,

@@ -305,6 +305,9 @@ impl Control {
                     tracing::error!(%nsid, why = reason,
                         "the slice could not be created, changed or removed; it will be tried again");
                 }
+                Effect::SaveSliceBackups(backups) => {
+                    saved_state::save_slice_backups(data_dir, backups).await
+                }
                 Effect::SaveS3Slices(slices) => saved_state::save_s3_slices(data_dir, &slices),
                 Effect::Bucket(task) => self
                     .bucket_thread
@@ -351,8 +354,9 @@ impl Control {
             self.reactors.clone(),
             resilver_events,
         );
-        let saved = saved_state::load_list_index(&self.config.data_dir, self.cluster)?;
-        let saved = SavedListIndex(saved);
+        let mut seen = saved_state::load_history(&self.config.data_dir, self.cluster)?;
+        reporter.set_history(seen); // no `await` precedes this, so the first report has it
+        let saved = SavedListIndex(seen.list_index);
         let watch = client.watch_slices(server, self.server.desired_index());
         tokio::pin!(watch, report_due);
         loop {
@@ -364,7 +368,8 @@ impl Control {
                         tracing::error!("metad was reverted to an old copy, so its list is ignored; run `metad --recover`");
                         continue;
                     }
-                    saved_state::save_list_index(&self.config.data_dir, self.cluster, desired.index);
+                    saved_state::extend_history(&self.config.data_dir, self.cluster, &mut seen, desired.index, desired.level);
+                    reporter.set_history(seen);
                     if let Some(address) = desired.address {
                         self.step(Event::RecordedAddresses(address, desired.store_addresses)).await?;
                     }

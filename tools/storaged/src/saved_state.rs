@@ -5,12 +5,15 @@
 //! synced. A failed write is only logged, because a full system disk must not stop the server.
 
 use anyhow::{Context, Result};
+use control_api::{SeenHistory, key_files};
+use shardmap::level::Level;
 use shardmap::units::{Nsid, OpenId, VolumeId};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use storaged_core::SavedState;
+use std::str::FromStr;
 use storaged_core::offload::SavedS3Slice;
+use storaged_core::{SavedState, SliceBackups};
 use uuid::Uuid;
 
 /// Each line has a store's UUID, a space, and the path at which the store last opened.
@@ -24,6 +27,8 @@ const HOSTS: &str = "hosts";
 const S3_SLICES: &str = "s3-slices";
 /// The cluster's UUID, a space, and the highest index of a list that its metad has sent. It reveals a reverted metad.
 const LIST_INDEX: &str = "list-index";
+/// The cluster's UUID, a space, and the highest level that it has had. A restored metad returns to that level.
+const LEVEL: &str = "level";
 
 /// Loads the saved state, which is empty at the first start. The access rules are loaded by [`crate::access_file`].
 pub(crate) fn load(data_dir: &Path) -> Result<SavedState> {
@@ -50,6 +55,7 @@ pub(crate) fn load(data_dir: &Path) -> Result<SavedState> {
             .lines()
             .filter_map(s3_slice_of)
             .collect(),
+        slice_backups: SliceBackups::parse(&read(data_dir, SliceBackups::FILE)?),
         access: None,
     })
 }
@@ -96,15 +102,44 @@ pub(crate) fn save_hosts(data_dir: &Path, nqns: &[String]) {
     write(data_dir, HOSTS, &nqns.join("\n"));
 }
 
-/// Zero if the file is missing, was torn by a crash, or belongs to another cluster.
-pub(crate) fn load_list_index(data_dir: &Path, cluster: Uuid) -> Result<u64> {
-    let text = read(data_dir, LIST_INDEX)?;
-    let index = text.trim().strip_prefix(&format!("{cluster} "));
-    Ok(index.and_then(|index| index.parse().ok()).unwrap_or(0))
+/// Each value is zero if its file is missing, was torn by a crash, or belongs to another cluster.
+pub(crate) fn load_history(data_dir: &Path, cluster: Uuid) -> Result<SeenHistory> {
+    Ok(SeenHistory {
+        list_index: load_number(data_dir, LIST_INDEX, cluster)?,
+        level: Level(load_number(data_dir, LEVEL, cluster)?),
+    })
 }
 
-pub(crate) fn save_list_index(data_dir: &Path, cluster: Uuid, index: u64) {
+fn load_number<T: FromStr + Default>(data_dir: &Path, file: &str, cluster: Uuid) -> Result<T> {
+    let text = read(data_dir, file)?;
+    let number = text.trim().strip_prefix(&format!("{cluster} "));
+    Ok(number.and_then(|it| it.parse().ok()).unwrap_or_default())
+}
+
+/// Adds the index and the level of a desired state to `seen`, and saves them. A restored metad may have a lower level.
+pub(crate) fn extend_history(
+    data_dir: &Path,
+    cluster: Uuid,
+    seen: &mut SeenHistory,
+    index: u64,
+    level: Level,
+) {
+    seen.list_index = index;
     write(data_dir, LIST_INDEX, &format!("{cluster} {index}\n"));
+    if level > seen.level {
+        seen.level = level;
+        write(data_dir, LEVEL, &format!("{cluster} {}\n", level.0));
+    }
+}
+
+/// This file is synced, because it is needed when metad cannot supply it.
+pub(crate) async fn save_slice_backups(data_dir: &Path, backups: SliceBackups) {
+    let path = data_dir.join(SliceBackups::FILE);
+    let write = move || key_files::write_secret(&path, &backups.to_string());
+    let written = tokio::task::spawn_blocking(write).await;
+    if let Err(error) = written.expect("file IO does not panic") {
+        tracing::warn!(%error, "cannot save the backups of the slices, which a rebuild of metad needs");
+    }
 }
 
 pub(crate) fn read(data_dir: &Path, file: &str) -> Result<String> {
@@ -150,6 +185,7 @@ mod test {
             ]),
             open_ids: BTreeMap::from([(one, OpenId(u64::MAX)), (two, OpenId(7))]),
             hosts: vec!["nqn.a".to_owned(), "nqn.b".to_owned()],
+            slice_backups: SliceBackups::default(),
             access: None,
         };
         save_stores(dir, &saved.stores);
@@ -157,8 +193,11 @@ mod test {
         save_hosts(dir, &saved.hosts);
         save_s3_slices(dir, &saved.s3_slices);
         assert_eq!(load(dir).unwrap(), saved);
-        save_list_index(dir, one, 7);
-        assert_eq!(load_list_index(dir, one).unwrap(), 7);
-        assert_eq!(load_list_index(dir, two).unwrap(), 0);
+        let mut seen = SeenHistory::default();
+        extend_history(dir, one, &mut seen, 6, Level(15));
+        extend_history(dir, one, &mut seen, 7, Level(13));
+        assert_eq!((seen.list_index, seen.level), (7, Level(15)));
+        assert_eq!(load_history(dir, one).unwrap(), seen);
+        assert_eq!(load_history(dir, two).unwrap(), SeenHistory::default());
     }
 }

@@ -1,7 +1,7 @@
 //! Sends a daemon's health reports and heartbeats to metad's leader.
 
 use super::MetadClient;
-use crate::{Answer, Question, Report, ReportContents, Reporter};
+use crate::{Answer, Question, Report, ReportContents, Reporter, SeenHistory};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -23,6 +23,7 @@ pub struct ReportHandle {
 struct Shared {
     contents: RefCell<ReportContents>,
     version: Cell<u64>,
+    history: Cell<SeenHistory>,
     changed: Notify,
 }
 
@@ -35,6 +36,11 @@ impl ReportHandle {
         *self.shared.contents.borrow_mut() = contents;
         self.shared.version.set(self.shared.version.get() + 1);
         self.shared.changed.notify_one();
+    }
+
+    /// Sets what the following reports and heartbeats say about metad's history.
+    pub fn set_history(&self, history: SeenHistory) {
+        self.shared.history.set(history);
     }
 
     /// Changes part of the report's contents.
@@ -58,6 +64,7 @@ impl MetadClient {
         let shared = Rc::new(Shared {
             contents: RefCell::default(),
             version: Cell::new(1),
+            history: Cell::default(),
             changed: Notify::new(),
         });
         let task = tokio::task::spawn_local(run(self.clone(), from, Rc::clone(&shared)));
@@ -80,6 +87,7 @@ async fn run(client: MetadClient, from: Reporter, shared: Rc<Shared>) {
             client: Some(client.0.id),
             version,
             contents,
+            history: shared.history.get(),
             boot_id: crate::machine::boot_id(),
             unix_ms: crate::wall_clock::unix_ms(),
         });

@@ -69,6 +69,7 @@ fn report(from: Reporter, stores: &[u32]) -> Report {
     };
     Report {
         from,
+        history: control_api::SeenHistory::default(),
         run: Uuid::nil(),
         client: None,
         boot_id: Uuid::nil(),

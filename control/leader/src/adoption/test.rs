@@ -1,7 +1,9 @@
 //! Tests a restored leader with stores that report hand-made inventories. Store N is on server N.
 
 mod approvals;
+mod backups;
 mod held_slices;
+mod levels;
 mod limits;
 mod new_volumes;
 mod operator;
@@ -99,6 +101,7 @@ impl Lab {
                 snapshots: [].into(),
                 held: false,
                 pending_snapshots: [].into(),
+                backup: None,
             };
             self.disks.push((store, slice));
         }
@@ -133,7 +136,7 @@ impl Lab {
     }
 
     fn deliver(&mut self, number: u32, report: Report) {
-        let program = &Rc::new(Program::new("storaged/test".into(), 14));
+        let program = &Rc::new(Program::new("storaged/test".into(), Level::NEWEST.0));
         self.leader
             .on_report(
                 &self.it.state,
@@ -445,7 +448,7 @@ fn the_nsids_of_an_earlier_restore_are_skipped() {
 #[test]
 fn an_unassigned_nsid_of_this_lineage_shows_a_reverted_metad() {
     for (nsid, lineage, is_reverted) in [(10, 2, false), (1 << 21, 1, false), (1 << 21, 2, true)] {
-        let (lab, mut check) = (Lab::with_new_volume(nsid), HistoryCheck::new(0));
+        let (lab, mut check) = (Lab::with_new_volume(nsid), HistoryCheck::default());
         let report = lab.report_of(1, |page| {
             page.slices[0].epoch = Epoch::new(lineage, 1).unwrap()
         });
@@ -471,7 +474,7 @@ fn an_epoch_or_stamp_that_this_lineage_has_not_issued_shows_a_reverted_metad() {
             counters,
             ..StoreReport::default()
         };
-        let mut check = HistoryCheck::new(0);
+        let mut check = HistoryCheck::default();
         check.on_report(&lab.it.state, &server_report(1, vec![report]));
         check.loss().is_some()
     };

@@ -10,6 +10,7 @@ const SECOND: ClientId = ClientId(Uuid::from_u128(8));
 fn report(version: u64, contents: Option<ReportContents>) -> Report {
     Report {
         from: A,
+        history: control_api::SeenHistory::default(),
         run: Uuid::from_u128(1),
         client: Some(FIRST),
         boot_id: Uuid::nil(),

@@ -50,11 +50,7 @@ async fn tick(node: &Rc<Node>) {
     let began = node.now();
     let commands = node.with_policy(|leader, state, now| {
         let unix_ms = unix_ms();
-        let mut commands = leader.tick(state, Time { now, unix_ms });
-        node.history_check
-            .borrow_mut()
-            .postpone_expiries(state, now, &mut commands);
-        commands
+        leader.tick(state, Time { now, unix_ms })
     });
     let tick_ns = node.now().since_ns(began);
     let committed = node.propose_in_order(commands).await;
@@ -133,7 +129,16 @@ impl Node {
 
     /// Proposes a command of the leader itself. Returns whether it was committed.
     pub(super) async fn propose(self: &Rc<Self>, command: Command) -> bool {
-        self.propose_at(self.level(), command).await
+        let Command::SetLevel { level, .. } = command else {
+            return self.propose_at(self.level(), command).await;
+        };
+        if let Some(member) = upgrade::older_member(&self.ask_members().await, level) {
+            tracing::warn!(
+                "the cluster had {level} before metad was restored, but {member}; install the newer release there"
+            );
+            return false;
+        }
+        self.propose_at(level.max(self.level()), command).await
     }
 
     pub(super) fn next_own_sequence(&self) -> u64 {

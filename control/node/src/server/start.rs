@@ -18,8 +18,8 @@ use super::{
 use crate::raft::acknowledgements::Acknowledgements;
 use crate::raft::clock::Clock;
 use control_api::DirectoryState;
+use control_leader::Leader;
 use control_leader::members::MemberIdentity;
-use control_leader::{HistoryCheck, Leader};
 use control_state::ClientId;
 use futures::future::LocalBoxFuture;
 use std::cell::{Cell, RefCell};
@@ -76,7 +76,7 @@ impl Node {
         Self {
             machine,
             policy: RefCell::new(Leader::new(config.leader(), clock.now())),
-            history_check: RefCell::new(HistoryCheck::new(config.offline_after_ms)),
+            history_check: RefCell::default(),
             tools: Arc::new(Semaphore::new(TOOLS_MAX)),
             keys,
             gate: Gate::new(&config),

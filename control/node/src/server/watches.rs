@@ -42,7 +42,7 @@ impl Node {
         let was_known = self.lost_history().is_some();
         self.history_check
             .borrow_mut()
-            .on_watch(&self.machine.state(), self.now(), daemon, after);
+            .on_watch(&self.machine.state(), daemon, after);
         let reason = self.lost_history()?;
         if !was_known {
             tracing::error!("{reason}");

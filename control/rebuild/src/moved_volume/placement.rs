@@ -1,5 +1,6 @@
 //! Merges the slices that a volume got after the metadata backup into its recorded map.
 
+use crate::backups;
 use crate::holdings::Holdings;
 use crate::layout::{self, SHAPES_DIFFER};
 use crate::report::Obstacle;
@@ -84,6 +85,7 @@ pub(super) fn adoption(
         map,
         clone_of: replicas.clone_of,
         may_be_stale: false,
+        backups: backups::of_slices(&replicas.added)?,
         generations: VolumeGenerations::default(),
         open_access: false,
         unfinished: record.unfinished,

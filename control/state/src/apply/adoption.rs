@@ -2,14 +2,14 @@
 //! because an inventory fences no writer. No slice is deleted: one that loses its record becomes a leftover.
 
 use super::checks::check_new_name;
-use super::{Step, check_limit};
-use crate::adoption::Adoption;
+use super::{Step, check_limit, check_name};
+use crate::adoption::{AdoptedBackups, Adoption};
 use crate::command::{Change, Subject, VolumeEvent};
 use crate::durable_checksums::DurableChecksums;
 use crate::limits::{SNAPSHOTS_CLUSTER_MAX, VOLUMES_MAX};
 use crate::model::{
-    Approval, Content, DISCOVERED_SNAPSHOT_PREFIX, InventoryCheck, Origin, Phase, SetId, Slice,
-    Snapshot, State, Volume,
+    Approval, Content, DISCOVERED_SNAPSHOT_PREFIX, InstantRestore, InventoryCheck, Origin, Phase,
+    SetId, Slice, Snapshot, State, Volume,
 };
 use crate::pool::Pool;
 use crate::query::{bytes_at, shard_without};
@@ -56,6 +56,7 @@ fn checked_record(state: &State, adoption: &Adoption, now_unix_ms: u64) -> Resul
     };
     check_slices(state, adoption)?;
     place(&mut volume, adoption);
+    record_backups(&mut volume, &adoption.backups)?;
     let map = &volume.map;
     let has_store = |shard| map.stores_of(shard).any(|store| !map.is_s3_store(store));
     let is_covered = shard_without(map, &volume.isr).is_none() && map.period().all(has_store);
@@ -213,6 +214,33 @@ fn place(volume: &mut Volume, adoption: &Adoption) {
     };
 }
 
+/// Records the S3 replica or the instant restore that the adopted slices belong to.
+fn record_backups(volume: &mut Volume, backups: &AdoptedBackups) -> Result<(), Refusal> {
+    if let Some(backup) = &backups.s3 {
+        check_name("bucket", backup.bucket())?;
+        volume.instant_restore = None; // a volume gets an S3 replica only after its restore
+        let s3 = volume.s3_replica.get_or_insert_default();
+        backup.bucket().clone_into(&mut s3.bucket);
+        s3.newest.take_if(|it| it.generation < backup.generation);
+        s3.newest.get_or_insert_with(|| backup.clone());
+    }
+    let slices = volume.slices_by_slot();
+    let restoring = slices.filter(|(.., nsid)| backups.restoring.contains(nsid));
+    for (_, store, _) in restoring.collect::<Vec<_>>() {
+        let restore = volume
+            .instant_restore
+            .get_or_insert_with(|| InstantRestore {
+                backup: backups.instant_restore.clone(),
+                stores: BTreeSet::new(),
+            });
+        restore.stores.insert(store);
+    }
+    ensure(
+        volume.s3_replica.is_none() || volume.instant_restore.is_none() && !volume.open_access,
+        "the volume has an S3 replica together with open access or an instant restore",
+    )
+}
+
 /// Returns the volume's `pool` and `changing_pool`. New replicas are placed only in a volume's pool, so the stores that
 /// the record lacks show whether the pool has changed since the metadata backup.
 fn adopted_pool(state: &State, adoption: &Adoption) -> (Pool, bool) {
@@ -255,6 +283,9 @@ impl Step<'_> {
             self.finish_instant_restore(id);
             self.finish_creation(id);
         }
+        if let Some(backup) = &adoption.backups.s3 {
+            self.schedule_adopted_s3_replica(id, backup.bucket());
+        }
         if origin != adoption.clone_of {
             self.remove_parent(id, VolumeEvent::Flattened);
         }
@@ -268,6 +299,25 @@ impl Step<'_> {
         self.allow_verification(id, InventoryCheck::Approved(approval));
         self.end_pool_change(id);
         Ok(())
+    }
+
+    /// Adds the schedule that an S3 replica needs. Its retention was lost, so it deletes no backup.
+    fn schedule_adopted_s3_replica(&mut self, id: VolumeId, bucket: &str) {
+        let recorded = self.state.volumes[&id].backups.get(bucket);
+        if recorded.is_some_and(|it| it.every_s > 0) {
+            return;
+        }
+        self.ensure_s3_schedule(id);
+        let volume = self.state.volumes.get_mut(&id).expect("just adopted");
+        if let Some(schedule) = volume.backups.get_mut(bucket) {
+            schedule.keep = 0;
+            let text = format!(
+                "the S3 replica of volume {} was adopted, and keeps all backups until you set its retention with \
+                 `ubsctl backup schedule`",
+                volume.name
+            );
+            self.emit(Change::Noted(Subject::Volume(id), text));
+        }
     }
 
     fn replace_slices(&mut self, volume: &Volume, adoption: &Adoption) {
@@ -305,6 +355,10 @@ impl Step<'_> {
 fn describe(volume: &Volume, is_new: bool) -> String {
     let name = &volume.name;
     match is_new {
+        true if volume.s3_replica.is_some() => format!(
+            "volume {name} was adopted from the stores, which do not record its name, labels, IO limits or sector size; \
+             set them again before you attach it"
+        ),
         true => format!(
             "volume {name} was adopted from the stores, which do not record its name, labels, IO limits, sector size \
              or S3 replica; set them again before you attach it"

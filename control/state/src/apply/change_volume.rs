@@ -21,6 +21,7 @@ use super::volume::check_min_in_sync;
 use crate::query::not_ready;
 use crate::reservation::Reservation;
 use crate::wording::text;
+use shardmap::level::Level;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeMap;
 
@@ -270,6 +271,9 @@ impl Step<'_> {
         self.apply_schedules(id, true);
         self.ensure_s3_schedule(id);
         self.emit(Change::VolumeChanged(id, VolumeEvent::Restored));
+        if self.state.level() >= Level(15) {
+            self.wake_stores(id); // their newer lists reveal a metad that has lost this command (rule T25)
+        }
         Ok(Reply::Done)
     }
 

@@ -98,6 +98,7 @@ fn any_adoption() -> impl Strategy<Value = Adoption> {
     parts.prop_map(|(id, seq, epoch, first, slices, may_be_stale)| Adoption {
         volume: VolumeId([id; 16]),
         recorded_seq: MembershipSeq(seq),
+        backups: AdoptedBackups::default(),
         epoch,
         seq: MembershipSeq(seq + 1),
         map: VolumeMap {

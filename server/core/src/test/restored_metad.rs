@@ -222,6 +222,7 @@ fn a_page_with_too_many_snapshots_is_split_instead_of_reported() {
         snapshots: (1..=1000).map(Generation).collect(),
         held: false,
         pending_snapshots: [].into(),
+        backup: None,
     };
     page.slices = vec![described.clone(); 600];
     let mut half = inventory_read(fixture.store(0, StoreUpdate::Inventory(page))).unwrap();

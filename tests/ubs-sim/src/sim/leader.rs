@@ -120,12 +120,9 @@ impl Sim {
     }
 
     /// Stops metad if a daemon's message shows that it was reverted. That must not happen to any other metad.
-    pub(crate) fn check_history(
-        &mut self,
-        observe: impl FnOnce(&mut HistoryCheck, &State, Moment),
-    ) {
-        let mut check = HistoryCheck::new(0);
-        observe(&mut check, &self.metad.state, self.time().now);
+    pub(crate) fn check_history(&mut self, observe: impl FnOnce(&mut HistoryCheck, &State)) {
+        let mut check = HistoryCheck::default();
+        observe(&mut check, &self.metad.state);
         match check.loss() {
             None => {}
             Some(loss) if self.metad.is_reverted => {

@@ -151,7 +151,7 @@ impl Sim {
         {
             return volume.phase != Phase::Creating
                 && self.count_stamped(volume) == volume.isr.len()
-                && self.can_be_adopted(volume, backup);
+                && self.can_be_adopted(volume);
         }
         let is_in_backup = backup.volumes.get(&id).is_some_and(|v| v.seq == volume.seq);
         let stamped = |(_, store, nsid): (u16, ReplicaId, Nsid)| {

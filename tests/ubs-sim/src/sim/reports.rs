@@ -108,13 +108,29 @@ impl Sim {
         self.report_within(party, pause_ns);
     }
 
+    fn history_seen_by(&self, party: Party) -> control_api::SeenHistory {
+        let Party::Server(index) = party else {
+            return control_api::SeenHistory::default();
+        };
+        let server = &self.servers[index];
+        control_api::SeenHistory {
+            list_index: server
+                .control
+                .as_ref()
+                .map_or(0, storaged_core::Server::desired_index),
+            level: server.offline_resilver.level,
+        }
+    }
+
     fn send_report(&mut self, party: Party, from: Reporter) {
         let (client, id) = (self.client_of(party), self.connection_of(party));
+        let history = self.history_seen_by(party);
         let reporting = self.reporting(party);
         let version = reporting.version;
         let is_new = reporting.acknowledged_version != Some(version);
         let report = Report {
             from,
+            history,
             run: Uuid::from_u64_pair(0, id),
             client: Some(client),
             boot_id: Uuid::nil(),
@@ -122,7 +138,7 @@ impl Sim {
             version,
             contents: is_new.then(|| reporting.contents.clone()),
         };
-        self.check_history(|check, state, _| check.on_report(state, &report));
+        self.check_history(|check, state| check.on_report(state, &report));
         if !self.metad.up {
             return;
         }

@@ -166,13 +166,10 @@ fn run_and_check(sim: &mut Sim, disasters: Disasters) {
     sim.check_clean_detach();
     sim.check_rebuild();
     sim.check_power_cut_loses_nothing();
-    // A rebuild forgets the S3 replica, whose removal must be checked first.
-    let rebuilds_early = sim.s3.is_none();
     sim.recover_if(disasters.reverts_metad, Sim::check_reverted_metad);
-    sim.recover_if(disasters.rebuilds && rebuilds_early, Sim::rebuild_metad);
+    sim.recover_if(disasters.rebuilds, Sim::rebuild_metad);
     sim.check_clones_at_end();
     sim.check_s3_replica_is_removed();
-    sim.recover_if(disasters.rebuilds && !rebuilds_early, Sim::rebuild_metad);
     sim.check_space_is_reclaimed();
     sim.check_log_is_quiet();
     sim.check_no_slice_is_left_behind();

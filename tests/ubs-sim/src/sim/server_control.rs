@@ -134,6 +134,7 @@ impl Sim {
             Effect::SaveHosts(nqns) => server.saved_state.hosts = nqns,
             Effect::SaveAccess(rules) => server.saved_state.access = Some(rules),
             Effect::SetPolicy(policy) => self.set_server_policy(index, &policy),
+            Effect::SaveSliceBackups(backups) => server.saved_state.slice_backups = backups,
             Effect::SaveS3Slices(slices) => server.saved_state.s3_slices = slices,
             Effect::Bucket(task) => self.start_bucket_task(index, task),
             Effect::NotOpened(reason)
@@ -362,9 +363,7 @@ impl Sim {
             return;
         };
         let seen = server.control.as_ref().map_or(0, Server::desired_index);
-        self.check_history(|check, state, now| {
-            check.on_watch(state, now, Reporter::Server(id), seen)
-        });
+        self.check_history(|check, state| check.on_watch(state, Reporter::Server(id), seen));
         if !self.metad.up {
             return self.send_desired_soon(Party::Server(index));
         }

@@ -124,6 +124,7 @@ impl Sim {
     pub(crate) fn report_idle_host(&mut self, host: HostId, uuid: Uuid) {
         let report = Report {
             from: Reporter::Host(host),
+            history: control_api::SeenHistory::default(),
             run: uuid,
             client: None,
             boot_id: Uuid::nil(),

@@ -1,14 +1,15 @@
 //! Tests that a verification counts only the slices that current inventories have proved to be members (rule T23).
 
 use super::*;
+use crate::fixtures::report_stores;
 use shardmap::grant::StoreFindings;
 
 /// Plays a holder that finds this membership. Returns whether metad accepts it.
-fn verifies(lab: &mut Lab, seq: u64, isr: &[u32]) -> bool {
+pub(super) fn verifies(lab: &mut Lab, seq: u64, isr: &[u32]) -> bool {
     try_verify(lab, seq, isr).unwrap()
 }
 
-fn try_verify(lab: &mut Lab, seq: u64, isr: &[u32]) -> Result<bool, Refusal> {
+pub(super) fn try_verify(lab: &mut Lab, seq: u64, isr: &[u32]) -> Result<bool, Refusal> {
     let grant = lab.it.attach(1);
     let found = StoreFindings {
         seq: MembershipSeq(seq),
@@ -141,7 +142,7 @@ fn a_replica_that_may_have_failed_to_join_does_not_stand_in_for_a_lost_member() 
     }
 }
 
-fn with_reused_slot_at_level_13() -> Lab {
+pub(super) fn with_reused_slot_at_level_13() -> Lab {
     let mut it = TestCluster::at_level(Level(13), 3);
     it.ready_volume();
     Lab {
@@ -164,8 +165,13 @@ fn a_former_occupant_is_not_counted_below_level_14() {
 
 #[test]
 fn a_recent_record_or_an_old_storaged_needs_no_inventory_below_level_14() {
-    assert!(verifies(&mut with_reused_slot_at_level_13(), 2, &[1, 2]));
-    let mut lab = with_reused_slot_at_level_13();
+    let without_inventories = || {
+        let mut lab = with_reused_slot_at_level_13();
+        report_stores(&mut lab.leader, &lab.it.state, Moment(0), &ALL);
+        lab
+    };
+    assert!(verifies(&mut without_inventories(), 2, &[1, 2]));
+    let mut lab = without_inventories();
     let old = Rc::new(Program::new("storaged/0.3.0".into(), 13));
     lab.leader
         .health

@@ -414,6 +414,7 @@ impl Recorder {
                     slices: (0..3).map(slice).collect(),
                     clone_of: None,
                     may_be_stale: true,
+                    backups: crate::AdoptedBackups::default(),
                     generations: self.data().generations(),
                     open_access: false,
                     unfinished: Unfinished::Import,

@@ -46,6 +46,7 @@ impl Sim {
         });
         let report = Report {
             from: Reporter::Server(server.id.expect("it was registered")),
+            history: control_api::SeenHistory::default(),
             run: Uuid::from_u128(now_ns.into()),
             client: None,
             boot_id: Uuid::nil(),

@@ -216,6 +216,17 @@ impl Sim {
 
     /// Runs `ubsctl store rm`, `server rm` and `host rm` for the lost machines.
     fn remove_lost_machines(&mut self) {
+        // A volume does not expire while the only store of some of its data is offline (rule T25).
+        let volumes = self.metad.state.volumes.iter();
+        let destroyed = volumes.filter(|(id, v)| {
+            v.trash.is_some() && v.phase != Phase::Deleting && self.is_destroyed(**id)
+        });
+        for volume in destroyed.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.execute_prescribed(Command::DeleteVolume {
+                volume,
+                with_snapshots: true,
+            });
+        }
         self.wait_briefly("the volumes in the trash expire", |sim| {
             let mut volumes = sim.metad.state.volumes.values();
             volumes.all(|volume| volume.trash.is_none() || volume.phase == Phase::Deleting)

@@ -8,7 +8,6 @@ use control_state::{
     Command, Phase, RecoveryChange, RefusalCode, Reply, State, Volume, VolumeChange,
 };
 use shardmap::units::VolumeId;
-use std::collections::BTreeSet;
 
 impl Sim {
     /// Returns whether metad has kept leftovers because they may have the newest data of a volume in the trash.
@@ -66,32 +65,25 @@ impl Sim {
         slices.filter(|slice| slice.stamp.seq == volume.seq).count()
     }
 
-    /// Returns whether the manual promises an adoption: all members are intact, and no shard depends on a slice whose
-    /// backup metad would not know.
-    pub(super) fn can_be_adopted(&self, volume: &Volume, backup: &State) -> bool {
-        let mut usable = BTreeSet::new();
-        for (_, store, nsid) in volume
+    /// Returns whether the manual promises an adoption: all members are intact.
+    pub(super) fn can_be_adopted(&self, volume: &Volume) -> bool {
+        let mut members = volume
             .slices_by_slot()
-            .filter(|(_, store, _)| volume.isr.contains(store))
-        {
-            let slice = self
-                .with_store(store.real_id(), |it| it.slice(nsid))
-                .flatten();
-            let Some(slice) = slice.filter(|s| !s.incomplete && !s.held) else {
-                return false;
-            };
-            if backup.slices.contains_key(&nsid) || !slice.spec.s3 && !slice.spec.restoring {
-                usable.insert(store);
-            }
-        }
+            .filter(|(_, store, _)| volume.isr.contains(store));
+        let are_intact = members.all(|(_, store, nsid)| {
+            let slice = self.with_store(store.real_id(), |it| it.slice(nsid));
+            slice.flatten().is_some_and(|s| !s.incomplete && !s.held)
+        });
         let (map, is_reverted) = (&volume.map, |store: &_| {
             self.disk(self.bay_of(*store)).is_reverted
         });
-        volume.verified
+        are_intact
+            && volume.verified
             && !volume.isr.iter().any(is_reverted)
-            && map
-                .period()
-                .all(|shard| map.stores_of(shard).any(|store| usable.contains(&store)))
+            && map.period().all(|shard| {
+                map.stores_of(shard)
+                    .any(|store| volume.isr.contains(&store))
+            })
     }
 
     /// Sets aside the volumes that the backup lacks. The operator abandons those whose adoption is not promised.
@@ -108,7 +100,7 @@ impl Sim {
                     *id,
                     v.origin.is_none()
                         && v.phase != Phase::Deleting
-                        && self.can_be_adopted(self.last_verified(*id, v), backup),
+                        && self.can_be_adopted(self.last_verified(*id, v)),
                 )
             })
             .collect();

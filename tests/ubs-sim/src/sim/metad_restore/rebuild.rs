@@ -11,10 +11,9 @@ use shardmap::units::{Nsid, ServerId, VolumeId};
 use std::collections::BTreeSet;
 use storaged_core::describe_slice;
 
-fn full_members(volume: &Volume) -> BTreeSet<Nsid> {
+fn members_of(volume: &Volume) -> BTreeSet<Nsid> {
     let slices = volume.slices_by_slot();
-    let members = slices
-        .filter(|(slot, store, _)| volume.isr.contains(store) && !volume.map.is_s3_slot(*slot));
+    let members = slices.filter(|(_, store, _)| volume.isr.contains(store));
     members.map(|(.., nsid)| nsid).collect()
 }
 
@@ -111,7 +110,7 @@ impl Sim {
                 return None;
             }
         };
-        let essence = |v: &Volume| (v.map.size_blocks, full_members(v));
+        let essence = |v: &Volume| (v.map.size_blocks, members_of(v));
         let state = rebuilt.state.ok();
         for id in volumes {
             let found = state
@@ -138,11 +137,13 @@ impl Sim {
         let (state, server) = (&self.metad.state, &self.metad.state.servers[&id]);
         let stores = state.stores.iter().filter(|(_, store)| store.server == id);
         let stores = stores.filter_map(|(id, store)| {
-            let slices = self.with_store(*id, |it| {
+            let mut slices: Vec<_> = self.with_store(*id, |it| {
                 it.slices()
                     .filter_map(|s| Some(describe_slice(&s, &it.generations(s.spec.nsid)?)))
                     .collect()
             })?;
+            let saved = &self.servers[self.bay_of(id.first_replica()).server].saved_state;
+            saved.slice_backups.add_to(&mut slices);
             Some(Store {
                 uuid: store.uuid,
                 path: id.to_string(),

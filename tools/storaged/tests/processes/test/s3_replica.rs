@@ -1,6 +1,8 @@
 //! Tests a volume with one full replica and an S3 replica, with real servers and an S3 bucket.
 
 use super::client::{CHUNK_BLOCKS, Client, content};
+use super::false_health::{copy_metad, recover, revert};
+use super::rebuild;
 use control_api::{S3ReplicaState, S3ReplicaView, VolumeView};
 use shardmap::units::{BlockRange, Blocks, Lba, VolumeId};
 use std::collections::BTreeMap;
@@ -503,5 +505,65 @@ fn a_bucket_that_fails_the_scheduler_is_recorded_until_a_check_succeeds() {
             it.programs.try_ctl(&maintenance).await.status.success()
         })
         .await;
+    });
+}
+
+#[test]
+fn a_rebuild_of_metad_recovers_the_last_writes_from_the_s3_replica_alone() {
+    run_in_dir(async |dir| {
+        let mut it = Cluster::offloaded(dir).await;
+        let (full, _) = it.servers().await;
+        it.write((5..4000).step_by(101).map(|lba| range(lba, 2)), 3)
+            .await;
+        it.programs.stop_all();
+        rebuild::lose_metad(&it.programs);
+        let others = || SERVERS.filter(|number| *number != full);
+        let files = Vec::from_iter(others().map(|number| format!("s{number}.json"))).join(" ");
+        let report = rebuild::rebuild(
+            &it.programs,
+            &format!("{files} --partial --accept-stale"),
+            0,
+        );
+        assert!(report.contains("S3 replica in bucket site"), "{report}");
+        it.programs.start_metad();
+        others().for_each(|number| it.programs.start_server(number));
+        it.programs
+            .ctl(&format!("volume rename {} data", it.volume))
+            .await;
+        it.until("resilvered", |view| {
+            view.unverified.is_none() && is_idle(view)
+        })
+        .await;
+        it.check_export("data", &it.head).await;
+        it.check_export("data@restored-1", &it.old).await;
+        it.back_up().await;
+        it.programs.ctl("meta fsck").await;
+    });
+}
+
+#[test]
+fn a_restored_metad_adopts_a_new_volume_with_its_s3_replica() {
+    run_in_dir(async |dir| {
+        let mut it = Programs::new(dir);
+        it.write_bucket_file("site", it.start_s3_server(), None);
+        it.start().await;
+        copy_metad(&mut it);
+        let volume = rebuild::create(&it, "v", "--replicas 1").await;
+        rebuild::write(&it, volume, 1).await;
+        it.ctl("volume set v --replicas 1 --s3-replica site").await;
+        it.ctl("backup create v --bucket site").await;
+        it.metad.one_until("v", "offloaded", is_offloaded).await;
+        revert(&mut it);
+        recover(&mut it);
+        let name = rebuild::recovered(volume);
+        until_async("the volume is adopted", async || {
+            it.ctl("volume ls -o name").await.contains(&name)
+        })
+        .await;
+        it.metad
+            .one_until(&name, "verified", |v| {
+                v.unverified.is_none() && is_offloaded(v)
+            })
+            .await;
     });
 }

@@ -7,6 +7,7 @@ mod secure;
 mod with_bucket;
 
 use super::client::{Client, content};
+use super::false_health::{copy_metad, recover, revert};
 use contents::{Content, Contents, Stores, digest, known, recorded};
 use control_api::{Filter, VolumeView};
 use control_state::Phase;
@@ -224,5 +225,33 @@ fn exported_snapshots_are_imported() {
             }
             std::fs::remove_file(image).unwrap();
         }
+    });
+}
+
+#[test]
+fn a_metad_that_is_recovered_from_before_the_upgrade_finishes_it_again() {
+    run_in_dir(async |dir| {
+        let oldest = releases().into_iter().min().unwrap();
+        let mut it = Programs::new(&unpack(&oldest, &["stopped"], dir).join("stopped"));
+        it.start().await;
+        remove_hosts(&it).await;
+        copy_metad(&mut it);
+        raise_level(&it).await;
+        // A server that has created a slice has also received the level.
+        it.ctl("volume create new --size 4MiB --shard 4MiB --replicas 1 --wait")
+            .await;
+        SERVERS.for_each(|number| it.stop(&format!("s{number}")));
+        revert(&mut it);
+        recover(&mut it);
+        assert_eq!(it.metad.client.cluster().await.unwrap().level, Level::FIRST);
+        SERVERS.for_each(|number| it.start_server(number));
+        it.metad
+            .one_until("data", "verified", |v| v.unverified.is_none())
+            .await;
+        assert_eq!(
+            it.metad.client.cluster().await.unwrap().level,
+            Level::NEWEST
+        );
+        it.ctl("meta fsck").await;
     });
 }

@@ -254,3 +254,33 @@ fn a_rebuilt_metad_refuses_unfinished_volumes() {
         cluster.check_cluster().await;
     });
 }
+
+#[test]
+fn an_instant_restore_continues_after_a_rebuild_and_keeps_its_writes() {
+    run_in_dir(async |dir| {
+        let mut it = Programs::new(dir);
+        let s3 = it.start_s3_server();
+        it.write_bucket_file("site", s3, None);
+        it.start().await;
+        let source = rebuild::create(&it, "v", "--replicas 1").await;
+        rebuild::write(&it, source, 1).await;
+        it.ctl("backup create v --bucket site").await;
+        let (sender, _requests) = mpsc::channel();
+        it.write_bucket_file("site", withhold_packs(s3, sender), None);
+        it.ctl("backup restore v --bucket site --to w --instant")
+            .await;
+        let restored = it.metad.one_until("w", "listed", |_| true).await.id;
+        rebuild::write(&it, restored, 2).await;
+        let mut expected = rebuild::content(&it, "v").await;
+        for lba in [0_u16, 2, 1024, 1026, 2048, 2050] {
+            expected[usize::from(lba) * 4096..][..4096].copy_from_slice(&content(lba.into(), 2));
+        }
+        it.stop_all();
+        rebuild::lose_metad(&it);
+        rebuild::rebuild(&it, "s1.json s2.json s3.json", 0);
+        it.write_bucket_file("site", s3, None);
+        it.start().await;
+        settled(&it, &restored.to_string()).await;
+        assert!(rebuild::content(&it, &restored.to_string()).await == expected);
+    });
+}
