@@ -36,6 +36,9 @@ CONSTANTS
   MayGoBack,     \* merges may also copy backward
   FData,         \* data is durable before the record that names it is written
   FZero,         \* a zero is a state of its own, and not the absence of data
+  FNewer,        \* replay keeps the extent of a cell whose page is newer than the entry
+  FNewerZero,    \* ... but applies the zeroes of that entry
+  FKeepZero,     \* an entry lists a zeroed block even if it was written again
   FCopy,         \* blocks that the newer cell lacks are copied; it keeps its extent
   FCopyFirst,    \* no merge while a change of the extent is not durable, especially a copy
   FExclude,      \* no merge while a checkpoint runs, no checkpoint while a merge is not durable
@@ -115,10 +118,12 @@ Merged(cell, f, t) ==
 -----------------------------------------------------------------------------
 (* The journal *)
 
+\* Leaf::replay. The page is newer than the entry if it has another extent, and a present block that the entry omits.
 Replayed(c, e) ==
-  LET moved == IF c.ph = e.ph THEN c.st
-               ELSE TLCEval([b \in Blocks |-> IF c.st[b] = "p" THEN "z" ELSE c.st[b]])
-  IN [ph |-> e.ph, st |-> TLCEval([b \in Blocks |-> IF b \in e.pr THEN "p" ELSE IF b \in e.ze THEN "z" ELSE moved[b]])]
+  LET newer == FNewer /\ c.ph # e.ph /\ ~(Those(c, "p") \subseteq e.pr \cup e.ze)
+      with(pr, ze) == TLCEval([b \in Blocks |-> IF b \in pr THEN "p" ELSE IF b \in ze THEN "z" ELSE c.st[b]])
+  IN IF newer THEN [ph |-> c.ph, st |-> with({}, IF FNewerZero THEN e.ze ELSE {})]
+     ELSE [ph |-> e.ph, st |-> with(e.pr, IF c.ph = e.ph THEN e.ze ELSE e.ze \cup Those(c, "p"))]
 
 Changed(im, e) ==
   CASE e.t = "B" -> IF e.g > im.head THEN [im EXCEPT !.head = e.g, !.snaps = @ \cup {im.head}] ELSE im
@@ -140,8 +145,9 @@ Entries(ch, k) == IF k > MaxGen THEN <<>>
                   ELSE (IF ch[k].on THEN <<[t |-> "E", g |-> k, ph |-> ch[k].ph, pr |-> ch[k].pr, ze |-> ch[k].ze]>>
                         ELSE <<>>) \o Entries(ch, k + 1)
 
+\* Change::add
 Note(ch, k, ph, pr, ze) ==
-  [ch EXCEPT ![k] = [on |-> TRUE, ph |-> ph, pr |-> (@.pr \ ze) \cup pr, ze |-> (@.ze \ pr) \cup ze]]
+  [ch EXCEPT ![k] = [on |-> TRUE, ph |-> ph, pr |-> (@.pr \ ze) \cup pr, ze |-> (IF FKeepZero THEN @.ze ELSE @.ze \ pr) \cup ze]]
 Pending == open.ch # NoCh \/ fl.ch # NoCh
 
 Append1(e, who) == log' = [log EXCEPT !.lane = Append(@, e), !.wait = @ \cup {who}]
@@ -243,11 +249,12 @@ ZeroIn(b, k) ==
       st == [c.st EXCEPT ![b] = IF FZero THEN "z" ELSE "a"]
       gone == c.ph # 0 /\ Those([c EXCEPT !.st = st], "p") = {} /\ ~Pinned(k)
       ph == IF gone THEN 0 ELSE c.ph
+      named == IF Those([c EXCEPT !.st = st], "p") = {} THEN 0 ELSE ph     \* a first write in flight names the extent later
       freed == IF gone THEN {c.ph} ELSE {} IN
   /\ Free(b) /\ g.w < MaxWrites /\ g.zs < MaxZeroes
   /\ Source(mem, mem.head, b) # 0
   /\ mem' = [mem EXCEPT !.cell[k] = [ph |-> ph, st |-> st]]
-  /\ open' = [ch |-> Note(open.ch, k, ph, {}, IF FZero THEN {b} ELSE {}), freed |-> IF FFreed THEN open.freed \cup freed ELSE open.freed]
+  /\ open' = [ch |-> Note(open.ch, k, named, {}, IF FZero THEN {b} ELSE {}), freed |-> IF FFreed THEN open.freed \cup freed ELSE open.freed]
   /\ mg' = IF FFreed THEN mg ELSE [mg EXCEPT !.quar = @ \cup freed]
   /\ h' = [h EXCEPT ![mem.head][b] = [vs |-> @.vs \cup {n}, cur |-> n]]
   /\ g' = [g EXCEPT !.nw = n, !.w = @ + 1, !.zs = @ + 1, !.z = @ \cup {n}]

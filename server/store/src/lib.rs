@@ -37,6 +37,7 @@ mod store;
 mod sysfs_entry;
 #[cfg(test)]
 mod test;
+mod torn_writes;
 
 pub use crate::core::block_decisions::{AcceptedBlock, BlockDecisions, MovedBadBlock};
 pub use crate::core::block_locations::BlockFault;

@@ -100,6 +100,8 @@ pub struct Store {
     effects: Vec<Effect>,
     opened: bool,
     stop_wanted: bool,
+    /// The file is too small, so the store must be poisoned when the current event has been handled.
+    found_truncated: bool,
     /// Set if the store is poisoned. The core is then no longer called, and every request fails with this fault.
     poisoned: Option<StoreFault>,
     ending: Option<Ending>,
@@ -204,6 +206,7 @@ impl Store {
             effects: Vec::new(),
             opened: false,
             stop_wanted: false,
+            found_truncated: false,
             poisoned: None,
             ending: None,
             counters: Counters::default(),
@@ -561,6 +564,7 @@ impl Store {
             .take()
             .expect("an op ends once");
         self.on_op_done(io, id, (context, op), result, out);
+        self.fail_if_truncated(io, out);
     }
 
     fn on_op_done(
@@ -709,6 +713,7 @@ impl Store {
         if let Some(fault) = self.poisoned.clone() {
             self.shut_down_poisoned(io, &fault, out);
         }
+        self.fail_if_truncated(io, out);
     }
 
     /// Shuts down a poisoned store. It fails all waiting requests, issues no new IO, and closes the device once the

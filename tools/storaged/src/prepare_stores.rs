@@ -191,7 +191,11 @@ fn format(config: &StoreConfig, cluster: Uuid, wipe: bool) -> Result<Uuid, Prepa
         wipe,
         ..PrepareOptions::new(cluster, Uuid::new_v4())
     };
-    Ok(Store::prepare(&config.path, &options)?.store)
+    let info = Store::prepare(&config.path, &options)?;
+    if let Some(warning) = Store::torn_write_warning(&config.path) {
+        tracing::warn!("{warning}");
+    }
+    Ok(info.store)
 }
 
 fn read_prepared_paths(data_dir: &Path) -> Result<BTreeSet<PathBuf>> {

@@ -8,8 +8,8 @@ use crate::idempotent::{Deletions, IfExists};
 use crate::lookup::named;
 use crate::moves;
 use crate::output::{
-    Detail, Format, Row, document, or_dash, print_detail, print_details, print_line, print_list,
-    size, time, whole_blocks,
+    Detail, Format, Row, document, eprint_line, or_dash, print_detail, print_details, print_line,
+    print_list, size, time, whole_blocks,
 };
 use crate::space;
 use crate::store_fsck;
@@ -541,9 +541,18 @@ pub(crate) async fn prepare(
     if options.cluster.is_nil() {
         options.cluster = context.client.cluster().await?.uuid;
     }
-    let info = Store::prepare(path, &options).map_err(|e| refusal(&e))?;
+    let info = format_device(path, &options)?;
     print_prepared(context, path, &info, true);
     Ok(())
+}
+
+/// Formats a device as a store, and warns if it may tear blocks.
+pub(crate) fn format_device(path: &Path, options: &PrepareOptions) -> Result<StoreInfo, Failure> {
+    let info = Store::prepare(path, options).map_err(|e| refusal(&e))?;
+    if let Some(warning) = Store::torn_write_warning(path) {
+        eprint_line(&format!("ubsctl: warning: {warning}"));
+    }
+    Ok(info)
 }
 
 /// Accepts an existing store for `--if-not-exists`, unless it contradicts the options. It may have grown.

@@ -124,6 +124,8 @@ pub(super) struct Active {
     pub(super) fault: Option<StoreFault>,
     /// The command added blocks to the failed-block list, so it must wait until that list is durable.
     pub(super) listed_failed: bool,
+    /// The command wrote a block with the checksum of the filler, and has yet to wait for the checksum journal.
+    pub(super) wrote_filler: bool,
     /// When the command first found too little free space.
     pub(super) short_since: Option<Moment>,
 }

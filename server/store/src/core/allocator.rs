@@ -75,7 +75,15 @@ impl Allocator {
         self.free.saturating_sub(self.reserve())
     }
 
-    fn is_free(&self, extent: u32) -> bool {
+    /// Panics unless all extents but `held` are free, including those in the pool.
+    pub(super) fn verify(&self, held: u32) {
+        let free: u32 = self.words.iter().map(|word| word.count_ones()).sum();
+        assert_eq!(self.free, free, "the number of free extents");
+        assert_eq!(free + held, self.extents, "extents have leaked");
+        assert!(self.pool.iter().all(|extent| self.is_free(*extent)));
+    }
+
+    pub(super) fn is_free(&self, extent: u32) -> bool {
         extent < self.extents && self.words[extent as usize / 64] >> (extent % 64) & 1 == 1
     }
 

@@ -108,7 +108,13 @@ impl Core {
     }
 
     /// Compares the checksums of a read with the stored ones, which must be cached.
-    pub(super) fn verify(&self, nsid: u32, check: Check, sums: &[u32], into: &mut VerifiedBlocks) {
+    pub(super) fn verify_blocks(
+        &self,
+        nsid: u32,
+        check: Check,
+        sums: &[u32],
+        into: &mut VerifiedBlocks,
+    ) {
         let checksums = self.checksums.as_ref().expect("the store has checksums");
         for ((number, stored), &read) in check.span.numbers().zip(checksums.stored(check)).zip(sums)
         {

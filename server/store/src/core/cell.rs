@@ -49,7 +49,7 @@ pub(super) const fn with_state(states: u32, mask: u16, state: u32) -> u32 {
 }
 
 /// A cell: the physical extent and the block states that one generation has for one extent of the volume.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Cell {
     pub(super) physical: Option<u32>,
     /// Two bits per block.

@@ -11,10 +11,13 @@
 //! Pages are captured one at a time while IO continues, so a captured page may be newer than the journal. This is safe
 //! because the data that it refers to was written before the capture, and the flush before the superblock makes it
 //! durable. Replay may also apply older records to such a page again; see `Leaf::replay`.
+//! [`Core::checkpoint_excludes`] lists the changes that a captured page must not include.
 
 use super::Core;
 use super::checksum_cache::Checksums;
+use super::errors::StoreFault;
 use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PageCopy};
+use super::format::geometry::JOURNAL_OFFSET;
 use super::format::open_history::OPEN_HISTORY_OFFSETS;
 use super::format::parity::{PARITY_BYTES, Parity, parity_offset};
 use super::format::{mirror, overflow, segments};
@@ -26,6 +29,7 @@ use super::mirrored::{Mirrored, Role, stored_checksum};
 use super::pages::{PageOf, Pages};
 use super::phase::{Phase, StopStage};
 use crate::limits::CHECKPOINT_WRITES_MAX;
+use shardmap::units::BLOCK_BYTES;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +44,7 @@ enum Stage {
     Directory,
     Flush,
     Superblock,
-    /// The checkpoint is committed, and unreadable parts of the journal are overwritten. New records wait.
+    /// The checkpoint is committed, and parts of the journal are erased. New records wait.
     ClearJournal,
 }
 
@@ -53,11 +57,21 @@ pub(super) enum Repair {
     /// Overwrite this copy of the open history. The others are left alone.
     OpenHistory(usize),
     Segments,
-    /// Overwrite this part of the journal once it is free, so that the drive remaps it. An open reads the whole ring.
-    UnreadableJournal {
+    /// Overwrite this part of the journal once it is free, because an open reads the whole ring. The part is
+    /// unreadable, and the drive then remaps it, or it has a false header.
+    EraseJournal {
         offset_bytes: u64,
         len_bytes: u32,
     },
+}
+
+/// An operation that cannot run at every point of a checkpoint.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Operation {
+    /// A merge of cells, the compaction of cells pages, or the removal of an empty or offloaded leaf.
+    MergeStep,
+    RemoveSlice,
+    GrowStore,
 }
 
 #[derive(Debug)]
@@ -91,6 +105,9 @@ pub(super) struct Checkpoint {
     /// The checkpoint sets the feature bit for the checksum journal.
     sets_journal_feature: bool,
     repairs: BTreeSet<Repair>,
+    /// The checkpoint sees removed slices and new pages, as in release 0.3. An open must still accept the result.
+    #[cfg(test)]
+    pub(super) has_old_rules: bool,
 }
 
 impl Core {
@@ -154,6 +171,8 @@ impl Core {
             s3_feature: self.begin_s3_feature_update(),
             sets_journal_feature,
             repairs,
+            #[cfg(test)]
+            has_old_rules: false,
         });
     }
 
@@ -279,7 +298,7 @@ impl Core {
                     .chain([(segments::table_offset(sb.growths), table)])
                     .collect()
             }
-            Repair::Plain | Repair::Directory(_) | Repair::UnreadableJournal { .. } => Vec::new(),
+            Repair::Plain | Repair::Directory(_) | Repair::EraseJournal { .. } => Vec::new(),
         }
     }
 
@@ -426,6 +445,24 @@ impl Core {
         }
     }
 
+    /// Allocates any free metadata page. A running checkpoint still records it as free.
+    pub(super) fn allocate_page(&mut self, of: PageOf) -> Option<u32> {
+        let page = self.pages.next_free()?;
+        #[cfg(test)]
+        if self.checkpoint.as_ref().is_some_and(|it| it.has_old_rules) {
+            return self.pages.allocate(of);
+        }
+        self.capture_early(page);
+        self.pages.allocate(of)
+    }
+
+    /// Allocates a page for a slice or for write-intent bits.
+    pub(super) fn allocate_slice_page(&mut self, of: PageOf) -> Result<u32, StoreFault> {
+        let page = (self.pages.free_for_slices() > 0).then(|| self.allocate_page(of));
+        let pages = self.pages.count();
+        page.flatten().ok_or(StoreFault::NoPages { pages })
+    }
+
     /// Adds a cells page if the cell does not fit. That moves cells between pages, and a running checkpoint must not
     /// see them in both pages or in neither, so the affected pages are captured first.
     pub(super) fn make_space(&mut self, nsid: u32, number: u32, key: CellKey) {
@@ -527,7 +564,7 @@ impl Core {
         assert_eq!(checkpoint.stage, Stage::Superblock);
         checkpoint.stage = Stage::ClearJournal;
         for repair in &checkpoint.repairs {
-            if let Repair::UnreadableJournal {
+            if let Repair::EraseJournal {
                 offset_bytes,
                 len_bytes,
             } = *repair
@@ -547,11 +584,44 @@ impl Core {
         }
     }
 
-    /// Returns whether a checkpoint has yet to capture some of its pages. No slice may be removed meanwhile, because the
-    /// checkpoint would free only some of its pages, and could commit before the removal is in the journal.
-    pub(super) fn is_capturing_pages(&self) -> bool {
-        let checkpoint = self.checkpoint.as_ref();
-        checkpoint.is_some_and(|c| c.stage == Stage::OldVersions || !c.pages.is_empty())
+    /// Returns whether an operation must wait for the running checkpoint.
+    ///
+    /// A checkpoint captures each page at another time, omits those that were clean when it started, and can commit
+    /// before the newest journal entries are durable. It may therefore see a change only if that change is valid
+    /// without any other page, and if replay can apply older entries on top of it. Every other change either waits
+    /// here, or hides from the checkpoint with [`Self::capture_early`]:
+    ///
+    /// | change | page that is captured first | what an open could otherwise find |
+    /// |---|---|---|
+    /// | allocating a page | that page, as free | a page without its slice, or a clone without a valid parent |
+    /// | splitting a cells page | all pages of the leaf | cells in both pages or in neither |
+    /// | relocating a cell | its page | older entries that undo the move |
+    /// | ending a flatten | the parent's slice page | a clone whose parent has deleted the snapshot |
+    pub(super) fn checkpoint_excludes(&self, operation: Operation) -> bool {
+        let Some(checkpoint) = &self.checkpoint else {
+            return false;
+        };
+        match operation {
+            // Replay must see exactly the cells that the step saw. A checkpoint also waits until the step is durable.
+            Operation::MergeStep => true,
+            // Both write the directory and the superblock. A checkpoint also waits for a growth.
+            Operation::GrowStore => true,
+            #[cfg(test)]
+            Operation::RemoveSlice if checkpoint.has_old_rules => false,
+            // The checkpoint would free only some pages of the slice.
+            Operation::RemoveSlice => {
+                checkpoint.stage == Stage::OldVersions || !checkpoint.pages.is_empty()
+            }
+        }
+    }
+
+    /// Requests a checkpoint that erases the blocks at these offsets of the ring.
+    pub(super) fn erase_false_headers(&mut self, offsets: &[u64]) {
+        self.repairs
+            .extend(offsets.iter().map(|offset| Repair::EraseJournal {
+                offset_bytes: JOURNAL_OFFSET + offset % self.sb.geometry.journal_bytes,
+                len_bytes: BLOCK_BYTES,
+            }));
     }
 
     pub(super) fn is_clearing_journal(&self) -> bool {

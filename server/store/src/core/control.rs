@@ -77,8 +77,7 @@ impl Core {
             if self.slices.len() >= SLICES_MAX {
                 return Err(StoreFault::NoPages { pages });
             }
-            let page = self.pages.allocate_for_slice(PageOf::Slice(nsid.0));
-            let page = page.ok_or(StoreFault::NoPages { pages })?;
+            let page = self.allocate_slice_page(PageOf::Slice(nsid.0))?;
             let mut slice = Slice::new(spec, page, self.first_tick);
             slice.incomplete = incomplete;
             self.slices.insert(nsid.0, slice);

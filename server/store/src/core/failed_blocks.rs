@@ -236,16 +236,14 @@ impl Core {
         self.may_rely_on_filler() && !self.failed.accepts_lost(block)
     }
 
-    /// Defers a write that has recorded a loss only with the filler, until the block's old checksum is durably
-    /// discarded. With that checksum, the healer could restore the old data. Returns whether the write must wait.
+    /// Defers a write of the filler until the block's checksum is journaled, because only that tells a loss from data.
+    /// With the old checksum, the healer could undo a loss, and a host's data would count as lost after a crash.
+    /// Returns whether the write must wait.
     pub(super) fn wait_for_filler_checksum(&mut self, id: CommandId) -> bool {
         let active = self.active_mut(id);
-        let Kind::Write { marks_lost, .. } = &mut active.kind else {
-            unreachable!("the command is a write")
-        };
         // The flag is cleared, so that the write waits only once.
         !active.listed_failed
-            && std::mem::take(marks_lost)
+            && std::mem::take(&mut active.wrote_filler)
             && self.wait_for_checksums(Waiter::Written(id))
     }
 

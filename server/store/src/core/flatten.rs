@@ -439,10 +439,12 @@ impl Core {
     /// Removes the link, and responds when that is durable. The journal orders it before any removal of the parent.
     fn remove_parent_link(&mut self, step: &FlattenStep, out: &mut Outbox) {
         let slice = self.slices.get_mut(&step.nsid).expect("being flattened");
-        if slice.spec.parent.take().is_some() {
+        if let Some(parent) = slice.spec.parent.take() {
             self.pages.touch(slice.page);
             let (spec, incomplete) = (slice.spec, false);
             self.journal.append(&Entry::Slice { spec, incomplete });
+            // The parent may now delete its snapshot, but a running checkpoint may still have the link.
+            self.capture_early(self.slices[&parent.nsid.0].page);
             self.schedule_reclaim(step.nsid);
         }
         let lost_bytes = self.lost_bytes(Nsid(step.nsid));

@@ -22,7 +22,7 @@ use std::ops::RangeInclusive;
 pub(super) type ExtentKey = (u32, u64, u32);
 
 /// What changed in an extent since its last journal entry.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Change {
     pub(super) physical: u32,
     pub(super) present: u16,
@@ -177,6 +177,12 @@ impl Flusher {
             changes.any(|(_, change)| (change.zero & !change.present) >> block & 1 == 1)
         };
         zeroed(&self.open) || self.run.as_ref().is_some_and(|r| zeroed(&r.changes))
+    }
+
+    /// Iterates over the extents that changes free which are not durable yet.
+    pub(super) fn freed_extents(&self) -> impl Iterator<Item = u32> + '_ {
+        let running = self.run.iter().flat_map(|run| &run.freed);
+        running.chain(&self.freed).map(|(extent, _)| *extent)
     }
 
     pub(super) fn is_overfull(&self) -> bool {

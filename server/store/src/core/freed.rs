@@ -2,19 +2,25 @@
 //! can have many millions of extents, so they are enumerated lazily.
 
 use super::leaf::Leaf;
-use std::collections::{BTreeMap, btree_map};
+use std::collections::BTreeMap;
 
 /// Extents that are being freed. A deleted slice can have many millions, so they are enumerated lazily, one leaf at a
 /// time.
 #[derive(Debug, Default)]
 pub(super) struct Freed {
     extents: std::vec::IntoIter<u32>,
-    leaves: btree_map::IntoValues<u32, Leaf>,
+    leaves: BTreeMap<u32, Leaf>,
 }
 
 impl Freed {
     pub(super) fn is_empty(&self) -> bool {
-        self.extents.len() == 0 && self.leaves.len() == 0
+        self.extents.len() == 0 && self.leaves.is_empty()
+    }
+
+    /// Iterates over the extents without removing them.
+    pub(super) fn remaining(&self) -> impl Iterator<Item = u32> + '_ {
+        let later = self.leaves.values().flat_map(Leaf::physical);
+        self.extents.as_slice().iter().copied().chain(later)
     }
 }
 
@@ -22,7 +28,7 @@ impl From<Vec<u32>> for Freed {
     fn from(extents: Vec<u32>) -> Self {
         Self {
             extents: extents.into_iter(),
-            leaves: btree_map::IntoValues::default(),
+            leaves: BTreeMap::new(),
         }
     }
 }
@@ -31,7 +37,7 @@ impl From<BTreeMap<u32, Leaf>> for Freed {
     fn from(leaves: BTreeMap<u32, Leaf>) -> Self {
         Self {
             extents: Vec::new().into_iter(),
-            leaves: leaves.into_values(),
+            leaves,
         }
     }
 }
@@ -44,7 +50,7 @@ impl Iterator for Freed {
             if let Some(extent) = self.extents.next() {
                 return Some(extent);
             }
-            let extents: Vec<u32> = self.leaves.next()?.physical().collect();
+            let extents: Vec<u32> = self.leaves.pop_first()?.1.physical().collect();
             self.extents = extents.into_iter();
         }
     }

@@ -11,6 +11,7 @@
 //! update and the growth's commit wait for each other.
 
 use super::Core;
+use super::checkpoint::Operation;
 use super::errors::StoreFault;
 use super::format::geometry::{Geometry, LayoutError};
 use super::format::segments::{self, GROWTHS_MAX};
@@ -123,8 +124,9 @@ impl Core {
         let Some(growing) = &self.growing else {
             return;
         };
-        let starts =
-            growing.stage == Stage::Waiting && self.checkpoint.is_none() && !self.mirrors.is_busy();
+        let starts = growing.stage == Stage::Waiting
+            && !self.checkpoint_excludes(Operation::GrowStore)
+            && !self.mirrors.is_busy();
         let writes = starts.then(|| self.writes_of_growth(&growing.geometry));
         let growing = self.growing.as_mut().expect("just seen");
         if let Some(writes) = writes {

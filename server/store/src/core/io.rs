@@ -355,6 +355,10 @@ impl IoTable {
         kind
     }
 
+    pub(super) fn in_flight(&self) -> impl Iterator<Item = &IoKind> {
+        self.slots.iter().flatten()
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.free.len() == self.slots.len()
     }

@@ -3,7 +3,9 @@
 
 use super::format::entry::Entry;
 use super::format::geometry::JOURNAL_OFFSET;
-use super::format::journal::{RECORD_ENTRIES_MAX, RecordCopy, RecordHead, encode, record_bytes};
+use super::format::journal::{
+    RECORD_ENTRIES_MAX, RecordCopy, RecordHead, encode, false_headers, record_bytes,
+};
 use super::format::superblock::Superblock;
 use shardmap::units::BLOCK_BYTES;
 use std::collections::VecDeque;
@@ -54,6 +56,8 @@ pub(super) struct Journal {
     appended: Ticket,
     durable: Ticket,
     proven: u64,
+    /// The offsets in the ring of the false headers in the newest record.
+    pub(super) false_headers: Vec<u64>,
 }
 
 /// The device offset and the bytes of one part of a record.
@@ -78,6 +82,7 @@ impl Journal {
             appended: Ticket(0),
             durable: Ticket(0),
             proven,
+            false_headers: Vec::new(),
         }
     }
 
@@ -158,6 +163,10 @@ impl Journal {
                 incarnation: sb.incarnation,
             };
             bytes.append(&mut encode(sb.store, head, &draft.entries));
+        }
+        if !sb.checksum_journal {
+            let offsets = false_headers(&bytes, sb.store);
+            self.false_headers = offsets.map(|at| self.head.offset + at).collect();
         }
         let bytes_to_end = self.ring_bytes - self.head.offset;
         let mut parts = Vec::with_capacity(1);

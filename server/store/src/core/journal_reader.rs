@@ -3,7 +3,7 @@
 //! Records are read in sequence from the tail. The first record without a valid copy ends the log, unless a later
 //! record proves that it was once durable. In that case an acknowledged change is lost.
 
-use super::format::journal::{RecordCopy, RecordHead, claimed_bytes, decode};
+use super::format::journal::{RecordCopy, RecordHead, claimed_bytes, decode, false_headers};
 use super::journal::Tail;
 use crate::limits::RECORD_BYTES_MAX;
 use shardmap::canary::{Mechanism, enabled};
@@ -58,6 +58,8 @@ pub(super) struct JournalReader {
     consumed: usize,
     /// The distance in bytes from the tail to the end of the log, once the end has been found.
     ended: Option<u64>,
+    /// The offsets in the ring of the false headers that were found.
+    pub(super) false_headers: Vec<u64>,
 }
 
 impl JournalReader {
@@ -72,6 +74,7 @@ impl JournalReader {
             buffer: Vec::new(),
             consumed: 0,
             ended: None,
+            false_headers: Vec::new(),
         }
     }
 
@@ -97,6 +100,19 @@ impl JournalReader {
     fn skip(&mut self, len: usize) {
         self.consumed += len;
         self.at += len as u64;
+    }
+
+    /// Skips a valid record, and notes the false headers in it.
+    fn skip_record(&mut self, head: RecordHead, len: usize) {
+        let start = self.tail.offset + self.at;
+        // Records are written one at a time, so the store has not written this one.
+        let is_false = head.sequence > self.expected;
+        self.false_headers.extend(is_false.then_some(start));
+        if head.copy == RecordCopy::Only || self.ended.is_some() {
+            let inner = false_headers(&self.buffer[self.consumed..][..len], self.store);
+            self.false_headers.extend(inner.map(|at| start + at));
+        }
+        self.skip(len);
     }
 
     /// Returns the distance from the tail to the first byte that the reader has not received.
@@ -184,7 +200,7 @@ impl JournalReader {
             match self.expected_record() {
                 Ok(Some((record, len))) => {
                     self.expected += 1;
-                    self.skip(len);
+                    self.skip_record(record.head, len);
                     return Next::Record(record);
                 }
                 Ok(None) => self.ended = Some(self.at),
@@ -204,7 +220,7 @@ impl JournalReader {
                     if proof > sequence && head.proven >= sequence {
                         return Next::Corrupt { sequence, proof };
                     }
-                    self.skip(len);
+                    self.skip_record(head, len);
                 }
                 Ok(None) => self.skip(BLOCK),
                 Err(NeedsMore) => break,

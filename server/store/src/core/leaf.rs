@@ -11,6 +11,7 @@
 
 mod cells_pages;
 mod chunk;
+mod invariants;
 mod offloaded_cells;
 #[cfg(test)]
 mod test;

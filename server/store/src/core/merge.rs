@@ -16,6 +16,7 @@
 
 use super::active::FirstWrite;
 use super::cell::{Cell, known_lanes, present_lanes, present_mask};
+use super::checkpoint::Operation;
 use super::checksum_cache::{AfterWrite, Check, Requester, Span};
 use super::format::entry::{Entry, Merge as MergeEntry};
 use super::io::{Effect, IoKind, Outbox};
@@ -232,7 +233,9 @@ impl Core {
 
     /// Returns whether the journal has space for merge steps, and no checkpoint excludes them.
     pub(super) fn may_append_merge_steps(&self) -> bool {
-        !self.journal.is_filling() && !self.journal.has_backlog() && self.checkpoint.is_none()
+        !self.journal.is_filling()
+            && !self.journal.has_backlog()
+            && !self.checkpoint_excludes(Operation::MergeStep)
     }
 
     /// Schedules another attempt for the copies that failed on blocks which have been confirmed since.
@@ -572,7 +575,7 @@ impl Core {
 
     fn compact_pages(&mut self, nsid: u32, number: u32) {
         assert!(
-            self.checkpoint.is_none(),
+            !self.checkpoint_excludes(Operation::MergeStep),
             "pages must not be compacted during a checkpoint"
         );
         let slice = self.slices.get_mut(&nsid).expect("being merged");

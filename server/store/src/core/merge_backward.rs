@@ -13,6 +13,7 @@
 //! Writes and zeroes of the batch's extents wait until the last record is durable. Reads never wait.
 
 use super::cell::{Cell, present_lanes, present_mask, with_state};
+use super::checkpoint::Operation;
 use super::checksum_cache::{AfterWrite, Span};
 use super::format::NO_EXTENT;
 use super::format::entry::{Entry, ExtentChange, Merge as MergeEntry};
@@ -266,7 +267,10 @@ impl Core {
     /// Journals the successful copies. If a checkpoint is needed or running, it discards the copies instead, so that
     /// writes do not wait for a checkpoint. A later batch repeats them.
     fn commit_backward(&mut self, out: &mut Outbox) {
-        if self.journal.has_backlog() && !self.journal.is_filling() && self.checkpoint.is_none() {
+        if self.journal.has_backlog()
+            && !self.journal.is_filling()
+            && !self.checkpoint_excludes(Operation::MergeStep)
+        {
             return;
         }
         let batch = self.backward_mut();

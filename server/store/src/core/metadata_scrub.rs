@@ -284,7 +284,7 @@ impl Core {
 
     fn repair_structure(&mut self, structure: Structure, read: Read, unreadable: bool) {
         let repair = match structure {
-            Structure::Journal if unreadable => Repair::UnreadableJournal {
+            Structure::Journal if unreadable => Repair::EraseJournal {
                 offset_bytes: read.offset_bytes,
                 len_bytes: read.len_bytes,
             },

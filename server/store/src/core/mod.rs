@@ -61,6 +61,7 @@ mod inspect;
 mod instant_restore;
 mod integrity_records;
 mod intent_recovery;
+mod invariants;
 mod journal;
 mod journal_feature;
 mod journal_reader;
@@ -224,6 +225,8 @@ pub struct Core {
     /// Writes and zeroes that wait for free space, a flush, a merge or a heal.
     parked: VecDeque<CommandId>,
     counts: CoreCounts,
+    /// The credit that steps must earn before the invariants are verified again.
+    verify_debt: usize,
 }
 
 impl Core {
@@ -267,6 +270,9 @@ impl Core {
         }
         self.update_deadline();
         self.check_invariants();
+        if cfg!(debug_assertions) {
+            self.verify_if_due(invariants::STEP_CREDIT);
+        }
     }
 
     /// Starts any work that has become possible.
@@ -495,6 +501,7 @@ impl Core {
             ios: 0,
             fault: None,
             listed_failed: false,
+            wrote_filler: false,
             short_since: None,
         };
         assert!(
@@ -640,6 +647,8 @@ impl Core {
         let Some(durable) = durable else {
             return;
         };
+        let false_headers = std::mem::take(&mut self.journal.false_headers);
+        self.erase_false_headers(&false_headers);
         let later = self.waiters.split_off(&(Ticket(durable.0 + 1), 0));
         let ready = std::mem::replace(&mut self.waiters, later);
         for (_, waiter) in ready {

@@ -108,6 +108,7 @@ impl Core {
             active_count: 0,
             parked: VecDeque::new(),
             counts: CoreCounts::default(),
+            verify_debt: 0,
         }
     }
 
@@ -612,6 +613,7 @@ impl Core {
     fn finish_replay(&mut self) -> Result<(), OpenFault> {
         let reader = self.opening().journal.take().expect("read to the end");
         self.check_end_of_log(reader.log_bytes())?;
+        self.erase_false_headers(&reader.false_headers);
         let head = reader.head();
         if self.sb.proven >= head.sequence {
             let (path, sequence) = (self.config.path.clone(), head.sequence);

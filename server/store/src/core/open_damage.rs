@@ -352,7 +352,7 @@ impl Core {
         }
         let reader = opening.journal.as_ref().expect("reading the journal");
         opening.damage.unreadable.insert(reader.fed_bytes(), fault);
-        self.repairs.insert(Repair::UnreadableJournal {
+        self.repairs.insert(Repair::EraseJournal {
             offset_bytes,
             len_bytes,
         });

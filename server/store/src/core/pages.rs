@@ -153,11 +153,6 @@ impl Pages {
         Some(page)
     }
 
-    /// Allocates a page for a slice or for write-intent bits.
-    pub(super) fn allocate_for_slice(&mut self, of: PageOf) -> Option<u32> {
-        (self.free_for_slices() > 0).then(|| self.allocate(of))?
-    }
-
     pub(super) fn release(&mut self, page: u32) {
         let before = self.slot_mut(page).of.take();
         assert!(before.is_some(), "page {page} freed twice");
@@ -211,6 +206,31 @@ impl Pages {
         let entries = self.overflow.entries.range(entry_of(first).unwrap_or(0)..);
         let overflow = entries.flat_map(|(entry, _)| pages_of(*entry));
         (first..self.fixed_count()).chain(overflow.filter(move |page| *page >= first))
+    }
+
+    /// Panics unless exactly the overflow directories and these pages of slices are in use, each for its owner.
+    pub(super) fn verify(&self, mut owners: Vec<(u32, PageOf)>) {
+        let directories = self.overflow.directories.iter();
+        owners.extend(directories.map(|(index, page)| (*page, PageOf::OverflowDirectory(*index))));
+        owners.sort_unstable_by_key(|(page, _)| *page);
+        assert!(
+            owners.is_sorted_by(|a, b| a.0 < b.0),
+            "a page has two owners"
+        );
+        assert_eq!(
+            self.used() as usize,
+            owners.len(),
+            "the number of used pages"
+        );
+        for (page, owner) in owners {
+            assert_eq!(
+                self.slot(page).and_then(|slot| slot.of),
+                Some(owner),
+                "page {page}"
+            );
+            let is_free = self.free.contains(&page) || self.overflow.free.contains(&page);
+            assert!(!is_free, "page {page} of {owner:?} is free");
+        }
     }
 
     pub(super) fn fixed_count(&self) -> u32 {

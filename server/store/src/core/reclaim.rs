@@ -41,6 +41,17 @@ impl Reclaim {
         self.trims > 0
     }
 
+    /// Iterates over the extents that are durably freed, but not released yet.
+    pub(super) fn quarantined(&self) -> impl Iterator<Item = u32> + '_ {
+        let draining = self.draining.iter().map(|(_, freed, _)| freed);
+        let releasing = self.releasing.iter().map(|(freed, _)| freed);
+        draining.chain(releasing).flat_map(Freed::remaining)
+    }
+
+    pub(super) fn trim_queue(&self) -> impl Iterator<Item = u32> + '_ {
+        self.trim.iter().copied()
+    }
+
     /// Returns the number of extents in the trim queue.
     #[cfg(test)]
     pub(super) fn sorted(&self) -> usize {

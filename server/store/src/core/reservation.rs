@@ -23,7 +23,7 @@ impl Claim {
 }
 
 impl Slice {
-    fn claim_for(&self, reserved_bytes: u64) -> Claim {
+    pub(super) fn claim_for(&self, reserved_bytes: u64) -> Claim {
         // No store has more extents, and the limit keeps the total from overflowing.
         let reserved = reserved_bytes.div_ceil(EXTENT_BYTES.into());
         let reserved = reserved.min(u32::MAX.into());

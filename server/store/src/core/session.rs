@@ -4,6 +4,7 @@
 //!
 //! The numbered rules are in `docs/internals/replication-io.md`.
 
+use super::checkpoint::Operation;
 use super::errors::StoreFault;
 use super::format::entry::Entry;
 use super::io::{CommandId, Effect, Outbox, Response};
@@ -168,7 +169,7 @@ impl Core {
         let slice = self.slices.get(&nsid).expect("still here");
         if let Some((command, interval)) = slice.removing
             && slice.drain.is_drained(interval)
-            && !self.is_capturing_pages()
+            && !self.checkpoint_excludes(Operation::RemoveSlice)
         {
             self.finish_removal(Nsid(nsid), command, out);
         }

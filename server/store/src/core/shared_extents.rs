@@ -33,6 +33,15 @@ impl SharedExtents {
         self.0.get(&extent).map_or(1, |it| it.mapped.into())
     }
 
+    /// Like `cells`, but includes the former cells whose references are still being released.
+    pub(super) fn references(&self, extent: u32) -> usize {
+        self.0.get(&extent).map_or(1, |it| it.held.into())
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.0.len()
+    }
+
     /// Adds a cell to an extent that already has one.
     pub(super) fn add_cell(&mut self, extent: u32) {
         let first = References { mapped: 1, held: 1 };

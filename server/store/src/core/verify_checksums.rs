@@ -6,6 +6,7 @@ use super::block_states::VerifiedBlocks;
 use super::checksum_cache::{AfterWrite, Check, Checksums, Requester, Span};
 use super::errors::StoreFault;
 use super::format::checksums::{UNKNOWN, decode, next_change};
+use super::format::filler::FILLER_CHECKSUM;
 use super::format::{Corrupt, geometry::Geometry};
 use super::io::{CommandId, Effect, IoKind, Outbox, Response};
 use super::status::MetadataDamage;
@@ -136,6 +137,7 @@ impl Core {
             return;
         }
         self.protect_from_redo(id, span);
+        self.active_mut(id).wrote_filler |= sums.is_some_and(|it| it.contains(&FILLER_CHECKSUM));
         if sums.is_some() && self.marks_lost(id) {
             // The filler of a lost block must never pass verification.
             self.end_write(nsid, span, Some(&[UNKNOWN]));
@@ -176,7 +178,7 @@ impl Core {
             None => self.copying_slice(),
         };
         let mut blocks = VerifiedBlocks::new();
-        self.verify(nsid, check, sums, &mut blocks);
+        self.verify_blocks(nsid, check, sums, &mut blocks);
         if blocks.iter().any(|b| b.state == BlockState::ChecksumLost) {
             self.on_checksum_lost(check.span.checksum_block());
         }

@@ -404,12 +404,16 @@ impl Core {
 
     /// Creates the leaf if it does not exist. The caller has checked that a metadata page is free.
     pub(super) fn require_leaf(&mut self, nsid: u32, number: u32, generation: u32) {
-        let slice = self.slices.get_mut(&nsid).expect("admitted");
-        let leaf_extents = slice.leaf_extents();
-        slice.leaves.entry(number).or_insert_with(|| {
-            let page = self.pages.allocate(PageOf::Leaf(nsid, number));
-            Leaf::new(page.expect("counted before"), leaf_extents, generation)
-        });
+        if !self.slices[&nsid].leaves.contains_key(&number) {
+            let page = self.allocate_page(PageOf::Leaf(nsid, number));
+            let slice = self.slices.get_mut(&nsid).expect("admitted");
+            let leaf = Leaf::new(
+                page.expect("counted before"),
+                slice.leaf_extents(),
+                generation,
+            );
+            slice.leaves.insert(number, leaf);
+        }
     }
 
     /// Continues a write after all of its device writes have finished.

@@ -21,7 +21,6 @@ use crate::limits::{UNMARK_MS_MAX, UNMARK_STEP_REGIONS_MAX};
 use roaring::RoaringBitmap;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{Generation, Nsid, REGION_BLOCKS, WriteTick};
-use std::collections::btree_map;
 
 impl Slice {
     pub(super) fn enter_region(&mut self, region: u32) {
@@ -88,15 +87,15 @@ impl Core {
         }
         for region in &fresh {
             let window = region / MARK_REGIONS;
-            match slice.mark_pages.entry(window) {
-                btree_map::Entry::Occupied(page) => self.pages.touch(*page.get()),
-                btree_map::Entry::Vacant(entry) => {
-                    let page = self.pages.allocate_for_slice(PageOf::Marks(nsid, window));
-                    let pages = self.pages.count();
-                    entry.insert(page.ok_or(StoreFault::NoPages { pages })?);
-                }
+            if let Some(page) = self.slices[&nsid].mark_pages.get(&window) {
+                self.pages.touch(*page);
+            } else {
+                let page = self.allocate_slice_page(PageOf::Marks(nsid, window))?;
+                let slice = self.slices.get_mut(&nsid).expect("admitted");
+                slice.mark_pages.insert(window, page);
             }
         }
+        let slice = self.slices.get_mut(&nsid).expect("admitted");
         let mut ticket = Ticket(0);
         let head = Generation(slice.generations.head());
         for runs in runs_of(fresh.iter().copied()) {

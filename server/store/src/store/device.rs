@@ -92,11 +92,29 @@ impl Store {
     /// Takes the store out of service if its device was removed or truncated. [`StoreEvent::Poisoned`] then follows.
     pub fn check_device(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
         self.check_removal(io, out);
-        if self.is_serving()
-            && io
-                .size_bytes(self.file)
-                .is_ok_and(|bytes| bytes < self.geometry().device_bytes)
-        {
+        self.found_truncated = self.is_serving() && self.is_truncated(io);
+        self.fail_if_truncated(io, out);
+    }
+
+    fn is_truncated(&self, io: &dyn Driver) -> bool {
+        io.size_bytes(self.file)
+            .is_ok_and(|bytes| bytes < self.geometry().device_bytes)
+    }
+
+    /// Returns whether an operation would give a truncated file its full size again, so that no check could notice.
+    fn hides_truncation(&self, io: &dyn Driver, op: &Op) -> bool {
+        let Op::Write {
+            offset_bytes, from, ..
+        } = op
+        else {
+            return false;
+        };
+        let end = offset_bytes + u64::from(from.len_bytes());
+        end >= self.geometry().device_bytes && self.opened && self.is_truncated(io)
+    }
+
+    pub(super) fn fail_if_truncated(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
+        if std::mem::take(&mut self.found_truncated) {
             let what = "access to the truncated device";
             self.step(io, CoreEvent::DeviceLost { what, errno: EIO }, out);
         }
@@ -112,6 +130,10 @@ impl Store {
     }
 
     pub(crate) fn start(&mut self, io: &mut dyn Driver, id: IoId, context: OpContext, op: Op) {
+        if self.hides_truncation(io, &op) {
+            self.found_truncated = true;
+            return;
+        }
         let index = id.0 as usize;
         if self.contexts.len() <= index {
             self.contexts.resize_with(index + 1, || None);

@@ -365,3 +365,32 @@ fn a_truncated_store_acknowledges_no_more_writes() {
     assert!(fault.to_string().contains("truncated device"), "{fault}");
     rig.until(|e| matches!(e, StoreEvent::Released));
 }
+
+#[test]
+fn a_write_of_the_last_block_does_not_hide_a_truncation() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = prepared(dir.path());
+    let mut rig = opened(&path, 1);
+    let size_blocks = rig.store.usage().capacity_bytes / 4096;
+    rig.run(
+        4,
+        create(SliceSpec {
+            size_blocks,
+            ..spec(4)
+        }),
+    )
+    .unwrap();
+    let mut lbas = (15..size_blocks).step_by(16);
+    let last = lbas.find(|lba| {
+        let write = rig.write_op(*lba, 1, 5, false);
+        rig.run(4, write).unwrap();
+        rig.store.device_offset(Nsid(4), Lba(*lba), Generation(0)) == Ok(Some((64 << 20) - 4096))
+    });
+    let file = std::fs::File::options().write(true).open(&path).unwrap();
+    file.set_len(63 << 20).unwrap();
+    let write = rig.write_op(last.unwrap(), 1, 6, false);
+    let fault = rig.run(4, write).unwrap_err();
+    assert!(fault.to_string().contains("truncated device"), "{fault}");
+    rig.until(|e| matches!(e, StoreEvent::Released));
+    assert_eq!(file.metadata().unwrap().len(), 63 << 20);
+}

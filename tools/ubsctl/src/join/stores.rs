@@ -6,7 +6,7 @@ use super::store_option::StoreOption;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
-use crate::store::refusal;
+use crate::store::{format_device, refusal};
 use ::store::{PrepareError, PrepareOptions, Store};
 use shardmap::units::StoreId;
 use std::path::{Path, PathBuf};
@@ -133,7 +133,5 @@ fn format(path: &Path, cluster: Uuid, store: Uuid, wipe: bool) -> Result<Uuid, F
         wipe,
         ..PrepareOptions::new(cluster, store)
     };
-    Ok(Store::prepare(path, &options)
-        .map_err(|error| refusal(&error))?
-        .store)
+    Ok(format_device(path, &options)?.store)
 }

@@ -2,6 +2,7 @@
 //!
 //! A block that holds the filler and does not match its stored checksum is lost. This record takes no space in the
 //! metadata, so any number of blocks can have it. A host may write the same content, which then gets its checksum.
+//! The store answers that write only when the checksum is durable.
 
 use shardmap::units::BLOCK_BYTES;
 

@@ -4,7 +4,8 @@
 //!
 //! Hosts choose many bytes of the entries, and an open searches the whole ring for headers. A later block of a record
 //! that has the magic where a header has it is therefore *escaped*: it is stored with zeroes there, and the header
-//! lists it. Records with one copy are not escaped, because releases up to 0.3 must read them.
+//! lists it. Records with one copy are not escaped, because releases up to 0.3 must read them. A checkpoint
+//! erases their *false headers* instead, before the ring overwrites the true header that hides them.
 
 use super::{Corrupt, VERSION, check, write_checksum};
 use crate::limits::RECORD_BYTES_MAX;
@@ -131,6 +132,14 @@ pub fn claimed_bytes(block: &[u8], store: [u8; 16]) -> Option<u32> {
         && (BLOCK_BYTES..=RECORD_BYTES_MAX).contains(&len)
         && len.is_multiple_of(BLOCK_BYTES);
     plausible.then_some(len)
+}
+
+/// Returns the byte offsets of the later blocks of one copy of a record that an open could take for a header.
+pub fn false_headers(record: &[u8], store: [u8; 16]) -> impl Iterator<Item = u64> + '_ {
+    let later = (BLOCK..record.len()).step_by(BLOCK);
+    later
+        .filter(move |at| claimed_bytes(&record[*at..], store).is_some())
+        .map(|at| at as u64)
 }
 
 /// Validates a whole record and returns its header and entries.

@@ -19,7 +19,7 @@ pub(super) struct Entry {
 pub(super) struct Overflow {
     is_enabled: bool,
     /// The page of each overflow directory.
-    directories: BTreeMap<u32, u32>,
+    pub(super) directories: BTreeMap<u32, u32>,
     pub(super) entries: BTreeMap<u32, Entry>,
     /// The entries from this one on have never been used.
     end: u32,

@@ -1,6 +1,7 @@
 //! Crash tests with random commands, a random order of device completions, and crashes at any point.
 
 use super::device::{BLOCK, coin_of};
+use super::ops::{Op, apply};
 use super::world::{Pending, World, clear_marks, range, read, write, zero};
 use crate::core::errors::StoreFault;
 use crate::core::format::directory::{self, PageCopy};
@@ -10,20 +11,6 @@ use crate::core::io::{Command, Event, Response};
 use crate::core::status::Stamp;
 use proptest::prelude::*;
 use shardmap::units::{Generation, WriteTick};
-
-#[derive(Clone, Debug)]
-enum Op {
-    Submit(u32, Command),
-    Complete { nth: usize, count: usize },
-    Clean { nsid: u32 },
-    Tear { nth: usize, seed: u64 },
-    Crash { kill: bool, seed: u64 },
-    ScrubMetadata,
-    Stop,
-    EnableCache,
-    Timer,
-    EnableJournal,
-}
 
 /// Each volume is small (8 MiB), so that commands often hit the same blocks. The extents of the two slices interleave.
 const BLOCKS: u64 = 2048;
@@ -44,7 +31,7 @@ fn op() -> impl Strategy<Value = Op> {
         4 => at().prop_map(|(nsid, start, blocks)| Op::Submit(nsid, read(start, blocks))),
         3 => (1u32..3).prop_map(|nsid| Op::Submit(nsid, Command::Flush)),
         12 => (any::<usize>(), 1usize..8).prop_map(|(nth, count)| Op::Complete { nth, count }),
-        1 => (1u32..3).prop_map(|nsid| Op::Clean { nsid }),
+        1 => (1u32..3).prop_map(|nsid| Op::Clean { nsid: nsid - 1 }),
         1 => (any::<usize>(), any::<u64>()).prop_map(|(nth, seed)| Op::Tear { nth, seed }),
         1 => (any::<bool>(), any::<u64>()).prop_map(|(kill, seed)| Op::Crash { kill, seed }),
         1 => (1u32..3, 0u64..100).prop_map(|(nsid, extents)| Op::Submit(nsid, super::commands::reserve(extents))),
@@ -52,27 +39,6 @@ fn op() -> impl Strategy<Value = Op> {
         1 => Just(Op::Timer),
         1 => Just(Op::Stop),
     ]
-}
-
-fn apply(world: &mut World, op: &Op) {
-    match *op {
-        Op::Submit(nsid, ref command) => world.submit_if_free(nsid, command.clone()),
-        Op::Complete { nth, count } => {
-            for i in 0..count {
-                world.complete(nth.wrapping_add(i * 7));
-            }
-        }
-        Op::Clean { nsid } => clean(world, nsid),
-        Op::Tear { nth, seed } => {
-            world.tear(nth, coin_of(seed));
-        }
-        Op::Crash { kill, seed } => world.crash(kill, seed),
-        Op::ScrubMetadata => super::metadata_scrub::step_without_damage(world),
-        Op::Stop => stop_and_start(world),
-        Op::Timer => world.expire_timer(),
-        Op::EnableJournal => world.step(Event::EnableChecksumJournal),
-        Op::EnableCache => world.enable_cache(),
-    }
 }
 
 /// Clears write-intent bits as a client does (rule M2), while other commands are in flight.
@@ -131,7 +97,7 @@ proptest! {
     ) {
         let mut world = World::with(32 << 20, BLOCKS, checksums);
         world.can_trim = trim;
-        ops.iter().for_each(|op| apply(&mut world, op));
+        ops.into_iter().for_each(|op| apply(&mut world, op));
         world.crash(kill, seed);
         world.settle();
     }
@@ -142,9 +108,9 @@ proptest! {
     ) {
         let mut world = World::new(32 << 20, BLOCKS);
         for (op, start, blocks) in steps {
-            apply(&mut world, &Op::Submit(1, write(start, blocks, true)));
-            apply(&mut world, &Op::Complete { nth: 0, count: 3 });
-            apply(&mut world, &op);
+            apply(&mut world, Op::Submit(1, write(start, blocks, true)));
+            apply(&mut world, Op::Complete { nth: 0, count: 3 });
+            apply(&mut world, op);
         }
         world.crash(kill, seed);
     }
@@ -155,7 +121,7 @@ proptest! {
     ) {
         let mut world = World::without_journal(32 << 20, BLOCKS, Some(2));
         ops.insert(journal_from.min(ops.len()), Op::EnableJournal);
-        ops.iter().for_each(|op| apply(&mut world, op));
+        ops.into_iter().for_each(|op| apply(&mut world, op));
         world.crash(kill, seed);
     }
 
@@ -166,7 +132,7 @@ proptest! {
         let mut world = World::new(32 << 20, BLOCKS);
         world.disable_cache();
         ops.insert(cache_from.min(ops.len()), Op::EnableCache);
-        ops.iter().for_each(|op| apply(&mut world, op));
+        ops.into_iter().for_each(|op| apply(&mut world, op));
         world.crash(kill, seed);
         world.settle();
     }
@@ -186,7 +152,7 @@ proptest! {
                 let at = (i * 16) % BLOCKS;
                 world.settle();
                 world.ok(1, if i % 2 == 0 { write(at, 1, true) } else { zero(at, 16, true) });
-                apply(&mut world, &ops[usize::try_from(i).unwrap() % ops.len()]);
+                apply(&mut world, ops[usize::try_from(i).unwrap() % ops.len()].clone());
             }
             world.crash(seed % 3 == 0, seed);
         }

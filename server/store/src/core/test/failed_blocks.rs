@@ -615,3 +615,22 @@ fn superblock_writes_of_a_growth_and_of_the_failed_block_list_are_serialized() {
         world.ok(1, read(1602, 14));
     }
 }
+
+#[test]
+fn a_flushed_block_that_equals_the_filler_survives_a_power_cut() {
+    for fua in [false, true] {
+        let mut world = world();
+        world.ok(1, write(0, 8, true));
+        world.submit(1, write(0, 2, fua));
+        let Some(Pending::Write { blocks, .. }) = world.pending.values_mut().next() else {
+            panic!("the write is in flight")
+        };
+        blocks[1].1 = crate::core::format::filler::filler();
+        world.settle();
+        world.ok(1, Command::Flush);
+        world.lose_power(|| false);
+        world.reopen();
+        world.open_session(1);
+        assert_eq!(world.inspect(1, 0, 1, 1)[0].state, BlockState::Proven);
+    }
+}

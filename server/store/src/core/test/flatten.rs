@@ -3,7 +3,8 @@
 use super::checksums::{copies, corrupt_block, until_copying};
 use super::clones::{snapshot, used_extents};
 use super::crash::stop_and_start;
-use super::generations::{self, BLOCKS, read_all};
+use super::generations::{self, read_all};
+use super::ops::{self, BLOCKS};
 use super::world::{CommandResult, Pending, World, clone_of, create, read, spec, write, zero};
 use crate::core::errors::StoreFault;
 use crate::core::io::{Command, Local, LocalResponse, Response};
@@ -13,7 +14,7 @@ use proptest::prelude::*;
 use shardmap::units::{Generation, Lba, Nsid};
 
 const CLONE: u32 = 3;
-const STEP: Command = Command::Local(Local::Flatten {
+pub(super) const STEP: Command = Command::Local(Local::Flatten {
     irreparable: Vec::new(),
 });
 
@@ -453,9 +454,9 @@ proptest! {
         let (generation, clone) = (snapshot(&mut world, 1), world.new_nsid());
         world.ok(clone, create(clone_of(clone, BLOCKS + 40, (1, generation))));
         for (op, step) in ops {
-            generations::apply(&mut world, op);
+            ops::apply(&mut world, op);
             if let Some(nth) = step {
-                let nsid = generations::slice(&world, nth);
+                let nsid = ops::slice(&world, nth);
                 world.submit(nsid, STEP);
             }
         }

@@ -1,10 +1,10 @@
 //! Tests snapshots with random histories of writes, zeroes, snapshots and deletions, with crashes at any point. Every
 //! remaining snapshot and the head must match the reference model, and the space of deleted snapshots must be freed.
 
-use super::crash::{clean, stop_and_start};
 use super::device::Coin;
+use super::ops::{At, BLOCKS, MORE, Op, apply, size};
 use super::space_accounting::{check_sums, exclusive};
-use super::world::{World, clear_marks, clone_of, create, range, read_of, write_to, zero};
+use super::world::{World, clear_marks, range, read_of, write_to, zero};
 use crate::core::CoreCounts;
 use crate::core::errors::StoreFault;
 use crate::core::io::{Command, Local, Response};
@@ -13,39 +13,8 @@ use proptest::prelude::*;
 use shardmap::units::{Generation, Nsid, RegionIndex, WriteTick};
 use slice::Presence;
 
-/// The size of each slice: one full leaf and part of a second.
-pub(super) const BLOCKS: u64 = 1100;
 /// The shard size of the test world's slices.
 const SHARD_BLOCKS: u64 = 1024;
-/// The number of blocks by which a clone is larger than an ordinary slice.
-const MORE: u64 = 40;
-/// The maximum number of slices that exist at a time.
-const SLICES_MAX: usize = 7;
-
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Op {
-    Write { at: At, fua: bool, pending: bool },
-    Zero { at: At, fua: bool, pending: bool },
-    Read { at: At, nth: usize },
-    Flush { nsid: u32 },
-    Complete { nth: usize, count: usize },
-    Begin { nsid: u32 },
-    EndPending { nsid: u32 },
-    Drop { nsid: u32, nth: usize },
-    Clone { nsid: u32, nth: usize },
-    Remove { nsid: u32 },
-    Clean { nsid: u32 },
-    Crash { kill: bool, seed: u64 },
-    Stop,
-    Timer,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct At {
-    pub(super) nsid: u32,
-    pub(super) start: u64,
-    pub(super) blocks: u32,
-}
 
 fn at() -> impl Strategy<Value = At> {
     let start = prop_oneof![3 => 0u64..40, 1 => 0u64..BLOCKS + MORE - 32, 2 => 1000u64..1060];
@@ -78,148 +47,6 @@ pub(super) fn op(crashes: bool) -> impl Strategy<Value = Op> {
         }),
         1 => Just(if crashes { Op::Stop } else { Op::Flush { nsid: 2 } }),
     ]
-}
-
-/// Chooses the generation for a write: the head, or the oldest pending snapshot if no later generation has written to
-/// the range. A client issues the writes that precede a snapshot before those that follow it.
-fn tag(world: &World, at: At, pending: bool) -> Generation {
-    let range = range(at.start, at.blocks);
-    let pending = world.model.pending(at.nsid).filter(|_| pending);
-    let pending = pending.filter(|p| !world.model.is_touched_after(at.nsid, *p, range));
-    Generation(pending.unwrap_or(0))
-}
-
-/// Picks an existing slice. The first two are picked more often than clones.
-pub(super) fn slice(world: &World, nth: u32) -> u32 {
-    let is_here = |nsid: &u32| world.core.slice(Nsid(*nsid)).is_some();
-    let slices: Vec<u32> = world.model.slices().into_iter().filter(is_here).collect();
-    slices[nth as usize % slices.len()]
-}
-
-fn size(world: &World, nsid: u32) -> u64 {
-    world.core.slice(Nsid(nsid)).unwrap().spec.size_blocks
-}
-
-/// Adjusts a location so that it lies within an existing slice.
-fn within_slice(world: &World, at: At) -> At {
-    let nsid = slice(world, at.nsid);
-    let start = at.start.min(size(world, nsid) - u64::from(at.blocks));
-    At { nsid, start, ..at }
-}
-
-pub(super) fn apply(world: &mut World, op: Op) {
-    match op {
-        Op::Write { .. } | Op::Zero { .. } | Op::Read { .. } => apply_at(world, op),
-        Op::Complete { nth, count } => {
-            for i in 0..count {
-                world.complete(nth.wrapping_add(i * 7));
-            }
-        }
-        Op::Crash { kill, seed } => world.crash(kill, seed),
-        Op::Stop => stop_and_start(world),
-        Op::Timer => world.expire_timer(),
-        Op::Flush { nsid }
-        | Op::Begin { nsid }
-        | Op::EndPending { nsid }
-        | Op::Drop { nsid, .. }
-        | Op::Clone { nsid, .. }
-        | Op::Remove { nsid }
-        | Op::Clean { nsid } => {
-            let nsid = slice(world, nsid);
-            apply_to(world, op, nsid);
-        }
-    }
-}
-
-fn snapshot(world: &World, nsid: u32, nth: usize) -> Option<u32> {
-    let snapshots = world.model.snapshots(nsid);
-    snapshots.get(nth % snapshots.len().max(1)).copied()
-}
-
-fn apply_to(world: &mut World, op: Op, nsid: u32) {
-    match op {
-        Op::Flush { .. } => {
-            world.submit(nsid, Command::Flush);
-        }
-        Op::Begin { .. } => {
-            if world.model.generations(nsid).len() < 7 {
-                let head = Generation(world.model.head(nsid) + 1);
-                world.submit(nsid, Command::BeginGeneration(head));
-            }
-        }
-        Op::EndPending { .. } => {
-            if let Some(pending) = world.model.pending(nsid) {
-                world.submit(nsid, Command::CompleteGeneration(Generation(pending)));
-            }
-        }
-        Op::Drop { nth, .. } => {
-            if let Some(generation) = snapshot(world, nsid, nth) {
-                world.submit(
-                    nsid,
-                    Command::Local(Local::DropGeneration(Generation(generation))),
-                );
-            }
-        }
-        Op::Clone { nth, .. } => {
-            let generation = snapshot(world, nsid, nth);
-            let generation = generation.filter(|_| world.core.slices().count() < SLICES_MAX);
-            if let Some(generation) = generation {
-                let (clone, size) = (world.new_nsid(), BLOCKS + MORE);
-                world.submit(clone, create(clone_of(clone, size, (nsid, generation))));
-            }
-        }
-        // A generation change in flight would be refused, but could still take effect after a power cut.
-        Op::Remove { .. } if nsid > 2 && !world.is_changing(nsid) => {
-            world.submit(nsid, Command::Local(Local::Remove));
-        }
-        Op::Remove { .. } => {}
-        Op::Clean { .. } => clean(world, nsid),
-        Op::Write { .. }
-        | Op::Zero { .. }
-        | Op::Read { .. }
-        | Op::Complete { .. }
-        | Op::Crash { .. }
-        | Op::Timer
-        | Op::Stop => unreachable!("the operation does not address a whole slice"),
-    }
-}
-
-fn apply_at(world: &mut World, op: Op) {
-    let (at, command) = match op {
-        Op::Write { at, fua, pending } => {
-            let at = within_slice(world, at);
-            let generation = tag(world, at, pending);
-            (at, write_to(generation.0, at.start, at.blocks, fua))
-        }
-        Op::Zero { at, fua, pending } => {
-            let at = within_slice(world, at);
-            let command = Command::Zero {
-                range: range(at.start, at.blocks),
-                deallocate: true,
-                fua,
-                generation: tag(world, at, pending),
-            };
-            (at, command)
-        }
-        Op::Read { at, nth } => {
-            let at = within_slice(world, at);
-            let all: Vec<u32> = world.model.generations(at.nsid).into_keys().collect();
-            let generation = all[nth % all.len()];
-            (at, read_of(generation, at.start, at.blocks))
-        }
-        Op::Flush { .. }
-        | Op::Complete { .. }
-        | Op::Begin { .. }
-        | Op::EndPending { .. }
-        | Op::Drop { .. }
-        | Op::Clone { .. }
-        | Op::Remove { .. }
-        | Op::Clean { .. }
-        | Op::Crash { .. }
-        | Op::Timer
-        | Op::Stop => unreachable!("the operation does not address blocks"),
-    };
-    world.submit_if_free(at.nsid, command);
 }
 
 pub(super) fn read_all(world: &mut World) {
@@ -258,9 +85,8 @@ fn used_bytes(world: &World) -> u64 {
 pub(super) fn complete_and_flush_all(world: &mut World) {
     world.settle();
     for nsid in world.model.slices() {
-        while world.model.pending(nsid).is_some() {
-            apply_to(world, Op::EndPending { nsid }, nsid);
-            world.settle();
+        while let Some(pending) = world.model.pending(nsid) {
+            world.ok(nsid, Command::CompleteGeneration(Generation(pending)));
         }
         world.ok(nsid, Command::Flush);
     }
@@ -327,7 +153,7 @@ proptest! {
     ) {
         let mut world = World::new(32 << 20, BLOCKS);
         world.can_trim = trim;
-        ops.iter().for_each(|op| apply(&mut world, *op));
+        ops.iter().for_each(|op| apply(&mut world, op.clone()));
         world.crash(kill, seed);
         check_sums(&world);
         complete_and_flush_all(&mut world);
@@ -341,7 +167,7 @@ proptest! {
     ) {
         let mut world = World::new(32 << 20, BLOCKS);
         for op in &ops {
-            apply(&mut world, *op);
+            apply(&mut world, op.clone());
             check_sums(&world);
         }
         complete_and_flush_all(&mut world);

@@ -3,6 +3,7 @@
 
 use super::device::Content;
 use super::model::{SEED, data};
+use super::ops::{Op, apply};
 use super::world::{World, create, range, read, spec, write, zero};
 use crate::core::errors::StoreFault;
 use crate::core::io::{Command, Local, LocalResponse, Response};
@@ -283,78 +284,28 @@ fn a_slice_that_replaces_a_lost_one_is_resilvered_and_skips_the_restore() {
     assert!(!world.core.slice(Nsid(9)).unwrap().spec.restoring);
 }
 
-#[derive(Clone, Debug)]
-enum Op {
-    Write(u64, u32),
-    Zero(u64, u32),
-    Read(u64, u32),
-    Flush,
-    DeclareBackupBlocks(u64),
-    RestoreBlocks(u64),
-    FinishRestore,
-    Snapshot,
-    Complete(usize, usize),
-    Crash(bool, u64),
+/// Starts to restore three runs of blocks.
+pub(super) fn restore_from(world: &mut World, from: u64) {
+    for run in runs(from, BLOCKS).into_iter().take(3) {
+        world.submit(SLICE, restore_blocks(run));
+    }
 }
 
 fn op() -> impl Strategy<Value = Op> {
     let at = || (0..BLOCKS - 32, 1u32..33);
     prop_oneof![
-        6 => at().prop_map(|(start, blocks)| Op::Write(start, blocks)),
-        3 => at().prop_map(|(start, blocks)| Op::Zero(start, blocks)),
-        6 => at().prop_map(|(start, blocks)| Op::Read(start, blocks)),
-        2 => Just(Op::Flush),
-        4 => (0..BLOCKS / WINDOW).prop_map(Op::DeclareBackupBlocks),
-        12 => (0..BLOCKS).prop_map(Op::RestoreBlocks),
-        1 => Just(Op::FinishRestore),
-        1 => Just(Op::Snapshot),
-        12 => (any::<usize>(), 1usize..8).prop_map(|(nth, count)| Op::Complete(nth, count)),
-        1 => (any::<bool>(), any::<u64>()).prop_map(|(kill, seed)| Op::Crash(kill, seed)),
+        6 => at().prop_map(|(start, blocks)| Op::Submit(SLICE, write(start, blocks, false))),
+        3 => at().prop_map(|(start, blocks)| Op::Submit(SLICE, zero(start, blocks, false))),
+        6 => at().prop_map(|(start, blocks)| Op::Submit(SLICE, read(start, blocks))),
+        2 => Just(Op::Submit(SLICE, Command::Flush)),
+        4 => (0..BLOCKS / WINDOW).prop_map(|nth| Op::Submit(SLICE, declare(nth))),
+        12 => (0..BLOCKS).prop_map(|from| Op::Restore { from }),
+        1 => Just(Op::Submit(SLICE, Command::Local(Local::FinishRestore))),
+        1 => Just(Op::Snapshot(SLICE)),
+        12 => (any::<usize>(), 1usize..8).prop_map(|(nth, count)| Op::Complete { nth, count }),
+        1 => (any::<bool>(), any::<u64>()).prop_map(|(kill, seed)| Op::Crash { kill, seed }),
+        1 => Just(Op::StartCheckpoint),
     ]
-}
-
-fn apply(world: &mut World, op: &Op) {
-    let free = |world: &World, start, blocks| !world.is_locked(SLICE, range(start, blocks));
-    match *op {
-        Op::Write(start, blocks) if free(world, start, blocks) => {
-            world.submit(SLICE, write(start, blocks, false));
-        }
-        Op::Zero(start, blocks) if free(world, start, blocks) => {
-            world.submit(SLICE, zero(start, blocks, false));
-        }
-        Op::Read(start, blocks) if free(world, start, blocks) => {
-            world.submit(SLICE, read(start, blocks));
-        }
-        Op::Write(..) | Op::Zero(..) | Op::Read(..) => {}
-        Op::Flush => {
-            world.submit(SLICE, Command::Flush);
-        }
-        Op::DeclareBackupBlocks(nth) => {
-            world.submit(SLICE, declare(nth));
-        }
-        Op::RestoreBlocks(from) => {
-            for run in runs(from, BLOCKS).into_iter().take(3) {
-                world.submit(SLICE, restore_blocks(run));
-            }
-        }
-        Op::FinishRestore => {
-            world.submit(SLICE, Command::Local(Local::FinishRestore));
-        }
-        Op::Snapshot => {
-            world.settle();
-            let head = world.model.head(SLICE);
-            world.ok(SLICE, Command::BeginGeneration(Generation(head + 1)));
-            world.ok(SLICE, Command::CompleteGeneration(Generation(head)));
-        }
-        Op::Complete(nth, count) => {
-            for i in 0..count {
-                world.complete(nth.wrapping_add(i * 7));
-            }
-        }
-        Op::Crash(kill, seed) => {
-            world.crash(kill, seed);
-        }
-    }
 }
 
 proptest! {
@@ -362,7 +313,7 @@ proptest! {
     #[test]
     fn every_block_is_correct_after_random_operations_during_a_restore(ops in prop::collection::vec(op(), 10..150)) {
         let mut world = restoring_world();
-        for op in &ops {
+        for op in ops {
             apply(&mut world, op);
         }
         end(&mut world);

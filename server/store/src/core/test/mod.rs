@@ -2,6 +2,7 @@
 //! model.
 
 mod bad_sectors;
+mod cell_histories;
 mod checksum_cache;
 mod checksum_intents;
 mod checksum_journal;
@@ -16,9 +17,11 @@ mod device;
 mod doubtful_blocks;
 mod empty_leaves;
 mod failed_blocks;
+mod false_headers;
 mod flatten;
 mod generations;
 mod grow;
+mod histories;
 mod instant_restore;
 mod journaled_data;
 mod merge_backward;
@@ -29,6 +32,7 @@ mod offload_histories;
 mod offload_trace;
 mod open_cost;
 mod open_id_advance;
+mod ops;
 mod overflow_pages;
 mod packing;
 mod preallocation;

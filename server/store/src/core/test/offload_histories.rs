@@ -11,13 +11,13 @@ use crate::core::io::{Command, Local};
 use proptest::prelude::*;
 use shardmap::units::{Generation, Nsid};
 
-const SLICE: u32 = 9;
+pub(super) const SLICE: u32 = 9;
 const BLOCKS: u64 = 3 * 1024;
 /// Commands begin shortly after these blocks. They reach three leaves, and some cross from one into the next.
 const AREAS: [u64; 4] = [0, 12, 1010, 2048];
 
 /// Creates the slice and gives it its first backup, unless an earlier part of the history has done so.
-fn prepare(world: &mut World, inspect: &mut dyn FnMut(&World)) {
+pub(super) fn prepare(world: &mut World, inspect: &mut dyn FnMut(&World)) {
     let has_backup = |world: &World| world.model.offloaded(SLICE) > 0;
     if has_backup(world) {
         return;
@@ -55,7 +55,7 @@ fn change(world: &World, random: u64) -> Command {
     offload(&snapshots)
 }
 
-fn act(world: &mut World, random: u64) {
+pub(super) fn act(world: &mut World, random: u64) {
     let start = AREAS[usize::try_from(random >> 8 & 3).unwrap()] + (random >> 10) % 8;
     let blocks = u32::try_from((random >> 16) % 12 + 1).unwrap();
     let fua = random >> 24 & 3 == 0;

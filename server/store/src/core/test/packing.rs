@@ -5,12 +5,13 @@ use super::commands::{preallocate, reserve};
 use super::crash::stop_and_start;
 use super::device::Coin;
 use super::failed_blocks::tear;
-use super::generations::{At, BLOCKS, Op, apply, complete_and_flush_all, delete_all, read_all};
+use super::generations::{complete_and_flush_all, delete_all, read_all};
+use super::ops::{At, BLOCKS, Op, apply};
 use super::reservations::fill;
 use super::space_accounting::check_sums;
 use super::world::{Pending, World, clone_of, create, read, read_of, spec, write, write_to, zero};
 use crate::core::CoreCounts;
-use crate::core::checkpoint::Repair;
+use crate::core::checkpoint::{Operation, Repair};
 use crate::core::errors::StoreFault;
 use crate::core::io::{Command, Event, Local};
 use crate::core::status::{SliceSpec, Stamp};
@@ -193,7 +194,7 @@ fn a_checkpoint_that_commits_before_the_entry_of_a_move_keeps_the_old_extent() {
             world.expire_timer();
         }
     }
-    assert!(world.core.is_capturing_pages());
+    assert!(world.core.checkpoint_excludes(Operation::RemoveSlice));
     let flush_run = std::mem::replace(&mut world.order, checkpoint);
     world.settle();
     assert!(!world.core.in_checkpoint());
@@ -622,10 +623,7 @@ fn random_history(seed: u64) -> CoreCounts {
                 crashed.run_timers();
                 check_sums(&crashed);
             }
-            8..14 => {
-                world.core.repairs.insert(Repair::Plain);
-                world.step(Event::Timer);
-            }
+            8..14 => apply(&mut world, Op::StartCheckpoint),
             chosen @ 14..17 => {
                 let nearly_all = (world.core.usage().free_bytes >> 16).saturating_sub(2);
                 world.submit(2, reserve(if chosen == 14 { nearly_all } else { 0 }));

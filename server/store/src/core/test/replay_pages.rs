@@ -1,13 +1,15 @@
 //! Tests of the metadata pages that journal replay needs. A store must open even if no page was free before the crash.
 
 use super::checksums::{old_world, snapshot, world};
-use super::world::{Pending, World, create, spec, write, zero};
+use super::ops::{Op, Stalled, apply};
+use super::world::{Pending, World, clone_of, create, spec, write, zero};
 use crate::core::cell::Cell;
-use crate::core::checkpoint::Repair;
+use crate::core::checkpoint::{Operation, Repair};
 use crate::core::format::geometry::JOURNAL_OFFSET;
 use crate::core::io::{Command, Event, Local};
 use crate::core::leaf::Leaf;
-use shardmap::units::{BLOCK_BYTES, Nsid};
+use crate::core::status::SliceSpec;
+use shardmap::units::{BLOCK_BYTES, Generation, Nsid};
 
 /// The number of extents in a leaf of the test volumes.
 const LEAF_EXTENTS: u64 = 64;
@@ -86,7 +88,7 @@ fn with_removal_during_checkpoint() -> World {
     world.core.pages.touch(page);
     world.core.repairs.insert(Repair::Plain);
     world.step(Event::Timer);
-    assert!(world.core.is_capturing_pages());
+    assert!(world.core.checkpoint_excludes(Operation::RemoveSlice));
     world.submit(1, Command::Local(Local::Remove));
     world
 }
@@ -137,13 +139,14 @@ fn a_store_opens_if_a_checkpoint_has_the_pages_of_a_new_slice_but_not_the_slice(
     world.ok(nsids[2], Command::Local(Local::Remove));
     world.core.repairs.insert(Repair::Plain);
     world.step(Event::Timer);
+    world.core.checkpoint.as_mut().unwrap().has_old_rules = true;
     let mut delayed = std::mem::take(&mut world.order);
 
     let new = nsids[3];
     world.ok(new, create(spec(new, 1024)));
     world.open_session(new);
     world.ok(new, write(0, 1, true));
-    assert!(world.core.is_capturing_pages());
+    assert!(world.core.in_checkpoint());
     world.order.append(&mut delayed);
     world.settle();
     assert!(!world.core.in_checkpoint());
@@ -152,6 +155,58 @@ fn a_store_opens_if_a_checkpoint_has_the_pages_of_a_new_slice_but_not_the_slice(
     world.cut(|| false);
     assert_eq!(world.core.slices[&new].allocated, 1);
     assert_eq!(world.core.usage().pages_used, pages_used);
+}
+
+/// Submits commands during a checkpoint of one page, commits it before their records, and cuts the power.
+fn overtake_records(world: &mut World, page: u32, commands: [(u32, Command); 2]) {
+    apply(world, Op::StartCheckpoint);
+    world.settle();
+    apply(world, Op::DirtyPages { mask: 1 << page });
+    apply(world, Op::StartCheckpoint);
+    for (nsid, command) in commands {
+        world.submit(nsid, command);
+    }
+    let (stalled, nth, count) = (Stalled::Journal, 0, usize::MAX);
+    apply(
+        world,
+        Op::Advance {
+            stalled,
+            nth,
+            count,
+        },
+    );
+    assert!(!world.core.in_checkpoint() && world.outstanding.len() == 2);
+    world.cut(|| false);
+}
+
+#[test]
+fn a_store_opens_if_a_checkpoint_overtakes_the_creation_of_a_slice_that_is_written() {
+    let mut world = world();
+    let marks_page = world.core.pages.next_free().unwrap() + 1;
+    let spec = SliceSpec {
+        open_access: true,
+        ..spec(3, 1024)
+    };
+    overtake_records(
+        &mut world,
+        marks_page,
+        [(3, create(spec)), (3, write(0, 1, false))],
+    );
+}
+
+#[test]
+fn a_store_opens_if_a_checkpoint_overtakes_a_flatten_and_the_deletion_of_the_snapshot() {
+    let mut world = world();
+    snapshot(&mut world, 2);
+    world.ok(3, create(clone_of(3, 1024, (1, 1))));
+    world.ok(3, super::flatten::STEP);
+    let parent_page = world.core.slices[&1].page;
+    let delete = Command::Local(Local::DropGeneration(Generation(1)));
+    overtake_records(
+        &mut world,
+        parent_page,
+        [(3, super::flatten::STEP), (1, delete)],
+    );
 }
 
 #[test]

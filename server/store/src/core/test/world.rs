@@ -32,6 +32,8 @@ use std::collections::BTreeMap;
 pub(super) const STORE: [u8; 16] = [5; 16];
 pub(super) const CLUSTER: [u8; 16] = [6; 16];
 pub(super) const CLIENT: u64 = 1;
+/// A store with up to about 50 cells is verified after every step, and a larger one proportionally less often.
+const VERIFY_CREDIT: usize = 128;
 
 pub(super) type CommandResult = Result<Response, StoreFault>;
 
@@ -288,6 +290,13 @@ impl World {
         self.core.limit_checksums(self.checksum_limit);
     }
 
+    /// Loads the device into the unused core of a fork, as fsck does.
+    pub(super) fn open_read_only(&mut self) {
+        self.core.config.check_only = true;
+        self.step(Event::Start);
+        self.settle();
+    }
+
     /// Starts opening the device with a new core.
     pub(super) fn start(&mut self) {
         self.start_with_revert_check(RevertCheck::default());
@@ -311,6 +320,7 @@ impl World {
     pub(super) fn step(&mut self, event: Event<'_>) {
         let mut out = Vec::new();
         self.core.step(self.now, event, &mut out);
+        self.core.verify_if_due(VERIFY_CREDIT);
         for effect in out {
             self.on_effect(effect);
         }
@@ -436,7 +446,9 @@ impl World {
             let mut all = range.start().0..range.end().0;
             assert!(all.any(|lba| self.may_be_torn(key, lba, false)), "{fault}");
         }
-        if let (Command::Write { .. }, Err(fault)) = (&out.command, &result) {
+        if let (Command::Write { .. }, Err(fault)) = (&out.command, &result)
+            && self.core.slice(Nsid(out.nsid)).is_some()
+        {
             super::reservations::check_refusal(&self.core, out.nsid, fault);
         }
         if result.is_ok() {

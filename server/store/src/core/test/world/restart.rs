@@ -216,6 +216,7 @@ impl World {
 
     /// Checks that every extent is either free or used by a slice.
     pub(in crate::core::test) fn check_space(&self) {
+        self.core.verify();
         let usage = self.core.usage();
         let used: u64 = self.core.slices().map(|s| s.used_blocks * BLOCK).sum();
         assert_eq!(
@@ -224,11 +225,6 @@ impl World {
         );
         let mut claimed = 0;
         for slice in self.core.slices.values() {
-            let unmapped = self.unpacking_extents(slice.spec.nsid.0);
-            assert_eq!(
-                slice.allocated,
-                self.count_extents(slice.spec.nsid.0) + unmapped
-            );
             let reserved = slice.reserved_bytes.next_multiple_of(16 * BLOCK);
             claimed += reserved.saturating_sub(slice.allocated * 16 * BLOCK);
         }
