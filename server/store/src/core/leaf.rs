@@ -134,6 +134,14 @@ pub(super) struct GenerationCounts {
     pub(super) allocated: u16,
 }
 
+/// The first writes in flight to one cell.
+#[derive(Debug, Default)]
+struct Pin {
+    writes: u16,
+    /// The cell has its extent only for these writes, and not because it was preallocated.
+    is_provisional: bool,
+}
+
 /// The extent map of one part of a shard.
 #[derive(Debug)]
 pub(super) struct Leaf {
@@ -146,8 +154,8 @@ pub(super) struct Leaf {
     /// The cells pages of the other generations, indexed by the first key that each page covers. The first page covers
     /// all keys from the start.
     chunks: BTreeMap<CellKey, Chunk>,
-    /// The number of first writes in flight per cell. A pinned cell must keep its physical extent.
-    pins: BTreeMap<CellKey, u16>,
+    /// A pinned cell must keep its physical extent.
+    pins: BTreeMap<CellKey, Pin>,
     /// Generations that have cells here, ascending.
     generation_counts: Vec<GenerationCounts>,
     /// The number of present blocks in all cells.
@@ -443,15 +451,28 @@ impl Leaf {
     }
 
     pub(super) fn pin(&mut self, key: CellKey) {
-        *self.pins.entry(key).or_insert(0) += 1;
+        self.pins.entry(key).or_default().writes += 1;
     }
 
     pub(super) fn unpin(&mut self, key: CellKey) {
-        let pins = self.pins.get_mut(&key).expect("pinned before");
-        *pins -= 1;
-        if *pins == 0 {
+        let pin = self.pins.get_mut(&key).expect("pinned before");
+        pin.writes -= 1;
+        if pin.writes == 0 {
             self.pins.remove(&key);
         }
+    }
+
+    /// Records whether a cell has its extent only for the first writes in flight, if it has any.
+    pub(super) fn set_provisional(&mut self, key: CellKey, is_provisional: bool) {
+        if let Some(pin) = self.pins.get_mut(&key) {
+            pin.is_provisional = is_provisional;
+        }
+    }
+
+    /// Returns whether a checkpoint must omit the extent of a cell, because a crash would leave it allocated but unused.
+    pub(super) fn is_provisional(&self, key: CellKey) -> bool {
+        self.pins.get(&key).is_some_and(|pin| pin.is_provisional)
+            && present_lanes(self.get(key).states) == 0
     }
 
     pub(super) fn is_pinned(&self, key: CellKey) -> bool {

@@ -1,8 +1,9 @@
 //! Encodes the state of a slice as the metadata pages that a checkpoint writes.
 
 use super::Core;
+use super::cell::uniform;
 use super::format::NO_EXTENT;
-use super::format::page::{MARK_REGIONS, PageImage, PageKind};
+use super::format::page::{ABSENT, MARK_REGIONS, PageImage, PageKind};
 use super::slice::Slice;
 
 /// The store's UUID, the number of a page, and that of the checkpoint that writes it.
@@ -32,8 +33,10 @@ impl Slice {
         let head = self.page_head(PageKind::Layer, leaf.base(), self.shard_and_part(number));
         let mut image = PageImage::new(store, page, checkpoint, &head);
         for index in 0..leaf.extents() {
-            let cell = leaf.get((index, leaf.base()));
-            let physical = cell.physical.unwrap_or(NO_EXTENT);
+            let key = (index, leaf.base());
+            let cell = leaf.get(key);
+            let physical = cell.physical.filter(|_| !leaf.is_provisional(key));
+            let physical = physical.unwrap_or(NO_EXTENT);
             image.set_extent(usize::from(index), physical, cell.states);
         }
         image.finish()
@@ -42,8 +45,15 @@ impl Slice {
     pub(super) fn cells_image(&self, (store, page, checkpoint): PageId, number: u32) -> Vec<u8> {
         let head = self.page_head(PageKind::Cells, 0, self.shard_and_part(number));
         let mut image = PageImage::new(store, page, checkpoint, &head);
-        for (slot, cell) in self.leaves[&number].cells_of(page).iter().enumerate() {
-            image.set_cell(slot, cell);
+        let leaf = &self.leaves[&number];
+        let cells = leaf.cells_of(page).iter().copied().filter_map(|mut cell| {
+            if leaf.is_provisional((cell.index, cell.generation)) {
+                cell.physical = NO_EXTENT;
+            }
+            (cell.physical != NO_EXTENT || cell.states != uniform(ABSENT)).then_some(cell)
+        });
+        for (slot, cell) in cells.enumerate() {
+            image.set_cell(slot, &cell);
         }
         image.finish()
     }

@@ -360,6 +360,9 @@ impl Core {
             let mask = mask_of(piece);
             if present_lanes(states) & lanes(mask) != lanes(mask) {
                 leaf.pin(key);
+                if physical.is_none() {
+                    leaf.set_provisional(key, true);
+                }
                 first.push(FirstWrite {
                     leaf: number,
                     key,

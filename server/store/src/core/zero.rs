@@ -288,6 +288,7 @@ impl Core {
         // If the extent has no data yet, let the write in flight journal it. Otherwise it would stay allocated but
         // unused after a crash.
         let waits = present_lanes(states) == 0 && !is_unused && extents != Extents::Allocate;
+        leaf.set_provisional(key, waits);
         let named = physical.filter(|_| !waits).unwrap_or(NO_EXTENT);
         if journaled {
             self.flusher.record(extent, named, 0, mask);

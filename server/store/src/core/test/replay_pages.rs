@@ -210,6 +210,29 @@ fn a_store_opens_if_a_checkpoint_overtakes_a_flatten_and_the_deletion_of_the_sna
 }
 
 #[test]
+fn a_checkpoint_keeps_the_extent_of_a_write_in_flight_only_if_it_was_preallocated() {
+    for has_snapshot in [false, true] {
+        let mut world = world();
+        world.ok(1, write(0, 1, true));
+        if has_snapshot {
+            snapshot(&mut world, 2);
+        }
+        world.ok(1, super::commands::preallocate(16, 1, true));
+        world.ok(1, write(32, 1, true));
+        for start in [17, 33, 49] {
+            world.submit(1, write(start, 1, false));
+        }
+        world.submit(1, zero(32, 1, false));
+        let writes = std::mem::take(&mut world.order);
+        apply(&mut world, Op::StartCheckpoint);
+        while world.complete(0) {}
+        world.order = writes;
+        world.cut(|| false);
+        assert_eq!(world.core.slices[&1].allocated, 2);
+    }
+}
+
+#[test]
 fn packing_keeps_all_cells_and_leaves_space_for_a_new_one() {
     let cell = |index: u16| Cell {
         physical: Some(index.into()),
