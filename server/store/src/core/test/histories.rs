@@ -150,6 +150,9 @@ impl History {
         if one_in(5) {
             world.disable_cache();
         }
+        if seed.is_multiple_of(3) && world.core.has_checksum_journal() {
+            (1..3).for_each(|nsid| world.set_durable_checksums(nsid, true));
+        }
         while world.new_nsid() < offload_histories::SLICE {}
         let mut kinds = Vec::from_iter(
             KINDS
