@@ -32,7 +32,7 @@ CONSTANTS
   MaxBreak,      \* lost connections and clean restarts of a store
   MaxRemove,
   MaxResilver,
-  Optional,      \* the optional steps: "settle", "delay" (of a Settle), "clear", "checkpoint", "heal"
+  Optional,      \* the optional steps: "settle", "delay" (of a Settle), "clear", "checkpoint", "heal", "keep"
   OneChecksum,   \* all versions of a block have the same checksum, as if it contained its own CRC32C
   FCovered,      \* J1: a checksum is journaled only after a flush has covered its data
   FOpen,         \* J2: the first open of an epoch journals the checksums
@@ -48,6 +48,8 @@ CONSTANTS
   FUnflushed,    \* I5: it also passes on which blocks they may have lost
   FEarlier,      \* I5: the removed crash peers of a slice that opens again still vote
   FOnlyConfirm,  \* I5: they can only confirm a member's content
+  FListed,       \* I8: but they are full crash peers for the blocks that the slice has listed as undecided
+  FUnlisted,     \* I8: a write removes its block from that list
   FMissedWrite,  \* I5: a removed member is no crash peer for a block that was written without it
   FStamped,      \* I5: a vote waits for the stamps of a removal
   FDigest,       \* Q: copies are compared by digest, not by checksum
@@ -57,6 +59,7 @@ CONSTANTS
   FOnlyPeers,    \* Q3: no other out-of-sync store votes
   FMaybeLost,    \* Q3: a crash peer that may have lost a write can only confirm a member's content
   FRecord,       \* Q4: a guess is recorded
+  FKeptDoubt,    \* Q6: a crash peer that joins with its own copy stays unchecked
   FFua,          \* Q: the copies of a vote are durable
   FWait,         \* C1: a read waits for the vote
   FUndecided,    \* S2: a member that is removed misses the blocks that await a vote
@@ -114,6 +117,7 @@ NewReplica == [
   barrier   |-> {},        \* the writes that the next Settle waits for
   peerFor   |-> {},        \* the blocks for which it is a crash peer, because this client has removed it
   maybeLost |-> {},        \* those of them that were unflushed when it crashed
+  kept      |-> {},        \* the missed blocks that its resilver skips
   known     |-> FALSE,     \* `missed` is complete
   missed    |-> {}]
 
@@ -131,6 +135,7 @@ Init ==
                              peers     |-> {},     \* those that it names to its client
                              removed   |-> {},     \* those that a stamp has removed, which it keeps durably
                              earlier   |-> {},     \* the same, when the slice opened
+                             undecided |-> {},     \* the blocks that they still hold, which it keeps durably
                              survivor  |-> FALSE,  \* that client was attached at the crash
                              unflushed |-> {}]]    \* the blocks that the peers may have lost
   /\ isr = Stores
@@ -167,6 +172,14 @@ Verified(x) ==
                                           !.journaled = IF FOrder THEN @ ELSE [Durable(x) EXCEPT !.found = x.data]]
 Verify(s, b) == st' = [st EXCEPT ![s].copy[b] = Verified(@)]
 
+\* The effect of a client's Inspect.
+Inspected(s, b) ==
+  LET z     == st[s]
+      state == State(z.copy[b])
+      lists == state = "doubtful" /\ z.removed # {} /\ z.earlier \subseteq z.atCrash /\ b \notin z.unflushed
+  IN st' = [st EXCEPT ![s].copy[b] = Verified(@),
+                      ![s].undecided = IF lists THEN @ \cup {b} ELSE IF state = "proven" THEN @ \ {b} ELSE @]
+
 Written(x, v, fua) ==
   [Coarse(Checked(x)) EXCEPT !.data = v, !.older = IF fua THEN {} ELSE (@ \cup {x.data}) \ {v},
                              !.sum = Entry(v), !.settled = FALSE]
@@ -175,7 +188,7 @@ WithDoubt(z, unchecked, peers, earlier) ==
   [Each(z, LAMBDA x : [x EXCEPT !.unchecked = unchecked])
      EXCEPT !.unchecked = unchecked, !.atCrash = peers, !.peers = peers, !.survivor = FALSE, !.unflushed = {},
             !.removed = earlier, !.earlier = earlier]
-AllChecked(z) == WithDoubt(z, FALSE, {}, {})
+AllChecked(z) == [WithDoubt(z, FALSE, {}, {}) EXCEPT !.undecided = {}]
 Unchecked(z)  == IF z.marked THEN WithDoubt(z, TRUE, z.stamp, z.removed) ELSE z
 
 \* The slice after a crash that left the contents `left` on its disk.
@@ -185,7 +198,7 @@ Replayed(z, left) ==
       coarse   == marked /\ FCoarse
       Sum(b)   == IF marked /\ ~FKeep THEN Entry(left[b])
                   ELSE [Durable(z.copy[b]) EXCEPT !.found = IF FFinding THEN @ ELSE None]
-  IN Unchecked([z EXCEPT !.marked = marked, !.copy = [b \in Blocks |->
+  IN Unchecked([z EXCEPT !.marked = marked, !.undecided = {b \in @ : ~IsNew(b)}, !.copy = [b \in Blocks |->
        [z.copy[b] EXCEPT !.data = left[b], !.older = {}, !.sum = Sum(b), !.recent = IF coarse THEN 2 ELSE 0,
                          !.changed = coarse, !.settled = @ /\ ~IsNew(b)]]])
 
@@ -231,8 +244,9 @@ Opened(s) ==
      ELSE IF rep[s].reopened THEN [z EXCEPT !.peers = {}, !.survivor = z.unchecked] ELSE z
 
 \* SetUnflushed. The store keeps the first list.
-Told(s, z) == IF FUnflushed /\ z.survivor /\ z.unflushed = {}
-              THEN [z EXCEPT !.unflushed = UNION {rep[t].unflushed \cup rep[t].missed : t \in z.stamp \ {s}}] ELSE z
+Told(s, z) == LET list == UNION {rep[t].unflushed \cup rep[t].missed : t \in z.stamp \ {s}} IN
+              IF FUnflushed /\ z.survivor
+              THEN [z EXCEPT !.unflushed = IF @ = {} THEN list ELSE @, !.undecided = @ \ list] ELSE z
 
 Open(s) ==
   LET r        == rep[s]
@@ -271,7 +285,7 @@ Disconnect(S, crashed, reopened) ==
                                 !.reopened = @ \/ (reopened /\ rep[s].opened),
                                 !.current = @ \cup rep[s].previous \cup rep[s].settling,
                                 !.missed = IF s \in cl.target THEN @ \cup Writing ELSE @,
-                                !.previous = {}, !.settling = {}, !.settle = {}, !.barrier = {}]]
+                                !.previous = {}, !.settling = {}, !.settle = {}, !.barrier = {}, !.kept = {}]]
      /\ op' = [b \in Blocks |-> Without(op[b])]
      /\ cl' = IF dropped THEN [cl EXCEPT !.target = {}, !.complete = FALSE] ELSE cl
 
@@ -310,7 +324,8 @@ NeedsFua(b) == op[b].kind \in {"plan", "repair"} /\ FFua
 
 Put(s, b, fua) ==
   /\ s \in Awaited(b) /\ s \in Usable /\ (NeedsFua(b) => fua)
-  /\ st' = [st EXCEPT ![s].marked = TRUE, ![s].copy[b] = Written(@, op[b].value, fua)]
+  /\ st' = [st EXCEPT ![s].marked = TRUE, ![s].copy[b] = Written(@, op[b].value, fua),
+                      ![s].undecided = IF FUnlisted THEN @ \ {b} ELSE @]
   /\ rep' = [rep EXCEPT ![s].unflushed = IF fua THEN @ \ {b} ELSE @ \cup {b}, ![s].current = @ \cup {b},
                         ![s].missed = @ \ {b}]
   /\ op' = [op EXCEPT ![b] = CASE @.kind = "write"    -> [@ EXCEPT !.done = @ \cup {s}]
@@ -327,7 +342,7 @@ Overwritten(b) ==
 EndWrite(b) ==
   /\ op[b].kind = "write" /\ Awaited(b) = {} /\ Stamped
   /\ op' = [op EXCEPT ![b] = Idle]
-  /\ rep' = [s \in Stores |-> [rep[s] EXCEPT !.barrier = @ \ {b}]]
+  /\ rep' = [s \in Stores |-> [rep[s] EXCEPT !.barrier = @ \ {b}, !.kept = @ \ {b}]]
   /\ host' = [host EXCEPT ![b].now = {op[b].value}]
   /\ UNCHANGED <<st, isr, cl, used>>
 
@@ -378,7 +393,10 @@ Supported(R) == IF ~FProven /\ In(R, "doubtful") # {} THEN In(R, "doubtful")
                 ELSE {r \in In(R, "doubtful") : FAgree /\ Equal(R, r) # {r}}
 
 Guessable(b)  == In(From(b, isr), "doubtful")
-CrashPeers(b) == UNION {st[s].peers \cup {t \in Stores : b \in rep[t].peerFor} : s \in Of(Guessable(b))} \ isr
+Listed(s, b)  == IF b \in st[s].undecided THEN st[s].earlier ELSE {}
+OwnPeers(b)   == {t \in Stores : b \in rep[t].peerFor} \cup {t \in cl.target : b \in rep[t].kept}
+CrashPeers(b) == UNION {st[s].peers \cup OwnPeers(b) \cup (IF FListed THEN Listed(s, b) ELSE {}) :
+                          s \in Of(Guessable(b))} \ isr
 EarlierPeers(b) == UNION {st[s].earlier : s \in Of(Guessable(b))} \ (isr \cup CrashPeers(b))
 \* The members that doubt the block, and crashed under an earlier client.
 Inherited(b)  == {s \in Of(Guessable(b)) : ~st[s].survivor}
@@ -395,7 +413,7 @@ Sources(b)   == LET current == Supported(From(b, isr \cup (Consulted(b) \ MaybeS
 Inspect(s, b) ==
   LET x == Copy(s, b) IN
   /\ cl.serves /\ b \in cl.todo /\ op[b].kind \in {"idle", "inspect"} /\ s \in Usable /\ s \notin op[b].done
-  /\ Verify(s, b)
+  /\ Inspected(s, b)
   /\ op' = [op EXCEPT ![b].kind = "inspect", ![b].done = @ \cup {s}, ![b].reports =
               @ \cup {[store |-> s, state |-> State(x), digest |-> IF FDigest THEN x.data ELSE Crc(x.data)]}]
   /\ UNCHANGED <<isr, cl, rep, host, used>>
@@ -405,6 +423,8 @@ MayDecide(b) == /\ op[b].kind = "inspect" /\ isr \subseteq op[b].done /\ (Stampe
                 /\ Consulted(b) \cap Usable \subseteq op[b].done
 MustGuess(b) == Sources(b) = {} /\ Guessable(b) # {}
 
+NotKept(r, b) == [s \in Stores |-> [r[s] EXCEPT !.kept = @ \ {b}]]
+
 \* A store that is being resilvered may have the content from before the damage, so it gets a guess too.
 Plan(b, r, guess) ==
   LET equal == Equal(From(b, isr) \cup {r}, r)
@@ -412,20 +432,20 @@ Plan(b, r, guess) ==
   IN /\ op' = [op EXCEPT ![b].kind = "plan", ![b].reports = {}, ![b].source = IF to = {} THEN {} ELSE {r.store},
                          ![b].guess = guess, ![b].confirm = Of(In(equal, "doubtful")), ![b].to = to,
                          ![b].chosen = r.digest]
-     /\ rep' = Missing(IF to = {} /\ ~guess THEN {} ELSE Stores \ isr, b)
+     /\ rep' = NotKept(Missing(IF to = {} /\ ~guess THEN {} ELSE Stores \ isr, b), b)
 
 \* A block that is corrupt on every member is left to the healer.
 Decide(b) ==
   /\ MayDecide(b)
   /\ IF MustGuess(b) THEN \E r \in Guessable(b) : Plan(b, r, TRUE)
      ELSE IF Sources(b) # {} THEN \E r \in Sources(b) : Plan(b, r, FALSE)
-     ELSE op' = [op EXCEPT ![b].kind = "plan", ![b].reports = {}] /\ rep' = rep
+     ELSE op' = [op EXCEPT ![b].kind = "plan", ![b].reports = {}] /\ rep' = NotKept(rep, b)
   /\ UNCHANGED <<st, isr, cl, host, used>>
 
 \* The store takes the checksum from the command, because the content may have become corrupt since its report.
 Confirm(s, b) ==
   /\ s \in op[b].confirm
-  /\ st' = [st EXCEPT ![s].copy[b] = Synced([Checked(@) EXCEPT !.sum = Entry(op[b].chosen)])]
+  /\ st' = [st EXCEPT ![s].copy[b] = Synced([Checked(@) EXCEPT !.sum = Entry(op[b].chosen)]), ![s].undecided = @ \ {b}]
   /\ op' = [op EXCEPT ![b].confirm = @ \ {s}]
   /\ host' = [host EXCEPT ![b].guessed = @ \/ (op[b].guess /\ FRecord)]
   /\ UNCHANGED <<isr, cl, rep, used>>
@@ -444,10 +464,18 @@ EndVote(b) ==
   /\ rep' = NoPeers(rep, Stores, IF ~op[b].outdated THEN {b} ELSE {})
   /\ UNCHANGED <<st, isr, host, used>>
 
+\* Q6: the stores that may join with their own copy.
+Keepers(b) ==
+  LET doubters == Of(In(From(b, Consulted(b) \ cl.target), "doubtful"))
+      flushed  == (\A t \in Stores \ Usable : rep[t].unflushed = {}) /\ \A s \in isr : st[s].survivor \/ st[s].unflushed = {}
+  IN IF "keep" \in Optional /\ flushed THEN doubters \ MaybeStale(b) ELSE {}
+
 Defer(b) ==
   /\ MayDecide(b) /\ MustGuess(b) /\ ~(Consulted(b) \subseteq Usable)
   /\ op' = [op EXCEPT ![b] = Idle]
-  /\ UNCHANGED <<st, isr, cl, rep, host, used>>
+  /\ \E S \in {{}, Keepers(b)} :
+       rep' = [s \in Stores |-> IF s \in S THEN [rep[s] EXCEPT !.kept = @ \cup {b}, !.missed = @ \cup {b}] ELSE rep[s]]
+  /\ UNCHANGED <<st, isr, cl, host, used>>
 
 -----------------------------------------------------------------------------
 \* Settle, and the clearing of write-intent bits.
@@ -481,7 +509,7 @@ StartResilver(t) ==
   LET asked == IF st[t].unchecked /\ ~FCompare THEN isr ELSE isr \cup {t}
       r     == NoPeers(rep, {t}, Blocks) IN
   /\ t \notin isr /\ cl.serves /\ cl.target = {} /\ isr \cup {t} \subseteq Usable /\ Stamped
-  /\ cl.todo \subseteq Writing /\ Spend("resilver", MaxResilver)
+  /\ cl.todo \subseteq Writing \cup rep[t].kept /\ Spend("resilver", MaxResilver)
   /\ cl' = [cl EXCEPT !.target = {t}]
   /\ rep' = IF rep[t].known THEN r
             ELSE [r EXCEPT ![t].known = TRUE, ![t].missed = @ \cup UNION {Changed(s) : s \in asked}]
@@ -494,20 +522,22 @@ FindEqual(t, b) ==
   /\ rep' = [rep EXCEPT ![t].missed = @ \ {b}]
   /\ UNCHANGED <<st, isr, cl, op, host, used>>
 
-\* S5: the target is flushed, inherits the bits, and stops being unchecked.
+\* S5: the target is flushed, inherits the bits, and stops being unchecked unless it has kept a copy.
 Complete(t) ==
-  LET z == [AllChecked(Each(st[t], Flushed)) EXCEPT !.stamp = isr] IN
-  /\ t \in cl.target /\ rep[t].missed = {}
+  LET y == [Each(st[t], Flushed) EXCEPT !.stamp = isr, !.removed = @ \cup (st[t].atCrash \ isr)]
+      z == IF rep[t].kept # {} /\ FKeptDoubt THEN y ELSE AllChecked(y) IN
+  /\ t \in cl.target /\ rep[t].missed \subseteq rep[t].kept
   /\ st' = [st EXCEPT ![t] = IF \E s \in isr : st[s].marked THEN [Each(z, Coarse) EXCEPT !.marked = TRUE] ELSE z]
   /\ cl' = [cl EXCEPT !.complete = TRUE]
   /\ rep' = [rep EXCEPT ![t].unflushed = {}]
   /\ UNCHANGED <<isr, op, host, used>>
 
 Join(t) ==
-  /\ t \in cl.target /\ cl.complete /\ rep[t].missed = {}
+  /\ t \in cl.target /\ cl.complete /\ rep[t].missed \subseteq rep[t].kept
   /\ isr' = isr \cup {t}
   /\ cl' = [cl EXCEPT !.target = {}, !.complete = FALSE]
-  /\ UNCHANGED <<st, rep, op, host, used>>
+  /\ rep' = [rep EXCEPT ![t].missed = {}, ![t].kept = {}]
+  /\ UNCHANGED <<st, op, host, used>>
 
 -----------------------------------------------------------------------------
 \* Faults.
@@ -557,7 +587,7 @@ OfCopy(s, b) ==
   \/ Put(s, b, NeedsFua(b)) \/ Confirm(s, b) \/ Fetch(s, b) \/ FindEqual(s, b) \/ Corrupt(s, b, FALSE)
   \/ host[b].now # {Copy(s, b).data} /\ IsProven(s, b) /\ Read(s, b)
   \/ s \in isr \cup (IF isr \subseteq op[b].done THEN Consulted(b) ELSE {}) /\ Inspect(s, b)
-  \/ \E t \in cl.target : b \in rep[t].missed /\ StartCopy("resilver", s, b, {t})
+  \/ \E t \in cl.target : b \in rep[t].missed \ rep[t].kept /\ StartCopy("resilver", s, b, {t})
   \/ /\ "heal" \in Optional /\ ~IsProven(s, b)
      /\ \E t \in Stores : \/ Heal(s, b, Copy(t, b).data)
                           \/ s \in Readers(b) /\ StartCopy("repair", t, b, {s})
@@ -617,6 +647,14 @@ NoNeedlessGuess ==
 EarlierConfirms ==
   \A b \in Blocks : MayDecide(b) /\ MustGuess(b) /\ used.corrupt = 0 /\ Consulted(b) \subseteq Usable =>
     \A s \in Of(Guessable(b)), t \in EarlierPeers(b) : Copy(s, b).data # Copy(t, b).data
+
+\* I8: nor does it guess a listed block beside an earlier peer with a proven copy, or beside two that agree.
+ListedOverrules ==
+  \A b \in Blocks : MayDecide(b) /\ MustGuess(b) =>
+    \A s \in Of(Guessable(b)) : Supported(From(b, Listed(s, b) \ (MaybeStale(b) \ EarlierPeers(b)))) = {}
+
+\* A member counts as corrupt only what its disk has corrupted.
+NoFalseCorrupt == \A s \in isr, b \in Blocks : State(Copy(s, b)) = "corrupt" => Copy(s, b).data = Bad
 
 \* I4.
 FoundIsCorrupt == \A s \in Stores, b \in Blocks : Durable(Copy(s, b)).found = Copy(s, b).data => State(Copy(s, b)) # "doubtful"

@@ -35,6 +35,7 @@ Nothing == UNCHANGED vars
 
 Returns(s)  == Ev.v = IF IsProven(s, B) THEN Copy(s, B).data ELSE None
 OnlyRead(s) == Verify(s, B) /\ UNCHANGED <<isr, cl, rep, op, host, used>>
+Compared(s) == Inspected(s, B) /\ UNCHANGED <<isr, cl, rep, op, host, used>>
 Left == [s \in {pair[1] : pair \in Ev.left} |-> [b \in Blocks |-> (CHOOSE pair \in Ev.left : pair[1] = s)[2]]]
 
 \* A resilver may copy more than the model requires, and reads the target before it declares a block lost.
@@ -58,7 +59,7 @@ Step ==
     [] Ev.a = "changed"  -> (B \in Changed(Ev.s)) = Ev.has /\ Nothing
     [] Ev.a = "attach"   -> Attach
     [] Ev.a = "members"  -> (Remove(isr \ Ev.m) \/ \E t \in Ev.m : Join(t)) /\ isr' = Ev.m
-    [] Ev.a = "stamp"    -> Stamp(Ev.s)
+    [] Ev.a = "stamp"    -> Stamp(Ev.s) \/ (rep[Ev.s].kept # {} /\ Complete(Ev.s))
     [] Ev.a = "write"    -> StartWrite(B)
     [] Ev.a = "put"      -> op[B].value = Ev.v /\ Put(Ev.s, B, Ev.fua)
     [] Ev.a = "ack"      -> EndWrite(B)
@@ -66,7 +67,7 @@ Step ==
     [] Ev.a = "flushed"  -> EndFlush(B)
     [] Ev.a = "get"      -> Returns(Ev.s) /\ OnlyRead(Ev.s)
     [] Ev.a = "read"     -> \E s \in Stores : Returns(s) /\ Read(s, B)
-    [] Ev.a = "inspect"  -> State(Copy(Ev.s, B)) = Ev.state /\ (Inspect(Ev.s, B) \/ (used.resilver > 0 /\ OnlyRead(Ev.s)))
+    [] Ev.a = "inspect"  -> State(Copy(Ev.s, B)) = Ev.state /\ (Inspect(Ev.s, B) \/ (used.resilver > 0 /\ Compared(Ev.s)))
     [] Ev.a = "confirm"  -> op[B].guess = Ev.guess /\ (Ev.guess => Ev.recorded) /\ Confirm(Ev.s, B)
     [] Ev.a = "fetch"    -> Returns(Ev.s) /\ ReadForCopy(Ev.s)
     [] Ev.a = "settle"   -> SendSettle(Ev.s, Ev.all)

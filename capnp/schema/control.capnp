@@ -251,7 +251,7 @@ struct VolumeChange {
     sliceFlattened @63 :UInt32;        # the NSID of a slice that has no parent
     keepSlowReplicas @64 :Bool;        # level 14
     acceptUnfinished @65 :Void;        # level 14
-    reportGuesses :group { nsid @66 :UInt32; ranges @67 :List(Faults.GuessedRange); }  # level 14
+    reportGuesses :group { nsid @66 :UInt32; ranges @67 :List(Faults.GuessedRange); oldest @106 :UInt32; }  # level 14; oldest: 15
     clearGuesses @68 :UInt64;          # level 14; the revision of the record
     checkAfterCrash @69 :Void;         # level 14; sent by the leader
     rolledBackWithLoss :group { epoch @70 :UInt64; to @71 :UInt32; before @72 :UInt32; lostBytes @73 :UInt64; }  # level 14
@@ -277,6 +277,7 @@ struct VolumeChange {
     reclaim :group { host @100 :UInt32; epoch @101 :UInt64; via @102 :Via; ticket @103 :List(UInt8); }
     keepHeld @104 :Void;               # level 15
     durableChecksums @105 :DurableChecksums;  # level 15
+    guessesOverwritten :group { epoch @107 :UInt64; remaining @108 :Faults.HeadGuesses; }  # level 15
   }
 }
 
@@ -590,6 +591,7 @@ struct DesiredAttachment {
   isVm @15 :Bool;
   vm @16 :VmAttachment;
   revertedStores @17 :List(UInt32);  # in sync, but their disks were reverted or replaced
+  guesses @18 :Faults.HeadGuesses;   # empty below level 15
 }
 
 enum PairRole { sole @0; holder @1; standby @2; }

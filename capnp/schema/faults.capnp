@@ -21,6 +21,11 @@ struct GuessedRange {
   isApproximate @2 :Bool;    # it may include blocks that were not guessed
 }
 
+struct HeadGuesses {         # the listed blocks that the head may still have
+  version @0 :UInt64;
+  ranges @1 :List(GuessedRange);
+}
+
 struct GuessesView {
   revision @0 :UInt64;
   reportedUnixMs @1 :UInt64;

@@ -8,6 +8,7 @@
 //! A device that is still in use returns to `Device`. A device that is lost, or was never created, goes on to
 //! `Detaching`. The disk of a virtual machine stays in `Device` while its volume is on another host.
 
+mod guess_reports;
 mod vm_disks;
 
 use crate::core::rate_limit::RateLimits;
@@ -19,6 +20,7 @@ use crate::front_end::{DeviceEvent, FrontEnd};
 use crate::gate::Gate;
 use crate::rate_sampler::RateSampler;
 use control_api::VolumeRates;
+use control_state::VolumeChange;
 use reactor::{Completion, Driver};
 use shardmap::generations::SnapshotReport;
 use shardmap::grant::{AttachGrant as Granted, MembershipRequest};
@@ -34,6 +36,7 @@ use volume::{
 /// The indexes of the timers, for [`Volumes::caller_token`].
 const ADMISSION_TIMER: u32 = 0;
 const RATES_TIMER: u32 = 1;
+const GUESSES_TIMER: u32 = 2;
 
 /// The stage of a volume's attachment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +81,8 @@ pub enum Notice<S = Infallible> {
     Membership(MembershipRequest),
     /// The progress of a snapshot, which metad must record under this epoch.
     Snapshot(SnapshotReport),
+    /// A report for metad, which replaces earlier ones of this volume. metad accepts it only before the detach.
+    GuessesOverwritten(VolumeId, Box<VolumeChange>),
     Progress(VolumeId, Progress),
     /// The volume's resilver was aborted. It restarts as soon as possible.
     ResilverAborted(VolumeId),
@@ -92,6 +97,7 @@ pub enum Notice<S = Infallible> {
 pub struct AttachedVolumes<F: FrontEnd> {
     gate: Gate,
     sampler: RateSampler,
+    is_guesses_timer_armed: bool,
     options: VolumeOptions,
     front_end: F,
     attached: BTreeMap<VolumeId, Attached>,
@@ -106,6 +112,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         let admission_token = volumes.caller_token(ADMISSION_TIMER);
         Self {
             sampler: RateSampler::new(volumes.caller_token(RATES_TIMER)),
+            is_guesses_timer_armed: false,
             gate: Gate::new(volumes, admission_token),
             options,
             front_end,
@@ -184,6 +191,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                     self.gate.set_limits(io, volume, limits);
                 }
             }
+            Request::Guesses(listed) => self.track_guesses(volume, &listed),
             Request::KeepSlowReplicas(keep) => {
                 self.volumes_mut().set_remove_slow(io, volume, !keep);
             }
@@ -213,6 +221,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     fn on_timer(&mut self, io: &mut dyn Driver, timer: u32) {
         if timer == ADMISSION_TIMER {
             return self.gate.on_admission_timer(io);
+        }
+        if timer == GUESSES_TIMER {
+            return self.on_guesses_timer(io);
         }
         let totals = |volume: &VolumeId| Some((*volume, self.gate.totals(*volume)?));
         let totals = self.attached.keys().filter_map(totals).collect();
@@ -399,7 +410,12 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     /// Updates the attachment and queues notices for an event. The front end handles the completions of IO requests.
     fn track_event(&mut self, io: &mut dyn Driver, event: &VolumeEvent) {
         match event {
-            VolumeEvent::HostDone { .. } => self.sampler.on_activity(io),
+            VolumeEvent::HostDone {
+                volume, id, result, ..
+            } => {
+                self.sampler.on_activity(io);
+                self.note_overwrite(io, *volume, *id, result.is_ok());
+            }
             VolumeEvent::WaitsForSpace { .. } => {}
             VolumeEvent::SaveTakeoverState {
                 volume,
@@ -435,18 +451,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                 unreachable,
             } => self.on_reachability(io, *volume, unreachable),
             VolumeEvent::Failed { volume, reason } => self.fail(io, *volume, reason.to_string()),
-            VolumeEvent::Transition { volume, what } => {
-                if matches!(
-                    what,
-                    TraceEvent::DropRs { .. } | TraceEvent::DropCatchUp { .. }
-                ) {
-                    self.notices.push(Notice::ResilverAborted(*volume));
-                }
-                if matches!(what, TraceEvent::ReadyToExit { .. }) {
-                    self.notify(*volume, HostEvent::ReadyToExit);
-                }
-                self.notify_status(*volume);
-            }
+            VolumeEvent::Transition { volume, what } => self.on_transition(io, *volume, *what),
             VolumeEvent::Progress { volume, progress } => {
                 self.notices.push(Notice::Progress(*volume, *progress));
             }
@@ -457,6 +462,22 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             }
             VolumeEvent::Snapshot(report) => self.notices.push(Notice::Snapshot(*report)),
         }
+    }
+
+    fn on_transition(&mut self, io: &mut dyn Driver, volume: VolumeId, what: TraceEvent) {
+        if let TraceEvent::Synced(number) = what {
+            return self.report_overwrites(io, volume, number);
+        }
+        if matches!(
+            what,
+            TraceEvent::DropRs { .. } | TraceEvent::DropCatchUp { .. }
+        ) {
+            self.notices.push(Notice::ResilverAborted(volume));
+        }
+        if matches!(what, TraceEvent::ReadyToExit { .. }) {
+            self.notify(volume, HostEvent::ReadyToExit);
+        }
+        self.notify_status(volume);
     }
 
     fn fail(&mut self, io: &mut dyn Driver, volume: VolumeId, reason: String) {
@@ -526,6 +547,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             attached.stage = Stage::Detaching;
             if self.has_attachment(volume) {
                 self.gate.fail_disk(io, volume);
+                self.flush_overwrites(io, volume);
                 self.volumes_mut().detach(io, volume);
             } else {
                 self.finish_detach(io, volume);

@@ -8,6 +8,7 @@ mod admission;
 mod emulator;
 mod switchover;
 
+use crate::core::overwritten_guesses::OverwrittenGuesses;
 use crate::core::rate_limit::RateLimiter;
 use crate::core::rates::{Durations, Totals, Traffic};
 use crate::core::switchover::{Phase, Switchover};
@@ -116,6 +117,8 @@ pub struct Gate {
     unfiltered: Vec<VolumeEvent>,
     /// One for each volume that has had a limit since its attach.
     limiters: BTreeMap<VolumeId, RateLimiter>,
+    /// One for each volume whose head has guessed blocks.
+    pub(crate) guesses: BTreeMap<VolumeId, OverwrittenGuesses>,
     /// One for each disk of a virtual machine.
     switchovers: BTreeMap<VolumeId, Switchover>,
     /// The disks that admit no requests, each with those that were submitted nevertheless. The front end's limit on
@@ -136,6 +139,7 @@ impl Gate {
             emulators: BTreeMap::new(),
             unfiltered: Vec::new(),
             limiters: BTreeMap::new(),
+            guesses: BTreeMap::new(),
             switchovers: BTreeMap::new(),
             paused: BTreeMap::new(),
             interrupted: BTreeMap::new(),
@@ -194,6 +198,25 @@ impl Gate {
 
     #[inline]
     fn start(
+        &mut self,
+        io: &mut dyn Driver,
+        volume: VolumeId,
+        id: u64,
+        op: DeviceOp,
+    ) -> Result<(), HostFault> {
+        let is_tracked = !self.guesses.is_empty() && !matches!(op, DeviceOp::Read { .. });
+        let written = if is_tracked { op.extent() } else { None };
+        self.pass_to_volume(io, volume, id, op)?;
+        if let Some((offset_bytes, len_bytes)) = written
+            && let Some(guesses) = self.guesses.get_mut(&volume)
+        {
+            guesses.on_write(id, offset_bytes, len_bytes);
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn pass_to_volume(
         &mut self,
         io: &mut dyn Driver,
         volume: VolumeId,
@@ -300,6 +323,7 @@ impl Gate {
             | VolumeEvent::AttachFailed { volume, .. }
             | VolumeEvent::Released { volume, .. } = &event
             {
+                self.guesses.remove(volume);
                 let may_return = self.switchovers.contains_key(volume)
                     && !matches!(event, VolumeEvent::Detached { .. });
                 if !may_return {

@@ -336,6 +336,7 @@ impl<'a> Rules<'a> {
         let others_may = match change {
             VolumeChange::Content { epoch, .. }
             | VolumeChange::SwitchOver { epoch, .. }
+            | VolumeChange::GuessesOverwritten { epoch, .. }
             | VolumeChange::RecreateReplica { epoch, .. }
             | VolumeChange::RolledBackWithLoss { epoch, .. } => {
                 return self.under_epoch(volume, *epoch);

@@ -15,6 +15,7 @@ use super::model::{
 use super::s3_replica::S3Backup;
 use super::security::SecurityMode;
 use super::wire;
+use crate::guesses::{Guesses, HeadGuesses};
 use crate::query::{joining_replicas, successor};
 use serde::{Deserialize, Serialize};
 use shardmap::device::{SectorSize, Via};
@@ -150,6 +151,8 @@ pub struct DesiredAttachment {
     pub vm: Option<VmAttachment>,
     /// The in-sync stores whose disks were reverted or replaced. An idle holder would not notice that by itself.
     pub reverted_stores: BTreeSet<ReplicaId>,
+    /// The guessed blocks whose overwrites the holder should report.
+    pub guesses: HeadGuesses,
 }
 
 /// A host's role in a live migration.
@@ -503,6 +506,10 @@ pub fn attachments_of_host(state: &State, host: HostId) -> Vec<DesiredAttachment
                 bytes_per_s_max: volume.bytes_per_s_max,
                 vm: volume.vm.then(|| VmAttachment::of(volume, host)),
                 reverted_stores: &volume.reverted_stores & &volume.isr,
+                guesses: match state.level() >= Guesses::OVERWRITES_SINCE {
+                    true => volume.guesses.in_head(),
+                    false => HeadGuesses::default(),
+                },
             })
         })
         .collect()

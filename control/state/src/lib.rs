@@ -56,7 +56,7 @@ pub use desired_state::{
 };
 pub use durable_checksums::DurableChecksums;
 pub use fsck::{Finding, fsck};
-pub use guesses::{GuessedRange, Guesses};
+pub use guesses::{GuessedRange, Guesses, HeadGuesses};
 pub use held::{FoundMembers, HOLDS_SINCE, HeldImage, HeldReport, HoldState, SliceHold};
 pub use indexes::{SliceKey, VolumeKey};
 pub use model::{

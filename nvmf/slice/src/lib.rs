@@ -16,7 +16,7 @@ pub mod wire;
 pub use members::Members;
 
 use history::{History, IssuedOpenId};
-use recovery::{BlockReport, Confirmation, UnflushedBlocks, WrittenSet};
+use recovery::{BlockReport, Confirmation, PeerBlocks, UnflushedBlocks, WrittenSet};
 use roaring::RoaringBitmap;
 use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::generations::VolumeGenerations;
@@ -315,7 +315,7 @@ pub enum Response<P = BlockSet, L = Infallible> {
     /// The response to [`Command::Inspect`], with one report for each block.
     Inspected(Vec<BlockReport>),
     /// The response to [`Command::ReadUnflushed`].
-    Unflushed(UnflushedBlocks),
+    Unflushed(PeerBlocks),
     /// The response to [`Command::ClearMarks`]: the number of write-intent bits that remain.
     MarksLeft(u64),
     /// The response to [`Command::ReadGenerations`].

@@ -105,7 +105,29 @@ impl UnflushedBlocks {
     }
 
     pub fn contains(&self, block: Lba) -> bool {
-        let index = self.0.partition_point(|run| run.end <= block.0);
-        self.0.get(index).is_some_and(|run| run.contains(&block.0))
+        runs_contain(&self.0, block)
+    }
+
+    pub const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+fn runs_contain(runs: &[Range<u64>], block: Lba) -> bool {
+    let index = runs.partition_point(|run| run.end <= block.0);
+    runs.get(index).is_some_and(|run| run.contains(&block.0))
+}
+
+/// The response to a ReadUnflushed: the exceptions to what a slice's status says about its peers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerBlocks {
+    pub unflushed: UnflushedBlocks,
+    /// The blocks of which the earlier peers still hold a legal value (rule I8), as ascending runs.
+    pub undecided: Vec<Range<u64>>,
+}
+
+impl PeerBlocks {
+    pub fn is_undecided(&self, block: Lba) -> bool {
+        runs_contain(&self.undecided, block)
     }
 }

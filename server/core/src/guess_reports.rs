@@ -12,7 +12,8 @@
 
 use crate::event::Request;
 use control_state::desired_state::{lineage_of, was_restored_between};
-use control_state::{Command, DesiredSlice, GuessedRange, VolumeChange};
+use control_state::{Command, DesiredSlice, GuessedRange, Guesses, VolumeChange};
+use shardmap::level::Level;
 use shardmap::units::{Generation, Moment, Nsid, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use store::{GuessChange, GuessUpdate, GuessedRun, SliceState};
@@ -36,6 +37,8 @@ pub(crate) struct GuessReports {
     retained: BTreeMap<SliceKey, u64>,
     /// The lineage of the last desired state.
     lineage: u64,
+    /// Whether metad accepts the generation of a report.
+    reports_generation: bool,
 }
 
 impl GuessReports {
@@ -56,6 +59,10 @@ impl GuessReports {
             None => self.retained.remove(&slice),
             Some(index) => self.retained.insert(slice, index),
         };
+    }
+
+    pub(crate) fn set_level(&mut self, level: Level) {
+        self.reports_generation = level >= Guesses::OVERWRITES_SINCE;
     }
 
     pub(crate) const fn set_lineage(&mut self, lineage: u64) {
@@ -117,7 +124,11 @@ impl GuessReports {
             self.read_later(now, key);
             return None;
         };
+        let oldest = runs.iter().map(|run| run.generation).min();
         Some(GuessStep::Report(GuessReport {
+            oldest: oldest
+                .filter(|_| self.reports_generation)
+                .unwrap_or_default(),
             store_index,
             nsid,
             volume,
@@ -198,6 +209,8 @@ pub(crate) struct GuessReport {
     pub(crate) nsid: Nsid,
     pub(crate) volume: VolumeId,
     pub(crate) runs: Vec<GuessedRun>,
+    /// The oldest generation of the runs, or 0.
+    oldest: Generation,
 }
 
 impl GuessReport {
@@ -208,7 +221,11 @@ impl GuessReport {
             is_approximate: run.generation == Generation(0),
         });
         let (volume, nsid, ranges) = (self.volume, self.nsid, ranges.collect());
-        let change = VolumeChange::ReportGuesses { nsid, ranges };
+        let change = VolumeChange::ReportGuesses {
+            nsid,
+            ranges,
+            oldest: self.oldest,
+        };
         Command::ChangeVolume { volume, change }
     }
 }

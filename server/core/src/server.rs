@@ -433,6 +433,7 @@ impl Server {
     fn on_level(&mut self, now: Moment, level: Level, out: &mut Vec<Effect>) {
         let before = self.level.replace(level);
         self.slices.flattens.set_level(level);
+        self.slices.guesses.set_level(level);
         if before.is_none_or(|before| before < POOLS_SINCE && level >= POOLS_SINCE) {
             self.register_pools();
         }

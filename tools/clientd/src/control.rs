@@ -27,6 +27,7 @@ use std::num::NonZeroUsize;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use uuid::Uuid;
 use volume::MetadAnswer;
@@ -59,6 +60,8 @@ pub(crate) struct Control {
     desired: Vec<DesiredAttachment>,
     /// Volumes that are being detached although they are wanted, so that their device is recreated.
     recreating: BTreeSet<VolumeId>,
+    /// The newest report of overwritten guesses of each volume. It must reach metad before the detach.
+    guess_reports: BTreeMap<VolumeId, JoinHandle<()>>,
     /// The state that is published to other programs on this host.
     published: watch::Sender<HostState>,
     /// The state machine has decided that the process exits.
@@ -118,6 +121,7 @@ impl Control {
             answers_in,
             desired: Vec::new(),
             recreating: BTreeSet::new(),
+            guess_reports: BTreeMap::new(),
             published: watch::Sender::default(),
             is_exiting: false,
             readiness: Rc::default(),
@@ -441,9 +445,12 @@ impl Control {
     }
 
     /// Reports the detach of a volume to metad.
-    fn release(&self, volume: VolumeId, epoch: Epoch) {
-        let client = self.client.clone();
+    fn release(&mut self, volume: VolumeId, epoch: Epoch) {
+        let (client, report) = (self.client.clone(), self.guess_reports.remove(&volume));
         self.answer(volume, async move {
+            if let Some(report) = report {
+                report.await.expect("only a replaced report is aborted");
+            }
             report_detach(&client, volume, epoch).await;
             VolumeEvent::Released
         });
@@ -487,6 +494,16 @@ impl Control {
             Notice::Snapshot(report) => {
                 let client = self.client.clone();
                 tokio::task::spawn_local(async move { client.record_snapshot(report).await });
+            }
+            Notice::GuessesOverwritten(volume, change) => {
+                let report = metad_calls::report_overwrites(self.client.clone(), volume, *change);
+                self.guess_reports.retain(|_, task| !task.is_finished());
+                if let Some(older) = self
+                    .guess_reports
+                    .insert(volume, tokio::task::spawn_local(report))
+                {
+                    older.abort();
+                }
             }
             Notice::Progress(volume, progress) => {
                 let moved = (progress.bytes_done, progress.bytes_total);

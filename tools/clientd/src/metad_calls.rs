@@ -1,4 +1,4 @@
-//! Sends the commands for the disks of virtual machines to metad, and converts replies to events of the host.
+//! Sends the host's commands for single volumes to metad, and converts replies to events of the host.
 
 use control_api::client::{MetadClient, MetadError};
 use control_state::{Command, RefusalCode, Reply, VolumeChange};
@@ -24,6 +24,17 @@ pub(crate) async fn call(
             VolumeEvent::NotGranted(format!("metad answered {other:?} instead of a grant"))
         }
         Err(error) => not_granted(&error),
+    }
+}
+
+/// Reports overwritten guesses, and retries until metad answers.
+pub(crate) async fn report_overwrites(client: MetadClient, volume: VolumeId, change: VolumeChange) {
+    let command = Command::ChangeVolume { volume, change };
+    while let Err(error) = client.command(command.clone()).await {
+        tracing::warn!(%volume, %error, "cannot report overwritten guesses to metad, so they are still listed");
+        if !matches!(error, MetadError::Unreachable { .. }) {
+            return;
+        }
     }
 }
 

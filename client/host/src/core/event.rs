@@ -5,7 +5,7 @@ use super::device::DeviceDescription;
 use super::rate_limit::RateLimits;
 use super::switchover::GiveWay;
 use control_api::{ExportClient, VolumeRates};
-use control_state::{DataPathPolicy, DesiredAttachment};
+use control_state::{DataPathPolicy, DesiredAttachment, HeadGuesses};
 use shardmap::device::Via;
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::{AttachGrant, Equal, SliceAddress};
@@ -211,6 +211,8 @@ pub enum Request {
     Ticket(Vec<u8>),
     /// Whether to keep a replica that is much slower than the others. A new attachment does not.
     KeepSlowReplicas(bool),
+    /// The guessed blocks whose overwrites metad wants to know. A new attachment has none.
+    Guesses(HeadGuesses),
     /// Check that the in-sync stores still have their data, because metad knows of a reverted or replaced disk.
     CheckMembers,
     /// The limits on IOPS and bandwidth. A new attachment has none.

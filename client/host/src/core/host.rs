@@ -378,6 +378,13 @@ impl Host {
         if std::mem::replace(&mut attachment.keep_slow_replicas, keep) != keep {
             out.push(Effect::Request(volume, Request::KeepSlowReplicas(keep)));
         }
+        let version = (!desired.guesses.ranges.is_empty()).then_some(desired.guesses.version);
+        if std::mem::replace(&mut attachment.guesses_version, version) != version {
+            out.push(Effect::Request(
+                volume,
+                Request::Guesses(desired.guesses.clone()),
+            ));
+        }
         if attachment.size_blocks < desired.size_blocks && !predates_restore(desired, attachment) {
             attachment.size_blocks = desired.size_blocks;
             out.push(Effect::Request(volume, Request::Grow(desired.size_blocks)));

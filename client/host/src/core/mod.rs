@@ -7,6 +7,7 @@ mod device;
 mod event;
 pub(crate) mod front_end_choice;
 mod host;
+pub(crate) mod overwritten_guesses;
 mod placement;
 mod planned_stop;
 pub(crate) mod rate_limit;

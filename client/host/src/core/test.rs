@@ -43,6 +43,7 @@ fn desired(wanted: bool) -> DesiredAttachment {
         unverified: false,
         ticket: Vec::new(),
         keep_slow_replicas: false,
+        guesses: control_state::HeadGuesses::default(),
         iops_max: 0,
         bytes_per_s_max: 0,
         vm: None,

@@ -65,6 +65,8 @@ pub(crate) struct Attachment {
     /// Empty if there is none.
     pub(crate) ticket: Vec<u8>,
     pub(crate) keep_slow_replicas: bool,
+    /// The version of the guessed blocks that the volume tracks, if it tracks any.
+    pub(crate) guesses_version: Option<u64>,
     /// The reverted stores for which the volume has checked its members.
     pub(crate) reverted_stores: BTreeSet<ReplicaId>,
     pub(crate) limits: RateLimits,
@@ -92,6 +94,7 @@ impl Attachment {
             slices: granted.slices.clone(),
             ticket: granted.ticket.clone(),
             keep_slow_replicas: false,
+            guesses_version: None,
             reverted_stores: BTreeSet::new(),
             limits: RateLimits::default(),
             rates: None,

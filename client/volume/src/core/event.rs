@@ -269,6 +269,9 @@ pub enum Event {
         /// See [`Config::min_in_sync`](super::Config::min_in_sync). Zero leaves it unchanged.
         min_in_sync: u8,
     },
+    /// Makes the completed writes durable, without a host request. Ends in [`TraceEvent::Synced`] with this number, unless
+    /// the attachment ends first.
+    Sync(u64),
     /// Changes [`Config::remove_slow`](super::Config::remove_slow).
     RemoveSlow(bool),
     /// The disk of a member may have been reverted or replaced, without a loss of the connection.
@@ -591,6 +594,8 @@ pub enum TraceEvent {
     Resilvered(Resilvered),
     /// Write-intent bits were cleared on all stores. Model: `Stable`.
     Stable,
+    /// Answers [`Event::Sync`].
+    Synced(u64),
     /// The process may exit. Answers [`Event::PrepareExit`]. Unless the write-intent bits were `cleared`, the next
     /// client compares their regions.
     ReadyToExit {

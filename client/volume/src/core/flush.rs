@@ -3,7 +3,9 @@
 //!
 //! The numbered rules are in `docs/internals/replication-io.md`.
 
-use super::{Command, FlushFor, HostFault, Members, Position, Purpose, Replicator, Step};
+use super::{
+    Command, FlushFor, HostFault, Members, Position, Purpose, Replicator, Step, TraceEvent,
+};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, RegionIndex};
@@ -206,6 +208,12 @@ impl Replicator {
         self.try_complete_flush(id, step);
     }
 
+    pub(super) fn on_sync(&mut self, number: u64, step: &mut Step) {
+        if self.serves_or_drains() {
+            self.start_flush(FlushFor::Sync(number), self.write_set(), false, step);
+        }
+    }
+
     pub(super) fn advance_flushes(&mut self, step: &mut Step) {
         let all = self.layout.occupied().iter();
         all.for_each(|at| self.advance_flush(at, step));
@@ -281,6 +289,7 @@ impl Replicator {
                 step.complete(op, Ok(()));
                 self.after_host_request(step);
             }
+            FlushFor::Sync(number) => step.trace(TraceEvent::Synced(number)),
             FlushFor::Reconcile => self.reconcile.on_flushed(step),
             FlushFor::Resilver => self.on_resilver_flushed(step),
             FlushFor::Marks => self.on_clearing_flushed(step),

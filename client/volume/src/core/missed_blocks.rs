@@ -77,6 +77,12 @@ impl Todo {
         self.discarded.merge(&other.discarded);
     }
 
+    pub(super) fn subtract(&mut self, blocks: &BlockSet) {
+        self.blocks.subtract(blocks);
+        self.to_compare.subtract(blocks);
+        self.discarded.subtract(blocks);
+    }
+
     pub(super) fn optimize(&mut self) {
         self.blocks.optimize();
         self.to_compare.optimize();

@@ -103,6 +103,7 @@ impl CopyFor {
 pub(super) enum FlushFor {
     Host(OpId),
     Reconcile,
+    Sync(u64),
     Resilver,
     Marks,
     Snapshot,

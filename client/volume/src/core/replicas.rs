@@ -34,7 +34,7 @@ use shardmap::units::{
     ReplicaId,
 };
 use slice::id_map::IdMap;
-use slice::recovery::UnflushedBlocks;
+use slice::recovery::PeerBlocks;
 use std::ops::{Index, IndexMut};
 
 /// The state of a session.
@@ -135,8 +135,8 @@ pub(super) struct Replica {
     pub(super) missed: Missed,
     /// Set while the store is a crash peer because this client has removed it.
     pub(super) former_member: Option<FormerMember>,
-    /// The blocks that the crash peers in its status may have lost.
-    unflushed_on_peers: UnflushedBlocks,
+    /// The blocks that the crash peers in its status may have lost, and those that its earlier peers still hold.
+    pub(super) peer_blocks: PeerBlocks,
     pub(super) unsettled: Unsettled,
     pub(super) history: StoreHistory,
     /// The moving average of the read latency. Zero before the first read.

@@ -128,6 +128,7 @@ impl Replicator {
                 self.replica_slots.set_desired(map, leaving);
                 step.wake_waiting = true;
             }
+            Event::Sync(number) => self.on_sync(number, step),
             Event::RemoveSlow(remove) => {
                 self.config.remove_slow = remove;
                 step.wake_waiting = true;

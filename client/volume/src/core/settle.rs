@@ -115,7 +115,7 @@ impl Replicator {
     /// resilver, and the resilver for the member to heal a block. The first Settle of a session settles no write, so it
     /// need not wait for them.
     fn has_rewritten_doubtful(&self, at: Position) -> bool {
-        self.reconcile.allows_resilver() && self.host.are_all_completed_on(at)
+        self.reconcile.awaits_only_writes() && self.host.are_all_completed_on(at)
     }
 
     pub(super) fn on_settle_timer(&mut self, step: &mut Step) {

@@ -206,6 +206,7 @@ impl View {
             | Event::Generations(_)
             | Event::Grown { .. }
             | Event::Finished
+            | Event::Sync(_)
             | Event::Fence
             | Event::Release
             | Event::RemoveSlow(_) => {

@@ -432,6 +432,14 @@ impl Volumes {
         true
     }
 
+    /// Makes the completed writes durable. The result is [`crate::TraceEvent::Synced`] with this number. Does nothing for
+    /// an unknown volume or a view.
+    pub fn sync(&mut self, io: &mut dyn Driver, volume: VolumeId, number: u64) {
+        if self.replicator(volume).is_some() {
+            self.step(io, self.by_id[&volume], Event::Sync(number));
+        }
+    }
+
     /// Changes [`crate::VolumeOptions::remove_slow`]. Returns false for an unknown volume or a view.
     pub fn set_remove_slow(&mut self, io: &mut dyn Driver, volume: VolumeId, remove: bool) -> bool {
         if self.replicator(volume).is_none() {

@@ -134,7 +134,14 @@ fn a_daemon_acts_only_for_itself() {
             (Command::HoldSlices { store }, ""),
             (change(VOL, VolumeChange::SliceFlattened(nsid)), "s2"),
             (
-                change(VOL, VolumeChange::ReportGuesses { nsid, ranges }),
+                change(
+                    VOL,
+                    VolumeChange::ReportGuesses {
+                        nsid,
+                        ranges,
+                        oldest: Generation(0),
+                    },
+                ),
                 "s2",
             ),
             (change(VOL, VolumeChange::ClearGuesses(1)), ""),

@@ -145,7 +145,14 @@ impl Step<'_> {
                 bytes_per_s_max,
             } => self.set_io_limits(id, iops_max, bytes_per_s_max),
             V::AcceptUnfinished => self.accept_unfinished(id),
-            V::ReportGuesses { nsid, ranges } => self.record_guesses(id, nsid, ranges),
+            V::ReportGuesses {
+                nsid,
+                ranges,
+                oldest,
+            } => self.record_guesses(id, nsid, ranges, oldest),
+            V::GuessesOverwritten { epoch, remaining } => {
+                self.record_overwrites(id, epoch, remaining)
+            }
             V::ClearGuesses(revision) => self.clear_guesses(id, revision),
             V::SliceReverted(nsid) => self.slice_reverted(id, nsid),
             V::SliceStamped { nsid, seq } => self.slice_stamped(id, nsid, seq),

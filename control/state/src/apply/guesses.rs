@@ -1,13 +1,15 @@
 //! Records the guessed blocks that stores report, and clears the record for the operator. Both commands exist from
 //! cluster level 14 on.
 
+mod overwrites;
+
 use super::super::command::{Change, Reply, VolumeEvent};
 use super::super::guesses::{GuessedRange, Guesses};
 use super::super::model::Phase;
 use super::super::refusal::Refusal;
 use super::Step;
 use shardmap::level::Level;
-use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId};
+use shardmap::units::{BLOCK_BYTES, Generation, Nsid, StoreId, VolumeId};
 
 /// The end of a range must have a byte offset. It may exceed the size that a restored metad has for the volume.
 const END_MAX: u64 = u64::MAX / BLOCK_BYTES as u64;
@@ -19,6 +21,7 @@ impl Step<'_> {
         id: VolumeId,
         nsid: Nsid,
         ranges: Vec<GuessedRange>,
+        oldest: Generation,
     ) -> Result<Reply, Refusal> {
         check_ranges(nsid, &ranges)?;
         let Some(slice) = self.state.slices.get(&nsid).filter(|s| s.volume == id) else {
@@ -33,6 +36,7 @@ impl Step<'_> {
             return Ok(recorded);
         }
         let mut guesses = volume.guesses.clone();
+        let is_first = guesses.ranges.is_empty();
         let open_id = |store: StoreId| Some(self.state.store(store)?.open_id);
         let is_new_recovery = match (guesses.open_ids.get(&store).copied(), open_id(store)) {
             (Some(before), Some(now)) if self.state.level() >= Level(15) => !now.continues(before),
@@ -46,14 +50,14 @@ impl Step<'_> {
         if guesses.add(ranges) || is_new_recovery {
             guesses.revision += 1;
             guesses.reported_unix_ms = self.at_unix_ms;
-            self.state.volumes.get_mut(&id).expect("just read").guesses = guesses;
         }
-        self.outdate_backups_after_guess(id);
+        self.state.volumes.get_mut(&id).expect("just read").guesses = guesses;
+        self.note_guessed_generation(id, oldest, is_first);
+        self.outdate_backups_after_guess(id, Some(oldest));
         Ok(recorded)
     }
 
     pub(super) fn clear_guesses(&mut self, id: VolumeId, revision: u64) -> Result<Reply, Refusal> {
-        let cleared_index = self.desired_index();
         let volume = self.volume(id)?;
         if volume.guesses.ranges.is_empty() {
             return Ok(Reply::Done);
@@ -67,14 +71,22 @@ impl Step<'_> {
                 format!("run `ubsctl volume guesses {name}` again, and check any new ranges"),
             ));
         }
+        self.empty_guesses(id);
+        self.emit(Change::VolumeChanged(id, VolumeEvent::GuessesCleared));
+        Ok(Reply::Done)
+    }
+
+    /// Empties the list, and lets the stores forget its guesses (rule Q5).
+    fn empty_guesses(&mut self, id: VolumeId) {
+        let cleared_index = self.desired_index();
+        let volume = self.state.volumes.get_mut(&id).expect("checked before");
         volume.guesses = Guesses {
-            revision,
+            revision: volume.guesses.revision,
             cleared_index,
             ..Guesses::default()
         };
         self.wake_stores(id);
-        self.emit(Change::VolumeChanged(id, VolumeEvent::GuessesCleared));
-        Ok(Reply::Done)
+        self.renew_head_guesses(id);
     }
 }
 
@@ -117,7 +129,14 @@ mod test {
             is_approximate: false,
         };
         let ranges = ranges.iter().map(exact).collect();
-        let (volume, change) = (VOL, VolumeChange::ReportGuesses { nsid, ranges });
+        let (volume, change) = (
+            VOL,
+            VolumeChange::ReportGuesses {
+                nsid,
+                ranges,
+                oldest: Generation(0),
+            },
+        );
         Command::ChangeVolume { volume, change }
     }
 

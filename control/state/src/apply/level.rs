@@ -58,6 +58,7 @@ impl Step<'_> {
         }
         if level == Level(15) {
             self.start_countdowns();
+            self.send_guesses_to_hosts();
         }
         // From level 14, each storaged enables the checksum journal on its stores.
         if level >= Level(14) {

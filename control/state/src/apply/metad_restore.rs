@@ -191,6 +191,7 @@ impl Step<'_> {
         let volumes: Vec<_> = self.state.volumes.keys().copied().collect();
         for volume in volumes {
             self.abort_rollback(volume);
+            self.rewind_guesses(volume, None); // the lost lineage may have rolled it back
             self.reset_published(volume);
             self.reset_vm(volume);
             self.touch(volume);

@@ -198,6 +198,7 @@ impl Step<'_> {
             check_no_clones(self.state, id, *generation)?;
         }
         self.volume(id)?.reverted = true;
+        self.rewind_guesses(id, None);
         for generation in lost {
             if self.state.volumes[&id].snapshots.contains_key(&generation) {
                 self.drop_snapshot(id, generation);

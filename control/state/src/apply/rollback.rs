@@ -51,6 +51,7 @@ impl Step<'_> {
         volume.phase = Phase::RollingBack;
         volume.unfinished = Unfinished::Nothing; // the phase keeps hosts away from now on
         volume.rollback = Some(Rollback { to, before });
+        self.rewind_guesses(id, Some(to));
         self.emit_rollback(id, to, RollbackEvent::Begun);
         Ok(Reply::Done)
     }

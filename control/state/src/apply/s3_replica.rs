@@ -24,7 +24,8 @@ use super::checks::not_verified;
 use crate::placement::replication::{check_with_s3, s3_replica::check_layout};
 use crate::query::shard_without;
 use shardmap::generations::SnapshotState;
-use shardmap::units::{ReplicaId, VolumeId};
+use shardmap::level::Level;
+use shardmap::units::{Generation, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
@@ -87,7 +88,7 @@ impl Step<'_> {
         };
         self.emit(Change::VolumeChanged(id, event));
         if self.state.volumes[&id].guesses.revision > 0 {
-            self.outdate_backups_after_guess(id);
+            self.outdate_backups_after_guess(id, None);
         }
         self.set_idle(id, false);
         self.ensure_s3_schedule(id);
@@ -97,8 +98,13 @@ impl Step<'_> {
 
     /// Requires a full backup if a shard has no in-sync S3 slice that a healer could have asked before it guessed (rule I7).
     /// Incremental backups would keep the earlier content, and the S3 replica would differ from the full replicas.
-    pub(super) fn outdate_backups_after_guess(&mut self, id: VolumeId) {
+    ///
+    /// `oldest` is the oldest generation of a new report. A slice may have joined between the guess and its report, so
+    /// from level 15 on a guess in a snapshot always requires the backup.
+    pub(super) fn outdate_backups_after_guess(&mut self, id: VolumeId, oldest: Option<Generation>) {
+        let oldest = oldest.filter(|_| self.state.level() >= Level(15));
         let volume = self.state.volumes.get_mut(&id).expect("checked before");
+        let is_in_snapshot = oldest.is_some_and(|oldest| oldest < volume.head);
         let has_slice = |group| {
             volume
                 .map
@@ -109,7 +115,7 @@ impl Step<'_> {
         let Some(s3) = volume
             .s3_replica
             .as_mut()
-            .filter(|s3| !is_in_sync && !s3.removing)
+            .filter(|s3| (is_in_snapshot || !is_in_sync) && !s3.removing)
         else {
             return;
         };

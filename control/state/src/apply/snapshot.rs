@@ -233,6 +233,7 @@ impl Step<'_> {
 
     /// Wakes the volume's holder and its storageds after its generations have changed.
     pub(super) fn on_generations_changed(&mut self, id: VolumeId) {
+        self.drop_overwritten_guesses(id);
         self.wake_holders(id);
         self.wake_stores(id);
         let offline_resilver = self.state.volumes.get(&id).and_then(|v| v.offline_resilver);

@@ -1,7 +1,7 @@
 //! The commands that change the record of one volume.
 
 use crate::durable_checksums::DurableChecksums;
-use crate::guesses::GuessedRange;
+use crate::guesses::{GuessedRange, HeadGuesses};
 use crate::model::{Content, Domain, HostId, Rollback};
 use crate::pool::Pool;
 use crate::reservation::Reservation;
@@ -10,6 +10,7 @@ use crate::schedule::{RunOutcome, SnapshotOwner};
 use serde::{Deserialize, Serialize};
 use shardmap::device::{SectorSize, Via};
 use shardmap::grant::Equal;
+use shardmap::level::Since;
 use shardmap::map::ShardGroup;
 use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ReplicaId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -191,6 +192,9 @@ pub enum VolumeChange {
     ReportGuesses {
         nsid: Nsid,
         ranges: Vec<GuessedRange>,
+        /// The oldest generation with one of the blocks, or 0 if that is unknown.
+        #[serde(with = "Since::<15>")]
+        oldest: Generation,
     },
     /// Clear the record of guessed blocks, if it still has this revision.
     ClearGuesses(u64),
@@ -257,6 +261,11 @@ pub enum VolumeChange {
     KeepHeld,
     /// Set whether the stores make a block's new checksum durable before they overwrite the block.
     DurableChecksums(DurableChecksums),
+    /// The host has durably overwritten the guessed blocks of the head, except for those that remain.
+    GuessesOverwritten {
+        epoch: Epoch,
+        remaining: HeadGuesses,
+    },
 }
 
 /// The arguments of [`VolumeChange::AttachForVm`].

@@ -311,7 +311,11 @@ fn any_crash_recovery() -> impl Strategy<Value = VolumeChange> {
         proptest::collection::vec(range, 0..3),
     );
     prop_oneof![
-        report.prop_map(|(nsid, ranges)| VolumeChange::ReportGuesses { nsid, ranges }),
+        (report, 0u32..3).prop_map(|((nsid, ranges), oldest)| VolumeChange::ReportGuesses {
+            nsid,
+            ranges,
+            oldest: Generation(oldest)
+        }),
         (0u64..3).prop_map(VolumeChange::ClearGuesses),
         Just(VolumeChange::CheckAfterCrash),
         (1u32..30).prop_map(|nsid| VolumeChange::SliceReverted(Nsid(nsid))),

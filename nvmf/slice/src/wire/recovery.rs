@@ -2,9 +2,10 @@
 
 use super::{Field, Malformed};
 use crate::recovery::{
-    BlockReport, BlockState, Confirmation, INSPECT_BLOCKS_MAX, UNFLUSHED_RUNS_MAX, UnflushedBlocks,
-    WrittenSet,
+    BlockReport, BlockState, Confirmation, INSPECT_BLOCKS_MAX, PeerBlocks, UNFLUSHED_RUNS_MAX,
+    UnflushedBlocks, WrittenSet,
 };
+use std::ops::Range;
 
 impl Field for BlockReport {
     fn put(&self, to: &mut Vec<u8>) {
@@ -69,21 +70,54 @@ impl Field for WrittenSet {
 
 impl Field for UnflushedBlocks {
     fn put(&self, to: &mut Vec<u8>) {
-        u32::try_from(self.0.len()).expect("bounded").put(to);
-        for run in &self.0 {
-            run.start.put(to);
-            run.end.put(to);
+        put_runs(&self.0, to);
+    }
+
+    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
+        take_runs(from).map(Self)
+    }
+}
+
+/// The undecided runs take the place of the padding of release 0.4. Those that do not fit are left out, which is safe.
+impl Field for PeerBlocks {
+    fn put(&self, to: &mut Vec<u8>) {
+        self.unflushed.put(to);
+        let free = (UNFLUSHED_RUNS_MAX as usize - 1).saturating_sub(self.unflushed.0.len());
+        let undecided = &self.undecided[..free.min(self.undecided.len())];
+        if !undecided.is_empty() {
+            put_runs(undecided, to);
         }
     }
 
     fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
-        let count = u32::take(from)?;
-        if count > UNFLUSHED_RUNS_MAX {
-            return Err(Malformed::Field);
-        }
-        let runs = (0..count).map(|_| Ok(u64::take(from)?..u64::take(from)?));
-        let runs = runs.collect::<Result<Vec<_>, Malformed>>()?;
-        let is_ascending = runs.iter().flat_map(|run| [run.start, run.end]).is_sorted();
-        is_ascending.then_some(Self(runs)).ok_or(Malformed::Field)
+        let unflushed = Field::take(from)?;
+        let undecided = if from.is_empty() {
+            Vec::new()
+        } else {
+            take_runs(from)?
+        };
+        Ok(Self {
+            unflushed,
+            undecided,
+        })
     }
+}
+
+fn put_runs(runs: &[Range<u64>], to: &mut Vec<u8>) {
+    u32::try_from(runs.len()).expect("bounded").put(to);
+    for run in runs {
+        run.start.put(to);
+        run.end.put(to);
+    }
+}
+
+fn take_runs(from: &mut &[u8]) -> Result<Vec<Range<u64>>, Malformed> {
+    let count = u32::take(from)?;
+    if count > UNFLUSHED_RUNS_MAX {
+        return Err(Malformed::Field);
+    }
+    let runs = (0..count).map(|_| Ok(u64::take(from)?..u64::take(from)?));
+    let runs = runs.collect::<Result<Vec<_>, Malformed>>()?;
+    let is_ascending = runs.iter().flat_map(|run| [run.start, run.end]).is_sorted();
+    is_ascending.then_some(runs).ok_or(Malformed::Field)
 }

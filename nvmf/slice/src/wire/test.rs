@@ -4,8 +4,8 @@
 use super::*;
 use crate::inspect_replica::{self, ReplicaBlock, ReplicaReport};
 use crate::recovery::{
-    BlockReport, BlockState, Confirmation, INSPECT_BLOCKS_MAX, UNFLUSHED_RUNS_MAX, UnflushedBlocks,
-    WrittenSet,
+    BlockReport, BlockState, Confirmation, INSPECT_BLOCKS_MAX, PeerBlocks, UNFLUSHED_RUNS_MAX,
+    UnflushedBlocks, WrittenSet,
 };
 use crate::{Fault, Members, Presence, Response, RollbackCost, SliceSpace, SliceStatus, Stamp};
 use shardmap::dirty::BlockSet;
@@ -317,6 +317,10 @@ fn unflushed_blocks_beyond_the_limit_are_covered_by_the_last_run() {
     for lba in 0..2 * last {
         assert_eq!(blocks.contains(Lba(lba)), lba % 2 == 0 || lba > last);
     }
+    let blocks = PeerBlocks {
+        unflushed: blocks,
+        undecided: Vec::new(),
+    };
     let (command, response) = (TestCommand::ReadUnflushed, TestResponse::Unflushed(blocks));
     let (result, data) = response.encode();
     assert_eq!(
@@ -324,6 +328,23 @@ fn unflushed_blocks_beyond_the_limit_are_covered_by_the_last_run() {
         command.frame().unwrap().reply_len_bytes as usize
     );
     assert_eq!(command.decode_response(result, &data), Ok(response));
+}
+
+#[test]
+fn undecided_runs_use_only_the_padding_after_the_unflushed_ones() {
+    let blocks = |unflushed: u32, undecided: u32| {
+        let runs = |count| (0..u64::from(count)).map(|n| 2 * n..2 * n + 1).collect();
+        TestResponse::Unflushed(PeerBlocks {
+            unflushed: UnflushedBlocks(runs(unflushed)),
+            undecided: runs(undecided),
+        })
+    };
+    for (unflushed, kept) in [(0, 3), (2046, 1), (2047, 0), (2048, 0)] {
+        let (result, mut data) = blocks(unflushed, 3).encode();
+        data.resize(32772, 0);
+        let decoded = TestCommand::ReadUnflushed.decode_response(result, &data);
+        assert_eq!(decoded, Ok(blocks(unflushed, kept)));
+    }
 }
 
 #[test]

@@ -94,7 +94,11 @@ fn guesses_are_reported_until_they_are_recorded_and_reports_become_rarer() {
         blocks: 3,
         is_approximate: true,
     }];
-    let change = VolumeChange::ReportGuesses { nsid, ranges };
+    let change = VolumeChange::ReportGuesses {
+        nsid,
+        ranges,
+        oldest: Generation(0),
+    };
     let report = [Effect::CallMetad(MetadCall::from(Command::ChangeVolume {
         volume,
         change,

@@ -49,6 +49,7 @@ impl Core {
             .filter_map(|confirmation| self.own_block(nsid, confirmation.lba, generation))
             .flat_map(|block| Span::of_block(block).extents())
             .collect();
+        self.forget_undecided_blocks(nsid.0, confirmations.iter().map(|it| it.lba));
         self.activate(id, nsid.0, Kind::Confirm(extents));
         self.active_mut(id).ios += 1; // the command must outlast the loop
         for confirmation in confirmations {

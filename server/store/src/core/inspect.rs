@@ -7,9 +7,9 @@ use super::checksum_cache::Span;
 use super::errors::StoreFault;
 use super::format::checksums::UNKNOWN;
 use super::format::page::{ABSENT, PRESENT};
-use super::io::{CommandId, Outbox};
+use super::io::{CommandId, Outbox, Response};
 use super::unchecked::Suspicion;
-use super::{Core, Kind};
+use super::{Core, Kind, Waiter};
 use crate::limits::IO_BLOCKS_MAX;
 use shardmap::units::{BlockRange, EXTENT_BLOCKS, Generation, Lba, Nsid};
 use slice::recovery::{BlockReport, BlockState};
@@ -114,6 +114,22 @@ impl Core {
         {
             self.suspect(nsid, lba, block.number, Suspicion::Unreadable, out);
         }
+    }
+
+    /// Responds as soon as the list of undecided blocks is durable (rule I8).
+    pub(super) fn finish_client_inspection(
+        &mut self,
+        id: CommandId,
+        start: Lba,
+        reports: Vec<BlockReport>,
+        out: &mut Outbox,
+    ) {
+        let nsid = self.active_mut(id).nsid;
+        let Some(ticket) = self.record_undecided(nsid, start, &reports) else {
+            return self.finish(id, Ok(Response::Inspected(reports)), out);
+        };
+        self.active_mut(id).kind = Kind::Entry(Response::Inspected(reports));
+        self.wait_for(ticket, Waiter::Finish(id));
     }
 
     /// Returns the checksum of a block that the device has failed to read, if it is cached and cannot be outdated. The

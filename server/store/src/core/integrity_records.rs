@@ -1,12 +1,12 @@
-//! Loads and journals the integrity records of the slices, whose content `findings`, `guesses`, `unchecked` and
-//! `flatten_copy` maintain.
+//! Loads and journals the integrity records of the slices, whose content `findings`, `guesses`, `unchecked`,
+//! `undecided` and `flatten_copy` maintain.
 
 use super::Core;
 use super::findings::Findings;
 use super::format::entry::Entry;
 use super::format::integrity_record::{GuessedRun, IntegrityRecord, RetainedGuesses};
 use super::journal::Ticket;
-use shardmap::units::Nsid;
+use shardmap::units::{BlockRange, Nsid};
 use slice::Members;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +22,10 @@ pub(super) struct IntegrityRecords {
     pub(super) removed_peers: BTreeMap<u32, Members>,
     /// The number of lost blocks that a flatten has recorded only with the filler, for the slices that have any.
     pub(super) blocks_filled: BTreeMap<u32, u64>,
+    /// The undecided blocks of the slices that have any, in ascending order.
+    pub(super) undecided: BTreeMap<u32, Vec<BlockRange>>,
+    /// The newest journal entry that has changed them.
+    pub(super) undecided_ticket: Ticket,
     /// The slices whose record has changed during this event.
     changed: BTreeSet<u32>,
     /// The newest journal entry of any record.
@@ -37,6 +41,7 @@ impl IntegrityRecords {
             removed_peers: self.removed_peers_of(nsid),
             blocks_filled: self.blocks_filled_of(nsid),
             retained_guesses: self.retained_guesses.get(&nsid).cloned(),
+            undecided: self.undecided.get(&nsid).cloned().unwrap_or_default(),
         }
     }
 
@@ -65,6 +70,9 @@ impl IntegrityRecords {
         if record.blocks_filled > 0 {
             self.blocks_filled.insert(nsid, record.blocks_filled);
         }
+        if !record.undecided.is_empty() {
+            self.undecided.insert(nsid, record.undecided);
+        }
         self.findings.load(nsid, &record.corrupt);
     }
 
@@ -74,6 +82,7 @@ impl IntegrityRecords {
         self.retained_guesses.remove(&nsid);
         self.removed_peers.remove(&nsid);
         self.blocks_filled.remove(&nsid);
+        self.undecided.remove(&nsid);
         self.findings.forget_slice(nsid);
         self.changed.remove(&nsid);
     }

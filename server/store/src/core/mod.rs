@@ -104,6 +104,7 @@ pub mod slice_usage;
 mod space_accounting;
 mod stop;
 mod unchecked;
+mod undecided;
 mod unpacking;
 mod verify_checksums;
 mod write;

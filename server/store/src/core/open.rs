@@ -723,6 +723,7 @@ impl Core {
     /// Takes the store into use after all metadata has been validated. What was read may only be in the device's cache,
     /// so it is flushed before the superblock marks the store as in use.
     pub(super) fn mark_in_use(&mut self, out: &mut Outbox) {
+        self.validate_undecided();
         let foreign = self.unknown_open_ids();
         let reverted = !foreign.is_empty();
         if reverted

@@ -1,7 +1,7 @@
 //! The read path. It requests one device read per physically contiguous run, and the shell may combine them (see
 //! `read_plan`). Absent and zero blocks need no device IO.
 
-use super::active::Purpose;
+use super::active::{Purpose, Sender};
 use super::cell::{known_lanes, lanes, present_lanes};
 use super::errors::StoreFault;
 use super::format::geometry::Geometry;
@@ -152,7 +152,12 @@ impl Core {
         };
         let response = match (purpose, *offloaded) {
             (Purpose::Inspect(inspection), _) => {
-                Response::Inspected(std::mem::take(&mut inspection.reports))
+                let (start, sender) = (inspection.start, inspection.sender);
+                let reports = std::mem::take(&mut inspection.reports);
+                if fault.is_none() && sender == Sender::Client {
+                    return self.finish_client_inspection(id, start, reports, out);
+                }
+                Response::Inspected(reports)
             }
             (_, Some((missing, snapshot))) => {
                 Response::Local(LocalResponse::PartialRead { missing, snapshot })

@@ -71,7 +71,12 @@ impl Core {
     }
 
     /// Returns the blocks of a range that commands in flight may change in a generation, relative to the range.
-    fn being_written(&self, nsid: u32, range: BlockRange, generation: u32) -> RoaringBitmap {
+    pub(super) fn being_written(
+        &self,
+        nsid: u32,
+        range: BlockRange,
+        generation: u32,
+    ) -> RoaringBitmap {
         let active = self
             .active
             .iter()

@@ -17,7 +17,7 @@ use roaring::{RoaringBitmap, RoaringTreemap};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::{Epoch, Generation, Lba, Nsid};
 use slice::Members;
-use slice::recovery::UnflushedBlocks;
+use slice::recovery::{PeerBlocks, UnflushedBlocks};
 use std::collections::BTreeMap;
 
 /// Why an unchecked block needs the healer unless the client repairs it.
@@ -64,8 +64,8 @@ pub(super) struct Unchecked {
     crash_peers: Members,
     /// The blocks that they may have lost, according to the client with that epoch.
     unflushed: Option<UnflushedBlocks>,
-    /// The crash peers that were removed before this open. The store does not know which blocks were written or decided
-    /// without them, so they can only confirm a member's content.
+    /// The crash peers that were removed before this open. Except in the undecided blocks, they may have missed a write
+    /// or a vote, and can only confirm a member's content.
     pub(super) earlier_peers: Members,
 }
 
@@ -168,6 +168,16 @@ impl Core {
         block.is_some_and(|block| self.is_block_unchecked(nsid.0, block))
     }
 
+    /// Returns whether a block of the head is still doubtful, and every peer that the store names holds a legal value.
+    pub(super) fn is_doubtful_beside_current_peers(&self, nsid: u32, lba: Lba) -> bool {
+        let block = self.own_block(Nsid(nsid), lba, Generation(0));
+        self.unchecked.get(&nsid).is_some_and(|u| {
+            block.is_some_and(|block| u.contains(block) && u.doubtful.contains(block))
+                && u.crash_peers.covers(u.earlier_peers)
+                && u.unflushed.as_ref().is_none_or(|it| !it.contains(lba))
+        })
+    }
+
     pub(super) fn was_found_doubtful(&self, nsid: u32, block: u64) -> bool {
         self.unchecked
             .get(&nsid)
@@ -250,17 +260,22 @@ impl Core {
 
     /// Executes SetUnflushed. A second list could add only blocks that were written since the crash, which are checked.
     pub(super) fn set_unflushed(&mut self, nsid: u32, blocks: UnflushedBlocks) {
+        let undecided = self.undecided_runs(nsid).into_iter().flatten().map(Lba);
+        self.forget_undecided_blocks(nsid, undecided.filter(|lba| blocks.contains(*lba)));
         let epoch = self.slices[&nsid].epoch;
         if let Some(unchecked) = self.unchecked.get_mut(&nsid).filter(|u| u.epoch == epoch) {
             unchecked.unflushed.get_or_insert(blocks);
         }
     }
 
-    pub(super) fn read_unflushed(&self, nsid: u32) -> UnflushedBlocks {
+    pub(super) fn read_unflushed(&self, nsid: u32) -> PeerBlocks {
         let unchecked = self.unchecked.get(&nsid);
-        unchecked
-            .and_then(|u| u.unflushed.clone())
-            .unwrap_or_default()
+        PeerBlocks {
+            unflushed: unchecked
+                .and_then(|u| u.unflushed.clone())
+                .unwrap_or_default(),
+            undecided: self.undecided_runs(nsid),
+        }
     }
 
     /// Declares that every mismatch in the slice is corruption from now on.
@@ -270,6 +285,7 @@ impl Core {
             if self.integrity.removed_peers.remove(&nsid).is_some() {
                 self.touch_integrity_record(nsid);
             }
+            self.forget_all_undecided(nsid);
             self.report_suspects(nsid, unchecked.suspects, out);
         }
     }

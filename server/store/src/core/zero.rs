@@ -198,6 +198,7 @@ impl Core {
             changed_regions(&self.parent_chain(nsid.0, generation), range)
         };
         let wait = self.require_marks(nsid.0, &marked)?;
+        let wait = wait.max(self.forget_undecided(nsid.0, range));
         let kind = Kind::Zero {
             range,
             generation,

@@ -10,6 +10,7 @@ mod guesses;
 mod healing;
 mod ledger;
 mod metadata;
+mod overwritten_guesses;
 mod store_answers;
 mod upgrade;
 

@@ -232,6 +232,7 @@ pub(crate) fn critical_moment_of(what: TraceEvent) -> Option<CriticalMoment> {
         | TraceEvent::Answered(_)
         | TraceEvent::Reconciled
         | TraceEvent::ReadyToExit { .. }
+        | TraceEvent::Synced(_)
         | TraceEvent::DropRs { .. }
         | TraceEvent::Resilvered(_) => None,
     }
@@ -606,6 +607,9 @@ impl Sim {
             }
             Notice::Membership(request) => self.request_membership(Party::Host(index), request),
             Notice::Snapshot(report) => self.report_snapshot(Party::Host(index), report),
+            Notice::GuessesOverwritten(volume, change) => {
+                self.report_overwrites(index, volume, *change)
+            }
             Notice::Rates(rates) => self.step_host(index, host::Event::Rates(rates)),
             Notice::Progress(..) | Notice::ResilverAborted(_) | Notice::Resilvered(..) => {}
         }
@@ -850,6 +854,7 @@ impl Sim {
             | TraceEvent::ViewSource { .. }
             | TraceEvent::Differed { .. }
             | TraceEvent::LeftUndecided { .. }
+            | TraceEvent::Synced(_)
             | TraceEvent::AwaitsStore { .. }
             | TraceEvent::Repaired { .. } => self.note_catch_up(index, what),
         }

@@ -186,6 +186,9 @@ impl Sim {
 
     /// Carries out a request of the host's state machine for a volume.
     fn run_volume_request(&mut self, index: usize, volume: VolumeId, request: Request) {
+        if let Request::Guesses(listed) = &request {
+            self.note_tracked_guesses(volume, listed);
+        }
         let mut takeover = None;
         match (&request, volume) {
             (_, GUEST_DISK) => self.on_guest_request(index, &request),
@@ -210,6 +213,7 @@ impl Sim {
                 | Request::PrepareExit
                 | Request::Generations(_)
                 | Request::KeepSlowReplicas(_)
+                | Request::Guesses(_)
                 | Request::CheckMembers
                 | Request::Limits(_)
                 | Request::Fence

@@ -228,6 +228,7 @@ impl Sim {
             | TraceEvent::AwaitsStore { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::ReadyToExit { .. }
+            | TraceEvent::Synced(_)
             | TraceEvent::Lost { .. }
             | TraceEvent::Stamp { .. }
             | TraceEvent::RsFlush { .. }

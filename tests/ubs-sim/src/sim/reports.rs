@@ -257,6 +257,7 @@ impl Sim {
             | Notice::Observed(_)
             | Notice::Membership(_)
             | Notice::Rates(_)
+            | Notice::GuessesOverwritten(..)
             | Notice::Snapshot(_) => {
                 return;
             }

@@ -299,6 +299,7 @@ impl Sim {
             | Notice::Progress(..)
             | Notice::ResilverAborted(_)
             | Notice::Rates(_)
+            | Notice::GuessesOverwritten(..)
             | Notice::Resilvered(..) => return,
         };
         match event {

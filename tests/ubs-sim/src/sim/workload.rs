@@ -7,6 +7,7 @@ use crate::sim::corruption::Guesses;
 use crate::sim::metad::VOLUME;
 use crate::sim::task::{CriticalMoment, Party, Task};
 use crate::stamp;
+use host::DeviceOp;
 use reactor::Driver;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, VolumeId};
 use std::ops::Range;
@@ -326,10 +327,21 @@ impl Sim {
     /// Submits a request to clientd. Returns false if it was not accepted.
     pub(crate) fn submit(&mut self, host: usize, id: u64, op: &InFlight) -> bool {
         let mut starved = false;
-        let accepted = self.on_host(host, VOLUME, |io, volumes| {
+        let accepted = self.on_reactor_of(host, VOLUME, |io, client| {
             let request = request_of(io, VOLUME, id, op);
             starved = request.is_none();
-            volumes.submit(io, request?).ok()
+            let request = request?;
+            let HostOp::Write { range, data, fua } = request.op else {
+                return client.volumes_mut().submit(io, request).ok();
+            };
+            // The gate notices the overwrites of guessed blocks.
+            let offset_bytes = range.start().0 * u64::from(BLOCK_BYTES);
+            let write = DeviceOp::Write {
+                offset_bytes,
+                data,
+                fua,
+            };
+            client.gate_mut().submit(io, VOLUME, id, write).ok()
         });
         if starved {
             self.rare.note(Rare::NoBuffer);

@@ -6,6 +6,7 @@
 //!
 //! The numbered rules are in `docs/internals/replication-io.md` and `replication-integrity.md`.
 
+mod kept_copies;
 mod source;
 mod survey;
 mod vote;
@@ -16,6 +17,7 @@ use crate::limits::{
     GUESS_WAIT_MS, IO_BLOCKS_MAX, UNREADABLE_WAIT_MS, VOTE_WINDOW_BLOCKS, VOTES_MAX,
     VOTES_QUEUED_MAX,
 };
+use kept_copies::KeptCopies;
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Lba, Moment};
 use slice::recovery::INSPECT_BLOCKS_MAX;
@@ -37,6 +39,7 @@ pub(in crate::core) struct Reconcile {
     postponed: BlockSet,
     /// The blocks whose vote needs a store that is missing or cannot read them (rule Q4).
     deferred: BlockSet,
+    pub(in crate::core) kept: KeptCopies,
     /// The blocks that have restarted the wait, because several devices fail to read them (rule C2).
     unreadable: BlockSet,
     /// When the last of them was added.
@@ -109,12 +112,15 @@ impl Reconcile {
         blocks
     }
 
-    /// Returns whether a resilver may start: either nothing needs reconciliation, or it waits only for the locks of
-    /// writes that may themselves be waiting for a resilver.
-    pub(in crate::core) fn allows_resilver(&self) -> bool {
-        self.todo.is_empty()
-            && self.deferred.is_empty()
-            && self.count(Stage::BehindWrite) == self.votes.len()
+    /// Returns whether nothing needs reconciliation, or it waits only for the locks of writes that may themselves be
+    /// waiting for a resilver.
+    pub(in crate::core) fn awaits_only_writes(&self) -> bool {
+        self.deferred.is_empty() && self.is_idle()
+    }
+
+    /// Like `awaits_only_writes`, but blocks may be deferred.
+    fn is_idle(&self) -> bool {
+        self.todo.is_empty() && self.count(Stage::BehindWrite) == self.votes.len()
     }
 
     fn count(&self, stage: Stage) -> usize {
@@ -144,6 +150,7 @@ impl Reconcile {
             self.postponed.remove(range);
             self.deferred.remove(range);
             self.unreadable.remove(range);
+            self.kept.on_overwritten(range);
             self.forget_failed(range);
             step.wake_waiting |= was_deferred || self.todo.is_empty();
         }
@@ -274,7 +281,8 @@ impl Replicator {
         let resilver_waits_until = self.time_resilver_wait();
         let is_overdue = !self.reconcile.may_wait(step.now)
             && self.reconcile.device_wait_end(step.now).is_none()
-            && self.are_all_blocks_needed();
+            && self.are_all_blocks_needed()
+            && (self.reconcile.deferred.is_empty() || self.is_blocked_by_deferred());
         if is_overdue || self.reconcile.retry_at.is_some_and(|at| at <= step.now) {
             self.reconcile.retry_deferred();
         }
@@ -305,7 +313,15 @@ impl Replicator {
     }
 
     fn has_store_to_resilver(&self) -> bool {
-        !self.replicas.open(self.out_of_sync()).is_empty()
+        !self.stores_to_resilver().is_empty()
+    }
+
+    fn stores_to_resilver(&self) -> Members {
+        self.replicas.open(self.out_of_sync())
+    }
+
+    pub(in crate::core) fn reconcile_allows_resilver(&self) -> bool {
+        self.reconcile.is_idle() && !self.is_blocked_by_deferred()
     }
 
     /// Discards the wait of a resilver whose store has been offline for a full wait. The next store starts a new one.
@@ -434,6 +450,7 @@ impl Replicator {
     /// Records the blocks that are not yet reconciled as missed by a store that receives no writes.
     pub(in crate::core) fn note_unreconciled(&mut self, at: Position) {
         self.reconcile.failed.remove(&at);
+        self.reconcile.kept.forget_store(at);
         if !self.reconcile.is_empty() {
             let missed = &mut self.replicas[at].missed;
             missed.insert_changed(at, self.reconcile.undecided(), &self.layout);

@@ -69,6 +69,8 @@ pub(in crate::core) struct Resilver {
     pub(in crate::core) snapshot: Option<Generation>,
     /// That snapshot has changed by other means than a host write, so the resilver must restart.
     outdated: bool,
+    /// The target joins with doubtful blocks, so its slice was only stamped (rule Q6).
+    stays_unchecked: bool,
     blocks_missed: u64,
 }
 
@@ -191,7 +193,7 @@ impl Replicator {
         self.membership.is_settled()
             && self.replicas.usable(isr) == isr
             && isr.iter().all(is_source)
-            && self.reconcile.allows_resilver()
+            && self.reconcile_allows_resilver()
             && self
                 .snapshots
                 .allows_resilver(now, self.config.snapshot_stuck_ms)
@@ -242,6 +244,7 @@ impl Replicator {
             held: Vec::new(),
             snapshot,
             outdated: false,
+            stays_unchecked: false,
             blocks_missed: 0,
         });
         step.trace(TraceEvent::StartRs { store });
@@ -452,6 +455,7 @@ impl Replicator {
     fn copy_more(&mut self, step: &mut Step) {
         self.drop_obsolete_copies(step);
         let at = self.resilver_mut().target;
+        self.skip_kept_copies(at);
         let has_refused = !self.replicas[at].missed.refused.is_empty();
         if has_refused && !self.may_free_space_on(at) {
             return self.abort_resilver(step);
@@ -527,7 +531,12 @@ impl Replicator {
         // This stamp does not name the target, so the target cannot vouch for its own membership.
         let stamp = self.membership.stamp(self.layout.occupied());
         self.replicas[target].stamp_with(stamp);
-        let what = Command::CompleteSlice(stamp);
+        let stays_unchecked = self.has_kept_copies(target);
+        self.resilver_mut().stays_unchecked = stays_unchecked;
+        let what = match stays_unchecked {
+            true => Command::Stamp(stamp),
+            false => Command::CompleteSlice(stamp),
+        };
         self.ask_resilver(target, ResilverStep::Complete, what, step);
     }
 
@@ -597,7 +606,9 @@ impl Replicator {
     /// Asks metad to add the target, which now has all data, to the in-sync set. Model: `Join`.
     fn join(&mut self, step: &mut Step) {
         let target = self.resilver_mut().target;
-        self.replicas[target].complete();
+        if !self.resilver_mut().stays_unchecked {
+            self.replicas[target].complete();
+        }
         if self.back_to_copying(step) {
             return;
         }
@@ -685,6 +696,7 @@ impl Replicator {
         self.copies.note_failed_attempt();
         self.digest_check.forget();
         let at = rs.target;
+        self.reconcile.kept.on_resilver_aborted(at);
         let missed = &mut self.replicas[at].missed;
         missed.todo.merge(&std::mem::take(&mut missed.undecided));
         if !missed.refused.is_empty() {

@@ -1,4 +1,5 @@
 //! Passes the blocks that crash peers may have lost from one client to the next, through the store (rule I5).
+//! The store also names the blocks that its earlier peers still hold (rule I8).
 //!
 //! This is a step in opening a session. It therefore precedes any flush, removal or takeover that relies on the store.
 //!
@@ -8,15 +9,20 @@ use super::{Replica, Session};
 use crate::core::{Command, Members, Position, Replicator, SessionStep, Step};
 use shardmap::dirty::BlockSet;
 use shardmap::units::Lba;
-use slice::recovery::UnflushedBlocks;
+use slice::recovery::{PeerBlocks, UnflushedBlocks};
 
 impl Replica {
     /// Returns those of the store's crash peers that may have lost the last write to a block.
     pub(in crate::core) fn maybe_stale_peers(&self, block: Lba) -> Members {
-        match self.unflushed_on_peers.contains(block) {
+        match self.peer_blocks.unflushed.contains(block) {
             true => self.status.crash_peers,
             false => Members::EMPTY,
         }
+    }
+
+    /// Returns the command that reads the undecided blocks, if the store can have any.
+    fn read_undecided(&self) -> Option<Command> {
+        (!self.status.earlier_peers.is_empty()).then_some(Command::ReadUnflushed)
     }
 }
 
@@ -24,6 +30,7 @@ impl Replicator {
     /// Reads the blocks from a member that names crash peers. An unchecked member that names none has crashed under
     /// this client, and is told the blocks. A suspect is not, because the client never relies on it.
     pub(super) fn exchange_unflushed(&mut self, at: Position, step: &mut Step) {
+        self.replicas[at].peer_blocks = PeerBlocks::default();
         let replica = &self.replicas[at];
         let has_doubts = replica.status.tracks_blocks && replica.status.unchecked;
         let what = if !has_doubts || !self.membership.may_be_member(at) {
@@ -34,6 +41,7 @@ impl Replicator {
             let blocks = self.unflushed_on(replica.status.stamp_isr.without(at));
             (!replica.suspect && !blocks.is_empty())
                 .then(|| Command::SetUnflushed(UnflushedBlocks::covering(&blocks)))
+                .or_else(|| replica.read_undecided())
         };
         let Some(what) = what else {
             return self.learn_marks(at, step);
@@ -46,12 +54,15 @@ impl Replicator {
     pub(in crate::core) fn on_unflushed_exchanged(
         &mut self,
         at: Position,
-        found: Option<UnflushedBlocks>,
+        found: Option<PeerBlocks>,
         step: &mut Step,
     ) {
         let replica = &mut self.replicas[at];
         assert_eq!(replica.session, Session::Unflushed);
-        replica.unflushed_on_peers = found.unwrap_or_default();
+        if let (None, Some(what)) = (&found, replica.read_undecided()) {
+            return self.ask_session(at, SessionStep::Unflushed, what, step);
+        }
+        replica.peer_blocks = found.unwrap_or_default();
         self.learn_marks(at, step);
     }
 

@@ -1,5 +1,6 @@
 //! Tests of the vote on blocks that may differ or are doubtful (rules Q1 to Q4 and C1 to C3).
 
+mod late_peers;
 mod surviving_client;
 
 use super::cluster::{Cluster, NEW, NEWER, OLD};

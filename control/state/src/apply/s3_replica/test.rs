@@ -430,13 +430,24 @@ fn fsck_finds_s3_slices_without_a_backup() {
 }
 
 fn report_guess(it: &mut TestCluster) {
+    report_guess_in(volume_of(it).head, it);
+}
+
+fn report_guess_in(oldest: Generation, it: &mut TestCluster) {
     let (_, _, nsid) = volume_of(it).slices_by_slot().next().unwrap();
     let ranges = vec![GuessedRange {
         start: 7,
         blocks: 1,
         is_approximate: false,
     }];
-    let reply = it.run(change(VOL, VolumeChange::ReportGuesses { nsid, ranges }));
+    let reply = it.run(change(
+        VOL,
+        VolumeChange::ReportGuesses {
+            nsid,
+            ranges,
+            oldest,
+        },
+    ));
     assert!(matches!(reply, Reply::GuessesRecorded(_)), "{reply:?}");
 }
 
@@ -449,7 +460,16 @@ fn awaits_full_backup(it: &TestCluster) -> bool {
 }
 
 #[test]
-fn a_guess_requires_a_full_backup_only_until_the_s3_slices_are_in_sync() {
+fn a_guess_in_a_snapshot_requires_a_full_backup_even_if_it_is_reported_after_the_join() {
+    let mut it = TestCluster::awaiting_backup(2);
+    let snapshot = it.back_up(VOL);
+    it.settle(&PlanInput::default());
+    report_guess_in(snapshot, &mut it);
+    assert!(awaits_full_backup(&it));
+}
+
+#[test]
+fn a_guess_in_the_head_requires_a_full_backup_only_until_the_s3_slices_are_in_sync() {
     let mut it = TestCluster::awaiting_backup(2);
     it.back_up(VOL);
     report_guess(&mut it);

@@ -223,6 +223,7 @@ impl Recorder {
         self.change_data(VolumeChange::ReportGuesses {
             nsid,
             ranges: ranges.into(),
+            oldest: Generation(0),
         });
         self.succeed(requests::snapshot(&[DATA], "base"));
         self.complete_snapshot(1);

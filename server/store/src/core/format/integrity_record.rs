@@ -1,10 +1,10 @@
-//! The format of a slice's integrity record, which lists its guessed and its corrupt blocks and its removed crash peers,
-//! and counts the losses of its flatten. The record is a part of the slice's page, and a journal entry replaces it as a
-//! whole. Bytes that are all zero are an empty record.
+//! The format of a slice's integrity record, which lists its guessed, corrupt and undecided blocks and its removed crash
+//! peers, and counts the losses of its flatten. The record is a part of the slice's page, and a journal entry replaces
+//! it as a whole. Bytes that are all zero are an empty record.
 
 use super::Corrupt;
 use super::checksum_changes::BlockChecksum;
-use shardmap::units::{Generation, Lba};
+use shardmap::units::{BlockRange, Blocks, Generation, Lba};
 use slice::Members;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -15,13 +15,18 @@ pub const GUESSED_RUNS_MAX: usize = 128;
 /// The limit on a slice's unreported and retained runs together. The retained ones are merged to fit.
 pub const ALL_GUESSED_RUNS_MAX: usize = GUESSED_RUNS_MAX + 8;
 pub const CORRUPT_BLOCKS_MAX: usize = 64;
+/// The undecided runs that fit into a record without guesses and corrupt blocks.
+pub const UNDECIDED_RUNS_MAX: usize = 440;
+/// The bits for the length of an undecided run. Its first block takes the others of a u64.
+const UNDECIDED_LENGTH_BITS: u32 = 16;
+pub const UNDECIDED_RUN_BLOCKS_MAX: u32 = (1 << UNDECIDED_LENGTH_BITS) - 1;
 /// The slice was unchecked at the last clean stop.
 const STOPPED_UNCHECKED: u32 = 1;
 /// The removed crash peers follow the arrays.
 const HAS_REMOVED_PEERS: u32 = 2;
 /// The number of filled blocks follows.
 const HAS_BLOCKS_FILLED: u32 = 4;
-/// The retained guesses come last.
+/// The retained guesses follow.
 const HAS_RETAINED_GUESSES: u32 = 8;
 const KNOWN_FLAGS: u32 =
     STOPPED_UNCHECKED | HAS_REMOVED_PEERS | HAS_BLOCKS_FILLED | HAS_RETAINED_GUESSES;
@@ -56,6 +61,9 @@ pub struct IntegrityRecord {
     /// The number of blocks that the slice's flatten has recorded as lost only with the filler.
     pub blocks_filled: u64,
     pub retained_guesses: Option<RetainedGuesses>,
+    /// The undecided blocks (rule I8). They have no flag and come last, where release 0.4 ignores them. The runs that do
+    /// not fit are left out, which is safe.
+    pub undecided: Vec<BlockRange>,
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -92,12 +100,14 @@ const BYTES_MAX: usize = size_of::<RawHead>()
     + size_of::<RawRetained>()
     + ALL_GUESSED_RUNS_MAX * size_of::<RawGuess>()
     + CORRUPT_BLOCKS_MAX * size_of::<RawCorrupt>()
-    + 2 * size_of::<U64>();
+    + 2 * size_of::<U64>()
+    + size_of::<U16>();
 const _: () = assert!(PAGE_RANGE.start + BYTES_MAX <= PAGE_RANGE.end);
 
 impl IntegrityRecord {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         assert!(self.is_within_limits());
+        let end = out.len() + PAGE_RANGE.len();
         let count = |len: usize| u16::try_from(len).expect("checked").into();
         let flags = (u32::from(self.stopped_unchecked) * STOPPED_UNCHECKED)
             | (u32::from(!self.removed_peers.is_empty()) * HAS_REMOVED_PEERS)
@@ -130,6 +140,15 @@ impl IntegrityRecord {
             out.extend_from_slice(raw.as_bytes());
             encode_runs(&retained.runs, out);
         }
+        if !self.undecided.is_empty() {
+            let free = (end - out.len() - size_of::<U16>()) / size_of::<U64>();
+            let runs = &self.undecided[..free.min(self.undecided.len())];
+            out.extend_from_slice(U16::as_bytes(&count(runs.len())));
+            for run in runs {
+                let raw = run.start().0 << UNDECIDED_LENGTH_BITS | u64::from(run.blocks().0);
+                out.extend_from_slice(U64::new(raw).as_bytes());
+            }
+        }
     }
 
     fn is_within_limits(&self) -> bool {
@@ -151,7 +170,7 @@ impl IntegrityRecord {
             .map_err(|_| Corrupt::Length)?;
         let (removed_peers, rest) = take_optional(flags & HAS_REMOVED_PEERS != 0, rest)?;
         let (blocks_filled, rest) = take_optional(flags & HAS_BLOCKS_FILLED != 0, rest)?;
-        let retained_guesses = (flags & HAS_RETAINED_GUESSES != 0).then(|| decode_retained(rest));
+        let (retained_guesses, rest) = take_retained(flags & HAS_RETAINED_GUESSES != 0, rest)?;
         let corrupt = corrupt.iter().map(|raw| BlockChecksum {
             block: raw.block.get(),
             checksum: raw.checksum.get(),
@@ -162,7 +181,8 @@ impl IntegrityRecord {
             corrupt: corrupt.collect(),
             removed_peers: Members(removed_peers),
             blocks_filled,
-            retained_guesses: retained_guesses.transpose()?,
+            retained_guesses,
+            undecided: decode_undecided(rest)?,
         };
         record
             .is_within_limits()
@@ -198,13 +218,38 @@ fn take_runs(count: U16, bytes: &[u8]) -> Result<(Vec<GuessedRun>, &[u8]), Corru
     Ok((runs.collect(), rest))
 }
 
-fn decode_retained(bytes: &[u8]) -> Result<RetainedGuesses, Corrupt> {
+fn take_retained(
+    is_present: bool,
+    bytes: &[u8],
+) -> Result<(Option<RetainedGuesses>, &[u8]), Corrupt> {
+    if !is_present {
+        return Ok((None, bytes));
+    }
     let (raw, rest) = RawRetained::ref_from_prefix(bytes).map_err(|_| Corrupt::Length)?;
-    let (runs, _) = take_runs(raw.runs, rest)?;
-    Ok(RetainedGuesses {
-        recorded_index: raw.recorded_index.get(),
-        runs,
-    })
+    let (runs, rest) = take_runs(raw.runs, rest)?;
+    let recorded_index = raw.recorded_index.get();
+    Ok((
+        Some(RetainedGuesses {
+            recorded_index,
+            runs,
+        }),
+        rest,
+    ))
+}
+
+fn decode_undecided(bytes: &[u8]) -> Result<Vec<BlockRange>, Corrupt> {
+    let Ok((count, rest)) = U16::read_from_prefix(bytes) else {
+        return Ok(Vec::new());
+    };
+    let (runs, _) =
+        <[U64]>::ref_from_prefix_with_elems(rest, count.into()).map_err(|_| Corrupt::Length)?;
+    let decode = |raw: &U64| {
+        let blocks = u32::try_from(raw.get() & u64::from(UNDECIDED_RUN_BLOCKS_MAX)).ok()?;
+        BlockRange::new(Lba(raw.get() >> UNDECIDED_LENGTH_BITS), Blocks(blocks))
+    };
+    runs.iter()
+        .map(|raw| decode(raw).ok_or(Corrupt::Value))
+        .collect()
 }
 
 /// Returns a field that is 0 if it is absent, and the bytes after it.
@@ -214,4 +259,35 @@ fn take_optional(is_present: bool, bytes: &[u8]) -> Result<(u64, &[u8]), Corrupt
     }
     let (value, rest) = U64::read_from_prefix(bytes).map_err(|_| Corrupt::Length)?;
     Ok((value.get(), rest))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn undecided_runs_make_way_for_guesses() {
+        let (generation, start, blocks) = (Generation(1), Lba(0), 1);
+        let run = |nth: u64| BlockRange::new(Lba(nth << 33), Blocks(UNDECIDED_RUN_BLOCKS_MAX));
+        for (guesses, kept) in [(0, UNDECIDED_RUNS_MAX), (GUESSED_RUNS_MAX, 125)] {
+            let mut record = IntegrityRecord {
+                guesses: vec![
+                    GuessedRun {
+                        generation,
+                        start,
+                        blocks
+                    };
+                    guesses
+                ],
+                removed_peers: Members(6),
+                undecided: (0..UNDECIDED_RUNS_MAX as u64).filter_map(run).collect(),
+                ..IntegrityRecord::default()
+            };
+            let mut bytes = Vec::new();
+            record.encode(&mut bytes);
+            assert!(bytes.len() <= PAGE_RANGE.len());
+            record.undecided.truncate(kept);
+            assert_eq!(IntegrityRecord::decode(&bytes), Ok(record));
+        }
+    }
 }

@@ -20,6 +20,8 @@ const CLEAN: u16 = 1;
 const UNTRUSTED_CHECKSUMS: u16 = 2;
 /// Flag: every present block has had a checksum. It applies only with the checksum journal.
 const ALL_CHECKSUMMED: u16 = 4;
+/// Flag: the lists of undecided blocks are current. Release 0.4 ignores them, and clears this flag when it opens a store.
+const UNDECIDED_CURRENT: u16 = 0x100;
 /// Feature: the device has checksum blocks.
 const CHECKSUMS: u64 = 1;
 /// Feature: the failed-block list is not empty. The bit is cleared again when the list becomes empty.
@@ -126,6 +128,8 @@ pub struct Superblock {
     pub untrusted_checksums: bool,
     /// Every present block has had a checksum, so an unknown one is lost.
     pub all_checksummed: bool,
+    /// The lists of undecided blocks have seen every write (rule I8).
+    pub undecided_current: bool,
     /// The current incarnation.
     pub incarnation: u64,
     /// The last incarnation that began after an unclean stop.
@@ -173,6 +177,7 @@ impl Superblock {
             clean: true,
             untrusted_checksums: false,
             all_checksummed: false,
+            undecided_current: false,
             incarnation: 1,
             lost_at: 0,
             checkpoint: 0,
@@ -228,6 +233,7 @@ impl Superblock {
             checksum: 0.into(),
             version: VERSION.into(),
             flags: ((u16::from(self.clean) * CLEAN)
+                | (u16::from(self.undecided_current) * UNDECIDED_CURRENT)
                 | (u16::from(self.all_checksummed) * ALL_CHECKSUMMED)
                 | (u16::from(self.untrusted_checksums) * UNTRUSTED_CHECKSUMS))
                 .into(),
@@ -320,6 +326,7 @@ impl Superblock {
             clean: raw.flags.get() & CLEAN != 0,
             all_checksummed: raw.flags.get() & ALL_CHECKSUMMED != 0,
             untrusted_checksums: raw.flags.get() & UNTRUSTED_CHECKSUMS != 0,
+            undecided_current: raw.flags.get() & UNDECIDED_CURRENT != 0,
             incarnation: raw.incarnation.get(),
             lost_at: raw.lost_at.get(),
             checkpoint: raw.checkpoint.get(),

@@ -1,5 +1,7 @@
 //! Tests of the states of blocks after a crash, of Inspect and Confirm, and of lost checksums (rules I1 to I6).
 
+mod undecided;
+
 use super::checksums::{corrupt_block, scrub_pass, snapshot, unmark, until_copying, world};
 use super::device::BLOCK;
 use super::world::{
@@ -16,7 +18,7 @@ use slice::Members;
 use slice::recovery::BlockState::{
     self, ChecksumLost, Corrupt, Doubtful, Proven, Unreadable, Unverified, Unwritten,
 };
-use slice::recovery::{Confirmation, UnflushedBlocks};
+use slice::recovery::{Confirmation, PeerBlocks, UnflushedBlocks};
 
 const HEAD: Generation = Generation(0);
 const SETTLE: Command = Command::Settle { all_in_sync: true };
@@ -342,7 +344,10 @@ fn crash_peers_outlast_a_stamp_and_the_return_of_the_old_client() {
     assert_eq!(status(&world).crash_peers, Members(0b011));
     assert_eq!(
         world.ok(1, Command::ReadUnflushed),
-        Response::Unflushed(unflushed(1))
+        Response::Unflushed(PeerBlocks {
+            unflushed: unflushed(1),
+            undecided: Vec::new()
+        })
     );
 }
 

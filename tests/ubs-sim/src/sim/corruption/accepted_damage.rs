@@ -1,7 +1,9 @@
 //! The wrong contents that stores have legally accepted, and that reads may therefore return.
 
+use control_state::GuessedRange;
 use reactor::sim::SECTOR_BYTES;
-use std::collections::BTreeMap;
+use shardmap::units::VolumeId;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 pub(crate) struct Guesses {
@@ -9,6 +11,12 @@ pub(crate) struct Guesses {
     pub(super) wrong: BTreeMap<u64, Vec<[u8; 4096]>>,
     /// The number of guesses, including the right ones.
     pub(crate) count: u64,
+    /// The checksums of all guesses of each block of a volume.
+    pub(super) checksums: BTreeMap<(VolumeId, u64), Vec<u32>>,
+    /// Each version of a list that a host has received.
+    pub(super) tracked: BTreeMap<(VolumeId, u64), Vec<GuessedRange>>,
+    /// The blocks that a host has reported as overwritten.
+    pub(super) overwritten: BTreeSet<(VolumeId, u64)>,
 }
 
 impl Guesses {

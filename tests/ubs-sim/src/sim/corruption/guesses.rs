@@ -26,6 +26,16 @@ impl Sim {
         {
             return self.note_guess_in_leftover(block);
         }
+        if let StoreAction::Accepted(block) = command.action
+            && block.is_guess
+        {
+            let key = (block.location.volume, block.location.lba.0);
+            self.guesses
+                .checksums
+                .entry(key)
+                .or_default()
+                .push(block.checksum);
+        }
         let store = self.metad.state.slices.get(&nsid).map(|it| it.store);
         let Some(bay) = store.and_then(|store| self.find_bay(store.real_id())) else {
             return; // the slice has been deleted
@@ -187,7 +197,8 @@ impl Sim {
             || self.metad_lists_guess(copy.nsid, copy.block)
     }
 
-    /// Checks that metad lists every guess that a store has, even if metad was restored since the report (rule Q5).
+    /// Checks that metad lists every guess that a store has and that was not replaced, even if metad was restored since
+    /// the report (rules Q5 and Q7).
     pub(crate) fn check_guesses_are_listed(&mut self) {
         self.wait_for(REPORT_S, "metad lists the guesses of all stores", |sim| {
             let state = &sim.metad.state;
@@ -202,7 +213,9 @@ impl Sim {
                 // An approximate run also covers other blocks, but it begins and ends with guessed ones.
                 let runs = sim.guesses_in_store(*nsid).into_iter();
                 let mut ends = runs.flat_map(|run| [run.start.0, run.start.0 + run.blocks - 1]);
-                ends.all(|block| sim.metad_lists_guess(*nsid, block))
+                ends.all(|block| {
+                    sim.metad_lists_guess(*nsid, block) || sim.is_guess_replaced(*nsid, block)
+                })
             })
         });
     }

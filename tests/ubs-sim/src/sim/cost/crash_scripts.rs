@@ -42,6 +42,7 @@ impl Sim {
                     self.require_recovery(0)?;
                     self.run_for(SETTLED_S);
                 }
+                self.boot_minutes_apart(bay, block)?;
                 self.boot_beside_unproven_peers(bay, block)
             }
             CrashScript::StaleReplica => self.crash_beside_stale_replicas(bay, block),
@@ -115,9 +116,48 @@ impl Sim {
                 let ranges = sim.main_volume().guesses.ranges.iter();
                 ranges.map(|it| (it.start, it.blocks)).eq([(block, 1)])
             })?;
-            self.fill(block..block + 1)?;
+            self.overwrite_only_guess(block)?;
         }
         self.require_recovery(has_one_peer.into())
+    }
+
+    /// Rule Q7: a write to another block leaves the list as it is, and a write to the guessed one empties it.
+    fn overwrite_only_guess(&mut self, block: u64) -> Option<()> {
+        let listed = |sim: &Self| sim.main_volume().guesses.ranges.len() as u64;
+        self.run_for(SETTLED_S);
+        self.fill(block + 1..block + 2)?;
+        self.run_for(SETTLED_S);
+        self.require_at_least("listed guesses", listed(self), 1)?;
+        self.change_blocks(WRITE, &[block])?;
+        self.wait_until("the guess has left the list", |sim| listed(sim) == 0)
+    }
+
+    /// Rules I8 and Q6: the last write is corrupt on the first server, which crashes again. The second joins it long
+    /// before the third boots.
+    fn boot_minutes_apart(&mut self, first: Bay, block: u64) -> Option<()> {
+        let [second, _] = self.other_members(first)[..] else {
+            return Some(());
+        };
+        let copy = self.copy_on(first, block);
+        self.fill(block..block + 1)?;
+        self.cut_all_power();
+        self.corrupt_page(first, Area::Data, copy.offset_bytes);
+        for crashes_again in [true, false] {
+            self.boot_server(first.server);
+            self.boot_host(0);
+            self.run_requests(Kind::Read, &[(block + 2, block + 3)])?;
+            self.run_for(20);
+            if crashes_again {
+                self.cut_all_power();
+            }
+        }
+        self.boot_server(second.server);
+        self.run_for(60);
+        self.wait_until("the second store has joined", |sim| sim.is_in_sync(second))?;
+        self.boot_all_servers()?;
+        self.require_recovery(0)?;
+        self.run_for(SETTLED_S);
+        Some(())
     }
 
     /// Rules I5 and Q3: the first server to boot has a corrupt block, which the application reads.

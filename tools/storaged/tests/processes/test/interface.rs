@@ -480,6 +480,7 @@ fn documents_of_guesses_limits_and_migrations_have_all_keys() {
         .await;
         let volume = it.metad.one_until("data", "listed", |_| true).await;
         let guess = VolumeChange::ReportGuesses {
+            oldest: shardmap::units::Generation(0),
             nsid: volume.slices[0].nsid,
             ranges: vec![GuessedRange {
                 start: 5,

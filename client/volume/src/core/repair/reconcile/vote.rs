@@ -54,6 +54,8 @@ struct Plan {
     /// The first block that keeps different versions, and the number of such blocks.
     left_undecided: Option<(Lba, u32)>,
     deferred: BlockSet,
+    /// The deferred blocks that the resilvers skip (rule Q6).
+    kept: BlockSet,
     /// The deferred blocks that restart the wait, and those whose reads fail (rule C2).
     unreadable: BlockSet,
     conflicts: BlockSet,
@@ -90,6 +92,15 @@ impl Plan {
                 is_guess,
             });
         }
+    }
+
+    fn defer(&mut self, block: BlockRange, ballot: &Ballot, voters: &Voters, restarts_wait: bool) {
+        if restarts_wait {
+            self.unreadable.insert(block);
+        } else if !voters.may_wait && ballot.in_state(BlockState::Unreadable).is_empty() {
+            self.readable.insert(block);
+        }
+        self.deferred.insert(block);
     }
 
     /// Plans a block that no member can read.
@@ -339,6 +350,7 @@ impl Reconcile {
     /// Discards the answers of a store whose session has ended.
     pub(in crate::core) fn forget_answers(&mut self, at: Position) {
         self.survey.cancel();
+        self.kept.forget_store(at);
         for round in self.votes.values_mut().map(|vote| &mut vote.round) {
             if let Some(plan) = round.plan.as_mut().filter(|_| round.asked.has(at)) {
                 plan.is_outdated = true;
@@ -528,7 +540,7 @@ impl Replicator {
                 .collect(),
             may_wait: self.reconcile.may_wait(self.now),
             device_wait_end: self.reconcile.device_wait_end(self.now),
-            is_needed: vote.is_wanted || self.are_all_blocks_needed(),
+            is_needed: false,
             must_finish: self.are_all_blocks_needed(),
             is_draining: self.snapshots.draining().is_some(),
         }
@@ -551,8 +563,13 @@ impl Replicator {
             if doubters.has(at) {
                 earlier = earlier.or(replica.status().earlier_peers);
                 peers.all = peers.all.or(replica.status().crash_peers);
+                if replica.peer_blocks.is_undecided(block.start()) {
+                    peers.all = peers.all.or(replica.status().earlier_peers);
+                }
                 let maybe_stale = replica.maybe_stale_peers(block.start());
                 peers.maybe_stale = peers.maybe_stale.or(maybe_stale);
+            } else if self.is_kept_by_target(at, block) {
+                peers.all.insert(at);
             } else if let Some(former) = &replica.former_member
                 && former.has_received(block, generation)
             {
@@ -562,7 +579,7 @@ impl Replicator {
                 }
             }
         }
-        // The peers of an earlier crash may have missed any write since then.
+        // The peers of an earlier crash may have missed a write to any other block.
         peers.maybe_stale = peers.maybe_stale.or(earlier.minus(peers.all));
         // A store completes a snapshot only with all its data, and no resilver would give it a guess afterwards.
         let open = self.replicas.open(self.layout.replica_set(block));
@@ -600,19 +617,18 @@ impl Replicator {
             }
             let doubters = ballot.in_state(BlockState::Doubtful).and(members);
             let peers = self.crash_peers(doubters, block, vote.generation);
+            let may_keep = self.may_keep_copies(block, &ballot, &voters, peers);
+            voters.is_needed = vote.is_wanted || voters.must_finish && !may_keep;
             let untried = vote.untried_source(&voters, block);
             let is_retry = self.reconcile.unreadable.intersects(block);
             let (source, is_guess) = match (ballot.choose(&voters, peers, is_retry), untried) {
                 (Choice::Source { at, is_guess }, _) => (at, is_guess),
                 (Choice::Ask(peers), _) => return Err(Undecided::Ask(peers)),
                 (Choice::Defer { restarts_wait }, _) => {
-                    if restarts_wait {
-                        plan.unreadable.insert(block);
-                    } else if !voters.may_wait && ballot.in_state(BlockState::Unreadable).is_empty()
-                    {
-                        plan.readable.insert(block);
+                    plan.defer(block, &ballot, &voters, restarts_wait);
+                    if may_keep {
+                        plan.kept.insert(block);
                     }
-                    plan.deferred.insert(block);
                     plan.awaited = plan.awaited.or(peers.all.and(voters.missing));
                     continue;
                 }
@@ -694,6 +710,7 @@ impl Replicator {
         if !vote.is_wanted {
             self.reconcile.is_sparse = vote.is_sparse();
         }
+        self.update_kept_copies(self.reconcile.votes[&id].range, &plan.kept, &plan.deferred);
         if !plan.chunks.is_empty() || !plan.guessed.is_empty() {
             self.invalidate_resilver(generation, step);
             self.invalidate_catch_up(generation);

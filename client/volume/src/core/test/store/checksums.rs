@@ -2,8 +2,8 @@
 
 use super::{Cell, FakeStore, Release, blocks, region_of};
 use crate::core::{Answer, Fault, Members};
-use shardmap::units::{BlockRange, Epoch, Generation};
-use slice::recovery::{BlockReport, BlockState, Confirmation, UnflushedBlocks};
+use shardmap::units::{BlockRange, Epoch, Generation, Lba};
+use slice::recovery::{BlockReport, BlockState, Confirmation, PeerBlocks, UnflushedBlocks};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the value that the host wrote. Corruption changes only the upper half of a value.
@@ -36,12 +36,15 @@ pub(super) struct Checksums {
     pub(super) earlier_peers: Members,
     crash_epoch: Epoch,
     unflushed: Option<UnflushedBlocks>,
+    /// Rule I8.
+    undecided: BTreeSet<u64>,
 }
 
 impl Checksums {
     pub(super) fn on_write(&mut self, cell: Cell, value: u64) {
         self.pending.insert(cell, checksum(cell.0, value));
         self.found.remove(&cell);
+        self.undecided.remove(&cell.0);
         self.end_doubt(|other| other == cell);
     }
 
@@ -63,6 +66,7 @@ impl Checksums {
         (self.unchecked, self.crash_peers) = (None, Members::EMPTY);
         (self.removed_peers, self.earlier_peers) = (Members::EMPTY, Members::EMPTY);
         self.unflushed = None;
+        self.undecided.clear();
     }
 
     pub(super) fn on_stamp(&mut self, isr: Members) {
@@ -77,6 +81,7 @@ impl Checksums {
     }
 
     pub(super) fn set_unflushed(&mut self, epoch: Epoch, blocks: &UnflushedBlocks) -> Answer {
+        self.undecided.retain(|block| !blocks.contains(Lba(*block)));
         if epoch == self.crash_epoch {
             self.unflushed.get_or_insert_with(|| blocks.clone());
         }
@@ -84,7 +89,26 @@ impl Checksums {
     }
 
     pub(super) fn read_unflushed(&self) -> Answer {
-        Answer::Unflushed(self.unflushed.clone().unwrap_or_default())
+        Answer::Unflushed(PeerBlocks {
+            unflushed: self.unflushed.clone().unwrap_or_default(),
+            undecided: self.undecided.iter().map(|it| *it..it + 1).collect(),
+        })
+    }
+
+    fn on_inspected(&mut self, block: u64, state: BlockState, writes_only_head: bool) {
+        if state == BlockState::Proven {
+            self.undecided.remove(&block);
+        } else if state == BlockState::Doubtful
+            && writes_only_head
+            && !self.removed_peers.is_empty()
+            && self.crash_peers.covers(self.earlier_peers)
+            && self
+                .unflushed
+                .as_ref()
+                .is_none_or(|it| !it.contains(Lba(block)))
+        {
+            self.undecided.insert(block);
+        }
     }
 
     /// Forgets the cells up to a generation, which a backup replaces.
@@ -123,6 +147,7 @@ impl FakeStore {
         let sums = &mut self.checksums;
         let removed_peers = sums.removed_peers;
         sums.pending.clear();
+        let undecided = std::mem::take(&mut sums.undecided);
         sums.end_unchecked();
         let is_marked = |cell: &Cell| self.marks.contains_key(&region_of(cell.0));
         if self.release != Release::Current {
@@ -142,6 +167,7 @@ impl FakeStore {
             );
             (sums.crash_peers, sums.crash_epoch) = (self.stamp.1, self.epoch);
             (sums.removed_peers, sums.earlier_peers) = (removed_peers, removed_peers);
+            sums.undecided = undecided;
         }
     }
 
@@ -207,6 +233,8 @@ impl FakeStore {
         let report = |block| {
             let cell = self.own_cell(block, generation);
             let state = self.verify(cell);
+            let writes_only_head = !self.incomplete && self.generations.pending().is_none();
+            self.checksums.on_inspected(block, state, writes_only_head);
             let (checksum, digest) = match self.content(cell).filter(|_| state.has_digest()) {
                 Some(value) => (checksum(block, value), !value),
                 None if state == BlockState::Unreadable => (0, 0),
@@ -228,6 +256,7 @@ impl FakeStore {
     ) -> Result<Answer, Fault> {
         let generation = self.readable(generation)?;
         for block in blocks {
+            self.checksums.undecided.remove(&block.lba.0);
             let cell = self.visible(block.lba.0, generation);
             let Some(cell) = cell.filter(|cell| self.state_of(*cell) == BlockState::Doubtful)
             else {

@@ -230,6 +230,7 @@ impl World {
             | TraceEvent::ConnBreak { .. }
             | TraceEvent::ViewSource { .. }
             | TraceEvent::ReadyToExit { .. }
+            | TraceEvent::Synced(_)
             | TraceEvent::Join { .. }
             | TraceEvent::Learn { .. }
             | TraceEvent::Stamp { .. }

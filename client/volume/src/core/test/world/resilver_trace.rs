@@ -245,6 +245,7 @@ impl World {
             | TraceEvent::AwaitsStore { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::ReadyToExit { .. }
+            | TraceEvent::Synced(_)
             | TraceEvent::Lost { .. }
             | TraceEvent::HeadBegun { .. }
             | TraceEvent::SnapshotDurable { .. }

@@ -284,6 +284,7 @@ impl World {
             | TraceEvent::Planned { .. }
             | TraceEvent::Stable
             | TraceEvent::ReadyToExit { .. }
+            | TraceEvent::Synced(_)
             | TraceEvent::Stamp { .. }
             | TraceEvent::RsFlush { .. }
             | TraceEvent::Verify { .. }
