@@ -1,6 +1,7 @@
 //! Bounds the entries that operations add to metad's log. Each command counts as one entry, also a refused one.
 //!
 //! A quiet cluster writes none. Creating or deleting a volume costs a constant number, plus one for each of its slices.
+//! The stores that change meanwhile also record their open IDs, which depends only on the time (rule Z5).
 
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
@@ -30,8 +31,11 @@ fn restore(volume: VolumeId) -> Command {
 impl Sim {
     /// Checks that the log stops growing once the cluster has recovered.
     pub(crate) fn check_log_is_quiet(&mut self) {
-        let is_quiet =
-            (0..SETTLE_PERIODS).any(|_| self.entries_during(|sim| sim.run_for(QUIET_S)) == 0);
+        let is_quiet = (0..SETTLE_PERIODS).any(|_| {
+            let before = self.metad.index;
+            self.run_for(QUIET_S);
+            self.metad.index == before
+        });
         if !is_quiet {
             self.fail("the log keeps growing in a quiet cluster".into());
         }
@@ -69,10 +73,18 @@ impl Sim {
         self.rare.note(Rare::BatchDeleted);
     }
 
+    /// Checks the entries for open IDs against their own limit, and returns the number of the others.
     fn entries_during(&mut self, operation: impl FnOnce(&mut Self)) -> u64 {
-        let before = self.metad.index;
+        let (index, open_ids) = (self.metad.index, self.metad.open_id_entries);
+        let began_ns = self.world.now_ns();
         operation(self);
-        self.metad.index - before
+        let open_ids = self.metad.open_id_entries - open_ids;
+        let seconds = (self.world.now_ns() - began_ns) / 1_000_000_000;
+        // A server has a round every 5 s, and checks all its stores every 30 s.
+        let rounds = (seconds / 5 + 1) + (seconds / 30 + 1);
+        let limit = rounds * self.bays().len() as u64;
+        self.check_cost("recording open IDs", open_ids, limit);
+        self.metad.index - index - open_ids
     }
 
     fn check_cost(&mut self, what: &str, entries: u64, limit: u64) {

@@ -24,6 +24,8 @@ pub(crate) struct Metad {
     pub(crate) lossy: bool,
     pub(crate) unreachable_from: BTreeSet<Party>,
     pub(crate) index: u64,
+    /// How many of those entries record the open ID of a store.
+    pub(crate) open_id_entries: u64,
 }
 
 impl Metad {
@@ -49,6 +51,7 @@ impl Metad {
         command: Command,
     ) -> (Reply, Vec<Change>) {
         self.index += 1;
+        self.open_id_entries += u64::from(matches!(command, Command::RecordOpenId { .. }));
         let envelope = Envelope {
             level: Level::NEWEST,
             client,
