@@ -179,6 +179,7 @@ impl Step<'_> {
             self.note_unverified_revert(id, member.real_id());
         }
         self.note_reverted(id);
+        self.rewind_guesses(id, None);
         let what = "was reverted to an old image and has the last copy of some data; the writes since that image are lost";
         self.note_held(id, members, what);
     }
