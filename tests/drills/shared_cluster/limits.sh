@@ -21,6 +21,8 @@ idle_wakeups() {
     echo $(($(switches) - before))
 }
 log_index() { query '.items[0].appliedIndex' cluster status; }
+# A store that has changed records its open ID within 6 s.
+log_is_quiet() { index=$(log_index) && sleep 7 && [ "$(log_index)" = "$index" ]; }
 
 measure 2
 [ "$iops" -ge 1200 ] || { echo "needs 1200 IOPS at queue depth 1, but reaches $iops; use PROFILE=release"; exit 77; }
@@ -42,6 +44,9 @@ measure "$seconds" --iodepth=128 --rw=randrw --rwmixread=80
 check_near "IOPS of reads and writes at queue depth 128" "$iops" 1000 5
 
 say "top, and a change of the limit under load"
+ubsctl volume detach data --wait # clears the write-intent bits, which would change the store later
+uri=$(attach data)
+wait_for 180 "a quiet log" log_is_quiet
 index=$(log_index)
 start_fio change "$uri" 25 --iodepth=128
 # The burst lasts a second, and two report intervals follow.

@@ -173,7 +173,7 @@ impl MetadataBackups {
                     done = &mut work => break done,
                     () = node.applied_after(index) => {
                         index = node.applied_index();
-                        shipper.committed(self.now(), index);
+                        shipper.committed(self.now(), node.changed_index());
                         self.set_behind_since(node, shipper.behind_since());
                         if next.is_err() {
                             break None;

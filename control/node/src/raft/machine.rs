@@ -9,7 +9,7 @@ use super::history::History;
 use super::record::{self, Kind};
 use super::watchers::Watchers;
 use super::{Batch, Entry, LogId, Replies, StorageError, TypeConfig};
-use control_state::{Change, State, Woken, apply_and_wake, fsck};
+use control_state::{Change, Command, Envelope, State, Woken, apply_and_wake, fsck};
 use heed::Database;
 use heed::types::{Bytes, Str};
 use openraft::storage::{RaftStateMachine, Snapshot};
@@ -46,6 +46,8 @@ struct Mem {
     last_applied: Option<LogId>,
     membership: StoredMembership<u64, BasicNode>,
     snapshots_built: u64,
+    /// See [`Machine::changed_index`].
+    changed_index: u64,
 }
 
 #[derive(Debug)]
@@ -209,6 +211,11 @@ impl Machine {
         self.applied.subscribe()
     }
 
+    /// Returns the index of the last entry that this process has applied, not counting those that only advance open IDs.
+    pub(crate) fn changed_index(&self) -> u64 {
+        self.mem.borrow().changed_index
+    }
+
     /// Returns the channels that signal changes of each daemon's desired state.
     pub(crate) const fn watchers(&self) -> &Watchers {
         &self.watchers
@@ -252,6 +259,11 @@ impl Machine {
         let index = entry.log_id.index;
         mem.last_applied = Some(entry.log_id);
         mem.state.applied_index = index;
+        let is_advance = |it: &Envelope| advances_open_id(&mem.state, &it.command);
+        if !matches!(&entry.payload, EntryPayload::Normal(Batch(all)) if all.iter().all(is_advance))
+        {
+            mem.changed_index = index;
+        }
         match entry.payload {
             EntryPayload::Blank => Replies::default(),
             EntryPayload::Membership(membership) => {
@@ -268,6 +280,15 @@ impl Machine {
             }
         }
     }
+}
+
+/// Returns whether a command records a later open ID of the same opening, as a busy store does every few seconds.
+fn advances_open_id(state: &State, command: &Command) -> bool {
+    let Command::RecordOpenId { store, open_id } = command else {
+        return false;
+    };
+    let recorded = state.stores.get(store);
+    recorded.is_some_and(|recorded| open_id.continues(recorded.open_id))
 }
 
 /// Logs one line for each change, with the text of its event.
@@ -399,5 +420,41 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             meta: self.meta.clone(),
             snapshot: Box::new(Cursor::new(bytes)),
         })
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use control_state::ClientId;
+    use control_state::fixtures::TestCluster;
+    use openraft::CommittedLeaderId;
+    use shardmap::units::{OpenId, StoreId};
+
+    #[test]
+    fn a_new_opening_counts_as_a_change_but_an_advance_of_its_open_id_does_not() {
+        let mut mem = Mem {
+            state: TestCluster::with_servers(1).state,
+            ..Mem::default()
+        };
+        let changed = [(101, 7), (102, 7), (103, 8)].map(|(index, random): (u64, u64)| {
+            let envelope = Envelope {
+                level: mem.state.level(),
+                client: ClientId(uuid::Uuid::from_u128(77)),
+                sequence: index,
+                at_unix_ms: 0,
+                command: Command::RecordOpenId {
+                    store: StoreId(1),
+                    open_id: OpenId(index << 32 | random),
+                },
+            };
+            let entry = Entry {
+                log_id: LogId::new(CommittedLeaderId::new(1, 1), index),
+                payload: EntryPayload::Normal(Batch(vec![envelope])),
+            };
+            Machine::apply_one(&mut mem, &mut Woken::default(), entry);
+            mem.changed_index
+        });
+        assert_eq!(changed, [101, 101, 103]);
     }
 }

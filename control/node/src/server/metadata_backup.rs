@@ -53,6 +53,12 @@ impl Node {
         *self.machine.applied().borrow()
     }
 
+    /// Returns the index of the last entry that calls for a new backup. The advancing open IDs of busy stores do not,
+    /// because their backups would displace all others.
+    pub fn changed_index(&self) -> u64 {
+        self.machine.changed_index()
+    }
+
     /// Waits until this member has applied an entry after `index`.
     pub async fn applied_after(&self, index: u64) {
         let mut applied = self.machine.applied();
