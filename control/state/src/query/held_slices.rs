@@ -123,14 +123,12 @@ impl State {
         let Some(image) = report.image else {
             return true;
         };
+        let lineage = u64::from(self.lineage());
+        let was_known = (lineage == 1 || image.stamp_seq.lineage() == lineage)
+            && report.nsid.0 <= self.last_ids.nsid;
         let is_obsolete = match self.volumes.get(&report.volume) {
-            Some(volume) => volume.verified || volume.phase == Phase::Deleting,
-            None => {
-                let lineage = u64::from(self.lineage());
-                let was_known = lineage == 1 || image.epoch.lineage() == lineage;
-                was_known && report.nsid.0 <= self.last_ids.nsid
-                    || self.recovery().deleted_volumes.contains(&report.volume)
-            }
+            Some(volume) => was_known || volume.phase == Phase::Deleting,
+            None => was_known || self.recovery().deleted_volumes.contains(&report.volume),
         };
         is_obsolete && !report.has_clones
     }

@@ -299,6 +299,14 @@ fn an_unknown_clone_is_discarded_only_if_metad_has_deleted_it() {
 }
 
 #[test]
+fn a_leftover_of_a_lost_history_stays_although_its_volume_has_continued() {
+    let mut it = ring(3, 3);
+    it.run(Command::BeginLineage { lineage: 2 });
+    it.verify(VOL, &[1, 2, 3]);
+    assert_eq!(ask(&mut it, VOL, 1, |it| it.nsid = Nsid(9)), None);
+}
+
+#[test]
 fn a_verification_does_not_serve_an_image_that_lacks_a_snapshot() {
     let mut it = with_clone();
     it.run(Command::BeginLineage { lineage: 2 });
