@@ -91,7 +91,10 @@ impl Replicator {
     }
 
     pub(super) fn on_history_polled(&mut self, at: Position, history: &History, step: &mut Step) {
-        if self.replicas[at].history.on_polled(history) {
+        let replica = &mut self.replicas[at];
+        let in_flight = replica.outstanding();
+        replica.history.raise_count(history.writes, in_flight);
+        if replica.history.on_polled(history) {
             self.outdate_peers(self.layout.occupied().without(at));
         }
         if self.followed(|r| r.history.is_polling).is_empty() {

@@ -330,6 +330,8 @@ impl Replica {
 
 #[derive(Debug)]
 pub(super) struct Outstanding {
+    /// The command is a write or a zero, which the store counts (rule Z4).
+    pub(super) is_write: bool,
     pub(super) to: Position,
     session_no: u32,
     pub(super) sent_at: Moment,
@@ -461,6 +463,7 @@ impl Replicas {
         }
         replica.s3_reads += u32::from(replica.is_s3 && purpose.is_read());
         let mut sent = Outstanding {
+            is_write: matches!(what, Command::Write { .. } | Command::Zero { .. }),
             to,
             session_no: replica.session_no,
             sent_at: step.now,

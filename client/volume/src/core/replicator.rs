@@ -228,7 +228,7 @@ impl Replicator {
             Err(fault) => self.on_fault(at, purpose, fault, step),
             Ok(answer) => {
                 self.replicas[at].note_answer(id);
-                if let Purpose::HostWrite(_) = purpose {
+                if command.is_write {
                     self.replicas[at].history.count_write();
                 }
                 self.note_latency(&command, step);

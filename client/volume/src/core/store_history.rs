@@ -42,9 +42,14 @@ pub(super) struct StoreHistory {
 }
 
 impl StoreHistory {
-    /// Counts a write or zero of the host that the store has completed.
+    /// Counts a write or zero that the store has completed.
     pub(super) const fn count_write(&mut self) {
         self.writes += 1;
+    }
+
+    /// Takes over the store's count, which includes failed writes, and may include the commands that are in flight.
+    pub(super) fn raise_count(&mut self, reported: u64, in_flight: u32) {
+        self.writes = self.writes.max(reported.saturating_sub(in_flight.into()));
     }
 
     /// Records that the slice has changed. Returns true if that requires a new poll.

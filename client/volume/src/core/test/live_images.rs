@@ -97,6 +97,10 @@ fn a_crash_or_a_reconnection_is_no_revert_and_compares_no_covered_write() {
 #[test]
 fn a_store_that_resumes_from_its_memory_is_noticed_by_its_count_of_writes() {
     let mut it = cluster();
+    // The store also counts failed writes, which must not make up for a lost one.
+    it.stores[0].history.as_mut().unwrap().writes += 10;
+    it.write(2, NEW);
+    it.pass_ms(5000);
     let image = it.stores[0].clone();
     it.write(3, NEW);
     it.stores[0] = image;

@@ -102,7 +102,13 @@ impl OpenHistory {
         let handles = |(run, foreign): &(OpenIdRun, bool)| *foreign && number <= run.last.number();
         // Only a full list can have dropped old entries.
         let was_dropped = self.all.len() == OPEN_IDS_MAX
-            && matches!(self.all[0], (oldest, false) if number < oldest.first_number());
+            && match self.all[..] {
+                [(oldest, false), ..] => number < oldest.first_number(),
+                [(lost, true), (oldest, false), ..] => {
+                    lost.last.number() < number && number < oldest.first_number()
+                }
+                _ => false,
+            };
         if open_id == OpenId(0) || was_dropped || self.all.iter().any(is_own) {
             OpenIdMatch::InHistory
         } else if self.all.iter().any(handles) {
@@ -163,8 +169,11 @@ impl OpenHistory {
         let before = |(run, _): &(OpenIdRun, bool)| run.last.number() <= open_id.number();
         let at = self.all.partition_point(before);
         self.all.insert(at, (OpenIdRun::single(open_id), foreign));
-        self.all
-            .drain(..self.all.len().saturating_sub(OPEN_IDS_MAX));
+        if self.all.len() > OPEN_IDS_MAX {
+            // The last revert stays, because a client that was cut off may still present one of its IDs (rule B6).
+            let is_last_revert = self.all.iter().rposition(|(_, foreign)| *foreign) == Some(0);
+            self.all.remove(usize::from(is_last_revert));
+        }
     }
 
     /// Increments the update counter and encodes the block, including its checksum.
@@ -295,6 +304,19 @@ mod test {
         assert_eq!(
             open_history.match_open_id(open_id(9)),
             OpenIdMatch::RevertHandled
+        );
+    }
+
+    #[test]
+    fn a_full_list_keeps_the_last_revert() {
+        let mut open_history = history_of(5);
+        open_history.begin(7, &[open_id(8)]);
+        open_history.record_foreign(open_id(8));
+        let opened = open_history.last();
+        (0..300).for_each(|random| open_history.advance(Some(random)));
+        assert_eq!(
+            [open_id(8), opened].map(|id| open_history.match_open_id(id)),
+            [OpenIdMatch::RevertHandled, OpenIdMatch::InHistory]
         );
     }
 
