@@ -6,7 +6,7 @@
 use crate::event::{Effect, RegisteredStore, Request};
 use crate::metad_queue::MetadRequest;
 use crate::server::Server;
-use shardmap::units::{Moment, OpenId};
+use shardmap::units::{Moment, OpenId, StoreId};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
@@ -52,6 +52,12 @@ impl Server {
             self.open_id_reports.wanted.insert(index);
             self.open_id_reports.has_unsaved = true;
         }
+    }
+
+    /// Repeats a record in the next round, which first finds the store by its UUID.
+    pub(crate) fn on_record_failed(&mut self, store: StoreId) {
+        let index = self.disks.iter().position(|disk| disk.id == Some(store));
+        self.open_id_reports.wanted.extend(index);
     }
 
     pub(crate) fn report_open_ids(&mut self, now: Moment, out: &mut Vec<Effect>) {

@@ -604,6 +604,9 @@ impl Server {
             (Command::ConfirmSliceGone { nsid, .. }, Answer::Reply(Reply::Done)) => {
                 self.slices.on_removal_accepted(now, nsid);
             }
+            (Command::RecordOpenId { store, .. }, Answer::Refused(_)) => {
+                self.on_record_failed(store)
+            }
             (Command::ConfirmSliceGone { nsid, .. }, Answer::Refused(_)) => {
                 self.slices.forget_removal(nsid);
             }

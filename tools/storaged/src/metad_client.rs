@@ -33,10 +33,14 @@ pub(crate) fn new(config: &StoragedConfig, certificate: &IdentityFile) -> MetadC
 }
 
 /// Returns metad's answer to a question. Retries for as long as metad is unreachable.
+///
+/// The record of an open ID is not retried, because a restored metad may give the store's number to another store. The
+/// server looks the store up again instead.
 pub(crate) async fn send(client: &MetadClient, call: &MetadCall) -> Answer {
+    let retries = !matches!(call.command(), Some(Command::RecordOpenId { .. }));
     loop {
         match send_once(client, call).await {
-            Err(error @ MetadError::Unreachable { .. }) => {
+            Err(error @ MetadError::Unreachable { .. }) if retries => {
                 tracing::warn!(%error, "metad does not answer; the stores stay in service");
             }
             Err(error) => {

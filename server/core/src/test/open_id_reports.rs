@@ -1,7 +1,7 @@
 //! Tests how the advancing open IDs reach the data directory and metad (rule Z5).
 
-use super::{A, Fixture, asked};
-use crate::event::{Effect, Event, MetadCall, Request, StoreUpdate};
+use super::{A, Fixture, US, asked};
+use crate::event::{Answer, Effect, Event, MetadCall, RegisteredStore, Request, StoreUpdate};
 use control_state::{Command, Reply};
 use shardmap::level::Level;
 use shardmap::units::{OpenId, StoreId};
@@ -59,4 +59,21 @@ fn an_idle_store_records_nothing_but_checks_a_record_that_is_not_its_own() {
     assert_eq!(fixture.find(Some(OpenId(5))), []);
     fixture.wait(30_000);
     assert_eq!(fixture.find(Some(OpenId(9))), [check(9)]);
+}
+
+#[test]
+fn a_failed_record_is_not_repeated_under_a_number_that_the_store_has_lost() {
+    let mut fixture = Fixture::serving(5);
+    fixture.store(0, StoreUpdate::OpenIdConfirmed(OpenId(5)));
+    let effects = fixture.step(Event::Answer(Answer::Refused("unreachable".into())));
+    assert_eq!(asked(&effects), [&MetadCall::FindStore(A)]);
+    let renumbered = RegisteredStore {
+        id: StoreId(8),
+        server: US,
+        open_id: Some(OpenId(0)),
+    };
+    assert_eq!(
+        fixture.step(Event::Answer(Answer::Found(Some(renumbered)))),
+        []
+    );
 }

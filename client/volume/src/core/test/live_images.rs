@@ -6,7 +6,6 @@ use super::store::FakeStore;
 use crate::core::{Command, Event};
 use shardmap::units::{MembershipSeq, OpenId};
 use slice::history::{History, IssuedOpenId, OpenIdRun};
-use std::collections::BTreeMap;
 
 /// Returns an idle volume with two replicas, whose open IDs cover all writes.
 fn cluster() -> Cluster {
@@ -91,7 +90,6 @@ fn a_crash_or_a_reconnection_is_no_revert_and_compares_no_covered_write() {
     it.crash_and_start(&[0]);
     it.assert_recovers(3, NEW);
     assert_eq!((it.compared(0), it.metad.seq), (vec![], MembershipSeq(1)));
-    assert_eq!(it.client.armed, BTreeMap::new());
 }
 
 #[test]

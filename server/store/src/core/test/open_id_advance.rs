@@ -59,8 +59,8 @@ fn an_image_of_a_running_store_lacks_the_open_id_of_later_writes() {
 #[test]
 fn no_power_cut_with_a_bad_sector_loses_a_reported_open_id() {
     let mut world = advancing();
+    world.ok(1, write(0, 1, true));
     let first = world.core.open_id();
-    world.submit(1, write(0, 1, true));
     for _ in 0..12 {
         for offset_bytes in OPEN_HISTORY_OFFSETS {
             let mut crashed = world.fork();
