@@ -165,6 +165,7 @@ impl Rig {
     fn fill(&mut self, server: &Server, position: u16) {
         let (store_index, nsid) = (0, self.replica(position).nsid);
         let spec = SliceSpec {
+            durable_checksums: false,
             nsid,
             volume: VolumeId([9; 16]),
             size_blocks: 64,
