@@ -25,6 +25,7 @@ class Run:
             name, blocks = f"r{kind}{chr(97 + n)}", options.volume_mib * MIB // BLOCK
             shape = ["--replicas", 1, "--s3-replica", "b"] if kind == "s3" else ["--replicas", kind]
             shape += ["--stride", options.servers, "--shard", "4MiB"] * (options.servers > 3 and kind != "s3")
+            shape += ["--durable-checksums", "on"] if options.no_guesses else []
             site.ctl("volume", "create", name, "--size", blocks * BLOCK, *shape, "--wait", "--timeout", 120)
             self.volumes[name] = Volume(site, name, [ZERO] * blocks)
             self.attach(self.volumes[name])

@@ -73,7 +73,7 @@ def arguments():
     add("--patience", type=int, default=120, help="seconds after which a step of the recovery counts as stuck")
     add("--logs", required=True, help="directory for the daemons' logs")
     add("--secure", action="store_true", help="require authentication, and encrypt the data")
-    add("--no-guesses", action="store_true", help="a guess is a fault, and the health must become ok by itself")
+    add("--no-guesses", action="store_true", help="use durable checksums, and require no guess and the health ok")
     add(
         "--old-programs",
         metavar="DIRECTORY",
