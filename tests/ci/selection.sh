@@ -4,4 +4,4 @@
 # Parts that take at most ten minutes together when shortened.
 ci_parts=(sim crash three-machines demo-unprivileged demo-no-io-uring postgres)
 # The first seed of the deep parts that draw random cases.
-first_seed=7000
+first_seed=7300
