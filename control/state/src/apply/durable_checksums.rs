@@ -55,6 +55,7 @@ mod test {
         it.run(Command::SetLevel {
             level: Level(15),
             without: [].into(),
+            without_members: [].into(),
         });
         it.run(create(new, "new"));
         assert!(!is_enabled(&it, VOL) && is_enabled(&it, new));
