@@ -58,6 +58,8 @@ pub(crate) struct MetadQueue {
     /// Confirmations of removed slices. They come last, so that a new volume does not wait for a mass deletion.
     removals: VecDeque<MetadRequest>,
     in_flight: Option<MetadRequest>,
+    /// metad was restored after the last request was sent, and may have lost it even if the answer is a success.
+    pub(crate) may_be_lost: bool,
 }
 
 impl MetadQueue {
@@ -93,6 +95,7 @@ impl MetadQueue {
     /// Sends the next request, unless one is in flight.
     pub(crate) fn send_next(&mut self, out: &mut Vec<Effect>) {
         if self.in_flight.is_none() {
+            self.may_be_lost = false;
             self.in_flight = self
                 .waiting
                 .pop_front()

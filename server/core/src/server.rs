@@ -457,6 +457,7 @@ impl Server {
         let before = std::mem::replace(&mut self.desired_index, index);
         if was_restored_between(before, index) {
             self.slices.begin_lineage();
+            self.metad_queue.may_be_lost = true;
             self.register();
         }
         out.push(Effect::SaveHosts(host_nqns.clone()));
@@ -600,7 +601,7 @@ impl Server {
                     nsid, size_blocks, ..
                 },
                 Answer::Reply(Reply::Done),
-            ) => self.slices.on_confirmed(nsid, size_blocks),
+            ) if !self.metad_queue.may_be_lost => self.slices.on_confirmed(nsid, size_blocks),
             (Command::ConfirmSliceGone { nsid, .. }, Answer::Reply(Reply::Done)) => {
                 self.slices.on_removal_accepted(now, nsid);
             }

@@ -231,3 +231,32 @@ fn a_page_with_too_many_snapshots_is_split_instead_of_reported() {
     fixture.store(0, StoreUpdate::Inventory(half));
     assert!(fixture.server.inventory(0).is_some());
 }
+
+#[test]
+fn a_late_answer_of_the_lost_metad_does_not_confirm_a_growth() {
+    let mut fixture = Fixture::serving(5);
+    let with_size = |size_blocks| {
+        vec![DesiredSlice {
+            confirmed: true,
+            has_blocks: 4096,
+            size_blocks,
+            ..slice(5, false)
+        }]
+    };
+    let confirm = MetadCall::from(Command::ConfirmSlice {
+        store: StoreId(7),
+        nsid: Nsid(5),
+        size_blocks: 8192,
+    });
+    list(&mut fixture, 0, with_size(8192));
+    assert_eq!(asked(&fixture.step(created(8192))), [&confirm]);
+    list(&mut fixture, 1, with_size(4096));
+    fixture.reply(Reply::Done);
+    fixture.reply(Reply::Server(US));
+    fixture.reply(Reply::Store(StoreId(7)));
+    fixture.find(None);
+    fixture.step(created(8192));
+    fixture.reply(Reply::Done); // metad repeats the growth
+    list(&mut fixture, 1, with_size(8192));
+    assert_eq!(asked(&fixture.step(created(8192))), [&confirm]);
+}
