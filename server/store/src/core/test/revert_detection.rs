@@ -177,6 +177,7 @@ fn a_power_cut_ends_no_hold_without_its_decision() {
         let cut = |world: &mut World| {
             (0..completions).for_each(|_| _ = world.complete(0));
             world.lose_power(|| false);
+            world.outstanding.clear();
             world.begin_holding();
             world.settle();
         };

@@ -235,6 +235,7 @@ fn a_revert_survives_two_restores_of_metad_and_a_lost_growth() {
         write(&it, pair, 1).await;
         let servers = servers_of(&it, "pair").await;
         take_images(&mut it, &servers[..1]).await;
+        it.ctl("host rm h1").await; // a verification would wait for its report
         copy_metad(&mut it);
         it.ctl("volume grow pair --size 16MiB --wait").await;
         write(&it, pair, 2).await;
