@@ -628,7 +628,7 @@ pub fn resilver_waits_for(v: &VolumeView, stores: &[StoreView]) -> Option<String
 }
 
 pub fn out_of_sync(v: &VolumeView, s: &SliceView, cluster: ClusterContext<'_>) -> Problem {
-    if let Some(problem) = held_slices::problem(v, s).filter(|_| held_slices::is_held(s)) {
+    if let Some(problem) = held_slices::resilver_obstacle(v, s) {
         return problem;
     }
     let who = format!("{} on {} is out of sync", s.store.real_id(), s.server_name);

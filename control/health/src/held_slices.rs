@@ -1,5 +1,6 @@
 //! Describes the replicas that a reverted store holds, and those with whose old data a volume continues.
 
+use crate::copies::fewest_copies;
 use crate::problem::Problem;
 use control_api::{Liveness, SliceView, VolumeView};
 use control_state::{HoldState, SliceHold};
@@ -52,6 +53,23 @@ pub(crate) fn problem(volume: &VolumeView, slice: &SliceView) -> Option<Problem>
         format!("{store} on {server} was reverted to an old image, and {what}"),
         remedy,
     ))
+}
+
+/// Says why a revert keeps an out-of-sync replica from being resilvered, if it does.
+pub(crate) fn resilver_obstacle(volume: &VolumeView, slice: &SliceView) -> Option<Problem> {
+    if is_held(slice) {
+        return problem(volume, slice);
+    }
+    // metad keeps a member for every shard, and only a revert makes one count as out of sync.
+    let is_lost = slice.liveness == Liveness::Online
+        && fewest_copies(volume, |_| true) == 0
+        && !volume.slices.iter().any(is_held);
+    is_lost.then(|| {
+        Problem::new(
+            "the last in-sync store of some data was replaced, or reverted to an image without that replica",
+            "put the newer disk back if it still exists, or restore the volume from a backup",
+        )
+    })
 }
 
 fn how_to_reach_newer_data(volume: &VolumeView) -> String {

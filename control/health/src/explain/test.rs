@@ -11,6 +11,14 @@ fn can_stop(v: &VolumeView, server: ServerId) -> bool {
 }
 
 #[test]
+fn a_volume_that_is_newer_than_all_images_is_not_promised_a_resilver() {
+    let mut v = volume([true; 3]);
+    v.slices.iter_mut().for_each(|s| s.in_sync = false);
+    let problem = out_of_sync(&v, &v.slices[0], EMPTY_CLUSTER);
+    assert!(problem.remedy.ends_with("from a backup"), "{problem:?}");
+}
+
+#[test]
 fn an_unreachable_bucket_is_reported_with_the_time_and_the_remedy() {
     let mut v = volume([true; 3]);
     v.restores_from = "site:1/vol/2/3".into();

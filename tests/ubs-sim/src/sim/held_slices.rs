@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const HELD_SALT: u64 = 0x6865_6c64;
 
-/// Blocks with their values.
-type Sample = Vec<(u64, u64)>;
+/// The same blocks with their old and their new values.
+type Samples<'a> = (&'a [(u64, u64)], &'a [(u64, u64)]);
 
 /// What the operator has seen and done.
 #[derive(Default)]
@@ -49,7 +49,6 @@ impl Sim {
         ));
         self.back_up();
         self.stop_disks(&bays, |sim, bay| sim.revert_disk(bay, &images[&bay]))?;
-        let mut outcome = Outcome::default();
         for _ in 0..restores {
             if !self.replicas_in(HoldState::Kept).is_empty() {
                 break; // a restore would forget that, which is a known defect
@@ -59,7 +58,7 @@ impl Sim {
             self.await_open_disks(&bays)?;
         }
         self.await_open_disks(&bays)?;
-        self.decide_held_slices(&mut outcome)?;
+        let outcome = self.decide_held_slices(&map, (&old, &new))?;
         let is_reverted = |store| bays.contains(&self.bay_of(store));
         let has_lost_shard = map
             .existing_period()
@@ -68,7 +67,6 @@ impl Sim {
             has_lost_shard || outcome.kept.is_empty(),
             "no image is kept if all data has a newer copy",
         )?;
-        self.expect_old_data(&map, &outcome, (old, new));
         if !outcome.kept.is_empty() {
             self.accept_reverted()?;
             self.on_generations_found();
@@ -100,7 +98,7 @@ impl Sim {
     }
 
     /// Waits for metad's decisions, and gives the operator's consent if metad asks for it.
-    fn decide_held_slices(&mut self, outcome: &mut Outcome) -> Option<()> {
+    fn decide_held_slices(&mut self, map: &VolumeMap, samples: Samples<'_>) -> Option<Outcome> {
         let is_decided = |sim: &Self| {
             let all_answer = || {
                 sim.volume_view(VOLUME)
@@ -108,33 +106,39 @@ impl Sim {
             };
             sim.main_volume().verified && !sim.has_held_slices() && all_answer()
         };
-        self.await_step(
-            "metad decides on the held slices, or asks the operator",
-            |sim| is_decided(sim) || !sim.replicas_in(HoldState::Operator).is_empty(),
-        )?;
-        if !is_decided(self) {
-            self.change_main_volume(VolumeChange::KeepHeld);
-            outcome.has_accepted_mix = true;
-            self.rare.note(Rare::HeldSliceAccepted);
-            self.await_step("metad decides on the held slices", is_decided)?;
+        let mut outcome = Outcome::default();
+        loop {
+            let has_kept_more =
+                |sim: &Self| sim.replicas_in(HoldState::Kept).len() > outcome.kept.len();
+            let asks = |sim: &Self| {
+                !outcome.has_accepted_mix && !sim.replicas_in(HoldState::Operator).is_empty()
+            };
+            self.await_step("metad decides on the held slices", |sim| {
+                has_kept_more(sim) || asks(sim) || is_decided(sim)
+            })?;
+            if has_kept_more(self) {
+                // A storaged may attach the volume while other slices are still held.
+                outcome.kept.extend(self.replicas_in(HoldState::Kept));
+                self.expect_old_data(map, &outcome, samples);
+            } else if asks(self) {
+                self.change_main_volume(VolumeChange::KeepHeld);
+                outcome.has_accepted_mix = true;
+                self.rare.note(Rare::HeldSliceAccepted);
+            } else {
+                break;
+            }
         }
-        outcome.kept.extend(self.replicas_in(HoldState::Kept));
         self.log(format_args!(
             "kept: {:?}, with consent: {}",
             outcome.kept, outcome.has_accepted_mix
         ));
-        Some(())
+        Some(outcome)
     }
 
     /// Tells the oracle of the old values in the shards of kept replicas. After the operator's consent, the new ones
     /// stay legal too, as if both had been written at once.
-    fn expect_old_data(
-        &mut self,
-        map: &VolumeMap,
-        outcome: &Outcome,
-        (old, new): (Sample, Sample),
-    ) {
-        for ((block, old), (_, new)) in old.into_iter().zip(new) {
+    fn expect_old_data(&mut self, map: &VolumeMap, outcome: &Outcome, (old, new): Samples<'_>) {
+        for (&(block, old), &(_, new)) in old.iter().zip(new) {
             let mut stores = map.stores_of(map.shape.shard_of(Lba(block)));
             if !stores.any(|it| outcome.kept.contains(&it)) {
                 continue;
