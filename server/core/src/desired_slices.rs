@@ -485,7 +485,8 @@ impl DesiredSlices {
         }
         let request = if slice.remove {
             Request::Remove { store_index, nsid }
-        } else if slice.awaits_inventory && !self.inventory.has(store_index, nsid) {
+        } else if (slice.awaits_inventory || slice.held) && !self.inventory.has(store_index, nsid) {
+            // A new slice could join before the hold ends, and metad would then take it for the reverted one.
             return None;
         } else if self.created.get(&nsid) != Some(&(slice.size_blocks, slice.durable_checksums)) {
             let spec = SliceSpec {
