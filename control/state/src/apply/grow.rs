@@ -186,7 +186,7 @@ impl Step<'_> {
     /// of its request can still be granted.
     ///
     /// A divergent replica is rejected in the same way (rule T17). So is a set that leaves a shard with only divergent
-    /// or held members, which have no address (rule B8).
+    /// members, which have no address (rule B8). A held replica does not join either (rule B20).
     pub(super) fn reject_unfit_slices(
         &mut self,
         id: VolumeId,
@@ -196,12 +196,13 @@ impl Step<'_> {
         let joining = new_isr - &volume.isr;
         let adds_unfit = volume.slices_by_slot().any(|(_, store, nsid)| {
             joining.contains(&store)
-                && (self.has_missed_growth(nsid) || volume.divergent.contains(&store))
+                && (self.has_missed_growth(nsid)
+                    || volume.divergent.contains(&store)
+                    || volume.is_held(store))
         });
-        let outdated = &volume.divergent | &volume.held_members();
-        let relies_on_outdated = !new_isr.is_disjoint(&outdated)
-            && shard_without(&volume.map, &(new_isr - &outdated)).is_some();
-        if !adds_unfit && !relies_on_outdated {
+        let relies_on_divergent = !new_isr.is_disjoint(&volume.divergent)
+            && shard_without(&volume.map, &(new_isr - &volume.divergent)).is_some();
+        if !adds_unfit && !relies_on_divergent {
             return None;
         }
         let volume = self.state.volumes.get_mut(&id).expect("just read");

@@ -47,7 +47,7 @@ impl Step<'_> {
         self.wake_stores(id);
     }
 
-    /// Keeps held members from counting as copies, also if one has just joined or its volume was just verified.
+    /// Keeps held members from counting as copies, also if their volume was just verified.
     pub(super) fn review_holds(&mut self, id: VolumeId) {
         if self
             .state

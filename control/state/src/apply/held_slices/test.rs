@@ -223,17 +223,18 @@ fn an_image_waits_for_a_silent_store_until_that_is_declared_lost() {
     assert_eq!(ask(&mut it, VOL, 1, |it| it.sources.clear()), KEPT);
 }
 
-/// The holder may have sent its requests before the revert.
+/// metad cannot tell whether the resilver preceded the revert.
 #[test]
-fn a_late_change_of_the_membership_never_relies_on_a_held_slice() {
+fn a_replica_joins_only_after_its_hold_has_ended() {
     let mut it = ring(3, 3);
     let epoch = it.attach(1).epoch;
     it.run(requests::set_isr(VOL, epoch, 1, replicas(&[2, 3])));
     revert(&mut it, &[1]);
-    it.run(requests::set_isr(VOL, epoch, 2, replicas(&[1, 2, 3])));
-    assert_eq!(it.state.volumes[&VOL].reverted_stores, replicas(&[1]));
-    let reply = it.run(requests::set_isr(VOL, epoch, 3, replicas(&[1])));
-    assert!(matches!(reply, Reply::Stale { .. }), "{reply:?}");
+    let join = |seq| requests::set_isr(VOL, epoch, seq, replicas(&[1, 2, 3]));
+    assert!(matches!(it.run(join(2)), Reply::Stale { .. }));
+    assert_eq!(ask(&mut it, VOL, 1, |it| it.image = None), DISCARDED);
+    assert!(matches!(it.run(join(3)), Reply::IsrSet(_)));
+    assert!(it.state.volumes[&VOL].reverted_stores.is_empty());
 }
 
 #[test]
