@@ -17,6 +17,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
         Some(&[
             "query",
             "model",
+            "held",
             "pool",
             "reservation",
             "s3_replica",
@@ -35,6 +36,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
             "placement",
             "query",
             "model",
+            "held",
             "pool",
             "indexes",
             "wording",

@@ -8,7 +8,7 @@ use super::Step;
 use super::recreate::plan_recreation;
 use crate::command::{Change, Subject};
 use crate::model::{Phase, State, Volume};
-use crate::placement::replication::family;
+use crate::query::family;
 use crate::refusal::RefusalCode;
 use shardmap::level::Level;
 use shardmap::units::{ReplicaId, VolumeId};

@@ -139,7 +139,7 @@ impl Step<'_> {
             self.wake_stores(id);
         }
         replication.apply_to(self.volume(id)?);
-        for relative in replication::family(self.state, id) {
+        for relative in crate::query::family(self.state, id) {
             let volume = self.volume(relative)?;
             volume.set_stride(stride);
             volume.map.desired_replicas = volume.map.replicas(); // a clone may have to move too
@@ -180,7 +180,7 @@ impl Step<'_> {
         }
         self.add_joining_replica(id, shard_group, to)?;
         // From now on, the replicas of each shard are counted separately.
-        for relative in replication::family(self.state, id) {
+        for relative in crate::query::family(self.state, id) {
             let map = &mut self.volume(relative)?.map;
             map.desired_replicas = map.replicas();
             self.update_views(relative);

@@ -11,7 +11,7 @@ use super::super::model::State;
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use super::view::check_no_views;
-use crate::placement::replication::family;
+use crate::query::family;
 use crate::query::{may_add_s3_slice, movable, next_free_slot, no_free_slot, shard_without};
 use shardmap::map::ShardGroup;
 use shardmap::units::{Epoch, Generation, ReplicaId, VolumeId};

@@ -4,16 +4,15 @@
 //! from the in-sync set.
 
 use crate::command::Replication;
-use crate::indexes::VolumeKey;
 use crate::model::{Domain, Phase, State, Volume};
-use crate::query::{domain_of, domains, may_move, no_such_label};
+use crate::query::{domain_of, domains, family, may_move, no_such_label};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::map::ShardGroup;
 use shardmap::placement::REPLICAS_MAX;
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{ReplicaId, ShardIndex, StoreId, VolumeId};
+use shardmap::units::{ReplicaId, ShardIndex, StoreId};
 use std::collections::BTreeSet;
 
 pub(crate) mod s3_replica;
@@ -369,20 +368,6 @@ pub(crate) fn check_with_s3(
         s3_replica::check_layout(state, volume, replicas, &replication.domain)?;
     }
     stride::check(state, replication)
-}
-
-/// Returns a volume and all of its direct and indirect clones. They are placed on the same stores.
-pub(crate) fn family(state: &State, id: VolumeId) -> Vec<VolumeId> {
-    let (mut family, mut examined) = (vec![id], 0);
-    while let Some(parent) = family.get(examined).copied() {
-        examined += 1;
-        let volumes = state.volumes.by_key(VolumeKey::Origin(parent));
-        let clones = volumes.filter(|(_, v)| {
-            v.phase != Phase::Deleting && v.clone_of.is_some_and(|o| o.volume == parent)
-        });
-        family.extend(clones.map(|(clone, _)| *clone));
-    }
-    family
 }
 
 /// Checks the request against the volume's parent and clones, because a clone can have replicas only where its parent

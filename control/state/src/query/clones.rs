@@ -46,6 +46,20 @@ impl Volume {
     }
 }
 
+/// Returns a volume and all of its direct and indirect clones. They are placed on the same stores.
+pub(crate) fn family(state: &State, id: VolumeId) -> Vec<VolumeId> {
+    let (mut family, mut examined) = (vec![id], 0);
+    while let Some(parent) = family.get(examined).copied() {
+        examined += 1;
+        let volumes = state.volumes.by_key(VolumeKey::Origin(parent));
+        let clones = volumes.filter(|(_, v)| {
+            v.phase != Phase::Deleting && v.clone_of.is_some_and(|o| o.volume == parent)
+        });
+        family.extend(clones.map(|(clone, _)| *clone));
+    }
+    family
+}
+
 /// Returns whether the volume has clones on the store, which must leave it first. Clones that are being deleted do not
 /// count: the store itself waits for those, and it may be permanently lost.
 pub(crate) fn has_clones_on(state: &State, id: VolumeId, store: ReplicaId) -> bool {

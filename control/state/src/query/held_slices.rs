@@ -3,7 +3,7 @@
 use super::shard_without;
 use crate::held::{FoundMembers, HeldReport, HoldState};
 use crate::model::{Phase, State, Volume};
-use crate::placement::replication::family;
+use crate::query::family;
 use shardmap::map::VolumeMap;
 use shardmap::units::{ReplicaId, ShardIndex, StoreId};
 use std::cmp::Reverse;

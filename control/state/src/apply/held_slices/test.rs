@@ -215,11 +215,11 @@ fn an_image_waits_for_a_silent_store_until_that_is_declared_lost() {
     revert(&mut it, &[1]);
     assert_eq!(ask(&mut it, VOL, 1, |it| it.sources.clear()), None);
     assert!(!keep_held(&mut it));
-    let give_up = |store| Command::DeclareStoreLost {
+    let declare_lost = |store| Command::DeclareStoreLost {
         store: StoreId(store),
     };
-    assert_eq!(it.run(give_up(2)), Reply::Done);
-    assert_eq!(it.refused(give_up(1)), RefusalCode::LastReplica);
+    assert_eq!(it.run(declare_lost(2)), Reply::Done);
+    assert_eq!(it.refused(declare_lost(1)), RefusalCode::LastReplica);
     assert_eq!(ask(&mut it, VOL, 1, |it| it.sources.clear()), KEPT);
 }
 

@@ -2,7 +2,7 @@
 
 use super::{PlanInput, is_unwanted, misplaced};
 use crate::model::{State, Volume};
-use crate::placement::replication::family;
+use crate::query::family;
 use crate::query::{clones_on, is_replaced, successor};
 use crate::refusal::Refusal;
 use shardmap::level::Level;

@@ -8,7 +8,7 @@ use super::unwanted::is_stale_and_full;
 use super::usage::UsageEstimator;
 use super::{PlanInput, is_moving};
 use crate::model::{AdminState, Phase, State, Store, Volume};
-use crate::placement::replication::family;
+use crate::query::family;
 use crate::query::{conflicting_stores, domain_of, may_move, may_take, replica_bytes};
 use shardmap::map::ShardGroup;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
