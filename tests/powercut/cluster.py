@@ -8,7 +8,7 @@ from machines import KINDS, MIB, Site, until
 
 
 class Stuck(Exception):
-    """A step has exceeded --patience."""
+    """A step has exceeded --timeout."""
 
 
 class Run:
@@ -46,7 +46,7 @@ class Run:
             print(f"  {volume.name}: {what} ({count})")
 
     def wait(self, what, condition):
-        if not until(lambda: self.restart_dead() or condition(), self.options.patience, 0.2):
+        if not until(lambda: self.restart_dead() or condition(), self.options.timeout, 0.2):
             raise Stuck(what)
 
     def restart_dead(self):

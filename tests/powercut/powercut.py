@@ -70,7 +70,7 @@ def arguments():
     add("--volume-mib", type=int, default=8, help="size of each volume")
     add("--store-mib", type=int, default=384, help="size of each store")
     add("--full", action="store_true", help="expect full stores; use with --store-mib 64")
-    add("--patience", type=int, default=120, help="seconds after which a step of the recovery counts as stuck")
+    add("--timeout", type=int, default=120, help="seconds after which a step of the recovery counts as stuck")
     add("--logs", required=True, help="directory for the daemons' logs")
     add("--secure", action="store_true", help="require authentication, and encrypt the data")
     add("--no-guesses", action="store_true", help="use durable checksums, and require no guess and the health ok")

@@ -21,7 +21,7 @@ upgrade() {
 }
 
 lying_disk() {
-    cut_power --device ignores-flush --database --cuts site --activities none --rounds 5 --patience 30
+    cut_power --device ignores-flush --database --cuts site --activities none --rounds 5 --timeout 30
     [ $? = 1 ] || { echo "the test did not notice disks that ignore flushes"; return 1; }
     echo "the test noticed disks that ignore flushes"
 }

@@ -433,6 +433,7 @@ mod test {
             ("trim", "false"),
             ("trim", "true"),
             ("encrypted", "true"),
+            ("durableChecksums", "on"),
         ];
         for key in KEYS.split(", ") {
             assert!(

@@ -494,11 +494,8 @@ impl FakeStore {
             } => self.presence(*from, *regions, *after, *upto)?,
             Command::Hash(range, generation) => {
                 let chunks = range.split_at_multiples(shardmap::units::EXTENT_BLOCKS);
-                Answer::Hashes(
-                    chunks
-                        .map(|c| self.digest(c, *generation))
-                        .collect::<Result<_, _>>()?,
-                )
+                let digests = chunks.map(|c| self.digest(c, *generation));
+                Answer::Hashes(digests.collect::<Result<_, _>>()?)
             }
             Command::ReadHistory { .. } => Answer::History(Box::new(self.history.clone().unwrap())),
             Command::SetPeerOpenIds(peers) => {

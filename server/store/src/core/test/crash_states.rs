@@ -121,7 +121,7 @@ impl Drop for ReproductionHint {
     }
 }
 
-fn history(Workload { script, read_all }: Workload, seed: u64, totals: &Totals, wanted: u64) {
+fn world_for(seed: u64) -> World {
     // Some stores keep no checksums.
     let checksums = (!seed.is_multiple_of(5)).then_some(2);
     // Some have no checksum journal.
@@ -142,6 +142,11 @@ fn history(Workload { script, read_all }: Workload, seed: u64, totals: &Totals, 
     if seed.is_multiple_of(2) {
         fill_journal_almost_to_checkpoint(&mut world);
     }
+    world
+}
+
+fn history(Workload { script, read_all }: Workload, seed: u64, totals: &Totals, wanted: u64) {
+    let mut world = world_for(seed);
     let mut point = 0;
     let mut changed = u64::MAX;
     script(&mut world, seed, STEPS, &mut |world| {

@@ -105,13 +105,13 @@ fn a_volume_that_waits_for_an_offline_store_does_not_block_the_others() {
         let is_decided = |v: &VolumeView| v.slices.iter().all(|s| s.hold.is_none());
         it.metad.one_until("triple", "decided", is_decided).await;
 
-        let give_up = format!("store give-up store-{}", servers[1]);
+        let declare_lost = format!("store give-up store-{}", servers[1]);
         let is_lost = |s: &StoreView| s.liveness == control_api::Liveness::Offline;
         it.metad.stores_until(|all| all.iter().any(is_lost)).await;
         let (_, explained) = output(&it, "volume explain pair").await;
-        assert!(explained.contains(&give_up), "{explained}");
-        assert_eq!(output(&it, &give_up).await.0, 3);
-        it.ctl(&format!("{give_up} --yes")).await;
+        assert!(explained.contains(&declare_lost), "{explained}");
+        assert_eq!(output(&it, &declare_lost).await.0, 3);
+        it.ctl(&format!("{declare_lost} --yes")).await;
         until_held(&it, "pair", HoldState::Kept).await;
         let is_reported = async || {
             output(&it, "doctor --cluster-only")
