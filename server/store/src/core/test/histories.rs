@@ -74,7 +74,14 @@ fn durable_state(core: &Core) -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
     for (nsid, it) in &core.slices {
         let reserved = core.has_checksum_journal().then_some(it.reserved_bytes);
-        let slice = (it.spec, it.epoch, it.stamp, it.incomplete, it.held, reserved);
+        let slice = (
+            it.spec,
+            it.epoch,
+            it.stamp,
+            it.incomplete,
+            it.held,
+            reserved,
+        );
         lines.insert(format!("{slice:?} {:?} {:?}", it.generations, it.marks));
         for (number, leaf) in &it.leaves {
             for index in 0..leaf.extents() {
