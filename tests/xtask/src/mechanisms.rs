@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The heading of each table, and the models whose mechanisms the table lists.
-const TABLES: [(&str, &[&str]); 16] = [
+const TABLES: [(&str, &[&str]); 17] = [
     ("## Replication", &["ReplicatedShard", "ResilverRecovery"]),
     ("## Checksums and crash recovery", &["CrashIntegrity"]),
     ("## Held slices", &["HeldSlices"]),
@@ -20,6 +20,7 @@ const TABLES: [(&str, &[&str]); 16] = [
     ("## The ublk device", &["UblkDrv"]),
     ("## Generations in a store", &["MergeForward"]),
     ("## Images of a running server", &["LiveImage"]),
+    ("## Durable checksums", &["ChecksumIntents"]),
     ("## Data in the journal", &["JournaledData"]),
     ("## Packed cells", &["Packing"]),
     ("## S3 slices", &["OffloadedSlice", "ResilverRecovery"]),
