@@ -301,7 +301,12 @@ impl Sim {
             // registration of a moved disk while its last server seems to serve it.
             let is_reverted = matches!(
                 request.command,
-                Command::ReportReverted { .. } | Command::DecideHeldSlice(_)
+                Command::ReportReverted { .. }
+                    | Command::DecideHeldSlice(_)
+                    | Command::ChangeVolume {
+                        change: control_state::VolumeChange::SliceReverted(_),
+                        ..
+                    }
             ) && refusal.code == RefusalCode::LastReplica;
             let has_moved = matches!(
                 request.command,
