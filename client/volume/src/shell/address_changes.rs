@@ -49,6 +49,9 @@ impl Volumes {
             if let Some(at) = replica_slot {
                 self.move_slice(io, slot, at, to);
             }
+            if !self.by_id.contains_key(&volume) {
+                return true; // a detach was waiting for the old connection
+            }
         }
         let entry = self.slots[slot as usize].entry.as_mut();
         let entry = entry.expect("listed in by_id");

@@ -1,8 +1,9 @@
 //! Tests of a volume whose stores change their network address while it is attached.
 
 use super::cluster::{Cluster, SERVER_NQN, VOLUME};
-use crate::api::VolumeEvent;
+use crate::api::{HostOp, VolumeEvent};
 use crate::core::StoreState;
+use reactor::Driver;
 use shardmap::grant::SliceAddress;
 use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{Nsid, ServerId, VolumeId};
@@ -172,4 +173,26 @@ fn the_connection_error_of_a_store_is_known_until_the_store_returns() {
     cluster.boot_server(MOVED);
     cluster.wait_until_in_sync(VOLUME);
     assert_eq!((has_changed(), failing(lost)), (true, None));
+}
+
+#[test]
+fn new_addresses_may_end_a_detach() {
+    let mut cluster = Cluster::attached(7);
+    cluster.world.crash(cluster.servers[2]);
+    cluster.write(0, 16, 1);
+    cluster.submit(99, HostOp::Flush);
+    cluster.world.run_for(30_000_000_000);
+    // The detach waits for the answer of this server to its last command.
+    cluster.world.suspend(cluster.servers[MOVED]);
+    let app = cluster.app.clone();
+    let detach = |io: &mut dyn Driver| app.borrow_mut().volumes.detach(io, VOLUME);
+    assert!(cluster.world.on(cluster.client, detach));
+    cluster.world.run_for(10_000_000);
+    let mut slices = cluster.slices(VOLUME);
+    slices.rotate_left(MOVED);
+    slices[..2]
+        .iter_mut()
+        .for_each(|it| it.address.set_port(PORT + 1));
+    cluster.send_slices(VOLUME, slices);
+    cluster.wait(|e| matches!(e, VolumeEvent::Detached { .. }));
 }
