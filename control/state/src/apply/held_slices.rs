@@ -2,7 +2,7 @@
 
 use super::Step;
 use crate::command::{Change, Reply, Subject};
-use crate::held::{FoundMembers, HeldReport, HoldState, SliceHold};
+use crate::held::{FoundMembers, HOLDS_SINCE, HeldReport, HoldState, SliceHold};
 use crate::indexes::SliceKey;
 use crate::model::{Phase, Volume};
 use crate::query::held_slices::Decision;
@@ -86,7 +86,7 @@ impl Step<'_> {
             return discard; // the report followed an outdated list, and its store has nothing to discard
         }
         let is_recorded = volume.is_held(replica)
-            || volume.holds.contains_key(&replica) && volume.isr.contains(&replica);
+            || volume.has_current_hold(replica) && volume.isr.contains(&replica);
         if !is_recorded {
             self.begin_hold(id, replica);
         }
@@ -198,13 +198,17 @@ impl Step<'_> {
         self.retry_offline_resilver(id);
     }
 
-    /// Flags a volume that was just verified if a kept image lacks one of its snapshots (rule B7). The new version ends
-    /// the attach, whose holder would complete that snapshot with the old data.
-    pub(super) fn check_kept_images(&mut self, id: VolumeId) {
+    /// Flags a volume that was just verified if a kept image lacks one of its snapshots (rule B7). If the lost lineage
+    /// kept that image, only the holder's findings show it. The new version ends the attach, whose holder would complete
+    /// that snapshot with the old data.
+    pub(super) fn check_kept_images(&mut self, id: VolumeId, is_found_lacking: bool) {
+        let is_found_lacking = is_found_lacking && self.state.level() >= HOLDS_SINCE;
         let volume = self.state.volumes.get_mut(&id).expect("just verified");
         let head = volume.generations().pending().unwrap_or(volume.head);
-        let mut kept = volume.holds.values().filter(|it| !it.is_undecided());
-        if kept.any(|it| it.image.head < head) {
+        let mut kept = volume.holds.iter().filter(|(replica, hold)| {
+            !hold.is_undecided() && volume.reverted_since_restore.contains(&replica.real_id())
+        });
+        if is_found_lacking || kept.any(|(_, hold)| hold.image.head < head) {
             volume.reverted = true;
             volume.seq.0 = volume.seq.0.saturating_add(1);
         }

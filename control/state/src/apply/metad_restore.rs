@@ -108,6 +108,13 @@ fn check_findings(
     Ok(generations)
 }
 
+/// Returns whether the members have not reached a snapshot that the record lists as complete. Only a revert explains that.
+fn lacks_complete_snapshot(volume: &Volume, found: &VolumeGenerations) -> bool {
+    let reached = found.pending().unwrap_or(found.head);
+    let newest = volume.generations().complete().next_back();
+    newest.is_some_and(|snapshot| snapshot >= reached)
+}
+
 /// Returns the reply to a holder that has asked to record `isr` under the version `seq`. `Stale` ends its attach.
 fn verification_reply(volume: &Volume, seq: MembershipSeq, isr: &BTreeSet<ReplicaId>) -> Reply {
     if volume.verified && volume.seq == seq && volume.isr == *isr {
@@ -184,7 +191,7 @@ impl Step<'_> {
             // The stores report the slices that they still hold.
             let held = &volume.held_members() - &volume.divergent;
             volume.reverted_stores.retain(|it| !held.contains(it));
-            volume.holds.clear();
+            volume.holds.retain(|_, hold| !hold.is_undecided());
             // A view has no membership to verify.
             volume.verified = volume.origin.is_some();
         }
@@ -250,11 +257,12 @@ impl Step<'_> {
         volume.joining = &volume.joining - &volume.isr;
         // A replica that was divergent in the backup can be in this set only if it was recreated afterwards.
         volume.divergent = &volume.divergent - &volume.isr;
+        let lacks_snapshot = lacks_complete_snapshot(volume, &found.generations);
         self.adopt_generations(id, &generations);
         self.confirm_in_sync_slices(id);
         self.adopt_size(id, found.size_blocks);
         self.remove_reverted_members(id); // the adopted size decides which shards exist
-        self.check_kept_images(id);
+        self.check_kept_images(id, lacks_snapshot);
         self.adopt_unfinished(id, found.unfinished);
         self.end_reads_of_lost_lineages(id);
         let volume = &self.state.volumes[&id];

@@ -32,6 +32,16 @@ impl Volume {
         self.holds.get(&replica).is_some_and(|it| it.is_undecided())
     }
 
+    /// Returns whether a replica is held or kept, by a decision that still applies. An image that the metadata backup
+    /// lists as kept only carries the warning, because its store may have been reverted again.
+    pub(crate) fn has_current_hold(&self, replica: ReplicaId) -> bool {
+        self.holds.get(&replica).is_some_and(|hold| {
+            hold.is_undecided()
+                || !self.awaits_verification()
+                || self.reverted_since_restore.contains(&replica.real_id())
+        })
+    }
+
     /// Returns the held replicas in the in-sync set.
     pub fn held_members(&self) -> BTreeSet<ReplicaId> {
         let replicas = self.holds.keys().copied();
@@ -232,7 +242,7 @@ fn step_before_verification(
     };
     let mut members = BTreeSet::new();
     for (_, member, nsid) in volume.slices_by_slot() {
-        if found.held.contains(&nsid) && !volume.holds.contains_key(&member) {
+        if found.held.contains(&nsid) && !volume.has_current_hold(member) {
             return Some(Decision::Wait(HoldState::OtherSlices));
         }
         members.extend(found.members.contains(&nsid).then_some(member));

@@ -7,7 +7,10 @@ use crate::{
     Command, FoundMembers, HeldImage, HeldReport, HoldState, NewVolume, RefusalCode, Reply,
     VolumeChange,
 };
+use shardmap::generations::{SnapshotState, VolumeGenerations};
+use shardmap::grant::StoreFindings;
 use shardmap::level::Level;
+use shardmap::unfinished::Unfinished;
 use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
@@ -316,4 +319,47 @@ fn a_verification_does_not_serve_an_image_that_lacks_a_snapshot() {
     let reply = it.request_verification(VOL, &kept);
     assert!(matches!(reply, Reply::Stale { .. }), "{reply:?}");
     assert!(it.state.volumes[&VOL].verified && it.state.volumes[&VOL].reverted);
+}
+
+#[test]
+fn a_restore_preserves_the_warning_about_a_kept_image() {
+    let restored = || {
+        let mut it = ring(1, 1);
+        revert(&mut it, &[1]);
+        assert_eq!(ask(&mut it, VOL, 1, |_| ()), KEPT);
+        it.run(Command::BeginLineage { lineage: 2 });
+        it
+    };
+    let mut it = restored();
+    it.verify(VOL, &[1]);
+    let holds = &it.state.volumes[&VOL].holds;
+    assert_eq!(holds[&ReplicaId(1)].state, HoldState::Kept);
+    let reverted_again = ask(&mut restored(), VOL, 1, |_| ());
+    assert_eq!(reverted_again, None);
+}
+
+#[test]
+fn a_verification_notices_an_image_that_the_lost_lineage_has_kept() {
+    for found in [
+        VolumeGenerations::of(1, []),
+        VolumeGenerations::of(2, [(1, SnapshotState::Pending)]),
+    ] {
+        let mut it = with_clone();
+        it.run(Command::BeginLineage { lineage: 2 });
+        let grant = it.attach(1);
+        let reply = it.run(Command::VerifyMembership {
+            volume: VOL,
+            epoch: grant.epoch,
+            seq: grant.seq,
+            found: StoreFindings {
+                seq: grant.seq,
+                generations: found,
+                size_blocks: 0,
+                unfinished: Unfinished::Nothing,
+            },
+            isr: grant.isr,
+        });
+        assert!(matches!(reply, Reply::Stale { .. }), "{reply:?}");
+        assert!(it.state.volumes[&VOL].reverted);
+    }
 }
