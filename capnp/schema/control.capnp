@@ -278,7 +278,19 @@ struct VolumeChange {
     keepHeld @104 :Void;               # level 15
     durableChecksums @105 :DurableChecksums;  # level 15
     guessesOverwritten :group { epoch @107 :UInt64; remaining @108 :Faults.HeadGuesses; }  # level 15
+    attachForRecovery @109 :UInt32;    # level 15; the host
+    acceptStale @110 :StaleAcceptance;  # level 15
   }
+}
+
+# Level 15. `members` and `older` are replicas, and `lostSnapshots` are generations.
+struct StaleAcceptance {
+  epoch @0 :UInt64;
+  seq @1 :UInt64;
+  members @2 :List(UInt32);
+  older @3 :List(UInt32);
+  lostSnapshots @4 :List(UInt32);
+  unfinished @5 :Faults.Unfinished;
 }
 
 struct VmRequest {

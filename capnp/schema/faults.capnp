@@ -11,6 +11,7 @@ struct Unfinished {
     import @1 :Void;
     restore @2 :Void;
     rollback :group { to @3 :UInt32; before @4 :UInt32; }  # snapshots
+    resilver @5 :Void;  # level 15
   }
 }
 

@@ -271,6 +271,7 @@ foreign! {
         Import,
         Restore,
         Rollback { to: _, before: _ },
+        Resilver,
     }
 
     struct Shape {

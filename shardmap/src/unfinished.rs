@@ -18,6 +18,8 @@ pub enum Unfinished {
         /// The last snapshot that was taken before any unfinished rollback wrote to the volume.
         before: Generation,
     },
+    /// The resilver of one replica, which mixes its old data with newer data until it joins (rule S13).
+    Resilver,
 }
 
 impl From<Rollback> for Unfinished {
@@ -38,6 +40,7 @@ impl Unfinished {
             Self::Import => Some("import"),
             Self::Restore => Some("restore"),
             Self::Rollback { .. } => Some("rollback"),
+            Self::Resilver => Some("resilver"),
         }
     }
 
@@ -45,7 +48,7 @@ impl Unfinished {
     pub const fn affects(self, generation: Generation) -> bool {
         match self {
             Self::Nothing => false,
-            Self::Import | Self::Restore => true,
+            Self::Import | Self::Restore | Self::Resilver => true,
             Self::Rollback { before, .. } => generation.0 > before.0,
         }
     }
@@ -76,6 +79,7 @@ impl Unfinished {
             Self::Import => [1, 0, 0],
             Self::Restore => [2, 0, 0],
             Self::Rollback { to, before } => [3, to.0, before.0],
+            Self::Resilver => [4, 0, 0],
         }
     }
 
@@ -89,6 +93,7 @@ impl Unfinished {
                 to: Generation(to),
                 before: Generation(before),
             }),
+            [4, 0, 0] => Some(Self::Resilver),
             _ => None,
         }
     }

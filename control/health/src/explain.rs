@@ -6,7 +6,7 @@ use crate::colocated_replicas::on_one_server;
 use crate::copies::{fewest_copies, lost_blocks, why_unusable};
 use crate::free_space::{full_stores, gateway_limit_of_rollback, lacks_space};
 use crate::guards::discard::{depends_on, must_wait_for};
-use crate::guards::stop;
+use crate::guards::{stale, stop};
 use crate::listings::ClusterContext;
 use crate::operations::{
     flatten_progress, guessed_blocks, is_import_host, is_restore_host, pending_reservation,
@@ -628,7 +628,7 @@ pub fn resilver_waits_for(v: &VolumeView, stores: &[StoreView]) -> Option<String
 }
 
 pub fn out_of_sync(v: &VolumeView, s: &SliceView, cluster: ClusterContext<'_>) -> Problem {
-    if let Some(problem) = held_slices::resilver_obstacle(v, s) {
+    if let Some(problem) = stale::problem(v, s).or_else(|| held_slices::resilver_obstacle(v, s)) {
         return problem;
     }
     let who = format!("{} on {} is out of sync", s.store.real_id(), s.server_name);

@@ -4,4 +4,5 @@ pub mod discard;
 pub mod quorum;
 pub mod reverted;
 pub mod rollback;
+pub mod stale;
 pub mod stop;

@@ -390,6 +390,8 @@ impl<'a> Rules<'a> {
             | VolumeChange::AcceptReverted(_)
             | VolumeChange::EndRevert
             | VolumeChange::KeepHeld
+            | VolumeChange::AttachForRecovery(_)
+            | VolumeChange::AcceptStale(_)
             | VolumeChange::KeepSlowReplicas(_)
             | VolumeChange::AcceptUnfinished
             | VolumeChange::ClearGuesses(_)

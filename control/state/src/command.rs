@@ -9,7 +9,7 @@ pub use super::model::{ClientId, EventRecord, Reply, Subject};
 pub use arguments::{NewHost, NewServer, NewSpaceLimits, NewStore, NewVolume};
 pub use events::{Change, PairEvent, RollbackEvent, ScheduleEvent, SnapshotEvent, VolumeEvent};
 pub use shardmap::grant::{AttachGrant, SliceAddress};
-pub use volume_change::{Replication, VmRequest, VolumeChange};
+pub use volume_change::{Replication, StaleAcceptance, VmRequest, VolumeChange};
 
 use super::adoption::RecoveryChange;
 use super::held::HeldReport;

@@ -47,7 +47,8 @@ pub use apply::{
 pub use command::{
     AttachGrant, Change, ClientId, Command, Envelope, EventRecord, NewHost, NewServer,
     NewSpaceLimits, NewStore, NewVolume, PairEvent, Replication, Reply, RollbackEvent,
-    ScheduleEvent, SliceAddress, SnapshotEvent, Subject, VmRequest, VolumeChange, VolumeEvent,
+    ScheduleEvent, SliceAddress, SnapshotEvent, StaleAcceptance, Subject, VmRequest, VolumeChange,
+    VolumeEvent,
 };
 pub use data_path::{DataPathPolicy, ReadNumbers, RevokedCertificate, SliceAccess};
 pub use desired_state::{

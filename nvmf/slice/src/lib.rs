@@ -205,6 +205,8 @@ pub struct SliceStatus {
     pub tracks_blocks: bool,
     /// The store accepts ReadHistory and SetPeerOpenIds. Release 0.4 and earlier do not.
     pub reports_history: bool,
+    /// The store makes a block's new checksum durable before it overwrites the block.
+    pub durable_checksums: bool,
     /// The store has crashed, and the slice may have doubtful blocks.
     pub unchecked: bool,
     /// The stores that hold a legal value of each doubtful block, except those of [`Command::ReadUnflushed`].
@@ -215,6 +217,18 @@ pub struct SliceStatus {
     pub unfinished: Unfinished,
     /// Release 0.3 and earlier always report [`StoreSpace::Ample`].
     pub space: StoreSpace,
+}
+
+impl SliceStatus {
+    /// Returns the stamp that the slice holds.
+    pub const fn stamp(&self) -> Stamp {
+        Stamp {
+            seq: self.stamp_seq,
+            isr: self.stamp_isr,
+            members: self.stamp_members,
+            unfinished: self.unfinished,
+        }
+    }
 }
 
 /// Whether a store has space for new blocks of a slice, from best to worst. It covers both data and metadata.

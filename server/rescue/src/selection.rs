@@ -254,6 +254,8 @@ impl Selection {
                 "use its target {volume}@{} or the previous contents {volume}@{}",
                 to.0, before.0
             )
+        } else if self.unfinished == Unfinished::Resilver {
+            "use a snapshot or another replica".to_owned()
         } else {
             format!("use the source of the {operation}")
         };
@@ -376,8 +378,11 @@ fn unfinished(target: Target, membership: &Membership<'_>, used: &[&Replica]) ->
     let newest = used.iter().map(|r| membership.version_of(r)).max();
     let is_affected = |replica: &&&Replica| {
         target.snapshot.is_none_or(|snapshot| {
-            Some(membership.version_of(replica)) == newest
-                && replica.slice.stamp.unfinished.affects(snapshot)
+            let record = replica.slice.stamp.unfinished;
+            // A resilver completes a snapshot only when it is correct.
+            record != Unfinished::Resilver
+                && Some(membership.version_of(replica)) == newest
+                && record.affects(snapshot)
         })
     };
     Unfinished::among(

@@ -129,7 +129,8 @@ pub(crate) fn check(
     let lacking = Some(coverage).filter(|coverage| !coverage.is_complete());
     let mut refusals = Vec::new();
     if let Some(unfinished) = selection.describe_unfinished() {
-        match policy.accept_unfinished {
+        let is_stale_replica = selection.unfinished == shardmap::unfinished::Unfinished::Resilver;
+        match policy.accept_unfinished || is_stale_replica && policy.accept_stale {
             true => warn(&format!("{target}: {unfinished}")),
             false => refusals.push(format!(
                 "{target}: {unfinished}, or pass --accept-unfinished"

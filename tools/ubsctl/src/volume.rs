@@ -1,6 +1,7 @@
 //! `ubsctl volume …`: defines the volume commands, and implements `rename`, `label` and `grow`.
 
 mod accept_reverted;
+mod accept_stale;
 mod accept_unfinished;
 mod arguments;
 mod attach;
@@ -18,9 +19,11 @@ mod import;
 mod io_limits;
 mod list;
 mod pool;
+mod recovery_host;
 mod reservation;
 mod set;
 mod show;
+mod slice_commands;
 mod timeout;
 pub(crate) mod top;
 
@@ -270,6 +273,15 @@ pub(crate) enum Verb {
         #[arg(long)]
         yes: bool,
     },
+    /// Continue with the newest remaining replica, after the last in-sync replica of a volume was permanently lost.
+    #[command(
+        after_help = "Examples:\n  ubsctl volume accept-stale data          # says what would be lost\n  \
+        ubsctl volume accept-stale data --yes\n\
+        The volume loses the writes and snapshots that this replica has missed, and its attachment ends. The lost \
+        replica is discarded even if its disk returns. This machine must be able to reach the storage servers; it \
+        does not need clientd."
+    )]
+    AcceptStale(accept_stale::AcceptStale),
     /// Make a volume usable with partial contents, after a restored or rebuilt metad has found that its rollback,
     /// import or restore did not finish.
     #[command(
@@ -336,6 +348,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             None => detach::force_detach(context, &volumes, yes).await,
         },
         Verb::AcceptReverted { volume, yes } => accept_reverted::run(context, &volume, yes).await,
+        Verb::AcceptStale(options) => accept_stale::run(context, &options).await,
         Verb::AcceptUnfinished { volume, yes } => {
             accept_unfinished::run(context, &volume, yes).await
         }

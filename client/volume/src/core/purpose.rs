@@ -10,6 +10,8 @@ pub(super) enum Purpose {
     Stamp(MembershipSeq),
     /// Measures a journal write by repeating the stamp that the store holds.
     StampProbe,
+    /// Records in the store's stamp that its resilver has begun.
+    ResilverRecord,
     /// Measures the latency of a read.
     ReadProbe,
     HostRead(PieceId),
@@ -131,6 +133,7 @@ impl Purpose {
             Self::Session(_)
             | Self::Stamp(_)
             | Self::StampProbe
+            | Self::ResilverRecord
             | Self::ReadProbe
             | Self::HostRead(_)
             | Self::CopyRead(..)

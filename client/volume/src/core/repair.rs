@@ -21,6 +21,7 @@ mod progress;
 mod read_errors;
 pub(super) mod reconcile;
 pub(super) mod resilver;
+mod resilver_record;
 mod resume_point;
 mod throttle;
 pub(super) mod transfer;

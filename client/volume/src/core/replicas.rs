@@ -150,6 +150,8 @@ pub(super) struct Replica {
     /// A probe of this kind is in flight on the current session.
     has_read_probe: bool,
     has_stamp_probe: bool,
+    /// The record that its resilver has begun is in flight.
+    pub(super) is_recording_resilver: bool,
     lag: write_lag::WriteLag,
     /// A resilver was aborted because the store lagged. That happens once per join, because the copies themselves may
     /// be the cause.

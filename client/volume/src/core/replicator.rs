@@ -292,6 +292,7 @@ impl Replicator {
             (Purpose::Session(asked), answer) => self.on_session_answer(at, asked, answer, step),
             (Purpose::Stamp(seq), Answer::Done) => self.on_stamped(at, seq, step),
             (Purpose::StampProbe, Answer::Done) => self.on_stamp_probe(&command, step),
+            (Purpose::ResilverRecord, Answer::Done) => self.on_resilver_recorded(at, step),
             (Purpose::HostRead(piece), Answer::Done) => {
                 self.replicas[at].note_read_time(command.sent_at, step.now);
                 self.on_read_done(piece, at, step);
@@ -496,6 +497,7 @@ impl Replicator {
             Purpose::Session(_)
             | Purpose::Stamp(_)
             | Purpose::StampProbe
+            | Purpose::ResilverRecord
             | Purpose::Flush
             | Purpose::CopyWrite(..)
             | Purpose::Confirm(_)

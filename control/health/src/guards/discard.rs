@@ -96,8 +96,9 @@ pub fn check_not_last_replica(old: &StoreView, volumes: &[VolumeView]) -> Result
         return Ok(());
     }
     Err(format!(
-        "{} has the only in-sync replica of some data of {}; reconnect the old disk, or delete the affected \
-         volumes (`ubsctl volume delete --now`) and try again",
+        "{} has the only in-sync replica of some data of {}; reconnect the old disk, or continue with older \
+         replicas (`ubsctl volume accept-stale`), or delete the affected volumes (`ubsctl volume delete --now`), and \
+         try again",
         old.id,
         lost.join(", ")
     ))

@@ -109,6 +109,8 @@ impl Step<'_> {
             V::AcceptReverted(lost) => self.accept_reverted(id, &lost),
             V::EndRevert => self.end_revert(id),
             V::KeepHeld => self.keep_held(id),
+            V::AttachForRecovery(host) => self.attach_for_recovery(id, host),
+            V::AcceptStale(acceptance) => self.accept_stale(id, &acceptance),
             V::RecreateReplica {
                 epoch,
                 store,
@@ -397,6 +399,7 @@ fn used_by(command: &Command) -> Vec<VolumeId> {
             | VolumeChange::S3Replica { .. }
             | VolumeChange::AttachVia { .. }
             | VolumeChange::AttachForVm(_)
+            | VolumeChange::AttachForRecovery(_)
             | VolumeChange::Reclaim { .. }
             | VolumeChange::SectorSize(_)
             | VolumeChange::OwnedSnapshot { .. }

@@ -2,7 +2,8 @@
 //! as soon as that is allowed (rule T17 in `docs/internals/replication-moves.md`).
 //!
 //! Such a replica is *divergent*. Until it is recreated, no client gets its address, and it cannot join the in-sync set.
-//! A replica that its holder has found reverted is divergent too (rule B8).
+//! A replica that its holder has found reverted is divergent too (rule B8), and so is one that may be newer than
+//! an accepted stale replica (rule D14).
 
 use super::Step;
 use super::recreate::plan_recreation;
@@ -13,7 +14,13 @@ use crate::refusal::RefusalCode;
 use shardmap::level::Level;
 use shardmap::units::{ReplicaId, VolumeId};
 
-const REASON: &str = "its data may differ after a restore of metad or the revert of a disk";
+/// Returns why a replica is divergent. The text is part of replicated events.
+fn reason(level: Level) -> &'static str {
+    match level >= Level(15) {
+        true => "it may have data of a history that the volume has left",
+        false => "its data may differ after a restore of metad or the revert of a disk",
+    }
+}
 
 impl Step<'_> {
     /// Handles the verification of a volume. If it has ignored a lost store, all out-of-sync replicas are divergent.
@@ -52,9 +59,10 @@ impl Step<'_> {
         for store in stores {
             if let Some(obstacle) = recreation_obstacle(self.state, id, store) {
                 let text = format!(
-                    "the replica of volume {} on {} is not used until it is recreated, because {REASON}: {obstacle}",
+                    "the replica of volume {} on {} is not used until it is recreated, because {}: {obstacle}",
                     self.state.volume_name(id),
-                    self.state.store_name(store.real_id())
+                    self.state.store_name(store.real_id()),
+                    reason(self.state.level())
                 );
                 self.emit(Change::Noted(Subject::Volume(id), text));
             }
@@ -74,7 +82,7 @@ impl Step<'_> {
             next = volume.clone_of.map(|origin| origin.volume);
             for store in volume.divergent.clone() {
                 if recreation_obstacle(self.state, id, store).is_none() {
-                    let result = self.recreate_with_clones(id, store, REASON);
+                    let result = self.recreate_with_clones(id, store, reason(self.state.level()));
                     result.expect("it has no obstacle");
                 }
             }

@@ -23,7 +23,7 @@ impl Step<'_> {
         });
         let concerned: Vec<VolumeId> = concerned.map(|(id, _)| *id).collect();
         for volume in &concerned {
-            check_not_last(id, &self.state.volumes[volume])?;
+            check_not_last(id, &self.state.volumes[volume], self.state.level())?;
         }
         for volume in concerned {
             self.remove_lost_store(id, volume);
@@ -106,20 +106,27 @@ impl Step<'_> {
 
 /// Refuses to declare the last in-sync replica lost. An unverified volume passes, because its in-sync set is not known
 /// yet.
-fn check_not_last(id: StoreId, volume: &Volume) -> Result<(), Refusal> {
+fn check_not_last(id: StoreId, volume: &Volume, level: Level) -> Result<(), Refusal> {
     // A held member becomes the last copy if the others are lost.
     let intact = &(&volume.isr - &volume.reverted_stores) | &volume.held_members();
     let others: BTreeSet<ReplicaId> = &intact - &volume.aliases_on(id).collect();
     if !volume.verified || others == intact || shard_without(&volume.map, &others).is_none() {
         return Ok(());
     }
+    let remedy = match level >= Level(15) && volume.out_of_sync().next().is_some() {
+        true => format!(
+            "bring it back, or continue with an older replica: `ubsctl volume accept-stale {}`",
+            volume.name
+        ),
+        false => "bring it back, or delete the volume".to_owned(),
+    };
     Err(Refusal::new(
         RefusalCode::LastReplica,
         format!(
             "{id} has the only in-sync copy of data of volume {}",
             volume.name
         ),
-        "bring it back, or delete the volume",
+        remedy,
     ))
 }
 

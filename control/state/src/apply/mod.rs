@@ -47,6 +47,7 @@ mod security;
 mod slow_stores;
 mod snapshot;
 mod snapshot_owner;
+mod stale_replica;
 mod switchover;
 mod trash_usage;
 mod unfinished;

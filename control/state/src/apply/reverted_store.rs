@@ -145,7 +145,7 @@ impl Step<'_> {
 
     /// Aborts the pending group snapshot of a volume whose last replica was reverted (rule G6). The replica may lack
     /// its finished part, or writes that precede the cut.
-    fn abort_group_after_revert(&mut self, id: VolumeId) {
+    pub(super) fn abort_group_after_revert(&mut self, id: VolumeId) {
         if self.state.level() >= Level(14)
             && let Some(part) = self.state.volumes[&id].pending_part()
         {
@@ -262,9 +262,14 @@ impl Step<'_> {
                 id,
                 name = volume.name
             ),
-            text!(
-                "bring back the other stores of the volume, or delete it; if all were reverted, restore metad too"
-            ),
+            match self.state.level() >= Level(15) {
+                true => {
+                    "bring back the other stores of the volume, or copy its data with `ubs-rescue export`"
+                }
+                false => text!(
+                    "bring back the other stores of the volume, or delete it; if all were reverted, restore metad too"
+                ),
+            },
         ))
     }
 

@@ -79,6 +79,8 @@ pub fn unfinished_remedy<'a>(
                 )
             }));
         }
+    } else if unfinished == Unfinished::Resilver {
+        remedies.push("restore the volume from a backup".to_owned());
     } else if let Some(operation) = unfinished.operation() {
         remedies.push(format!(
             "run `ubsctl volume delete {volume}` and repeat the {operation}"

@@ -12,6 +12,7 @@ use shardmap::device::{SectorSize, Via};
 use shardmap::grant::Equal;
 use shardmap::level::Since;
 use shardmap::map::ShardGroup;
+use shardmap::unfinished::Unfinished;
 use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ReplicaId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use ubs_capnp::Wire;
@@ -266,6 +267,28 @@ pub enum VolumeChange {
         epoch: Epoch,
         remaining: HeadGuesses,
     },
+    /// End every attachment, migration and rollback of the volume, and request it on this host.
+    AttachForRecovery(HostId),
+    /// Continue with out-of-sync replicas, because the last in-sync replica of some data is lost (rule D14). The volume
+    /// counts as reverted until [`Self::EndRevert`].
+    AcceptStale(StaleAcceptance),
+}
+
+/// The arguments of [`VolumeChange::AcceptStale`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
+pub struct StaleAcceptance {
+    /// The epoch of the sender, which has attached the volume.
+    pub epoch: Epoch,
+    /// The membership on which the sender has based its choice.
+    pub seq: MembershipSeq,
+    /// The new in-sync set.
+    pub members: BTreeSet<ReplicaId>,
+    /// The other replicas that have nothing newer than those members. All remaining replicas are recreated.
+    pub older: BTreeSet<ReplicaId>,
+    /// The complete snapshots that a member lacks.
+    pub lost_snapshots: BTreeSet<Generation>,
+    /// The rollback, import or restore that was running when a member fell out of sync.
+    pub unfinished: Unfinished,
 }
 
 /// The arguments of [`VolumeChange::AttachForVm`].

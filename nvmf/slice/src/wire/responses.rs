@@ -140,6 +140,7 @@ impl Field for SliceStatus {
             | u16::from(self.has_parent.is_some()) << 3
             | u16::from(self.tracks_blocks) << 4
             | u16::from(self.reports_history) << 12
+            | u16::from(self.durable_checksums) << 13
             | u16::from(self.unchecked) << 5
             | u16::from(self.space >= StoreSpace::Low) << 6
             | u16::from(self.space == StoreSpace::Full) << 7;
@@ -185,6 +186,7 @@ impl Field for SliceStatus {
             offloaded: Field::take(from)?,
             tracks_blocks: flags & 16 != 0,
             reports_history: flags & 1 << 12 != 0,
+            durable_checksums: flags & 1 << 13 != 0,
             unchecked: flags & 32 != 0,
             crash_peers: Field::take(from)?,
             unfinished: Field::take(from)?,

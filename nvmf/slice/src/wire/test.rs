@@ -415,6 +415,7 @@ fn responses_encode_to_the_expected_bytes() {
         offloaded: Generation(0x0b0c),
         tracks_blocks: true,
         reports_history: false,
+        durable_checksums: false,
         unchecked: true,
         crash_peers: Members(6),
         earlier_peers: Members(8),

@@ -359,13 +359,18 @@ fn an_unfinished_operation_affects_the_head_and_the_snapshots_taken_during_it() 
         to: Generation(1),
         before: Generation(1),
     };
-    for operation in [Unfinished::Import, Unfinished::Restore, rollback] {
+    for operation in [
+        Unfinished::Import,
+        Unfinished::Restore,
+        Unfinished::Resilver,
+        rollback,
+    ] {
         let mut replicas = [mirror(0, 1, 0b011), mirror(1, 1, 0b011)];
         replicas[1].slice.stamp.unfinished = operation;
         assert_eq!(select(&replicas, HEAD).unfinished, operation);
         assert_eq!(
             select(&replicas, SNAPSHOT).unfinished.is_nothing(),
-            operation == rollback
+            operation == rollback || operation == Unfinished::Resilver
         );
 
         // The operation has finished without the second replica.

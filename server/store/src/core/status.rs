@@ -121,6 +121,7 @@ impl SliceState {
             offloaded: self.offloaded.map_or(Generation(0), |o| o.generation),
             tracks_blocks: true,
             reports_history: true,
+            durable_checksums: self.spec.durable_checksums,
             unchecked: self.unchecked,
             crash_peers: self.crash_peers,
             earlier_peers: self.earlier_peers,

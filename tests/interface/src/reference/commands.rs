@@ -13,9 +13,10 @@ const DIR: &str = "docs/reference/commands";
 const GENERAL: &str = "general.md";
 
 /// The commands that have a second page, because their group does not fit on one.
-const VOLUME_RECOVERY: [&str; 4] = [
+const VOLUME_RECOVERY: [&str; 5] = [
     "ubsctl volume force-detach",
     "ubsctl volume accept-reverted",
+    "ubsctl volume accept-stale",
     "ubsctl volume accept-unfinished",
     "ubsctl volume guesses",
 ];

@@ -42,6 +42,7 @@ mod test {
     mod security;
     mod snapshot_reader;
     mod snapshots;
+    mod stale_replicas;
     mod stored;
     mod unfinished;
     mod unreadable_blocks;

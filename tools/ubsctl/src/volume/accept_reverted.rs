@@ -8,12 +8,12 @@
 //!
 //! If the replica is the last copy of only some of its shards, its store holds it until this command consents.
 
+use super::recovery_host::{self, earlier_run, end_revert, list_or_none};
+use super::slice_commands::{Replica, Stores};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::print_success;
-use backup::jobs::JobError;
-use backup::snapshot_reader::Connector;
 use control_api::VolumeView;
 use control_health::copies::fewest_copies;
 use control_health::guards::reverted::{
@@ -21,24 +21,9 @@ use control_health::guards::reverted::{
 };
 use control_health::held_slices::{in_state, is_held};
 use control_state::{Command, HoldState, VolumeChange};
-use nvmf::initiator::{OneShotError, Reply};
-use nvmf::proto::status::Status;
-use shardmap::generations::VolumeGenerations;
-use shardmap::units::{Generation, Nsid};
-use slice::Response;
-use slice::wire::Opener;
+use shardmap::units::Generation;
 use std::collections::BTreeSet;
-use transfer::Signals;
-use transfer::storaged_pool::{Query, SliceCommand, Storaged, StoragedPool, locate};
-use transfer::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
-use uuid::Uuid;
-
-/// An in-sync slice, and the generations that its store has.
-struct Replica {
-    storaged: Storaged,
-    nsid: Nsid,
-    has: VolumeGenerations,
-}
+use transfer::temporary_host::TemporaryHost;
 
 pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), Failure> {
     let volume = keep_held(context, context.volume(name).await?, yes).await?;
@@ -50,8 +35,7 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
         .snapshots(named(&volume.id.to_string()))
         .await?
         .list;
-    let reader = Connector::for_reader(&context.client).await?;
-    let replicas = read_replicas(context, &start_pool(reader).await?, &volume).await?;
+    let replicas = read_replicas(&Stores::for_reader(context).await?, &volume).await?;
     let lost = snapshots
         .iter()
         .filter(|s| !s.pending && is_lost(s.generation, &replicas));
@@ -60,10 +44,15 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
     let head = Generation(volume.head.0 - u32::from(!volume.pending_snapshot.is_empty()));
     let complete = snapshots.iter().filter(|s| !s.pending);
     let complete: Vec<Generation> = complete.map(|s| s.generation).collect();
-    let progress = |replica: &Replica| (replica.nsid, Progress::of(&replica.has, head, &complete));
+    let progress = |replica: &Replica| {
+        (
+            replica.nsid,
+            Progress::of(&replica.found.has, head, &complete),
+        )
+    };
     check_no_newer_replica(&volume, &replicas.iter().map(progress).collect())
         .map_err(Failure::Unsafe)?;
-    let has_advanced = |replica: &Replica| stale_head(&replica.has, head).is_none();
+    let has_advanced = |replica: &Replica| stale_head(&replica.found.has, head).is_none();
     if lost.is_empty() && replicas.iter().all(has_advanced) && earlier_run(&volume).is_none() {
         if volume.reverted || in_state(&volume, HoldState::Kept).next().is_some() {
             end_revert(context, &volume).await?;
@@ -82,9 +71,10 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
              Add --yes to continue with the older data"
         )));
     }
-    release_earlier_run(context, &volume).await?;
-    as_temporary_host(context, &volume).await?;
-    end_revert(context, &volume).await?;
+    recovery_host::run(context, &volume, async |host| {
+        advance(context, &volume, host).await
+    })
+    .await?;
     print_success(
         context.format,
         &format!(
@@ -92,13 +82,6 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
         ),
     );
     Ok(())
-}
-
-fn list_or_none(names: &[&str]) -> String {
-    match names.is_empty() {
-        true => "none".to_owned(),
-        false => names.join(", "),
-    }
 }
 
 /// Lets metad keep the held replicas that wait for the operator (rule B24), and returns the volume once it has.
@@ -182,75 +165,11 @@ const fn accept(volume: &VolumeView, lost: BTreeSet<Generation>) -> Command {
     }
 }
 
-async fn end_revert(context: &Context, volume: &VolumeView) -> Result<(), Failure> {
-    let (volume, change) = (volume.id, VolumeChange::EndRevert);
-    let command = Command::ChangeVolume { volume, change };
-    Ok(context.client.run::<()>(command).await?)
-}
-
-fn run_names(volume: &VolumeView) -> RunNames {
-    RunNames::new("accept", &volume.name)
-}
-
-/// Returns the temporary host of another run of this command, if it has the volume or is about to attach it.
-fn earlier_run(volume: &VolumeView) -> Option<&str> {
-    let hosts = [volume.held_by.as_str(), volume.desired_on.as_str()];
-    hosts
-        .into_iter()
-        .find(|host| run_names(volume).contains(host))
-}
-
-/// Detaches the volume from a run that was killed.
-async fn release_earlier_run(context: &Context, volume: &VolumeView) -> Result<(), Failure> {
-    let Some(host) = earlier_run(volume) else {
-        return Ok(());
-    };
-    match run_state(context.cluster(), host).await? {
-        RunState::Running => Err(Failure::error(format!(
-            "another `ubsctl volume accept-reverted {}` is running ({host}); wait until it has finished",
-            volume.name
-        ))),
-        RunState::Dead => {
-            context.client.force_detach(volume.id).await?;
-            Ok(())
-        }
-        // metad removes a host only after it has released its volumes.
-        RunState::Unregistered => Ok(()),
-    }
-}
-
 /// Returns whether a replica lacks a snapshot that is complete in metad.
 fn is_lost(snapshot: Generation, replicas: &[Replica]) -> bool {
     replicas
         .iter()
-        .any(|replica| lacks_snapshot(&replica.has, snapshot))
-}
-
-/// Attaches the volume for the duration of the change, which keeps hosts and storageds away from it.
-async fn as_temporary_host(context: &Context, volume: &VolumeView) -> Result<(), Failure> {
-    let mut signals = Signals::catch()?;
-    let (names, uuid) = (run_names(volume), Uuid::new_v4());
-    let host = TemporaryHost::register(context.cluster(), uuid, names.name(uuid)).await?;
-    let mut result = context
-        .client
-        .request_attach(volume.id, host.id)
-        .await
-        .map_err(Failure::from);
-    if result.is_ok() {
-        result = signals.interruptible(advance(context, volume, &host)).await;
-        // This host has written nothing, so a forced detach loses nothing.
-        let now = context.volume(&volume.id.to_string()).await?;
-        if [&now.held_by, &now.desired_on].contains(&&host.name) {
-            context.client.force_detach(volume.id).await?;
-        }
-    }
-    host.remove().await?;
-    result?;
-    Ok(names.remove_dead_hosts(context.cluster()).await?)
-}
-
-async fn start_pool(connector: Connector) -> Result<StoragedPool, Failure> {
-    StoragedPool::start(connector).await.map_err(Failure::error)
+        .any(|replica| lacks_snapshot(&replica.found.has, snapshot))
 }
 
 async fn advance(
@@ -258,42 +177,13 @@ async fn advance(
     volume: &VolumeView,
     host: &TemporaryHost,
 ) -> Result<(), Failure> {
-    let grant = context.client.attach(volume.id, host.id).await?;
-    if grant.seq != volume.seq {
-        return Err(Failure::error(format!(
-            "the in-sync set of volume {} has just changed; try again",
-            volume.name
-        )));
-    }
-    let pool = &start_pool(Connector::for_host(&context.client, host.nqn.clone()).await?).await?;
-    let opener = Opener {
-        volume: volume.id,
-        ticket: [0; 32],
-        known: None,
-    };
-    for (storaged, nsid) in locate_in_sync(context, volume).await? {
-        // A storaged refuses the new host until metad has announced it.
-        let open = async || match pool
-            .request(&storaged, Query::Open(nsid, grant.epoch, opener))
-            .await
-        {
-            Ok(_) => Ok(Some(())),
-            Err(OneShotError::Lost(_)) => {
-                pool.disconnect(&storaged);
-                Ok(None)
-            }
-            Err(fault @ OneShotError::Refused(_)) => Err(JobError::Failed(format!(
-                "{nsid} at {} {}",
-                storaged.address,
-                pool.explain(fault)
-            ))),
-        };
-        context
-            .cluster()
-            .poll(&format!("{} to admit this command", storaged.address), open)
-            .await?;
-    }
-    let replicas = read_replicas(context, pool, volume).await?;
+    context.client.request_attach(volume.id, host.id).await?;
+    let grant = recovery_host::attach(context, volume, host).await?;
+    let stores = Stores::for_host(context, host).await?;
+    stores
+        .open(&grant, volume.slices.iter().filter(|s| s.in_sync))
+        .await?;
+    let replicas = read_replicas(&stores, volume).await?;
     let known = &grant.generations;
     let lost = known
         .complete()
@@ -301,123 +191,31 @@ async fn advance(
         .collect();
     // Delete the snapshots first: once a replica has advanced, clients would expect it to have them.
     context.client.run::<()>(accept(volume, lost)).await?;
-    let head = known.pending().unwrap_or(known.head);
     for replica in &replicas {
-        let slice = (&replica.storaged, replica.nsid);
-        if let Some(old_head) = stale_head(&replica.has, head) {
-            // The old head becomes a snapshot that metad does not have, so the store merges it into the new head.
-            if replica.has.head < head {
-                ask(context, pool, slice, SliceCommand::BeginGeneration(head)).await?;
-            }
-            let completed = ask(
-                context,
-                pool,
-                slice,
-                SliceCommand::CompleteGeneration(old_head),
-            )
-            .await;
-            if let Err(failure) = completed {
-                // The store may drop its old head at any time, because metad has no such snapshot.
-                let now = generations(context, pool, slice).await?;
-                if now.snapshots.contains_key(&old_head) {
-                    return Err(failure);
-                }
-            }
-        }
-        ask(context, pool, slice, SliceCommand::CloseSlice).await?;
+        stores.advance_and_close(replica, known).await?;
     }
     Ok(())
 }
 
-async fn locate_in_sync(
-    context: &Context,
-    volume: &VolumeView,
-) -> Result<Vec<(Storaged, Nsid)>, Failure> {
-    Ok(locate(
-        context.cluster(),
-        volume.slices.iter().filter(|s| s.in_sync),
-    )
-    .await?)
-}
-
-async fn read_replicas(
-    context: &Context,
-    pool: &StoragedPool,
-    volume: &VolumeView,
-) -> Result<Vec<Replica>, Failure> {
-    let mut replicas = Vec::new();
-    for (storaged, nsid) in locate_in_sync(context, volume).await? {
-        let state = ask(context, pool, (&storaged, nsid), SliceCommand::SliceState).await?;
-        if !matches!(state, Response::Status(facts) if !facts.incomplete) {
-            return Err(Failure::error(format!(
-                "the store at {} has no complete replica of volume {}; the volume may be newer than the image. \
-                 Restore it from a backup, or delete it",
-                storaged.address, volume.name
-            )));
-        }
-        let has = generations(context, pool, (&storaged, nsid)).await?;
-        replicas.push(Replica {
-            storaged,
-            nsid,
-            has,
-        });
-    }
-    Ok(replicas)
-}
-
-async fn generations(
-    context: &Context,
-    pool: &StoragedPool,
-    slice: (&Storaged, Nsid),
-) -> Result<VolumeGenerations, Failure> {
-    let Response::Generations(has) =
-        ask(context, pool, slice, SliceCommand::ReadGenerations).await?
-    else {
-        return Err(invalid_answer(slice.0));
-    };
-    Ok(has)
-}
-
-async fn ask(
-    context: &Context,
-    pool: &StoragedPool,
-    (storaged, nsid): (&Storaged, Nsid),
-    command: SliceCommand,
-) -> Result<Response, Failure> {
-    let address = storaged.address;
-    let reply = async || match pool
-        .request(storaged, Query::Slice(nsid, command.clone()))
-        .await
-    {
-        Ok(reply) => Ok(Some(reply)),
-        // A store releases a held slice shortly after metad has decided on it.
-        Err(OneShotError::Refused(Status::PATH_INACCESSIBLE)) => Ok(None),
-        Err(fault) => Err(JobError::Failed(format!(
-            "{nsid} at {address} {}",
-            pool.explain(fault)
-        ))),
-    };
-    let Reply { result, data } = context
-        .cluster()
-        .poll(&format!("the storaged at {address}"), reply)
+async fn read_replicas(stores: &Stores<'_>, volume: &VolumeView) -> Result<Vec<Replica>, Failure> {
+    let replicas = stores
+        .read(volume.slices.iter().filter(|s| s.in_sync))
         .await?;
-    command
-        .decode_response(result, &data)
-        .map_err(|_| invalid_answer(storaged))
-}
-
-fn invalid_answer(storaged: &Storaged) -> Failure {
-    Failure::error(format!(
-        "the storaged at {} sent an invalid answer; check its version",
-        storaged.address
-    ))
+    match replicas.iter().find(|it| it.found.status.incomplete) {
+        None => Ok(replicas),
+        Some(Replica { storaged, .. }) => Err(Failure::error(format!(
+            "the store at {} has no complete replica of volume {}; the volume may be newer than the image. \
+             Restore it from a backup, or delete it",
+            storaged.address, volume.name
+        ))),
+    }
 }
 
 #[cfg(test)]
 mod test {
     use super::*;
-    use control_health::fixtures::volume;
     use shardmap::generations::SnapshotState::{Complete, Pending};
+    use shardmap::generations::VolumeGenerations;
 
     #[test]
     fn a_replica_has_advanced_only_when_its_old_head_is_complete() {
@@ -426,14 +224,5 @@ mod test {
         assert_eq!(stale(VolumeGenerations::of(5, [(2, Pending)])), Some(2));
         assert_eq!(stale(VolumeGenerations::of(5, [(2, Complete)])), None);
         assert_eq!(stale(VolumeGenerations::of(6, [(5, Pending)])), None);
-    }
-
-    #[test]
-    fn the_host_of_an_interrupted_run_is_recognised() {
-        let mut v = volume([true; 3]);
-        assert_eq!(earlier_run(&v), None);
-        let host = run_names(&v).name(Uuid::from_u128(1));
-        (v.held_by, v.desired_on) = (String::new(), host.clone());
-        assert_eq!(earlier_run(&v), Some(host.as_str()));
     }
 }

@@ -1,9 +1,12 @@
 //! Sets and describes the durable checksums of a volume, for `volume set` and `volume show`.
 
+use super::slice_commands::{Replica, Stores};
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::lookup::named;
 use crate::output::print_success;
-use control_api::VolumeView;
+use backup::jobs::JobError;
+use control_api::{Liveness, VolumeView};
 use control_state::{DurableChecksums, VolumeChange};
 
 /// Formats what a setting means for this volume.
@@ -19,13 +22,45 @@ pub(super) async fn set(
     context: &Context,
     volume: &VolumeView,
     setting: DurableChecksums,
+    wait: bool,
 ) -> Result<(), Failure> {
     let change = VolumeChange::DurableChecksums(setting);
     context.client.change_volume(volume.id, change).await?;
+    if wait {
+        until_applied(context, volume, setting).await?;
+    }
     let (name, state) = (&volume.name, describe(volume, setting));
     print_success(
         context.format,
         &format!("volume {name} has durable checksums {state}"),
     );
     Ok(())
+}
+
+/// Waits until every in-sync replica has the setting.
+async fn until_applied(
+    context: &Context,
+    volume: &VolumeView,
+    setting: DurableChecksums,
+) -> Result<(), Failure> {
+    let (id, stores) = (volume.id.to_string(), Stores::for_reader(context).await?);
+    let is_applied = async || {
+        let listed = context.client.volumes(named(&id)).await?.list;
+        let now = listed
+            .first()
+            .ok_or_else(|| JobError::Failed(format!("volume {} was deleted", volume.name)))?;
+        let in_sync = || now.slices.iter().filter(|it| it.in_sync);
+        if in_sync().any(|it| it.liveness != Liveness::Online || !it.confirmed) {
+            return Ok(None);
+        }
+        let is_enabled = setting.is_enabled(now.map.replicas());
+        let replicas = stores.read(in_sync()).await?;
+        let has_setting = |it: &Replica| it.found.status.durable_checksums == is_enabled;
+        Ok(replicas.iter().all(has_setting).then_some(()))
+    };
+    let what = format!(
+        "the in-sync stores of volume {} to apply the setting",
+        volume.name
+    );
+    Ok(context.cluster().poll(&what, is_applied).await?)
 }

@@ -85,7 +85,8 @@ struct Changes {
         conflicts_with_all = OTHER_CHANGES, conflicts_with_all = ["pool", "dry_run", "partly"])]
     bytes_per_s_max: Option<u64>,
     /// Make a block's new checksum durable before each overwrite, so that a power cut leaves no guessed blocks: on, off
-    /// or auto. Overwrites then take longer. `auto` enables it for volumes with one full replica.
+    /// or auto. Overwrites then take longer. `auto` enables it for volumes with one full replica. --wait waits until
+    /// the in-sync stores have applied it.
     #[arg(long, value_name = "SETTING", conflicts_with_all = OTHER_CHANGES,
         conflicts_with_all = ["pool", "iops_max", "bytes_per_s_max", "dry_run", "partly"])]
     durable_checksums: Option<DurableChecksums>,
@@ -122,7 +123,7 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
         return reservation::set(context, &volume, requested, set.how.wait).await;
     }
     if let Some(setting) = set.what.durable_checksums {
-        return durable_checksums::set(context, &volume, setting).await;
+        return durable_checksums::set(context, &volume, setting, set.how.wait).await;
     }
     if let Some(requested) = &set.what.pool {
         return pool::set(context, &volume, requested, &set.how).await;

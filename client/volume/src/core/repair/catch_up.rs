@@ -203,6 +203,9 @@ impl Replicator {
         let Some(target) = self.layout.full_replicas_first(outside).find(lacks) else {
             return;
         };
+        if !self.record_resilver(target, step) {
+            return;
+        }
         let plan = self.plan_catch_up(target);
         let replica = &self.replicas[target];
         let snapshots = u32::try_from(plan.snapshots.len()).expect("bounded");

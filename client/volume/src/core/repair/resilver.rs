@@ -204,7 +204,9 @@ impl Replicator {
         if self.catch_up.is_some() || !self.may_resilver(step.now) {
             return;
         }
-        if let Some(target) = self.next_to_resilver() {
+        if let Some(target) = self.next_to_resilver()
+            && self.record_resilver(target, step)
+        {
             self.begin_resilver(target, None, step);
         }
     }

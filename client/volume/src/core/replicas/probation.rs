@@ -9,7 +9,7 @@
 use super::write_lag::LONG_NS;
 use super::{Eviction, Outstanding, Replica, Replicas};
 use crate::core::{
-    Command, Members, Phase, Position, Purpose, Replicator, Stamp, Step, Timer, TraceEvent,
+    Command, Members, Phase, Position, Purpose, Replicator, Step, Timer, TraceEvent,
 };
 use shardmap::units::Moment;
 
@@ -84,13 +84,7 @@ impl Replicas {
     fn probe_journal(&mut self, at: Position, step: &mut Step) {
         let replica = &mut self[at];
         if !std::mem::replace(&mut replica.has_stamp_probe, true) {
-            let status = &replica.status;
-            let stamp = Stamp {
-                seq: status.stamp_seq,
-                isr: status.stamp_isr,
-                members: status.stamp_members,
-                unfinished: status.unfinished,
-            };
+            let stamp = replica.status.stamp();
             self.send(at, Purpose::StampProbe, Command::Stamp(stamp), step);
         }
     }

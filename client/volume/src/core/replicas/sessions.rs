@@ -379,6 +379,7 @@ impl Replicator {
             replica.has_read_probe,
             replica.has_stamp_probe,
         ) = (false, false, false);
+        replica.is_recording_resilver = false;
         replica.lag.restart();
         replica.unsettled.on_session_ended();
         replica.history.on_session_ended();

@@ -8,7 +8,7 @@ use shardmap::units::{MembershipSeq, OpenId};
 use slice::history::{History, IssuedOpenId, OpenIdRun};
 
 /// Returns an idle volume with two replicas, whose open IDs cover all writes.
-fn cluster() -> Cluster {
+pub(super) fn cluster() -> Cluster {
     let store = |index| {
         let mut store = FakeStore::new();
         store.history = Some(History {

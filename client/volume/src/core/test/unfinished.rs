@@ -2,6 +2,7 @@
 //!
 //! The numbered rules are in `docs/internals/replication-snapshots.md`.
 
+use super::cluster::NEW;
 use super::script::{MS, Script, any, ask, at, command_to, config, done, grant, members, sends};
 use crate::core::{
     Answer, AttachFault, Command, Config, Effect, Event, Grant, HostOpKind, Intent, RequestId,
@@ -129,5 +130,33 @@ fn a_host_reports_the_record_to_a_restored_metad_and_neither_clears_it_nor_serve
             assert_eq!(script.step(Event::Metad { request, verdict }), [failed]);
             assert_eq!(sent_records(&script), [None; 2]);
         }
+    }
+}
+
+#[test]
+fn a_store_gets_no_newer_data_before_it_has_recorded_its_resilver() {
+    for has_snapshot in [false, true] {
+        let mut it = super::live_images::cluster();
+        it.disconnect(&[1]);
+        it.write(3, NEW);
+        if has_snapshot {
+            it.snapshot();
+        }
+        it.hold(
+            |_, what| matches!(what, Command::Stamp(s) if s.unfinished == Unfinished::Resilver),
+        );
+        let sent = it.sent_to(1).count();
+        it.start(&[1]);
+        it.pass_ms(500);
+        it.write(4, NEW);
+        let is_write = |what: &Command| matches!(what, Command::Write { .. });
+        assert!(!it.sent_to(1).skip(sent).any(is_write), "{has_snapshot}");
+        it.release();
+        it.assert_recovers(3, NEW);
+        let last = it.sent_to(1).filter_map(|what| match what {
+            Command::Stamp(stamp) => Some(stamp.unfinished),
+            _ => None,
+        });
+        assert_eq!(last.last(), Some(Nothing));
     }
 }

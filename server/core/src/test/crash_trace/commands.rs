@@ -91,6 +91,7 @@ fn for_client(result: Result<Response, StoreFault>) -> Result<Answer, Fault> {
         // The model has no reverts, and these stores have no open IDs.
         Ok(Response::Status(status)) => Answer::Status(slice::SliceStatus {
             reports_history: false,
+            durable_checksums: false,
             ..status
         }),
         Ok(Response::Unflushed(blocks)) => Answer::Unflushed(blocks),

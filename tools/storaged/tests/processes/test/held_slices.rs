@@ -67,7 +67,7 @@ async fn until_held(it: &Programs, name: &str, state: HoldState) {
         .await;
 }
 
-async fn output(it: &Programs, command: &str) -> (i32, String) {
+pub(super) async fn output(it: &Programs, command: &str) -> (i32, String) {
     let output = it.try_ctl(command).await;
     let text = String::from_utf8([output.stdout, output.stderr].concat());
     (output.status.code().unwrap(), text.unwrap())

@@ -1,0 +1,111 @@
+use super::*;
+use crate::explain::lines;
+use crate::fixtures::{EMPTY_CLUSTER, volume};
+use control_state::Origin;
+use control_state::fixtures::replicas;
+use shardmap::generations::SnapshotState::Complete;
+use shardmap::units::{MembershipSeq, VolumeId};
+
+/// Returns a volume whose only in-sync store, store 1, is offline.
+fn without_first() -> VolumeView {
+    let mut v = volume([true, false, false]);
+    v.slices
+        .iter_mut()
+        .for_each(|it| it.liveness = Liveness::Online);
+    v.slices[0].liveness = Liveness::Offline;
+    v
+}
+
+/// Returns a slice that was last stamped with `seq`, and has all snapshots below `head`.
+fn left_at(seq: u64, head: u32) -> Found {
+    let mut found = Found::default();
+    found.status.stamp_seq = MembershipSeq(seq);
+    found.has = VolumeGenerations::of(head, (1..head).map(|it| (it, Complete)));
+    found
+}
+
+fn half_resilvered(mut found: Found) -> Found {
+    found.status.unfinished = Unfinished::Resilver;
+    found
+}
+
+fn chosen(v: &VolumeView, second: Found, third: Found) -> Choice {
+    let found = [(Nsid(2), second), (Nsid(3), third)].into();
+    let snapshots = [Generation(1), Generation(2)].into();
+    choose(v, &found, &snapshots).unwrap().unwrap()
+}
+
+#[test]
+fn the_newest_whole_replica_is_accepted() {
+    let v = without_first();
+    let choice = chosen(&v, left_at(2, 2), left_at(1, 1));
+    assert_eq!(choice.acceptance.members, replicas(&[2]));
+    assert_eq!(choice.acceptance.older, replicas(&[3]));
+    assert_eq!(choice.acceptance.lost_snapshots, [Generation(2)].into());
+    assert!(choice.partial.is_empty() && choice.overlapping.is_empty() && !choice.is_mixed);
+
+    let choice = chosen(&v, half_resilvered(left_at(2, 3)), left_at(1, 1));
+    assert_eq!(choice.acceptance.members, replicas(&[3]));
+    assert!(choice.partial.is_empty() && choice.acceptance.older.is_empty());
+}
+
+#[test]
+fn a_half_resilvered_replica_is_preferred_to_a_blank_one_and_reported() {
+    let mut blank = left_at(3, 3);
+    blank.status.incomplete = true;
+    let choice = chosen(&without_first(), blank, half_resilvered(left_at(1, 3)));
+    assert_eq!(
+        (&choice.accepted, &choice.partial),
+        (&replicas(&[3]), &replicas(&[3]))
+    );
+    assert_eq!(choice.acceptance.unfinished, Unfinished::Nothing);
+}
+
+#[test]
+fn a_replica_that_shares_shards_with_a_current_one_is_compared() {
+    let mut v = without_first();
+    (v.map.shape.replicas, v.slices[2].in_sync) = (2, true);
+    let choice = chosen(&v, left_at(1, 3), left_at(2, 3));
+    assert_eq!(choice.acceptance.members, replicas(&[2, 3]));
+    assert!(choice.is_mixed && choice.overlapping == replicas(&[2]));
+    let regions = regions_of(&v, ReplicaId(2)).count();
+    assert!(
+        (672..=688).contains(&regions),
+        "two thirds of 1024: {regions}"
+    );
+}
+
+#[test]
+fn nothing_is_accepted_while_newer_data_may_answer() {
+    let mut v = without_first();
+    v.slices[0].liveness = Liveness::Suspect;
+    assert!(check(&v, &[]).unwrap_err().contains("may come back"));
+    v.slices[0].liveness = Liveness::Online;
+    let found = (1..=3).map(|it| (Nsid(it), left_at(1, 1))).collect();
+    assert_eq!(choose(&v, &found, &BTreeSet::new()), Ok(None));
+    assert!(!is_needed(&v));
+}
+
+#[test]
+fn a_clone_is_accepted_before_its_parent() {
+    let (parent, mut clone) = (without_first(), without_first());
+    (clone.id, clone.name) = (VolumeId([2; 16]), "c".into());
+    clone.begins_with = Some(Origin {
+        volume: parent.id,
+        generation: Generation(1),
+    });
+    let all = [parent, clone];
+    assert!(
+        check(&all[0], &all)
+            .unwrap_err()
+            .contains("accept-stale c` first")
+    );
+    assert_eq!(check(&all[1], &all), Ok(()));
+}
+
+#[test]
+fn the_explanation_names_the_command_instead_of_a_resilver() {
+    let text = lines(&without_first(), EMPTY_CLUSTER).join("\n");
+    assert!(text.contains("`ubsctl volume accept-stale v`"), "{text}");
+    assert!(!text.contains("soon"), "{text}");
+}
