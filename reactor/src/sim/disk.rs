@@ -85,6 +85,8 @@ pub struct Disk {
     counters: DiskCounters,
     /// When a read last failed, by its offset.
     failed_reads: BTreeMap<u64, u64>,
+    /// When any other op last failed.
+    write_failed_ns: Option<u64>,
     /// For each page that has lost writes in a power cut, the time of the first that it lost in the last such cut.
     undone_writes: BTreeMap<u64, u64>,
     /// When an op was last submitted or completed.
@@ -135,6 +137,7 @@ impl Disk {
             tears_failed_writes: false,
             counters: DiskCounters::default(),
             failed_reads: BTreeMap::new(),
+            write_failed_ns: None,
             undone_writes: BTreeMap::new(),
             now_ns: 0,
             now: Pages::default(),
@@ -247,6 +250,11 @@ impl Disk {
             .max()
     }
 
+    /// Returns when a write, a discard or a flush last failed.
+    pub const fn write_failed_ns(&self) -> Option<u64> {
+        self.write_failed_ns
+    }
+
     /// Returns the time of a write to a page that a power cut has undone, unless the page was written since.
     pub fn undone_write_ns(&self, offset_bytes: u64) -> Option<u64> {
         let undone_ns = *self.undone_writes.get(&offset_bytes)?;
@@ -312,6 +320,9 @@ impl Disk {
             None => Ok(()),
             Some(fault) => {
                 fault.times -= 1;
+                if kind != FaultKind::Read {
+                    self.write_failed_ns = Some(self.now_ns);
+                }
                 Err(fault.errno)
             }
         }

@@ -262,6 +262,7 @@ rare! {
     MetadRebuilt = "metad rebuilt from the stores", true;
     CloneRebuilt = "a rebuild recovered a clone", false;
     MetadReverted = "a reverted metad stopped and was recovered", true;
+    LastReplicaLost = "the operator accepted a stale replica", true;
     RevertAccepted = "the operator accepted a reverted last replica", true;
     HeldSliceAccepted = "the operator accepted the last copy of only some shards", false;
     HeldAcrossRestore = "metad was restored between a revert and its repair", false;

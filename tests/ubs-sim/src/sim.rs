@@ -2,6 +2,7 @@
 //! that are scheduled in virtual time (the *agenda*).
 
 mod accept_reverted;
+mod accept_stale;
 mod addresses;
 mod admission;
 mod bay;
@@ -36,12 +37,16 @@ mod pools;
 mod probe;
 mod rate_limits;
 pub(crate) mod recorder;
+mod recovery_host;
 mod reports;
+mod request_errors;
+mod requests;
 mod reverted_disks;
 mod rollbacks;
 pub(crate) mod run;
 pub(crate) mod s3;
 mod scripts;
+mod sector_requests;
 pub(crate) mod security;
 mod server;
 mod server_control;
@@ -275,6 +280,8 @@ pub(crate) struct Sim {
     pub(crate) ops_count: u64,
     /// The number of requests to the main volume that have returned an error.
     pub(crate) failed_requests: u64,
+    /// The unaligned requests of several blocks that are in flight, by their IDs.
+    pub(crate) split_reads: BTreeMap<u64, request_errors::SplitRead>,
     /// The first block of each of those requests that has failed for lack of space, by its ID.
     pub(crate) without_space: BTreeMap<u64, u64>,
     /// The membership version when a store last lost its data.
@@ -394,6 +401,7 @@ impl Sim {
             faults_count: 0,
             ops_count: 0,
             failed_requests: 0,
+            split_reads: BTreeMap::new(),
             without_space: BTreeMap::new(),
             wiped_at_seq: None,
             volume: VOLUME,
@@ -764,8 +772,9 @@ impl Sim {
         if let Reply::Refused(refusal) = reply {
             self.log(format_args!("operator: {refusal}"));
             self.operator.refusals += 1;
-            if self.operator.refusals > 30 {
-                // The holder does not release the volume, so detach it by force.
+            let holder = self.main_volume().attachment.map(|held| held.host);
+            let is_dead = |host: &Host| holder.is_some() && host.id == holder && !host.is_up();
+            if self.operator.refusals > 30 && self.hosts.iter().any(is_dead) {
                 self.operator.refusals = 0;
                 let volume = VOLUME;
                 self.operator

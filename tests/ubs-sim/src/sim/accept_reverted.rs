@@ -4,26 +4,14 @@
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::bay::Bay;
-use crate::sim::host::{nqn, volumes_config};
 use crate::sim::metad::VOLUME;
-use crate::sim::probe::{Attempt, Probe, ProbeCommand};
-use crate::sim::security::Machine;
+use crate::sim::recovery_host::Replica;
 use control_health::assessment::Health;
 use control_health::guards::reverted::{
     Progress, check_all_answer, check_no_newer_replica, lacks_snapshot, stale_head,
 };
-use control_state::{Command, Domain, NewHost, Reply, Role, VolumeChange};
-use reactor::sim::NodeId;
-use shardmap::generations::VolumeGenerations;
-use shardmap::units::{Generation, Nsid, ReplicaId};
+use control_state::{Command, Domain, VolumeChange};
 use std::collections::{BTreeMap, BTreeSet};
-use uuid::Uuid;
-
-const ADMINISTRATOR: Uuid = Uuid::from_u128(0xc1_ffe0);
-const TEMPORARY_HOST: Uuid = Uuid::from_u128(0xc1_ffe1);
-
-/// A slice, and the generations that its store has.
-type Replica = (ReplicaId, Nsid, VolumeGenerations);
 
 impl Sim {
     /// Must be called when the main volume is the only one, and has no snapshots.
@@ -163,88 +151,14 @@ impl Sim {
         if let Err(refusal) = check_no_newer_replica(&view, &progress.collect()) {
             self.fail(format!("accept-reverted: {refusal}"));
         }
-        let (node, volume) = (self.world.add_node(), VOLUME);
-        let machine = Machine {
-            role: Role::Admin,
-            uuid: ADMINISTRATOR,
-            name: "administrator".into(),
-        };
-        self.secure_tool(&machine, node);
-        let reply = self.execute(Command::RegisterHost(NewHost {
-            uuid: TEMPORARY_HOST,
-            name: "accept".into(),
-            host_nqn: nqn(TEMPORARY_HOST),
-        }));
-        let Reply::Host(host) = reply else {
-            self.fail(format!("the temporary host is not registered: {reply:?}"));
-            return None;
-        };
-        self.execute_or_fail(Command::SetDesiredAttachment { volume, host });
-        let reply = self.execute(Command::Attach { volume, host });
-        self.require_that(
-            matches!(reply, Reply::Granted(_)),
-            &format!("{reply:?} is a grant"),
-        )?;
-        self.run_for(1); // the servers learn of the host
+        let node = self.attach_for_operator(|host| Command::SetDesiredAttachment {
+            volume: VOLUME,
+            host,
+        })?;
         let lost = known
             .complete()
             .filter(|it| replicas.iter().any(|(.., has)| lacks_snapshot(has, *it)));
         self.change_main_volume(VolumeChange::AcceptReverted(lost.collect()));
-        for replica in &replicas {
-            self.advance_replica(node, replica, head)?;
-        }
-        self.execute_or_fail(Command::ForceDetach { volume });
-        self.execute_or_fail(Command::RemoveHost { host });
-        self.change_main_volume(VolumeChange::EndRevert);
-        Some(())
-    }
-
-    /// Begins the volume's head on a slice.
-    fn advance_replica(
-        &mut self,
-        node: NodeId,
-        (store, nsid, has): &Replica,
-        head: Generation,
-    ) -> Option<()> {
-        let epoch = self.main_volume().epoch;
-        let Some(old_head) = stale_head(has, head) else {
-            return Some(());
-        };
-        let complete = ProbeCommand::CompleteGeneration(old_head);
-        let commands = [
-            ProbeCommand::Open(VOLUME, epoch),
-            ProbeCommand::BeginGeneration(head),
-            complete.clone(),
-            ProbeCommand::Close,
-        ];
-        let count = commands.len();
-        let (address, server) = self.target_of(self.bay_of(*store));
-        let config = volumes_config(&self.plan, TEMPORARY_HOST, 0).initiator;
-        let subsystem = storaged_shell::subsystem_nqn(server);
-        let probe = self.world.boot(node, |io| {
-            Probe::connect(io, config, (address, &subsystem), *nsid)
-        });
-        probe
-            .borrow_mut()
-            .queued
-            .extend(commands.map(|command| Attempt {
-                command,
-                is_forbidden: false,
-            }));
-        self.await_step("a reverted store answers", |_| {
-            probe.borrow().is_idle() || probe.borrow().lost.is_some()
-        })?;
-        self.world.crash(node);
-        // The store may drop its old head at any time, because metad has no such snapshot.
-        let now = self.generations_of(*store, *nsid);
-        let is_dropped = now.is_some_and(|it| !it.snapshots.contains_key(&old_head));
-        let answers = std::mem::take(&mut probe.borrow_mut().answers);
-        let done = answers
-            .iter()
-            .filter(|(sent, result)| result.is_ok() || is_dropped && sent.command == complete);
-        self.require_that(
-            done.count() == count,
-            &format!("{nsid} advances: {answers:?}"),
-        )
+        self.advance_and_release(node, &replicas)
     }
 }

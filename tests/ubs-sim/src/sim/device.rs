@@ -6,6 +6,8 @@
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::guest::{GUEST_DISK, GuestDevice};
+use crate::sim::metad::VOLUME;
+use crate::sim::requests::Target;
 use crate::sim::task::{Party, Task};
 use host::{DeviceDescription, DeviceEvent, FrontEnd, Gate, TakeoverState};
 use reactor::{Completion, Driver};
@@ -236,7 +238,7 @@ impl Sim {
             let nth = usize::try_from(self.load_prng.below(count)).expect("small");
             let id = device.to_reissue[nth];
             let op = host.ops[&id];
-            if !self.submit(index, id, &op) {
+            if self.submit(Target::on_host(VOLUME, index), id, &op) != Some(Ok(())) {
                 let boot_id = self.hosts[index].boot_id;
                 return self.schedule(RETRY_NS, Task::Reissue(Party::Host(index), boot_id));
             }

@@ -3,7 +3,7 @@
 
 use crate::sim::Sim;
 use crate::sim::metad::VOLUME;
-use crate::sim::workload::Kind;
+use crate::sim::requests::Kind;
 use control_state::Command;
 use reactor::sim::Prng;
 use shardmap::units::Generation;
@@ -21,6 +21,7 @@ pub(crate) struct Disasters {
     pub(crate) rebuilds: bool,
     pub(crate) reverts_last_replica: bool,
     pub(crate) reverts_any_disks: bool,
+    pub(crate) loses_last_replica: bool,
 }
 
 impl Disasters {
@@ -31,6 +32,7 @@ impl Disasters {
             rebuilds: prng.chance(1, 3),
             reverts_last_replica: prng.chance(1, 8),
             reverts_any_disks: prng.chance(1, 4),
+            loses_last_replica: prng.chance(1, 4),
         }
     }
 }

@@ -392,11 +392,20 @@ impl Sim {
         self.operate();
     }
 
-    /// Returns the simulated nodes of a machine. Machines are numbered with the servers first, then the hosts.
+    /// Returns the number of machines: the servers, the hosts, the host of the clones, and the backup machine.
+    fn machine_count(&self) -> usize {
+        self.servers.len() + self.hosts.len() + 2
+    }
+
+    /// Returns the simulated nodes of a machine, or none if this seed lacks it.
     pub(crate) fn nodes_of(&self, machine: usize) -> Vec<NodeId> {
         match machine.checked_sub(self.servers.len()) {
             None => self.servers[machine].nodes().collect(),
-            Some(host) => self.hosts[host].nodes.to_vec(),
+            Some(host) if host < self.hosts.len() => self.hosts[host].nodes.to_vec(),
+            Some(host) if host == self.hosts.len() => {
+                Vec::from_iter(self.clones.visits.as_ref().map(|it| it.node))
+            }
+            Some(_) => Vec::from_iter(self.backup_node()),
         }
     }
 
@@ -407,9 +416,14 @@ impl Sim {
         ours.into_iter().flat_map(to_all).collect()
     }
 
-    /// Picks a server and a client: a host, or the server that runs the volume's offline resilver.
+    /// Picks a server and any other machine, usually the holder of the main volume.
     pub(crate) fn any_pair(&mut self) -> (usize, usize) {
         let server = self.any_server();
+        if self.fault_prng.chance(1, 4) {
+            let mut others = Vec::from_iter(0..self.machine_count());
+            others.retain(|other| *other != server && !self.nodes_of(*other).is_empty());
+            return (server, others[index(&mut self.fault_prng, others.len())]);
+        }
         let resilverer = self.resilvering_server().filter(|other| *other != server);
         if let Some(other) = resilverer
             && self.fault_prng.chance(3, 4)
@@ -566,6 +580,9 @@ impl Sim {
     fn cut_from_metad(&mut self) {
         let party = match self.current_client() {
             Some(host) if self.fault_prng.chance(1, 2) => Party::Host(host),
+            _ if self.fault_prng.chance(1, 4) => {
+                Party::Host(index(&mut self.fault_prng, self.hosts.len()))
+            }
             _ => Party::Server(self.any_server()),
         };
         self.log_fault(format_args!("{party:?} is cut off from metad"));
@@ -725,7 +742,7 @@ impl Sim {
         }
         self.metad.unreachable_from.clear();
         for server in 0..self.servers.len() {
-            for other in 0..self.servers.len() + self.hosts.len() {
+            for other in 0..self.machine_count() {
                 self.end_fault(FaultEnd::Partition(server, other));
             }
             for bay in self.bays_of(server) {

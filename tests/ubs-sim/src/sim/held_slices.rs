@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const HELD_SALT: u64 = 0x6865_6c64;
 
 /// The same blocks with their old and their new values.
-type Samples<'a> = (&'a [(u64, u64)], &'a [(u64, u64)]);
+pub(super) type Samples<'a> = (&'a [(u64, u64)], &'a [(u64, u64)]);
 
 /// What the operator has seen and done.
 #[derive(Default)]
@@ -34,7 +34,8 @@ impl Sim {
         let map = self.main_volume().map.clone();
         self.attach_and_read()?;
         let new = self.write_sample()?;
-        if prng.chance(1, 2) {
+        let has_snapshot = prng.chance(1, 2);
+        if has_snapshot {
             self.snapshot_and_wait()?;
         }
         self.detach_and_wait()?;
@@ -49,16 +50,15 @@ impl Sim {
         ));
         self.back_up();
         self.stop_disks(&bays, |sim, bay| sim.revert_disk(bay, &images[&bay]))?;
+        let mut outcome = Outcome::default();
         for _ in 0..restores {
-            if !self.replicas_in(HoldState::Kept).is_empty() {
-                break; // a restore would forget that, which is a known defect
-            }
+            self.note_kept_images(&map, &mut outcome, (&old, &new));
             self.restore_again();
             self.rare.note(Rare::HeldAcrossRestore);
             self.await_open_disks(&bays)?;
         }
         self.await_open_disks(&bays)?;
-        let outcome = self.decide_held_slices(&map, (&old, &new))?;
+        self.decide_held_slices(&map, &mut outcome, (&old, &new))?;
         let is_reverted = |store| bays.contains(&self.bay_of(store));
         let has_lost_shard = map
             .existing_period()
@@ -68,6 +68,8 @@ impl Sim {
             "no image is kept if all data has a newer copy",
         )?;
         if !outcome.kept.is_empty() {
+            let is_reported = !has_snapshot || self.main_volume().reverted;
+            self.require_that(is_reported, "metad knows that an image lacks a snapshot")?;
             self.accept_reverted()?;
             self.on_generations_found();
         }
@@ -98,7 +100,12 @@ impl Sim {
     }
 
     /// Waits for metad's decisions, and gives the operator's consent if metad asks for it.
-    fn decide_held_slices(&mut self, map: &VolumeMap, samples: Samples<'_>) -> Option<Outcome> {
+    fn decide_held_slices(
+        &mut self,
+        map: &VolumeMap,
+        outcome: &mut Outcome,
+        samples: Samples<'_>,
+    ) -> Option<()> {
         let is_decided = |sim: &Self| {
             let all_answer = || {
                 sim.volume_view(VOLUME)
@@ -106,10 +113,12 @@ impl Sim {
             };
             sim.main_volume().verified && !sim.has_held_slices() && all_answer()
         };
-        let mut outcome = Outcome::default();
         loop {
-            let has_kept_more =
-                |sim: &Self| sim.replicas_in(HoldState::Kept).len() > outcome.kept.len();
+            let has_kept_more = |sim: &Self| {
+                sim.replicas_in(HoldState::Kept)
+                    .iter()
+                    .any(|it| !outcome.kept.contains(it))
+            };
             let asks = |sim: &Self| {
                 !outcome.has_accepted_mix && !sim.replicas_in(HoldState::Operator).is_empty()
             };
@@ -118,8 +127,7 @@ impl Sim {
             })?;
             if has_kept_more(self) {
                 // A storaged may attach the volume while other slices are still held.
-                outcome.kept.extend(self.replicas_in(HoldState::Kept));
-                self.expect_old_data(map, &outcome, samples);
+                self.note_kept_images(map, outcome, samples);
             } else if asks(self) {
                 self.change_main_volume(VolumeChange::KeepHeld);
                 outcome.has_accepted_mix = true;
@@ -132,18 +140,29 @@ impl Sim {
             "kept: {:?}, with consent: {}",
             outcome.kept, outcome.has_accepted_mix
         ));
-        Some(outcome)
+        Some(())
     }
 
-    /// Tells the oracle of the old values in the shards of kept replicas. After the operator's consent, the new ones
-    /// stay legal too, as if both had been written at once.
-    fn expect_old_data(&mut self, map: &VolumeMap, outcome: &Outcome, (old, new): Samples<'_>) {
+    fn note_kept_images(&mut self, map: &VolumeMap, outcome: &mut Outcome, samples: Samples<'_>) {
+        outcome.kept.extend(self.replicas_in(HoldState::Kept));
+        self.expect_old_data(map, &outcome.kept, outcome.has_accepted_mix, samples);
+    }
+
+    /// Tells the oracle of the old values in the shards of these replicas. If they share shards with current replicas,
+    /// the new values stay legal too, as if both had been written at once.
+    pub(super) fn expect_old_data(
+        &mut self,
+        map: &VolumeMap,
+        replicas: &BTreeSet<ReplicaId>,
+        is_mixed: bool,
+        (old, new): Samples<'_>,
+    ) {
         for (&(block, old), &(_, new)) in old.iter().zip(new) {
             let mut stores = map.stores_of(map.shape.shard_of(Lba(block)));
-            if !stores.any(|it| outcome.kept.contains(&it)) {
+            if !stores.any(|it| replicas.contains(&it)) {
                 continue;
             }
-            let values = [Some(old), outcome.has_accepted_mix.then_some(new)];
+            let values = [Some(old), is_mixed.then_some(new)];
             let writes = Vec::from_iter(
                 values
                     .into_iter()

@@ -11,8 +11,8 @@ use crate::sim::host_reactors::REACTORS_MAX;
 use crate::sim::inbox::InboxEvent;
 use crate::sim::metad::{MetadRequest, Purpose, VOLUME};
 use crate::sim::reports::Reporting;
+use crate::sim::requests::InFlight;
 use crate::sim::task::{CriticalMoment, Party, Task};
-use crate::sim::workload::InFlight;
 use control_state::{
     CLIENTD_NQN_PREFIX, Command, DesiredAttachment, HostId, NewHost, RefusalCode, Reply,
 };
@@ -164,6 +164,8 @@ pub(crate) struct Host {
     pub(crate) due_ns: Option<u64>,
     pub(crate) granted_at_ns: u64,
     pub(crate) detaching_since_ns: Option<u64>,
+    /// The volumes that the state machine has asked to detach since they last began to serve.
+    pub(crate) detaching: BTreeSet<VolumeId>,
     /// The kernel's block device for the volume.
     pub(crate) device: Option<Device>,
     pub(crate) guest_device: Rc<RefCell<GuestDevice>>,
@@ -458,6 +460,9 @@ impl Sim {
         request: Request,
         takeover: Option<BTreeMap<ReplicaId, Incarnation>>,
     ) {
+        if matches!(request, Request::Detach) {
+            self.hosts[index].detaching.insert(volume);
+        }
         let submitted = self.on_reactor_of(index, volume, |io, client| {
             client.request(io, volume, request, takeover);
         });
@@ -466,16 +471,6 @@ impl Sim {
                 "host {index}: a request for {volume} has no reactor"
             ));
         }
-    }
-
-    /// Runs `act` on the reactor of a volume, if clientd is running and has attached the volume.
-    pub(crate) fn on_host<R>(
-        &mut self,
-        index: usize,
-        volume: VolumeId,
-        act: impl FnOnce(&mut dyn Driver, &mut Volumes) -> R,
-    ) -> Option<R> {
-        self.on_reactor_of(index, volume, |io, client| act(io, client.volumes_mut()))
     }
 
     pub(crate) fn on_host_reply(&mut self, index: usize, sent: MetadRequest, reply: Reply) {
@@ -596,6 +591,7 @@ impl Sim {
             Notice::Volume(volume, event) => {
                 if matches!(event, Happened::Live(_)) {
                     self.note_busy_reactors(index);
+                    self.hosts[index].detaching.remove(&volume);
                 }
                 match (&event, volume) {
                     (Happened::Live(_), VOLUME) => self.on_live(index),

@@ -5,12 +5,11 @@
 
 mod clones;
 mod failed_devices;
-mod failed_reads;
 mod groups;
 mod instant_restore;
 mod lifecycle;
 mod mixed;
-pub(crate) mod sectors;
+mod sectors;
 mod sparse;
 mod state;
 
@@ -18,20 +17,23 @@ use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::host_control::SOON_NS;
+use crate::sim::requests::{Kind, Target};
+use crate::sim::sector_requests::SECTORS;
 use crate::sim::task::Task;
-use crate::sim::workload::{InFlight, Kind, check_completion, request_of, runs_of};
+use crate::sim::workload::runs_of;
 use clones::NeighbourClones;
 use control_state::{Command, HostId};
 use groups::Groups;
 use instant_restore::InstantRestores;
 use mixed::Mixed;
 use reactor::sim::Prng;
-use sectors::{SECTOR_SEED, SECTORS};
+use sectors::SECTOR_SEED;
 use shardmap::grant::AttachGrant;
 use shardmap::units::{Generation, VolumeId};
 use sparse::Sparse;
 use state::{BLOCKS, Neighbour, Served};
 use std::collections::BTreeMap;
+use ubs_verify::Oracle;
 use volume::{HostBuffer, HostFault, VolumeEvent};
 
 /// A salt that gives neighbours a random stream of their own.
@@ -151,7 +153,19 @@ impl Neighbours {
         self.all.contains_key(&volume)
     }
 
-    const fn units_per_block(&self) -> u64 {
+    pub(crate) fn is_served(&self, volume: VolumeId) -> bool {
+        self.all[&volume].served.is_some()
+    }
+
+    pub(crate) fn oracle_of(&mut self, volume: VolumeId) -> &mut Oracle {
+        &mut self
+            .all
+            .get_mut(&volume)
+            .expect("the neighbour exists")
+            .oracle
+    }
+
+    pub(crate) const fn units_per_block(&self) -> u64 {
         if self.in_sectors { SECTORS } else { 1 }
     }
 
@@ -316,48 +330,25 @@ impl Sim {
         kind: Kind,
         range: (u64, u64),
     ) {
-        let id = self.next_op;
-        self.next_op += 1;
-        let (start, end) = range;
-        let op = InFlight {
-            kind,
-            start,
-            end,
-            issued: self.neighbour(volume).oracle.tick(),
-            issued_ns: self.world.now_ns(),
-            era: served.era,
-            earliest: Generation(0), // reads use the head
-            no_unmap: id.is_multiple_of(2),
-        };
+        let (id, mut op) = self.new_request(volume, served.era, kind, range);
         let mut others = self.neighbour(volume).ops.values();
         if others.any(|other| op.is_large() || other.is_large()) {
             return;
         }
-        let is_accepted = if self.neighbours.in_sectors {
-            self.submit_sectors(served.host, volume, id, &op)
-        } else {
-            let accepted = self.on_host(served.host, volume, |io, volumes| {
-                let request = request_of(io, volume, id, &op)?;
-                volumes.submit(io, request).ok()
-            });
-            accepted.flatten().is_some()
-        };
-        if !is_accepted {
+        let in_sectors = self.neighbours.in_sectors;
+        op.asks_for_holes = in_sectors && !self.faults_ended && self.neighbours.prng.chance(1, 4);
+        if self.submit(Target::on_host(volume, served.host), id, &op) != Some(Ok(())) {
             return;
         }
-        self.log(format_args!("neighbour: #{id} {kind:?} [{start}, {end})"));
-        let neighbour = self.neighbour(volume);
-        if let Some(value) = op.written_value(id) {
-            let blocks = neighbour.blocks_to_track(&op);
-            let oracle = &mut neighbour.oracle;
-            let noted = blocks.iter();
-            noted.for_each(|block| oracle.write_issued(*block, value, op.issued));
+        self.neighbour(volume).ops.insert(id, op);
+        if let Some((runs, value)) = self.begin_request(volume, id, &op) {
+            let is_partial = !op.start.is_multiple_of(SECTORS) || !op.end.is_multiple_of(SECTORS);
+            self.rare
+                .add(Rare::PartialWrite, (in_sectors && is_partial).into());
             if let Some(groups) = &mut self.neighbours.groups {
-                groups.issued(volume, id, value, &runs_of(&blocks));
+                groups.issued(volume, id, value, &runs);
             }
         }
-        self.neighbour(volume).ops.insert(id, op);
-        self.track_split_reads(volume, id, &op);
     }
 
     /// Handles the grant of a neighbour, just before its host attaches it.
@@ -391,7 +382,7 @@ impl Sim {
                 result,
                 buffer,
                 ..
-            } => self.on_neighbour_done(id, op, result, &buffer),
+            } => self.on_neighbour_done(Target::on_host(id, host), op, result, &buffer),
             VolumeEvent::Detached { .. } => {
                 if let Some(neighbour) = self.neighbours.all.get_mut(&id)
                     && let Some(served) = neighbour.served.take_if(|served| served.host == host)
@@ -448,11 +439,12 @@ impl Sim {
 
     fn on_neighbour_done(
         &mut self,
-        volume: VolumeId,
+        target: Target,
         id: u64,
         result: Result<(), HostFault>,
         buffer: &HostBuffer,
     ) {
+        let volume = target.volume;
         let Some(neighbour) = self.neighbours.all.get_mut(&volume) else {
             return;
         };
@@ -460,30 +452,7 @@ impl Sim {
         let Some(op) = neighbour.ops.remove(&id) else {
             return;
         };
-        let split = neighbour.split_reads.remove(&id);
-        let blocks = neighbour.blocks_to_track(&op);
-        let oracle = &mut neighbour.oracle;
-        let now = oracle.tick();
-        let checked = if self.neighbours.in_sectors && op.kind == Kind::Read && result.is_ok() {
-            sectors::check_read(oracle, &self.guesses, &op, buffer)
-        } else {
-            check_completion(
-                oracle,
-                &self.guesses,
-                &op,
-                now,
-                result.is_ok(),
-                buffer,
-                blocks,
-            )
-        };
-        self.log(format_args!("neighbour: #{id} {result:?}"));
-        if let Err(reason) = checked {
-            self.fail(format!("neighbour: #{id} of {volume}: {reason}"));
-        }
-        if op.kind == Kind::Read && result == Err(HostFault::Medium) {
-            self.check_failed_neighbour_read(volume, &op, split.as_ref());
-        }
+        self.complete_request(target, (id, &op), result, buffer);
         if result.is_ok() && op.written_value(id).is_some() {
             if let Some(groups) = &mut self.neighbours.groups {
                 groups.completed(id);
@@ -517,8 +486,12 @@ impl Sim {
         }
         // A volume whose device has failed is not resilvered until it is detached, and neither are its clones.
         for volume in ids.iter().copied() {
-            self.execute(Command::ForceDetach { volume });
+            self.execute(Command::ClearDesiredAttachment { volume });
         }
+        self.wait_for(REPLICATED_S, "the neighbours are detached", |sim| {
+            ids.iter()
+                .all(|id| sim.metad.state.volumes[id].attachment.is_none())
+        });
         for id in ids {
             self.check_neighbour(id);
         }
@@ -529,7 +502,6 @@ impl Sim {
             return;
         }
         let host = self.hosts[0].id.expect("all hosts are registered");
-        self.execute(Command::ForceDetach { volume });
         self.execute(Command::SetDesiredAttachment { volume, host });
         let seconds = REPLICATED_S + self.plan.resilver_s();
         self.wait_for(

@@ -4,6 +4,7 @@ use nvmf::initiator::{AssociationId, Config, Failure, Initiator, InitiatorEvent,
 use nvmf::proto::host::LostReason;
 use nvmf::proto::status::Status;
 use reactor::{App, Completion, Driver};
+use shardmap::dirty::RegionSet;
 use shardmap::units::{BLOCK_BYTES, Epoch, Generation, Nsid, VolumeId};
 use slice::wire::Opener;
 use std::collections::VecDeque;
@@ -12,7 +13,7 @@ use std::net::SocketAddr;
 /// The Identify command that describes the controller.
 const CNS_CONTROLLER: u8 = 1;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(super) enum ProbeCommand {
     Identify,
     ShowTicket(Vec<u8>),
@@ -23,6 +24,7 @@ pub(super) enum ProbeCommand {
     Flush,
     BeginGeneration(Generation),
     CompleteGeneration(Generation),
+    AddMarks(RegionSet),
     Close,
 }
 
@@ -99,6 +101,7 @@ impl Probe {
             ProbeCommand::CompleteGeneration(it) => {
                 frame_of(slice::Command::CompleteGeneration(*it))
             }
+            ProbeCommand::AddMarks(it) => frame_of(slice::Command::AddMarks(it.clone())),
             ProbeCommand::Close => frame_of(slice::Command::CloseSlice),
             ProbeCommand::Open(volume, epoch) => {
                 let mut frame = frame_of(slice::Command::OpenSlice { epoch: *epoch });

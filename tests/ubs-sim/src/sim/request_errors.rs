@@ -1,62 +1,160 @@
-//! Checks the failed reads of additional volumes (*neighbours*), which may be in an instant restore or have 512-byte
-//! sectors.
+//! Accepts the error of a request only if the simulator knows a cause for it.
 
-use super::state::SplitRead;
 use crate::sim::Sim;
-use crate::sim::metad::replicas_of;
-use crate::sim::workload::{InFlight, Kind};
+use crate::sim::guest::GUEST_DISK;
+use crate::sim::metad::{VOLUME, replicas_of};
+use crate::sim::requests::{InFlight, Issuer, Kind, Target};
 use crate::stamp::HEAD;
-use shardmap::units::{Nsid, ReplicaId, VolumeId};
+use shardmap::units::{MembershipSeq, Nsid, ReplicaId, VolumeId};
+use slice::StoreSpace;
+use std::collections::BTreeSet;
 use std::ops::Range;
-use volume::VolumeStatus;
 use volume::limits::RESTORE_TIMEOUT_MS;
+use volume::{HostFault, VolumeStatus};
 
-/// Returns the blocks that a request touches, if a block has `unit` sectors.
-const fn blocks_of(op: &InFlight, unit: u64) -> Range<u64> {
-    op.start / unit..op.end.div_ceil(unit)
+/// The client's membership at the start of a request whose parts read separately.
+#[derive(Debug)]
+pub(crate) struct SplitRead {
+    seq: MembershipSeq,
+    isr: BTreeSet<ReplicaId>,
 }
 
 impl Sim {
-    /// Records the membership for a new request, if it is a read that consists of several parts.
-    pub(super) fn track_split_reads(&mut self, volume: VolumeId, id: u64, op: &InFlight) {
-        let unit = self.neighbours.units_per_block();
-        let is_aligned = op.start.is_multiple_of(unit) && op.end.is_multiple_of(unit);
-        if op.kind != Kind::Read || is_aligned || blocks_of(op, unit).count() == 1 {
-            return;
-        }
-        let served = self.neighbours.all[&volume].served;
-        let status = served.and_then(|it| self.hosts[it.host].status(volume));
-        let neighbour = self.neighbour(volume);
-        neighbour
-            .split_reads
-            .retain(|id, _| neighbour.ops.contains_key(id));
-        if let Some(VolumeStatus { seq, isr, .. }) = status {
-            neighbour.split_reads.insert(id, SplitRead { seq, isr });
+    /// Returns the blocks that a request touches.
+    fn blocks_of(&self, volume: VolumeId, op: &InFlight) -> Range<u64> {
+        let unit = self.units_per_block(volume);
+        op.start / unit..op.end.div_ceil(unit)
+    }
+
+    /// Returns whether a request covers only a part of some block, which the client then reads.
+    fn is_partial(&self, volume: VolumeId, op: &InFlight) -> bool {
+        let unit = self.units_per_block(volume);
+        !op.start.is_multiple_of(unit) || !op.end.is_multiple_of(unit)
+    }
+
+    fn client_status(&self, target: Target) -> Option<VolumeStatus> {
+        match target.issuer {
+            Issuer::Host(host) => self.hosts[host].status(target.volume),
+            Issuer::Visitor => self.visitor_status(),
         }
     }
 
-    /// Checks a read that has failed with a medium error.
-    pub(super) fn check_failed_neighbour_read(
+    /// Records the membership for a new request, if it consists of several parts.
+    pub(super) fn track_split_read(&mut self, target: Target, id: u64, op: &InFlight) {
+        if self.is_partial(target.volume, op)
+            && self.blocks_of(target.volume, op).count() > 1
+            && let Some(VolumeStatus { seq, isr, .. }) = self.client_status(target)
+        {
+            self.split_reads.insert(id, SplitRead { seq, isr });
+        }
+    }
+
+    /// Logs the result of a request, and checks the cause of an error. The reads of a client that is not `current` may
+    /// fail beside a good copy, because it does not know the in-sync set.
+    pub(crate) fn check_result(
         &mut self,
-        id: VolumeId,
-        read: &InFlight,
-        split: Option<&SplitRead>,
+        target: Target,
+        (id, op): (u64, &InFlight),
+        result: Result<(), HostFault>,
+        is_current: bool,
     ) {
-        let Some(served) = self.neighbours.all[&id].served else {
-            return;
+        let (Target { volume, issuer }, split) = (target, self.split_reads.remove(&id));
+        self.log(format_args!("{issuer:?}: #{id} {result:?}"));
+        let Err(fault) = result else { return };
+        let is_explained = match (fault, op.kind) {
+            (HostFault::Failed, _) => self.has_device_failed(target),
+            (HostFault::NotAttached, _) => self.is_detaching(target),
+            (HostFault::Range | HostFault::ReadOnly, _)
+            | (_, Kind::Flush)
+            | (HostFault::NoSpace, Kind::Read) => false,
+            (HostFault::NoSpace, _) => {
+                self.any_replica(volume, op, |slice| self.may_be_full(slice))
+            }
+            (HostFault::Medium, Kind::Write { .. } | Kind::Zero { .. } | Kind::Discard)
+                if self.any_replica(volume, op, |(store, _)| {
+                    self.has_failed_io_since(store, op.issued_ns)
+                }) =>
+            {
+                true
+            }
+            // A partial write reads its block, and a zeroing may wait for a vote.
+            (HostFault::Medium, _) => {
+                let reads = !matches!(op.kind, Kind::Write { .. }) || self.is_partial(volume, op);
+                if reads && is_current {
+                    self.check_unreadable(target, op, split.as_ref());
+                }
+                reads
+            }
         };
-        let blocks = blocks_of(read, self.neighbours.units_per_block());
-        let mut status = self.hosts[served.host].status(id);
+        if !is_explained {
+            self.fail(format!(
+                "{issuer:?}: #{id} {:?} of {volume} fails without a cause: {fault}",
+                op.kind
+            ));
+        }
+    }
+
+    /// The cause of a device's failure is checked when the device fails.
+    fn has_device_failed(&self, Target { volume, issuer }: Target) -> bool {
+        match (issuer, volume) {
+            (Issuer::Visitor, _) => false, // the visit ends with its device
+            (Issuer::Host(host), VOLUME) => self.hosts[host].failed,
+            (Issuer::Host(host), GUEST_DISK) => self.hosts[host].guest_device.borrow().has_failed,
+            (Issuer::Host(_), _) => !self.neighbours.is_served(volume),
+        }
+    }
+
+    /// The guest keeps its device open, and the visitor detaches only after its last request.
+    fn is_detaching(&self, target: Target) -> bool {
+        match (target.issuer, target.volume) {
+            (Issuer::Visitor, _) => false,
+            (Issuer::Host(_), GUEST_DISK) => self.has_device_failed(target),
+            (Issuer::Host(host), volume) => self.hosts[host].detaching.contains(&volume),
+        }
+    }
+
+    fn any_replica(
+        &self,
+        id: VolumeId,
+        op: &InFlight,
+        matches: impl Fn((ReplicaId, Nsid)) -> bool,
+    ) -> bool {
+        let Some(volume) = self.metad.state.volumes.get(&id) else {
+            return true; // it was deleted, or a restored metad has not adopted it yet
+        };
+        let blocks = self.blocks_of(id, op);
+        let shard_blocks = u64::from(volume.map.shape.shard_blocks);
+        let shards = blocks.start / shard_blocks..blocks.end.div_ceil(shard_blocks);
+        let mut replicas = shards.flat_map(|shard| replicas_of(volume, shard * shard_blocks));
+        replicas.any(matches)
+    }
+
+    fn may_be_full(&self, (store, nsid): (ReplicaId, Nsid)) -> bool {
+        let slice = self.with_store(store.real_id(), |it| it.slice(nsid));
+        slice.is_none_or(|slice| slice.is_some_and(|it| it.space != StoreSpace::Ample))
+    }
+
+    /// A failed read counts too, because a store may have to read before it writes.
+    fn has_failed_io_since(&self, store: ReplicaId, since_ns: u64) -> bool {
+        let disk = self.medium(self.bay_of(store));
+        disk.write_failed_ns().max(disk.read_failed_ns(0..u64::MAX)) >= Some(since_ns)
+    }
+
+    /// Checks that some block of a request had no good copy, or was not restored in time.
+    fn check_unreadable(&mut self, target: Target, read: &InFlight, split: Option<&SplitRead>) {
+        let (id, blocks) = (target.volume, self.blocks_of(target.volume, read));
+        let mut status = self.client_status(target);
         if let Some((status, split)) = status.as_mut().zip(split) {
             self.omit_joined_members(id, status, split, read.issued_ns);
         }
         let is_voting = status
             .as_ref()
             .is_some_and(|it| it.regions_to_reconcile > 0);
-        let waited_ns = self.elapsed_on_host_ns(served.host, read.issued_ns);
+        let has_timed_out = matches!(target.issuer, Issuer::Host(host)
+            if self.elapsed_on_host_ns(host, read.issued_ns) >= RESTORE_TIMEOUT_MS * 1_000_000);
         let explains_error =
             |block| self.has_waited_for_restore(id, block, read.issued_ns, is_voting);
-        if waited_ns < RESTORE_TIMEOUT_MS * 1_000_000 || !blocks.clone().any(explains_error) {
+        if !has_timed_out || !blocks.clone().any(explains_error) {
             self.check_failed_read(id, status, blocks, read.issued_ns);
         }
     }

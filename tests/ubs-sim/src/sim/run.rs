@@ -8,8 +8,9 @@ use crate::sim::Sim;
 use crate::sim::disasters::Disasters;
 use crate::sim::metad::{VOLUME, replicas_of};
 use crate::sim::recorder::Recorder;
+use crate::sim::requests::Kind;
 use crate::sim::task::{FaultEnd, Party, Task};
-use crate::sim::workload::{Kind, runs_of};
+use crate::sim::workload::runs_of;
 use crate::stamp;
 use control_state::Volume;
 use shardmap::units::{Generation, Lba, Nsid, ReplicaId};
@@ -174,6 +175,7 @@ fn run_and_check(sim: &mut Sim, disasters: Disasters) {
     sim.check_log_is_quiet();
     sim.check_no_slice_is_left_behind();
     sim.check_is_reported_as_healthy();
+    sim.recover_if(disasters.loses_last_replica, Sim::check_accept_stale);
     sim.recover_if(disasters.reverts_last_replica, Sim::check_accept_reverted);
     sim.recover_if(disasters.reverts_any_disks, Sim::check_held_slices);
     sim.note_handshakes();
@@ -314,7 +316,7 @@ impl Sim {
         self.wait_briefly("the operator's commands are done", |s| {
             s.operator.todo.is_empty()
         });
-        let command = control_state::Command::ForceDetach { volume: VOLUME };
+        let command = control_state::Command::ClearDesiredAttachment { volume: VOLUME };
         self.operator.todo.push_back(command);
         self.operate();
         // storaged's backoff after a failure is up to 300 s.

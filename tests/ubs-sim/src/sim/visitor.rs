@@ -7,9 +7,10 @@ use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::host::{Client, nqn, volumes_config};
 use crate::sim::inbox::InboxEvent;
+use crate::sim::requests::{InFlight, Issuer, Kind, Target};
 use crate::sim::security::Machine;
 use crate::sim::task::Task;
-use crate::sim::workload::{InFlight, Kind, check_completion, request_of, runs_of};
+use crate::sim::workload::runs_of;
 use control_api::{Report, ReportContents, Reporter};
 use control_leader::{Connection, Program};
 use control_state::desired_state::attachments_of_host;
@@ -18,7 +19,7 @@ use host::Notice;
 use reactor::sim::{NodeId, Prng, SimWorld};
 use shardmap::grant::MembershipRequest;
 use shardmap::level::Level;
-use shardmap::units::{Epoch, Generation, VolumeId};
+use shardmap::units::{Epoch, VolumeId};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -40,7 +41,7 @@ const BLOCKS_MAX: u64 = 8;
 /// The visitor's machine, and the current visit.
 pub(crate) struct Visits {
     prng: Prng,
-    node: NodeId,
+    pub(crate) node: NodeId,
     host: Option<HostId>,
     begun: u32,
     /// The number of visits that ended with a clean detach.
@@ -236,9 +237,12 @@ impl Sim {
         true
     }
 
-    /// Ends a visit whose time is up, or reports its end again after an outage of metad.
+    /// Kills the visitor, or reports the end of its visit again after an outage of metad. Once the faults have ended, a
+    /// visit must end by itself.
     pub(crate) fn on_visit_time(&mut self, number: u32) {
-        if self.visits().current(number).is_some() {
+        let is_over = self.faults_ended;
+        let visit = self.visits().current(number);
+        if visit.is_some_and(|visit| !is_over || visit.final_commands.is_some()) {
             self.end_visit();
         }
     }
@@ -387,7 +391,15 @@ impl Sim {
         self.as_visitor(|io, client| client.volumes_mut().on_metad(io, answer));
     }
 
-    fn as_visitor<R>(&mut self, act: impl FnOnce(&mut dyn reactor::Driver, &mut Client) -> R) -> R {
+    pub(crate) fn visitor_status(&self) -> Option<volume::VolumeStatus> {
+        let visit = self.clones.visits.as_ref()?.visit.as_ref()?;
+        visit.app.borrow().volumes().status(visit.clone)
+    }
+
+    pub(crate) fn as_visitor<R>(
+        &mut self,
+        act: impl FnOnce(&mut dyn reactor::Driver, &mut Client) -> R,
+    ) -> R {
         let visits = self.visits();
         let app = visits
             .visit
@@ -446,78 +458,37 @@ impl Sim {
         (kind, (start, end))
     }
 
-    fn start_visitor_io(&mut self, kind: Kind, (start, end): (u64, u64)) {
-        let id = self.next_op;
-        self.next_op += 1;
-        let visit = self
-            .visits()
-            .visit
-            .as_ref()
-            .expect("a visit is in progress");
-        let (clone, era) = (visit.clone, visit.era.expect("the clone is attached"));
-        let oracle = self.clones.oracle_of(clone);
-        let op = InFlight {
-            kind,
-            start,
-            end,
-            issued: oracle.tick(),
-            issued_ns: self.world.now_ns(),
-            era,
-            earliest: Generation(0), // the parent's generations are unrelated
-            no_unmap: id.is_multiple_of(2),
-        };
-        let accepted = self.as_visitor(|io, client| {
-            let request = request_of(io, clone, id, &op)?;
-            client.volumes_mut().submit(io, request).ok()
-        });
-        if accepted.is_none() {
-            return;
-        }
-        self.log(format_args!("visitor: #{id} {kind:?} [{start}, {end})"));
-        if let Some(value) = op.written_value(id) {
-            let oracle = self.clones.oracle_of(clone);
-            (start..end).for_each(|block| oracle.write_issued(block, value, op.issued));
-            let data = (value != 0).then_some(value);
-            let log = self.clones.write_log_of(clone);
-            log.issued(id, data, (start, end), op.issued);
-            self.rare.note(Rare::CloneWritten);
-        }
+    fn visit(&mut self) -> (&mut Visit, Target) {
         let visit = self
             .visits()
             .visit
             .as_mut()
             .expect("a visit is in progress");
-        visit.ops.insert(id, op);
+        let (volume, issuer) = (visit.clone, Issuer::Visitor);
+        (visit, Target { volume, issuer })
+    }
+
+    fn start_visitor_io(&mut self, kind: Kind, range: (u64, u64)) {
+        let (visit, target) = self.visit();
+        let era = visit.era.expect("the clone is attached");
+        let (id, op) = self.new_request(target.volume, era, kind, range);
+        if self.submit(target, id, &op) != Some(Ok(())) {
+            return;
+        }
+        self.visit().0.ops.insert(id, op);
+        if let Some((_, value)) = self.begin_request(target.volume, id, &op) {
+            let data = (value != 0).then_some(value);
+            let log = self.clones.write_log_of(target.volume);
+            log.issued(id, data, range, op.issued);
+            self.rare.note(Rare::CloneWritten);
+        }
     }
 
     fn on_visitor_done(&mut self, id: u64, result: Result<(), HostFault>, buffer: &HostBuffer) {
-        let visit = self
-            .visits()
-            .visit
-            .as_mut()
-            .expect("a visit is in progress");
-        let clone = visit.clone;
-        let Some(op) = visit.ops.remove(&id) else {
-            return self.fail(format!("visitor: #{id} completed twice"));
-        };
-        if op.kind == Kind::Read && result == Err(HostFault::Medium) {
-            let status = visit.app.borrow().volumes().status(clone);
-            self.check_failed_read(clone, status, op.start..op.end, op.issued_ns);
-        }
-        self.log(format_args!("visitor: #{id} {result:?}"));
-        let oracle = self.clones.oracle_of(clone);
-        let now = oracle.tick();
-        let checked = check_completion(
-            oracle,
-            &self.guesses,
-            &op,
-            now,
-            result.is_ok(),
-            buffer,
-            op.start..op.end,
-        );
-        if let Err(reason) = checked {
-            self.fail(format!("visitor: #{id} of {clone}: {reason}"));
+        let (visit, target) = self.visit();
+        match visit.ops.remove(&id) {
+            Some(op) => _ = self.complete_request(target, (id, &op), result, buffer),
+            None => self.fail(format!("visitor: #{id} completed twice")),
         }
     }
 }

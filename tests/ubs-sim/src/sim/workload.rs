@@ -1,146 +1,14 @@
-//! The workload: generates the hosts' requests to the main volume, and checks their results against the oracle.
+//! The workload: generates the hosts' requests to the main volume, and checks those of superseded hosts.
 
 use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
-use crate::sim::corruption::Guesses;
 use crate::sim::metad::VOLUME;
+use crate::sim::requests::{InFlight, Kind, Target};
 use crate::sim::task::{CriticalMoment, Party, Task};
 use crate::stamp;
-use host::DeviceOp;
-use reactor::Driver;
-use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, VolumeId};
-use std::ops::Range;
-use ubs_verify::Oracle;
-use volume::{HostBuffer, HostFault, HostOp, HostRequest};
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Read,
-    Write { fua: bool },
-    Zero { fua: bool },
-    Discard,
-    Flush,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct InFlight {
-    pub(crate) kind: Kind,
-    /// The request covers the blocks `[start, end)`.
-    pub(crate) start: u64,
-    pub(crate) end: u64,
-    pub(crate) issued: u64,
-    /// The virtual time of the issue. `issued` is on the oracle's clock.
-    pub(crate) issued_ns: u64,
-    pub(crate) era: u32,
-    /// The earliest generation that a write can belong to.
-    pub(crate) earliest: Generation,
-    /// For a zeroing, whether the space stays allocated.
-    pub(crate) no_unmap: bool,
-}
-
-impl InFlight {
-    pub(crate) const fn zeroes(&self) -> bool {
-        matches!(self.kind, Kind::Zero { .. } | Kind::Discard)
-    }
-}
-
-impl InFlight {
-    /// Returns the value that the request writes: its ID, or zero for a zeroing. Returns `None` for a read or a flush.
-    pub(crate) const fn written_value(&self, id: u64) -> Option<u64> {
-        match self.kind {
-            Kind::Write { .. } => Some(id),
-            Kind::Zero { .. } | Kind::Discard => Some(0),
-            Kind::Read | Kind::Flush => None,
-        }
-    }
-}
-
-/// Builds the request for clientd, with its buffer. Returns `None` if the arena has no free buffer.
-pub(crate) fn request_of(
-    io: &mut dyn Driver,
-    volume: VolumeId,
-    id: u64,
-    op: &InFlight,
-) -> Option<HostRequest> {
-    let blocks = u32::try_from(op.end - op.start).expect("small");
-    let range = BlockRange::new(Lba(op.start), Blocks(blocks.max(1))).expect("in the volume");
-    let op = match op.kind {
-        Kind::Flush => HostOp::Flush,
-        Kind::Read => HostOp::Read {
-            range,
-            into: io.arena().take_unreserved(blocks * BLOCK_BYTES)?,
-        },
-        Kind::Write { fua } => {
-            let mut data = io.arena().take_unreserved(blocks * BLOCK_BYTES)?;
-            stamp::fill(data.bytes_mut(), op.start, id, op.earliest);
-            HostOp::Write {
-                range,
-                data: data.freeze(),
-                fua,
-            }
-        }
-        Kind::Discard => HostOp::Discard { range },
-        Kind::Zero { fua } => HostOp::Zero {
-            range,
-            no_unmap: op.no_unmap,
-            fua,
-        },
-    };
-    Some(HostRequest { volume, id, op })
-}
-
-/// Reports to an oracle how a request of its current era has ended, for the given `blocks`.
-pub(crate) fn check_completion(
-    oracle: &mut Oracle,
-    guesses: &Guesses,
-    op: &InFlight,
-    now: u64,
-    is_ok: bool,
-    buffer: &HostBuffer,
-    blocks: impl IntoIterator<Item = u64>,
-) -> Result<(), String> {
-    let issued = op.issued;
-    match (op.kind, is_ok) {
-        (Kind::Read, true) => return check_read(oracle, guesses, op, buffer),
-        (Kind::Flush, true) => oracle.flush_completed(issued),
-        (Kind::Read | Kind::Flush, false) => {}
-        (Kind::Write { fua } | Kind::Zero { fua }, true) => {
-            let blocks = blocks.into_iter();
-            blocks.for_each(|block| oracle.write_completed(block, issued, now, fua));
-        }
-        (Kind::Discard, true) => {
-            let blocks = blocks.into_iter();
-            blocks.for_each(|block| oracle.write_completed(block, issued, now, false));
-        }
-        (Kind::Write { .. } | Kind::Zero { .. } | Kind::Discard, false) => {
-            let blocks = blocks.into_iter();
-            blocks.for_each(|block| oracle.write_failed(block, issued, now));
-        }
-    }
-    Ok(())
-}
-
-fn check_read(
-    oracle: &mut Oracle,
-    guesses: &Guesses,
-    op: &InFlight,
-    buffer: &HostBuffer,
-) -> Result<(), String> {
-    let HostBuffer::Read(data) = buffer else {
-        return Err("the read completed without its buffer".into());
-    };
-    for (block, bytes) in (op.start..op.end).zip(data.bytes().chunks_exact(4096)) {
-        if guesses.has_block(block, bytes) {
-            continue;
-        }
-        let value = stamp::write_id_of(bytes, block, stamp::HEAD);
-        let value = value.map_err(|content| format!("block {block} is {content}"))?;
-        let read = oracle.read(block, value, op.issued);
-        read.map_err(|illegal| illegal.to_string())?;
-    }
-    Ok(())
-}
+use shardmap::units::EXTENT_BLOCKS;
+use volume::{HostBuffer, HostFault};
 
 /// The number of requests that an ordinary file system has outstanding under load.
 const DEEP: usize = 32;
@@ -280,8 +148,6 @@ impl Sim {
         kind: Kind,
         (start, end): (u64, u64),
     ) -> bool {
-        let id = self.next_op;
-        self.next_op += 1;
         let no_unmap = self.load_prng.chance(1, 3);
         let discard = self.load_prng.chance(1, 2);
         let kind = if discard && kind == (Kind::Zero { fua: false }) {
@@ -289,84 +155,31 @@ impl Sim {
         } else {
             kind
         };
-        let op = InFlight {
-            kind,
-            start,
-            end,
-            issued: self.oracle.tick(),
-            issued_ns: self.world.now_ns(),
-            era,
-            earliest: self.earliest_generation(),
-            no_unmap,
-        };
+        let (id, mut op) = self.new_request(VOLUME, era, kind, (start, end));
+        (op.earliest, op.no_unmap) = (self.earliest_generation(), no_unmap);
         // The arena or the volume's queue is full, or the volume has just been detached.
-        if !self.submit(host, id, &op) {
+        if self.submit(Target::on_host(VOLUME, host), id, &op) != Some(Ok(())) {
             return false;
         }
-        let current = era == self.oracle.era();
-        let value = op.written_value(id);
-        if let (Some(value), true) = (value, current) {
-            self.note_issued(id, value, (start, end), op.issued);
-        }
         self.hosts[host].ops.insert(id, op);
-        self.ops_count += 1;
         if self.hosts[host].ops.len() >= DEEP {
             self.rare.note(Rare::DeepQueue);
         }
         if self.hosts[host].ops.len() > usize::from(self.plan.queue_depth) {
             self.rare.note(Rare::ShortQueue);
         }
-        self.log(format_args!("host {host}: #{id} {kind:?} [{start}, {end})"));
-        if value.is_some() && current {
+        if era == self.oracle.era()
+            && let Some((_, value)) = self.begin_request(VOLUME, id, &op)
+        {
+            let is_scripted = self.plan.cost.is_some_and(|it| it.takes_snapshots());
+            if !self.faults_ended || self.backups_are_running() || is_scripted {
+                let data = (value != 0).then_some(value);
+                self.write_log.issued(id, data, (start, end), op.issued);
+            }
             self.wrote_at_ns = self.world.now_ns();
             self.on_moment(CriticalMoment::Write);
         }
         true
-    }
-
-    /// Submits a request to clientd. Returns false if it was not accepted.
-    pub(crate) fn submit(&mut self, host: usize, id: u64, op: &InFlight) -> bool {
-        let mut starved = false;
-        let accepted = self.on_reactor_of(host, VOLUME, |io, client| {
-            let request = request_of(io, VOLUME, id, op);
-            starved = request.is_none();
-            let request = request?;
-            let HostOp::Write { range, data, fua } = request.op else {
-                return client.volumes_mut().submit(io, request).ok();
-            };
-            // The gate notices the overwrites of guessed blocks.
-            let offset_bytes = range.start().0 * u64::from(BLOCK_BYTES);
-            let write = DeviceOp::Write {
-                offset_bytes,
-                data,
-                fua,
-            };
-            client.gate_mut().submit(io, VOLUME, id, write).ok()
-        });
-        if starved {
-            self.rare.note(Rare::NoBuffer);
-        }
-        accepted == Some(Some(()))
-    }
-
-    /// Records the start of a write or a zeroing (value 0) of the current era.
-    fn note_issued(&mut self, id: u64, value: u64, (start, end): (u64, u64), issued: u64) {
-        for block in self.blocks_to_track(start..end) {
-            self.oracle.write_issued(block, value, issued);
-        }
-        let is_scripted = self.plan.cost.is_some_and(|it| it.takes_snapshots());
-        if !self.faults_ended || self.backups_are_running() || is_scripted {
-            let data = (value != 0).then_some(value);
-            self.write_log.issued(id, data, (start, end), issued);
-        }
-    }
-
-    /// Returns the blocks that the oracle must track. The final discard skips those that were never written, because
-    /// they are zero before and after.
-    fn blocks_to_track(&self, range: Range<u64>) -> Vec<u64> {
-        let tracks_all = !self.faults_ended || self.plan.cost.is_some();
-        let noted = |block: &u64| tracks_all || self.write_log.was_written(*block);
-        range.filter(noted).collect()
     }
 
     pub(crate) fn on_done(
@@ -379,21 +192,12 @@ impl Sim {
         let Some(op) = self.hosts[host].ops.remove(&id) else {
             return self.fail(format!("host {host}: #{id} completed twice"));
         };
-        match &result {
-            Ok(()) => self.log(format_args!("host {host}: #{id} done")),
-            Err(fault) => self.log(format_args!("host {host}: #{id} {fault}")),
-        }
         self.failed_requests += u64::from(result.is_err());
         if result == Err(HostFault::Medium) {
             self.rare.note(Rare::MediumFault);
         }
         if result == Err(HostFault::NoSpace) {
             self.without_space.insert(id, op.start);
-        }
-        if result == Err(HostFault::Range) {
-            return self.fail(format!(
-                "host {host}: #{id} {op:?} is refused as out of range"
-            ));
         }
         if op.era == self.oracle.era() {
             self.on_done_current(host, id, &op, result, buffer);
@@ -410,7 +214,7 @@ impl Sim {
         result: Result<(), HostFault>,
         buffer: &HostBuffer,
     ) {
-        let now = self.oracle.tick();
+        let now = self.complete_request(Target::on_host(VOLUME, host), (id, op), result, buffer);
         let changes = op.written_value(id).is_some();
         if changes && self.began_superseded(op) {
             if result.is_ok() {
@@ -424,22 +228,6 @@ impl Sim {
         if changes && result.is_ok() {
             self.write_log.completed(id, now);
         }
-        if op.kind == Kind::Read && result == Err(HostFault::Medium) {
-            self.check_failed_read(VOLUME, self.status_of(host), op.start..op.end, op.issued_ns);
-        }
-        let blocks = self.blocks_to_track(op.start..op.end);
-        let checked = check_completion(
-            &mut self.oracle,
-            &self.guesses,
-            op,
-            now,
-            result.is_ok(),
-            buffer,
-            blocks,
-        );
-        if let Err(reason) = checked {
-            self.fail(format!("host {host}: #{id}: {reason}"));
-        }
     }
 
     /// Checks a request of a superseded client, which must neither change data nor complete a flush.
@@ -451,6 +239,7 @@ impl Sim {
         result: Result<(), HostFault>,
         buffer: &HostBuffer,
     ) {
+        self.check_result(Target::on_host(VOLUME, host), (id, op), result, false);
         let late = self.began_superseded(op);
         match (op.kind, result) {
             (Kind::Write { .. } | Kind::Zero { .. } | Kind::Discard, Ok(())) if late => {

@@ -4,8 +4,8 @@
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::metad::{VOLUME, replicas_of};
+use crate::sim::requests::Kind;
 use crate::sim::task::{Party, Task};
-use crate::sim::workload::Kind;
 use crate::stamp::HEAD;
 use control_state::Volume;
 use shardmap::dirty::BlockSet;

@@ -6,7 +6,7 @@ use crate::cost_plan::Attachment;
 use crate::sim::Sim;
 use crate::sim::bay::Bay;
 use crate::sim::metad::VOLUME;
-use crate::sim::workload::Kind;
+use crate::sim::requests::Kind;
 use control_state::Command;
 use shardmap::units::EXTENT_BLOCKS;
 use std::collections::BTreeSet;

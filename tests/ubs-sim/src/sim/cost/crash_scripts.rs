@@ -9,8 +9,8 @@ use crate::sim::Sim;
 use crate::sim::bay::Bay;
 use crate::sim::corruption::{Area, BlockCopy};
 use crate::sim::metad::replicas_of;
+use crate::sim::requests::Kind;
 use crate::sim::task::Party;
-use crate::sim::workload::Kind;
 use crate::stamp::HEAD;
 use control_state::DurableChecksums;
 

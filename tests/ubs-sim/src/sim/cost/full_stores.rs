@@ -6,7 +6,7 @@ use crate::cost_plan::FillFault;
 use crate::plan::index;
 use crate::sim::Sim;
 use crate::sim::metad::{VOLUME, replicas_of};
-use crate::sim::workload::Kind;
+use crate::sim::requests::Kind;
 use control_health::assessment::Health;
 use shardmap::units::{EXTENT_BLOCKS, Generation};
 

@@ -2,7 +2,8 @@
 
 use crate::plan::index;
 use crate::sim::Sim;
-use crate::sim::workload::{Kind, runs_of};
+use crate::sim::requests::Kind;
+use crate::sim::workload::runs_of;
 use shardmap::units::EXTENT_BLOCKS;
 use std::collections::BTreeMap;
 use std::ops::Range;

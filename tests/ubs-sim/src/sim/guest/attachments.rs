@@ -4,7 +4,6 @@
 //! only after a holder was lost without a flush.
 
 use super::device::{GUEST_DISK, GuestDevice, RECORD_ERROR};
-use super::load::begin_in_oracle;
 use super::state::{Attach, Step};
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
@@ -177,15 +176,13 @@ impl Sim {
             tick: guest.oracle.tick(),
             lineage,
         };
-        if let Some(process) = &mut guest.hosts[host].process {
-            if is_current && std::mem::replace(&mut process.lineage, lineage) != lineage {
-                self.rare.note(Rare::GuestReclaimed);
-            }
-            if previous != Some(host) {
-                for (id, op) in &mut process.ops {
-                    begin_in_oracle(&mut guest.oracle, *id, op);
-                }
-            }
+        if let Some(process) = guest.hosts[host].process.as_mut().filter(|_| is_current)
+            && std::mem::replace(&mut process.lineage, lineage) != lineage
+        {
+            self.rare.note(Rare::GuestReclaimed);
+        }
+        if previous != Some(host) {
+            self.begin_guest_requests(host);
         }
         self.on_guest_step(host, Step::Attached);
     }

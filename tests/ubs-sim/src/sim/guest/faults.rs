@@ -3,8 +3,8 @@
 use super::state::Step;
 use crate::plan::index;
 use crate::sim::Sim;
+use crate::sim::requests::Kind;
 use crate::sim::task::{FaultEnd, GuestFault, Party, Task};
-use crate::sim::workload::Kind;
 
 const STEPS: [Step; 9] = [
     Step::StandingBy,

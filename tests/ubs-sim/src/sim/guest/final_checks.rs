@@ -2,8 +2,9 @@
 
 use super::device::GUEST_DISK;
 use crate::sim::Sim;
-use crate::sim::neighbours::sectors::SECTORS;
-use crate::sim::workload::{Kind, runs_of};
+use crate::sim::requests::Kind;
+use crate::sim::sector_requests::SECTORS;
+use crate::sim::workload::runs_of;
 use crate::stamp::HEAD;
 use control_state::Command;
 

@@ -5,13 +5,12 @@ use super::state::Step;
 use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
+use crate::sim::host::Client;
 use crate::sim::inbox::InboxEvent;
-use crate::sim::neighbours::sectors::{SECTORS, check_read, device_op};
-use crate::sim::workload::{InFlight, Kind, check_completion};
-use crate::stamp::HEAD;
+use crate::sim::requests::{InFlight, Kind, Target};
+use crate::sim::sector_requests::SECTORS;
 use host::Cost;
 use shardmap::device::SectorSize;
-use ubs_verify::Oracle;
 use volume::{HostBuffer, HostFault};
 
 /// The number of sectors in each of the three areas that the guest uses.
@@ -20,14 +19,6 @@ const AREA: u64 = 6 * SECTORS;
 const BURST_MAX: usize = 6;
 /// The payload of one write in this many arrives some time after its admission, as it can with NBD.
 const LATE_PAYLOAD_PERIOD: u64 = 5;
-
-/// Tells the oracle that a request can take effect from now on.
-pub(super) fn begin_in_oracle(oracle: &mut Oracle, id: u64, op: &mut InFlight) {
-    op.issued = oracle.tick();
-    if let Some(value) = op.written_value(id) {
-        (op.start..op.end).for_each(|sector| oracle.write_issued(sector, value, op.issued));
-    }
-}
 
 impl Sim {
     /// Returns the ranges of sectors at the start of a host's device, where two shards meet, and at its end.
@@ -80,34 +71,32 @@ impl Sim {
         }
     }
 
-    pub(super) fn start_guest_io(&mut self, host: usize, kind: Kind, (start, end): (u64, u64)) {
-        let (id, issued_ns) = (self.next_op, self.world.now_ns());
-        self.next_op += 1;
-        self.ops_count += 1;
-        self.log(format_args!(
-            "guest on host {host}: #{id} {kind:?} [{start}, {end})"
-        ));
-        let guest = self.guest_mut();
-        let mut op = InFlight {
-            kind,
-            start,
-            end,
-            issued: guest.oracle.tick(),
-            issued_ns,
-            era: guest.oracle.era(),
-            earliest: HEAD,
-            no_unmap: id.is_multiple_of(2),
-        };
-        if guest.holder == Some(host) {
-            begin_in_oracle(&mut guest.oracle, id, &mut op);
+    pub(super) fn start_guest_io(&mut self, host: usize, kind: Kind, range: (u64, u64)) {
+        let (id, op) = self.new_request(GUEST_DISK, self.guest().oracle.era(), kind, range);
+        if self.guest().holder == Some(host) {
+            self.begin_request(GUEST_DISK, id, &op);
         }
-        let process = guest.hosts[host]
-            .process
-            .as_mut()
-            .expect("the device is open");
+        let process = self.guest_mut().hosts[host].process.as_mut();
+        let process = process.expect("the device is open");
         process.ops.insert(id, op);
         process.unsent.insert(id, false);
         self.send_guest_requests(host);
+    }
+
+    /// Tells the oracle that the waiting requests of a new holder can take effect from now on.
+    pub(super) fn begin_guest_requests(&mut self, host: usize) {
+        let guest = self.guest_mut();
+        let ops = guest.hosts[host]
+            .process
+            .iter_mut()
+            .flat_map(|it| &mut it.ops);
+        let ops = Vec::from_iter(ops.map(|(id, op)| {
+            op.issued = guest.oracle.tick();
+            (*id, *op)
+        }));
+        for (id, op) in ops {
+            self.begin_request(GUEST_DISK, id, &op);
+        }
     }
 
     /// Passes the requests that wait in the kernel to clientd, as far as it runs, admits them and has buffers.
@@ -160,14 +149,11 @@ impl Sim {
     }
 
     fn submit_guest_request(&mut self, host: usize, id: u64, op: &InFlight) {
-        let submitted = self.on_reactor_of(host, GUEST_DISK, |io, client| {
-            let (op, gate) = (device_op(io, id, op, false)?, client.gate_mut());
-            Some((
-                gate.is_paused(GUEST_DISK),
-                gate.submit(io, GUEST_DISK, id, op),
-            ))
-        });
-        let Some((is_held, result)) = submitted.flatten() else {
+        let is_paused = |_: &mut dyn reactor::Driver, client: &mut Client| {
+            client.gate_mut().is_paused(GUEST_DISK)
+        };
+        let is_held = self.on_reactor_of(host, GUEST_DISK, is_paused) == Some(true);
+        let Some(result) = self.submit(Target::on_host(GUEST_DISK, host), id, op) else {
             return;
         };
         let is_write = matches!(op.kind, Kind::Write { .. });
@@ -187,68 +173,27 @@ impl Sim {
         result: Result<(), HostFault>,
         buffer: &HostBuffer,
     ) {
-        self.log(format_args!("guest on host {host}: #{id} {result:?}"));
         let process = self.guest_mut().hosts[host].process.as_mut();
         let Some(op) = process.and_then(|process| process.ops.remove(&id)) else {
             return self.fail(format!("guest on host {host}: #{id} completed twice"));
         };
-        let has_failed = self.hosts[host].guest_device.borrow().has_failed;
-        let checked = match result {
-            Err(fault)
-                if !has_failed && !matches!(fault, HostFault::Medium | HostFault::NoSpace) =>
-            {
-                Err(format!("a working device returns an error: {fault}"))
+        let target = Target::on_host(GUEST_DISK, host);
+        if self.guest().holder == Some(host) {
+            if op.kind == (Kind::Write { fua: false }) && result.is_ok() {
+                self.on_guest_step(host, Step::Written);
             }
-            _ if self.guest().holder == Some(host) => {
-                self.check_request_of_holder(host, &op, result, buffer)
-            }
-            Ok(()) => self.check_request_without_volume(host, &op),
-            Err(_) => Ok(()),
-        };
-        if let Err(reason) = checked {
+            self.complete_request(target, (id, &op), result, buffer);
+            return;
+        }
+        self.check_result(target, (id, &op), result, false);
+        if result.is_ok()
+            && let Err(reason) = self.check_request_without_volume(host, &op)
+        {
             self.fail(format!(
                 "guest on host {host}: #{id} {:?}: {reason}",
                 op.kind
             ));
         }
-    }
-
-    fn check_request_of_holder(
-        &mut self,
-        host: usize,
-        op: &InFlight,
-        result: Result<(), HostFault>,
-        buffer: &HostBuffer,
-    ) -> Result<(), String> {
-        let blocks = op.start / SECTORS..op.end.div_ceil(SECTORS);
-        // The parts of any other read can meet different memberships.
-        let is_one_request = blocks.end == blocks.start + 1
-            || op.start.is_multiple_of(SECTORS) && op.end.is_multiple_of(SECTORS);
-        if op.kind == Kind::Read && result == Err(HostFault::Medium) && is_one_request {
-            self.check_failed_read(
-                GUEST_DISK,
-                self.hosts[host].status(GUEST_DISK),
-                blocks,
-                op.issued_ns,
-            );
-        }
-        if op.kind == (Kind::Write { fua: false }) && result.is_ok() {
-            self.on_guest_step(host, Step::Written);
-        }
-        let oracle = &mut self.guest.as_mut().expect("this seed has a guest").oracle;
-        if op.kind == Kind::Read && result.is_ok() {
-            return check_read(oracle, &self.guesses, op, buffer);
-        }
-        let now = oracle.tick();
-        check_completion(
-            oracle,
-            &self.guesses,
-            op,
-            now,
-            result.is_ok(),
-            buffer,
-            op.start..op.end,
-        )
     }
 
     /// Checks a request that has succeeded on a standby, a superseded host or a failed device.

@@ -3,9 +3,9 @@
 use super::device::GUEST_DISK;
 use crate::plan::is_pair_seed;
 use crate::sim::Sim;
-use crate::sim::neighbours::sectors::SECTORS;
+use crate::sim::requests::InFlight;
+use crate::sim::sector_requests::SECTORS;
 use crate::sim::task::GuestFault;
-use crate::sim::workload::InFlight;
 use control_state::Volume;
 use reactor::sim::Prng;
 use shardmap::units::{Epoch, VolumeId};
@@ -103,6 +103,10 @@ impl Guest {
             waiting_fault: None,
             is_deleted: false,
         })
+    }
+
+    pub(crate) const fn oracle(&mut self) -> &mut Oracle {
+        &mut self.oracle
     }
 
     pub(super) fn wants(&self, host: usize) -> bool {

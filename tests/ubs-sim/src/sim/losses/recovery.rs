@@ -78,25 +78,27 @@ impl Sim {
         let volume = &self.metad.state.volumes[&id];
         self.is_destroyed(id)
             || self.is_on_lost_host(volume)
-            || self.blocking_host(id).is_some()
+            || self.has_failed_device(id)
+            || self.awaits_lost_server(id)
             || volume.clone_of.is_some() && self.needs_operator(VOLUME)
     }
 
-    /// Finds a running host on which the volume cannot continue: its device has failed, or all replicas of some
-    /// unflushed write have lost it and the host waits for the one on a lost server.
-    fn blocking_host(&self, id: VolumeId) -> Option<usize> {
-        (0..self.hosts.len()).find(|index| {
-            let host = &self.hosts[*index];
-            let Some(status) = host.status(id) else {
-                return false;
-            };
-            let awaits_lost = status.isr.iter().any(|s| self.is_on_lost_server(*s));
-            let mut stores = status.stores.values();
-            let has_suspect = stores.any(|store| store.state == StoreState::Suspect);
-            let mut reports = host.control.reports().into_iter();
-            reports.any(|r| r.volume == id && r.health == control_api::VolumeHealth::Failed)
-                || awaits_lost && has_suspect
-        })
+    fn has_failed_device(&self, id: VolumeId) -> bool {
+        let mut reports = self.hosts.iter().flat_map(|host| host.control.reports());
+        reports.any(|r| r.volume == id && r.health == control_api::VolumeHealth::Failed)
+    }
+
+    /// Returns whether a host has unflushed writes that only a lost server may still have. Only a forced detach may
+    /// discard them.
+    fn awaits_lost_server(&self, id: VolumeId) -> bool {
+        self.hosts
+            .iter()
+            .filter_map(|host| host.status(id))
+            .any(|status| {
+                let mut stores = status.stores.values();
+                status.isr.iter().any(|s| self.is_on_lost_server(*s))
+                    && stores.any(|store| store.state == StoreState::Suspect)
+            })
     }
 
     /// Returns why a volume is not fully replicated on the remaining servers, if it is not.
@@ -185,14 +187,16 @@ impl Sim {
         }
     }
 
-    /// Runs `ubsctl volume force-detach` for the volumes that cannot continue on their hosts.
+    /// Detaches the volumes that cannot continue on their hosts.
     fn release_blocked_volumes(&mut self) {
         for id in self.live_volume_ids() {
             let on_lost_host = self.is_on_lost_host(&self.metad.state.volumes[&id]);
             self.rare
                 .add(Rare::DetachedFromLostHost, on_lost_host.into());
-            if on_lost_host || self.blocking_host(id).is_some() {
+            if on_lost_host || self.awaits_lost_server(id) {
                 self.execute_prescribed(Command::ForceDetach { volume: id });
+            } else if self.has_failed_device(id) {
+                self.execute_prescribed(Command::ClearDesiredAttachment { volume: id });
             }
         }
         self.check_ended_attachments_detach();

@@ -5,7 +5,7 @@ use super::Neighbours;
 use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
-use crate::sim::workload::{InFlight, Kind};
+use crate::sim::requests::{InFlight, Kind};
 use control_state::NewVolume;
 use reactor::sim::Prng;
 use shardmap::units::VolumeId;
@@ -55,7 +55,7 @@ impl Sparse {
 }
 
 impl InFlight {
-    pub(super) const fn is_large(&self) -> bool {
+    pub(crate) const fn is_large(&self) -> bool {
         self.end - self.start >= LARGE_BLOCKS
     }
 }

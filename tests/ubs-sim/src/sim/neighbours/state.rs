@@ -1,9 +1,9 @@
 //! Holds the simulator's state for one *neighbour*, an additional volume beside the main one: the expected contents of
 //! its blocks, its size, the host that serves it, and its requests in flight.
 
-use crate::sim::workload::InFlight;
-use shardmap::units::{MembershipSeq, ReplicaId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::sim::requests::InFlight;
+use shardmap::units::VolumeId;
+use std::collections::BTreeMap;
 use ubs_verify::Oracle;
 
 /// The number of blocks in use at the start and at the end of a neighbour.
@@ -33,27 +33,4 @@ pub(super) struct Neighbour {
     pub(super) detached_at_ns: Option<u64>,
     pub(super) size_blocks: u64,
     pub(super) growths: u32,
-    /// The unaligned reads of several blocks among `ops`.
-    pub(super) split_reads: BTreeMap<u64, SplitRead>,
-}
-
-/// The client's membership at the start of a read whose parts are separate requests.
-#[derive(Debug)]
-pub(super) struct SplitRead {
-    pub(super) seq: MembershipSeq,
-    pub(super) isr: BTreeSet<ReplicaId>,
-}
-
-impl Neighbour {
-    /// Returns the blocks of a request that the oracle must track. A large discard skips those that were never written,
-    /// because they are zero before and after.
-    pub(super) fn blocks_to_track(&self, op: &InFlight) -> Vec<u64> {
-        let range = op.start..op.end;
-        if !op.is_large() {
-            return range.collect();
-        }
-        let mut touched = self.oracle.touched();
-        touched.retain(|block| range.contains(block));
-        touched
-    }
 }

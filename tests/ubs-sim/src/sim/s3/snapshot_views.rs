@@ -203,6 +203,11 @@ impl BackupSource for OpenSnapshot {
 pub(super) type ReadResult = Rc<Cell<Option<bool>>>;
 
 impl Sim {
+    /// Returns the machine that reads snapshots for backups, if this seed has one.
+    pub(crate) fn backup_node(&self) -> Option<NodeId> {
+        self.s3.as_ref().map(|s3| s3.views.node)
+    }
+
     pub(super) fn boot_backup_machine(&mut self) {
         let mut config = volumes_config(&self.plan, BACKUP_MACHINE, 1);
         config.initiator.host_nqn = reader_host_nqn(CLUSTER);

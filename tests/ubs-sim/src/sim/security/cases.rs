@@ -104,6 +104,7 @@ impl Case {
             | ProbeCommand::Flush
             | ProbeCommand::BeginGeneration(_)
             | ProbeCommand::CompleteGeneration(_)
+            | ProbeCommand::AddMarks(_)
             | ProbeCommand::Close => true,
         }
     }
