@@ -1,6 +1,6 @@
 //! Chooses the out-of-sync replicas with which a volume continues after its last in-sync replica was lost (rule D14).
 
-use super::reverted::lacks_snapshot;
+use super::reverted::{lacks_snapshot, stale_head};
 use crate::held_slices::is_held;
 use crate::problem::Problem;
 use control_api::{Liveness, SliceView, VolumeView};
@@ -65,11 +65,14 @@ fn slices_of(volume: &VolumeView, shard: ShardIndex) -> impl Iterator<Item = &Sl
     slices.filter(move |it| volume.map.stores_of(shard).any(|store| store == it.store))
 }
 
+fn serves(slice: &SliceView) -> bool {
+    slice.in_sync && slice.liveness < Liveness::Suspect
+}
+
 /// Iterates over the shards without a reachable in-sync replica, unless metad is about to choose a held one.
 fn unserved_shards(volume: &VolumeView) -> impl Iterator<Item = ShardIndex> {
-    let serves = |it: &SliceView| it.in_sync && it.liveness < Liveness::Suspect || is_held(it);
     let shards = volume.map.existing_period();
-    shards.filter(move |shard| !slices_of(volume, *shard).any(serves))
+    shards.filter(move |shard| !slices_of(volume, *shard).any(|it| serves(it) || is_held(it)))
 }
 
 /// Returns whether only the acceptance of older data, or the return of a store, can make the volume available.
@@ -108,14 +111,19 @@ pub fn check(volume: &VolumeView, all: &[VolumeView]) -> Result<(), String> {
             "volume {name} has not been verified since metad was restored; see `ubsctl volume explain {name}`"
         ));
     }
-    let is_undecided = |it: &&SliceView| {
-        it.in_sync && matches!(it.liveness, Liveness::Unknown | Liveness::Suspect)
-    };
+    let is_undecided = |it: &&SliceView| matches!(it.liveness, Liveness::Unknown | Liveness::Suspect);
     if let Some(slice) = volume.slices.iter().find(is_undecided) {
         return Err(format!(
-            "{} has an in-sync replica of volume {name}, and may come back at any moment; try again when `ubsctl \
-             server ls` shows it as offline",
+            "{} has a replica of volume {name}, and may come back at any moment; try again when `ubsctl server ls` \
+             shows it as online or offline",
             slice.server_name
+        ));
+    }
+    let needs_image = |shard| slices_of(volume, shard).any(is_held) && !slices_of(volume, shard).any(serves);
+    if volume.map.existing_period().any(needs_image) {
+        return Err(format!(
+            "a reverted store holds a replica of volume {name}, which may be newer than the stale ones; `ubsctl volume \
+             explain {name}` says how to continue with it"
         ));
     }
     // The replicas of a clone are recreated together with those of its parent.
@@ -145,7 +153,7 @@ pub fn choose(
         .iter()
         .filter(|it| it.in_sync)
         .filter_map(read);
-    let current = current.filter(|(_, found)| !found.status.incomplete);
+    let current = current.filter(|(store, found)| is_current(volume, *store, found));
     let current: BTreeSet<ReplicaId> = current.map(|(store, _)| store).collect();
     let mut accepted = BTreeMap::new();
     for shard in volume.map.existing_period() {
@@ -192,6 +200,14 @@ pub fn choose(
             members,
         },
     }))
+}
+
+/// Returns whether an in-sync replica can serve. One that an interrupted command has accepted may not have been
+/// completed, or may not have reached the volume's head.
+fn is_current(volume: &VolumeView, replica: ReplicaId, found: &Found) -> bool {
+    let head = Generation(volume.head.0 - u32::from(!volume.pending_snapshot.is_empty()));
+    let is_behind = !volume.map.is_s3_store(replica) && stale_head(&found.has, head).is_some();
+    !(found.status.incomplete || volume.reverted && is_behind)
 }
 
 fn no_replica(volume: &VolumeView) -> String {

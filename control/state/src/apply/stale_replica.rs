@@ -80,6 +80,10 @@ impl Step<'_> {
             self.emit(Change::Noted(Subject::Volume(id), text));
         }
         self.abort_group_after_revert(id);
+        // It was requested for newer data, with which some member may have completed it.
+        if let Some((pending, _)) = self.state.volumes[&id].pending_snapshot() {
+            self.drop_snapshot(id, pending);
+        }
         self.mark_divergent(id, newer);
         self.finish_growth(id);
         self.review_paused_removals(id);

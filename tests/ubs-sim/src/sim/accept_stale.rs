@@ -98,13 +98,13 @@ impl Sim {
             return None;
         };
         self.require_that(choice.partial.is_empty(), "no resilver has begun")?;
-        let accepted = slices
+        let members = slices
             .iter()
-            .filter(|it| choice.accepted.contains(&it.store));
-        let accepted: Vec<Replica> = accepted
+            .filter(|it| choice.acceptance.members.contains(&it.store));
+        let members: Vec<Replica> = members
             .map(|it| (it.store, it.nsid, found[&it.nsid].has.clone()))
             .collect();
-        for replica in accepted
+        for replica in members
             .iter()
             .filter(|(store, ..)| choice.overlapping.contains(store))
         {
@@ -112,7 +112,7 @@ impl Sim {
             self.send_in_session(node, replica, &[marks])?;
         }
         self.change_main_volume(VolumeChange::AcceptStale(choice.acceptance.clone()));
-        self.advance_and_release(node, &accepted)?;
+        self.advance_and_release(node, &members)?;
         Some(choice)
     }
 }

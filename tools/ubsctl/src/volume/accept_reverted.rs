@@ -192,7 +192,7 @@ async fn advance(
     // Delete the snapshots first: once a replica has advanced, clients would expect it to have them.
     context.client.run::<()>(accept(volume, lost)).await?;
     for replica in &replicas {
-        stores.advance_and_close(replica, known).await?;
+        stores.advance_and_close(replica, known.pending().unwrap_or(known.head)).await?;
     }
     Ok(())
 }

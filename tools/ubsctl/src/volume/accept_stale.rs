@@ -4,7 +4,6 @@
 //! metad records the new in-sync set in one step. The command can be repeated after an interruption at any point, and
 //! metad reports the volume as unavailable until the end.
 
-use super::accept_reverted;
 use super::recovery_host::{self, earlier_run, list_or_none};
 use super::slice_commands::{Replica, Stores};
 use crate::context::Context;
@@ -12,7 +11,6 @@ use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::print_success;
 use control_api::VolumeView;
-use control_health::assessment::awaits_acceptance;
 use control_health::guards::stale::{self, Choice};
 use control_state::{Command, Phase, VolumeChange};
 use shardmap::dirty::RegionSet;
@@ -54,8 +52,12 @@ pub(super) async fn run(context: &Context, options: &AcceptStale) -> Result<(), 
     let stores = Stores::for_reader(context).await?;
     let (_, choice) = choose(&stores, &volume, complete.map(|it| it.generation)).await?;
     let Some(choice) = choice else {
-        if awaits_acceptance(&volume) || earlier_run(&volume).is_some() {
-            return accept_reverted::run(context, &options.volume, options.yes).await;
+        let has_hold = volume.slices.iter().any(|it| it.hold.is_some());
+        if earlier_run(&volume).is_some() || volume.reverted && !has_hold {
+            recovery_host::run(context, &volume, async |_| Ok(())).await?;
+            let sentence = format!("an interrupted command was finished; volume {name} can be attached");
+            print_success(context.format, &sentence);
+            return Ok(());
         }
         let sentence =
             format!("all data of volume {name} has an in-sync replica; nothing was changed");
@@ -63,7 +65,7 @@ pub(super) async fn run(context: &Context, options: &AcceptStale) -> Result<(), 
         return Ok(());
     };
     let lost = &choice.acceptance.lost_snapshots;
-    let deleted = snapshots.iter().filter(|it| lost.contains(&it.generation));
+    let deleted = snapshots.iter().filter(|it| it.pending || lost.contains(&it.generation));
     let deleted = list_or_none(&Vec::from_iter(deleted.map(|it| it.name.as_str())));
     if volume.phase != Phase::RollingBack {
         // Finds the clones and views of those snapshots before the attachment is ended.
@@ -214,9 +216,10 @@ async fn accept(
         }
     }
     choice.acceptance.epoch = grant.epoch;
+    let members = among(&choice.acceptance.members);
     let change = VolumeChange::AcceptStale(choice.acceptance);
     context.client.change_volume(volume.id, change).await?;
-    for (_, replica) in among(&choice.accepted) {
+    for (_, replica) in members {
         let status = &replica.found.status;
         if status.incomplete {
             let stamp = Stamp {
@@ -228,7 +231,7 @@ async fn accept(
                 .await?;
         }
         stores
-            .advance_and_close(replica, &grant.generations)
+            .advance_and_close(replica, grant.generations.head)
             .await?;
     }
     Ok(())

@@ -11,7 +11,7 @@ use control_state::AttachGrant;
 use nvmf::initiator::{OneShotError, Reply};
 use nvmf::proto::status::Status;
 use shardmap::generations::VolumeGenerations;
-use shardmap::units::Nsid;
+use shardmap::units::{Generation, Nsid};
 use slice::Response;
 use slice::wire::Opener;
 use transfer::storaged_pool::{Query, SliceCommand, Storaged, StoragedPool, locate};
@@ -108,9 +108,8 @@ impl<'a> Stores<'a> {
     pub(super) async fn advance_and_close(
         &self,
         replica: &Replica,
-        known: &VolumeGenerations,
+        head: Generation,
     ) -> Result<(), Failure> {
-        let head = known.pending().unwrap_or(known.head);
         if let Some(old_head) = stale_head(&replica.found.has, head) {
             // The old head becomes a snapshot that metad does not have, so the store merges it into the new head.
             if replica.found.has.head < head {

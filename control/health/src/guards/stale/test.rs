@@ -1,7 +1,7 @@
 use super::*;
 use crate::explain::lines;
 use crate::fixtures::{EMPTY_CLUSTER, volume};
-use control_state::Origin;
+use control_state::{Origin, SliceHold};
 use control_state::fixtures::replicas;
 use shardmap::generations::SnapshotState::Complete;
 use shardmap::units::{MembershipSeq, VolumeId};
@@ -108,4 +108,21 @@ fn the_explanation_names_the_command_instead_of_a_resilver() {
     let text = lines(&without_first(), EMPTY_CLUSTER).join("\n");
     assert!(text.contains("`ubsctl volume accept-stale v`"), "{text}");
     assert!(!text.contains("soon"), "{text}");
+}
+
+#[test]
+fn a_replica_that_an_interrupted_command_has_accepted_is_chosen_again() {
+    let mut v = without_first();
+    (v.map.shape.replicas, v.head, v.reverted) = (2, Generation(3), true);
+    (v.slices[0].in_sync, v.slices[1].in_sync, v.slices[2].in_sync) = (false, true, true);
+    assert_eq!(chosen(&v, left_at(1, 2), left_at(2, 3)).accepted, replicas(&[2]));
+}
+
+#[test]
+fn nothing_is_discarded_that_may_be_newer_and_is_about_to_answer() {
+    let mut v = without_first();
+    v.slices[1].liveness = Liveness::Suspect;
+    assert!(check(&v, &[]).unwrap_err().contains("may come back"));
+    (v.slices[1].liveness, v.slices[1].hold) = (Liveness::Online, Some(SliceHold::default()));
+    assert!(check(&v, &[]).unwrap_err().contains("a reverted store holds"));
 }

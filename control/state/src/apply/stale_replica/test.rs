@@ -53,6 +53,7 @@ fn slice_on(it: &TestCluster, store: u32) -> Nsid {
 #[test]
 fn the_lost_replica_is_recreated_and_an_older_one_stays() {
     let (mut it, old_epoch) = on_one_store();
+    it.run(requests::snapshot(&[VOL], "pending"));
     let before = [1, 2, 3].map(|store| slice_on(&it, store));
     let accept = change(VolumeChange::AcceptStale(begin(&mut it)));
     assert_eq!(accept.required_level(), Level(15));
