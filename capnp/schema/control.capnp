@@ -686,6 +686,7 @@ struct Question {
     dataPathPolicy @46 :Void;
     hostSecrets @47 :UInt32; # of a standard host
     leftovers @48 :Uuid;     # of this volume; nil: of all. Since release 0.4
+    commands @51 :List(Command);  # independent commands, which share a log entry. Level 15
   }
 }
 
@@ -744,5 +745,6 @@ struct Answer {
     dataPathPolicy @62 :Security.DataPathPolicy;
     hostSecrets @63 :List(Security.HostSecrets);
     leftovers @65 :Recovery.Leftovers;
+    replies @70 :List(Reply);  # one for each of `commands`
   }
 }

@@ -164,6 +164,12 @@ struct Report @0x84a4c048fac5cdbb {
   slowReplicas @10 :List(Faults.SlowReplica);
   unixMs @11 :UInt64;        # the daemon's wall clock; 0: not reported
   history @12 :SeenHistory;
+  capacity @13 :HostCapacity;
+}
+
+struct HostCapacity {        # the limits of a clientd; 0: not reported
+  volumes @0 :UInt32;
+  ublkDevices @1 :UInt32;
 }
 
 struct SeenHistory {         # what a storaged remembers of metad; 0: nothing, or not reported

@@ -12,6 +12,7 @@ mod flatten;
 mod guesses;
 mod health_summary;
 pub mod host;
+mod host_capacity;
 pub mod identity_file;
 pub mod incremental_updates;
 pub mod key_files;
@@ -21,6 +22,7 @@ pub mod machine;
 mod pools;
 mod question;
 mod rates;
+pub mod relay;
 pub mod resolver;
 mod s3_replica;
 mod security;
@@ -36,11 +38,12 @@ pub use daemon_clock::{CLOCK_DIFFERENCE_MS_MAX, DaemonClock};
 pub use flatten::{FlattenReport, FlattenView};
 pub use guesses::GuessesView;
 pub use health_summary::HealthSummary;
+pub use host_capacity::HostCapacity;
 pub use leftovers::{LeftoverState, LeftoverView, Leftovers};
 pub use pools::PoolView;
 pub use question::{
-    Answer, Filter, HostDesiredState, Listing, PlannedCommand, Question, Resilvers,
-    ServerDesiredState, Versioned,
+    Answer, BATCH_COMMANDS_MAX, Filter, HostDesiredState, Listing, PlannedCommand, Question,
+    Resilvers, ServerDesiredState, Versioned,
 };
 pub use rates::VolumeRates;
 pub use s3_replica::{S3ReplicaState, S3ReplicaView, S3SliceReport};
@@ -429,6 +432,7 @@ pub struct ReportContents {
     pub data_path: DataPathReport,
     /// The slow stores of the volumes that a clientd has attached.
     pub slow_replicas: Vec<SlowReplica>,
+    pub capacity: HostCapacity,
 }
 
 /// A report or a heartbeat.
@@ -442,7 +446,7 @@ pub struct Report {
     #[wire(name = turn)]
     pub version: u64,
     /// `Normal` for a heartbeat, which confirms that the contents of this version are still current.
-    #[wire(flag = contents, flat(stores, volumes, resilvers, data_path, slow_replicas))]
+    #[wire(flag = contents, flat(stores, volumes, resilvers, data_path, slow_replicas, capacity))]
     pub contents: Option<ReportContents>,
     /// The [boot ID](machine::boot_id) of the daemon's machine. Releases up to 0.3 report nil.
     pub boot_id: Uuid,

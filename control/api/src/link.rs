@@ -2,6 +2,7 @@
 //! limits and TCP options. Dropping a link closes the connection.
 
 use crate::credentials::Credentials;
+use crate::relay::{Preamble, Route};
 use crate::resolver::RESOLVER;
 use capnp::message::ReaderOptions;
 use capnp_rpc::rpc_twoparty_capnp::Side;
@@ -34,6 +35,9 @@ const MESSAGE_NESTING_MAX: i32 = 24;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(20);
 /// The interval between keepalive probes. Three unanswered probes end the connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// The time after which those probes end the connection to a dead peer.
+pub const PEER_TIMEOUT: Duration =
+    KEEPALIVE_IDLE.saturating_add(KEEPALIVE_INTERVAL.saturating_mul(3));
 
 fn reader_options(words_max: usize) -> ReaderOptions {
     let mut options = ReaderOptions::new();
@@ -85,9 +89,10 @@ impl<R: AsyncRead + Unpin> AsyncRead for PlainEof<R> {
     }
 }
 
-async fn dial(address: &str) -> io::Result<(TcpStream, SocketAddr)> {
-    let stream = RESOLVER.connect(address).await?;
-    set_socket_options(&stream)?;
+async fn dial(route: &Route) -> io::Result<(TcpStream, SocketAddr)> {
+    let leader = route.relay.as_ref().map(|relay| relay.leader);
+    let preamble = leader.map(|leader| Preamble::Request { leader });
+    let stream = Link::open_stream(route.first_hop(), preamble).await?;
     let socket = stream.peer_addr()?;
     Ok((stream, socket))
 }
@@ -96,9 +101,9 @@ async fn dial(address: &str) -> io::Result<(TcpStream, SocketAddr)> {
 /// as disconnected.
 #[derive(Debug)]
 pub struct Link {
-    /// The member's address, as it was passed to `connect`.
-    pub address: String,
-    /// What the address resolved to.
+    /// The member's address, as it was passed to `connect`, and the relay if there is one.
+    pub route: Route,
+    /// What the first address of the route resolved to.
     pub socket: SocketAddr,
     entrance: Entrance,
     closed: Rc<Cell<bool>>,
@@ -122,28 +127,49 @@ impl Link {
         credentials: Option<&Credentials>,
         timeout: Duration,
     ) -> io::Result<Self> {
-        let late = || io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
-        let connected = tokio::time::timeout(timeout, Self::open(address, credentials));
-        connected
-            .await
-            .map_err(|_| RESOLVER.explain(address, late()))?
+        Self::connect_by(&Route::direct(address), credentials, timeout).await
     }
 
-    async fn open(address: &str, credentials: Option<&Credentials>) -> io::Result<Self> {
+    /// Like [`Self::connect`], but the route may lead through a relay.
+    pub async fn connect_by(
+        route: &Route,
+        credentials: Option<&Credentials>,
+        timeout: Duration,
+    ) -> io::Result<Self> {
+        let late = || io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
+        let connected = tokio::time::timeout(timeout, Self::open(route, credentials));
+        connected
+            .await
+            .map_err(|_| RESOLVER.explain(route.first_hop(), late()))?
+    }
+
+    /// Opens a TCP connection to a member, which must accept the preamble if there is one. It has no timeout.
+    pub async fn open_stream(address: &str, preamble: Option<Preamble>) -> io::Result<TcpStream> {
+        let mut stream = RESOLVER.connect(address).await?;
+        set_socket_options(&stream)?;
+        if let Some(preamble) = preamble {
+            preamble.send(&mut stream).await?;
+        }
+        Ok(stream)
+    }
+
+    async fn open(route: &Route, credentials: Option<&Credentials>) -> io::Result<Self> {
         if let Some(credentials) = credentials {
-            let (stream, socket) = dial(address).await?;
+            let (stream, socket) = dial(route).await?;
             match credentials.handshake(stream).await {
-                Ok(stream) => return Ok(Self::start(address, socket, stream)),
+                Ok(stream) => return Ok(Self::start(route, socket, stream)),
                 Err(error) if !credentials.falls_back_after(&error) => return Err(error),
-                Err(error) => tracing::debug!(%address, %error, "falling back to plaintext"),
+                Err(error) => {
+                    tracing::debug!(address = %route, %error, "falling back to plaintext")
+                }
             }
         }
-        let (stream, socket) = dial(address).await?;
-        Ok(Self::start(address, socket, stream))
+        let (stream, socket) = dial(route).await?;
+        Ok(Self::start(route, socket, stream))
     }
 
     fn start(
-        address: &str,
+        route: &Route,
         socket: SocketAddr,
         stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + 'static,
     ) -> Self {
@@ -159,7 +185,7 @@ impl Link {
         let closed = Rc::new(Cell::new(false));
         let task = tokio::task::spawn_local({
             let closed = Rc::clone(&closed);
-            let address = address.to_owned();
+            let address = route.to_string();
             async move {
                 if let Err(e) = system.await {
                     tracing::debug!(%address, error = %e, "connection to metad ended");
@@ -168,7 +194,7 @@ impl Link {
             }
         });
         Self {
-            address: address.to_owned(),
+            route: route.clone(),
             socket,
             entrance,
             closed,

@@ -125,10 +125,13 @@ pub struct Resilvers {
     pub history: Vec<ResilverView>,
 }
 
-/// A command of a dry run.
+/// The maximum number of commands in [`Question::Commands`]. metad remembers the replies of two such batches.
+pub const BATCH_COMMANDS_MAX: usize = control_state::limits::REPLIES_PER_CLIENT_MAX / 2;
+
+/// A command of a dry run or of a batch.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlannedCommand {
-    /// A new id, so that metad has no reply on record for it.
+    /// In a dry run this is a new ID, so that metad has no reply on record for it.
     pub client: ClientId,
     pub sequence: u64,
     pub command: Command,
@@ -318,6 +321,8 @@ questions! {
     HostSecrets(HostId) -> HostSecrets(Vec<HostSecrets>);
     /// The leftover slices of one volume, or of all. Releases before level 14 do not understand this question.
     Leftovers(Option<Uuid>) -> Leftovers(Leftovers);
+    /// Apply independent commands, each as if it had come alone. Releases before level 15 do not understand this.
+    Commands(Vec<PlannedCommand>) -> Replies(Vec<Reply>);
 }
 
 impl Question {

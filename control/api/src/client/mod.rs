@@ -1,13 +1,15 @@
 //! The metad client that the daemons and `ubsctl` use.
 //!
 //! A [`MetadClient`] keeps one connection, to the leader once it knows it. It follows redirects, fails over to the
-//! other members, and retries a command with the same sequence number so that it is applied only once. It uses `Rc`
-//! throughout and runs on a tokio `LocalSet`.
+//! other members, and retries a command with the same sequence number so that it is applied only once. While it cannot
+//! reach the leader, a follower relays the connection. It uses `Rc` throughout and runs on a tokio `LocalSet`.
 
+mod batches;
 mod error;
 mod listings;
 mod report;
 mod resilvers;
+mod routes;
 mod schedules;
 mod security;
 mod typed;
@@ -19,14 +21,16 @@ pub use listings::{ClusterListings, Daemons};
 pub use report::ReportHandle;
 pub use resilvers::ResilverLog;
 pub use shardmap::grant::{IsrResponse, MembershipRequest};
-pub use typed::Outcome;
+pub use typed::{Outcome, membership_command};
 
 use crate::link::{ACCESS_DENIED, Link};
+use crate::relay::Route;
 use crate::resolver::RESOLVER;
 use crate::{Answer, MemberAddress, MemberStatus, Question};
 use control_state::{
     ClientId, Command, Refusal, RefusalCode, Reply, Sequence, VolumeChange, limits,
 };
+use routes::Routes;
 use shardmap::level::Level;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -87,6 +91,8 @@ const BACKOFF_MS_MAX: u64 = 2_000;
 const COMMAND_BACKOFF_MS_MAX: u64 = 500;
 /// The number of leader addresses remembered in addition to the configured members, which may all have been replaced.
 const LEARNED_ADDRESSES_MAX: usize = 8;
+/// While a follower relays the connection, the client tries the direct path after this many heartbeat intervals.
+const HEARTBEATS_PER_PROBE: u64 = 6;
 const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A client of metad. Clones share the connection.
@@ -103,12 +109,13 @@ struct Shared {
     sequence: RefCell<Sequence>,
     /// Notified when a command has ended.
     ended: Notify,
-    /// Bounds commands in flight.
+    /// Held while sequence numbers are allocated, so that those of a batch are consecutive.
+    numbering: Mutex<()>,
+    /// Bounds the requests with commands in flight.
     slots: Semaphore,
     connecting: Mutex<()>,
     link: RefCell<Option<Rc<Link>>>,
-    /// The leader's address from the last redirect.
-    leader: RefCell<Option<String>>,
+    routes: RefCell<Routes>,
     /// Addresses learned from members that are not in the configuration, the newest last.
     learned_addresses: RefCell<VecDeque<String>>,
     /// The members as the leader last listed them. A redirect uses these addresses.
@@ -157,17 +164,28 @@ impl Drop for SequenceGuard<'_> {
 }
 
 impl Shared {
-    /// Allocates a sequence number. Waits while a new one could make metad forget its reply to an older command in
+    /// Allocates sequence numbers. Waits while a new one could make metad forget its reply to an older command in
     /// flight.
-    async fn next_sequence(&self) -> SequenceGuard<'_> {
-        loop {
+    async fn next_sequences(&self, count: usize) -> Vec<SequenceGuard<'_>> {
+        let _one_at_a_time = self.numbering.lock().await;
+        let mut numbers = Vec::new();
+        while numbers.len() < count {
             let ended = self.ended.notified();
-            if let Some(number) = self.sequence.borrow_mut().begin() {
-                return SequenceGuard { of: self, number };
+            let next = self.sequence.borrow_mut().begin();
+            match next {
+                Some(number) => numbers.push(SequenceGuard { of: self, number }),
+                None => ended.await,
             }
-            ended.await;
         }
+        numbers
     }
+}
+
+fn unless_refused(reply: Reply) -> Result<Reply, MetadError> {
+    if let Reply::Refused(refusal) = reply {
+        return Err(MetadError::Refused(refusal));
+    }
+    Ok(reply)
 }
 
 /// The timeouts of a request: for each attempt, and in total.
@@ -188,8 +206,9 @@ fn backoff(failures: u32, ms_max: u64) -> Duration {
 }
 
 enum AttemptError {
-    /// The member is not the leader. Holds the leader's address, if the member knows it.
-    Redirected(Option<String>),
+    /// The member is not the leader. Holds the leader if the member knows it, and the address that the client has
+    /// reached.
+    Redirected(Option<MemberAddress>, String),
     /// The leader has answered on a newer connection. Ask again there.
     Replaced,
     /// The connection is no longer usable, for this reason.
@@ -199,7 +218,7 @@ enum AttemptError {
 }
 
 impl AttemptError {
-    fn of_connect(address: &str, error: &io::Error) -> Self {
+    fn of_connect(address: &Route, error: &io::Error) -> Self {
         let reason = format!("{address}: {error}");
         // The kernel reports this kind too, for example if a firewall rejects the connection.
         if error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() {
@@ -208,7 +227,7 @@ impl AttemptError {
         Self::Broken(reason)
     }
 
-    fn of_request(address: &str, error: &capnp::Error) -> Self {
+    fn of_request(address: &Route, error: &capnp::Error) -> Self {
         match error.extra.split_once(ACCESS_DENIED) {
             Some((_, reason)) => Self::Denied(format!("{address}: {reason}")),
             None => Self::Broken(format!("{address}: {}", error.extra)),
@@ -229,10 +248,11 @@ impl MetadClient {
             id: ClientId(Uuid::new_v4()),
             sequence: RefCell::default(),
             ended: Notify::new(),
+            numbering: Mutex::new(()),
             slots: Semaphore::new(limits::CLIENT_IN_FLIGHT_MAX),
             connecting: Mutex::new(()),
             link: RefCell::new(None),
-            leader: RefCell::new(None),
+            routes: RefCell::default(),
             learned_addresses: RefCell::default(),
             listed_members: RefCell::default(),
             next_member: Cell::new(0),
@@ -285,24 +305,24 @@ impl MetadClient {
     pub async fn command(&self, command: Command) -> Result<Reply, MetadError> {
         self.check_level(&command).await?;
         let _slot = self.0.slots.acquire().await.expect("never closed");
-        let number = self.0.next_sequence().await;
+        let numbers = self.0.next_sequences(1).await;
         let question = Question::Command {
             client: self.0.id,
-            sequence: number.number,
+            sequence: numbers[0].number,
             command,
         };
-        let timeouts = RequestTimeouts {
-            pause_ms_max: COMMAND_BACKOFF_MS_MAX,
-            ..self.default_timeouts()
-        };
+        let timeouts = self.command_timeouts();
         let answer = self.ask_with_timeouts(&question, timeouts).await?;
         let Answer::Command { reply, .. } = answer else {
             return Err(MetadError::unexpected(&question, &answer));
         };
-        if let Reply::Refused(refusal) = reply {
-            Err(MetadError::Refused(refusal))
-        } else {
-            Ok(reply)
+        unless_refused(reply)
+    }
+
+    fn command_timeouts(&self) -> RequestTimeouts {
+        RequestTimeouts {
+            pause_ms_max: COMMAND_BACKOFF_MS_MAX,
+            ..self.default_timeouts()
         }
     }
 
@@ -346,14 +366,14 @@ impl MetadClient {
             let reason = match self.attempt(question, timeouts.attempt).await {
                 Ok(Answer::Refused(refusal)) => return Err(MetadError::Refused(refusal)),
                 Ok(answer) => return Ok(answer),
-                Err(AttemptError::Redirected(Some(leader))) if redirections < 2 => {
+                Err(AttemptError::Redirected(Some(leader), follower)) if redirections < 2 => {
                     redirections += 1;
-                    self.remember(&leader);
-                    *self.0.leader.borrow_mut() = Some(leader);
+                    self.remember(&leader.address);
+                    self.0.routes.borrow_mut().on_redirect(leader, follower);
                     continue;
                 }
                 Err(AttemptError::Replaced) => continue,
-                Err(AttemptError::Redirected(_)) => "the members have no leader".to_owned(),
+                Err(AttemptError::Redirected(..)) => "the members have no leader".to_owned(),
                 Err(AttemptError::Denied(reason)) if self.0.config.fail_when_denied => {
                     let refusal = Refusal::new(RefusalCode::Forbidden, reason, "");
                     return Err(MetadError::Refused(refusal));
@@ -410,13 +430,14 @@ impl MetadClient {
     ) -> Result<Answer, AttemptError> {
         self.refresh_addresses();
         let link = self.link().await?;
+        self.probe_direct_path(&link);
         let config = &self.0.config;
         let asked = ask_on_link(&link, question, &config.program, config.max_level);
         let answer = match timeout {
             Some(timeout) => tokio::time::timeout(timeout, asked)
                 .await
                 .unwrap_or_else(|_| {
-                    self.on_timeout(&link.address);
+                    self.on_timeout(&link.route.address);
                     Err(capnp::Error::overloaded(format!(
                         "no answer in {timeout:?}"
                     )))
@@ -427,44 +448,105 @@ impl MetadClient {
                 () = self.until_replaced(&link) => return Err(AttemptError::Replaced),
             },
         };
+        self.on_answer(&link, answer)
+    }
+
+    fn on_answer(
+        &self,
+        link: &Rc<Link>,
+        answer: Result<Answer, capnp::Error>,
+    ) -> Result<Answer, AttemptError> {
+        let route = &link.route;
         match answer {
             Ok(Answer::NotLeader {
                 leader,
                 current_members,
             }) => {
-                self.discard(&link);
-                let elsewhere = leader.map(|l| l.address).filter(|a| *a != link.address);
+                self.discard(link);
+                let elsewhere = leader.filter(|leader| leader.address != route.address);
                 if !current_members.is_empty() {
                     let current_members = current_members.into_iter().map(|m| m.address).collect();
-                    let reason = self.on_member_removed(&link.address, current_members);
+                    let reason = self.on_member_removed(&route.address, current_members);
                     if elsewhere.is_none() {
                         return Err(AttemptError::Broken(reason));
                     }
                 } else if elsewhere.is_some() {
-                    self.on_member_active(&link.address);
+                    self.on_member_active(&route.address);
                 }
-                Err(AttemptError::Redirected(elsewhere))
+                let reached = route.first_hop().to_owned();
+                Err(AttemptError::Redirected(elsewhere, reached))
             }
             Ok(Answer::Unavailable(reason)) => {
-                self.discard(&link);
-                Err(AttemptError::Broken(format!("{}: {reason}", link.address)))
+                self.discard(link);
+                Err(AttemptError::Broken(format!("{route}: {reason}")))
             }
             Ok(answer) => {
                 self.0.is_retrying.set(false);
                 if let Answer::Cluster(cluster) = &answer {
                     self.0.listed_members.replace(cluster.members.clone());
                 }
-                if self.is_current(&link) && !self.0.link_has_answered.replace(true) {
-                    self.0.leader_found.notify_waiters();
+                if self.is_current(link) && !self.0.link_has_answered.replace(true) {
+                    self.on_leader_found(route);
                 }
-                self.on_member_active(&link.address);
+                self.on_member_active(&route.address);
                 Ok(answer)
             }
             Err(e) => {
-                self.discard(&link);
-                Err(AttemptError::of_request(&link.address, &e))
+                let error = AttemptError::of_request(route, &e);
+                if self.is_current(link) {
+                    self.on_failure(route, &error);
+                }
+                self.discard(link);
+                Err(error)
             }
         }
+    }
+
+    fn on_leader_found(&self, route: &Route) {
+        if let Some(relay) = &route.relay {
+            tracing::warn!(
+                leader = route.address,
+                follower = relay.address,
+                "the direct connection to metad's leader has failed, so a follower relays it; if this lasts, check \
+                 routes and firewalls"
+            );
+        }
+        let mut routes = self.0.routes.borrow_mut();
+        routes.on_leader_found(route, Instant::now());
+        self.0.leader_found.notify_waiters();
+    }
+
+    /// A member that refuses the credentials was reached, so another route would not help.
+    fn on_failure(&self, route: &Route, error: &AttemptError) {
+        if matches!(error, AttemptError::Broken(_)) {
+            self.0.routes.borrow_mut().on_failure(route);
+        }
+    }
+
+    /// Tries from time to time to replace a relayed connection, in the background. A daemon's heartbeats call this, so
+    /// it needs no timer.
+    fn probe_direct_path(&self, link: &Rc<Link>) {
+        let interval = Duration::from_millis(self.0.config.heartbeat_ms * HEARTBEATS_PER_PROBE);
+        let mut routes = self.0.routes.borrow_mut();
+        if link.route.relay.is_none() || !routes.take_probe(Instant::now(), interval) {
+            return;
+        }
+        let (client, relayed) = (self.clone(), Rc::clone(link));
+        tokio::task::spawn_local(async move {
+            let leader = &relayed.route.address;
+            match client.connect_for_status(leader).await {
+                // A change of the credentials has also replaced the connection.
+                Ok((direct, _)) if client.is_current(&relayed) => {
+                    tracing::info!(leader, "metad's leader is reachable directly again");
+                    client.use_link(direct);
+                    // The leader suspects a daemon whose connection closes before it has reported on another one.
+                    let timeout_ms = client.0.config.answer_timeout_ms;
+                    tokio::time::sleep(Duration::from_millis(timeout_ms)).await;
+                }
+                Ok(_) => {}
+                Err(error) => tracing::debug!(%error, "the direct path to the leader still fails"),
+            }
+        });
     }
 
     /// Keeps the addresses of all members current, because the name server may fail together with the leader. A
@@ -514,38 +596,43 @@ impl MetadClient {
         if let Some(link) = self.0.link.borrow().as_ref().filter(|l| l.is_open()) {
             return Ok(Rc::clone(link));
         }
-        let redirect = self.0.leader.borrow_mut().take();
+        let redirect = self.0.routes.borrow_mut().take_next();
         let is_searching =
             redirect.is_none() && self.is_retrying() && self.0.config.members.len() > 1;
-        let address = redirect.unwrap_or_else(|| self.next_member());
+        let route = redirect.unwrap_or_else(|| Route::direct(self.next_member()));
         let credentials = self.credentials();
-        match self.connect(&address, is_searching).await {
+        match self.connect(&route, is_searching).await {
             Ok(_) if credentials != self.credentials() => Err(AttemptError::Replaced),
-            Ok(link) => {
-                self.0.has_reached.set(true);
-                let link = Rc::new(link);
-                *self.0.link.borrow_mut() = Some(Rc::clone(&link));
-                self.0.link_has_answered.set(false);
-                self.0.timed_out.borrow_mut().remove(&address);
-                self.0.relinked.notify_waiters();
-                Ok(link)
-            }
+            Ok(link) => Ok(self.use_link(link)),
             Err(e) => {
                 if e.kind() == io::ErrorKind::TimedOut {
-                    self.on_timeout(&address);
+                    self.on_timeout(&route.address);
                 }
-                Err(AttemptError::of_connect(&address, &e))
+                let error = AttemptError::of_connect(&route, &e);
+                self.on_failure(&route, &error);
+                Err(error)
             }
         }
+    }
+
+    /// Makes a new connection the current one.
+    fn use_link(&self, link: Link) -> Rc<Link> {
+        self.0.has_reached.set(true);
+        self.0.timed_out.borrow_mut().remove(link.route.first_hop());
+        let link = Rc::new(link);
+        *self.0.link.borrow_mut() = Some(Rc::clone(&link));
+        self.0.link_has_answered.set(false);
+        self.0.relinked.notify_waiters();
+        link
     }
 
     /// Connects to a member. During a search for the leader, the member must also answer within the connect timeout.
     /// The kernel accepts the connections of a process that hangs, and each such member would otherwise cost a whole
     /// answer timeout.
-    async fn connect(&self, address: &str, is_searching: bool) -> io::Result<Link> {
+    async fn connect(&self, route: &Route, is_searching: bool) -> io::Result<Link> {
         let config = &self.0.config;
         let timeout = Duration::from_millis(config.connect_timeout_ms);
-        let link = Link::connect(address, self.credentials().as_ref(), timeout).await?;
+        let link = Link::connect_by(route, self.credentials().as_ref(), timeout).await?;
         if is_searching {
             self.0.has_reached.set(true);
             let status = ask_on_link(
@@ -671,14 +758,16 @@ impl MetadClient {
         &self,
         addresses: &[String],
     ) -> Vec<(String, Result<MemberStatus, MetadError>)> {
-        let asked = addresses
-            .iter()
-            .map(|address| async move { (address.clone(), self.member_status(address).await) });
+        let asked = addresses.iter().map(|address| async move {
+            let answered = self.connect_for_status(address).await;
+            (address.clone(), answered.map(|(_, status)| status))
+        });
         futures::future::join_all(asked).await
     }
 
-    async fn member_status(&self, address: &str) -> Result<MemberStatus, MetadError> {
-        let config = &self.0.config;
+    /// Opens a direct connection to a member, and asks for its status.
+    async fn connect_for_status(&self, address: &str) -> Result<(Link, MemberStatus), MetadError> {
+        let (config, route) = (&self.0.config, &Route::direct(address));
         let unreachable = |last: String| MetadError::Unreachable {
             members: address.to_owned(),
             waited_ms: config.connect_timeout_ms,
@@ -693,18 +782,19 @@ impl MetadClient {
         let timeout = Duration::from_millis(config.connect_timeout_ms);
         let link = Link::connect(address, self.credentials().as_ref(), timeout)
             .await
-            .map_err(|e| failed(AttemptError::of_connect(address, &e), e.to_string()))?;
+            .map_err(|e| failed(AttemptError::of_connect(route, &e), e.to_string()))?;
         let asked = ask_on_link(
             &link,
             &Question::MemberStatus,
             &config.program,
             config.max_level,
         );
-        match tokio::time::timeout(timeout, asked).await {
-            Ok(Ok(Answer::MemberStatus(status))) => Ok(status),
+        let answer = tokio::time::timeout(timeout, asked).await;
+        match answer {
+            Ok(Ok(Answer::MemberStatus(status))) => Ok((link, status)),
             Ok(Ok(Answer::Refused(refusal))) => Err(MetadError::Refused(refusal)),
             Ok(Ok(other)) => Err(MetadError::unexpected(&Question::MemberStatus, &other)),
-            Ok(Err(e)) => Err(failed(AttemptError::of_request(address, &e), e.extra)),
+            Ok(Err(e)) => Err(failed(AttemptError::of_request(route, &e), e.extra)),
             Err(_) => Err(unreachable(format!("no answer in {timeout:?}"))),
         }
     }

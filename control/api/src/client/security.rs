@@ -42,7 +42,7 @@ impl MetadClient {
         self.0.credentials.replace(Some(credentials));
         self.0.credentials_changed.notify_waiters();
         if let Some(link) = self.0.link.take() {
-            self.0.leader.replace(Some(link.address.clone()));
+            self.0.routes.borrow_mut().set_next(link.route.clone());
             self.0.relinked.notify_waiters();
         }
     }

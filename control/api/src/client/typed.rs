@@ -61,6 +61,27 @@ outcomes! {
         Reply::Stale { seq, isr } => IsrResponse::Stale { seq, isr };
 }
 
+/// Returns the command that records a change of an in-sync set, or verifies a membership that was found on the stores.
+pub fn membership_command(wanted: &MembershipRequest) -> Command {
+    let (volume, epoch, seq) = (wanted.volume, wanted.epoch, wanted.seq);
+    let isr = wanted.new_isr.clone();
+    match wanted.found.clone() {
+        None => Command::SetIsr {
+            volume,
+            epoch,
+            seq,
+            new_isr: isr,
+        },
+        Some(found) => Command::VerifyMembership {
+            volume,
+            epoch,
+            seq,
+            found,
+            isr,
+        },
+    }
+}
+
 impl MetadClient {
     /// Lists the leftover slices of one volume, or of all.
     pub async fn leftovers(
@@ -171,19 +192,7 @@ impl MetadClient {
         &self,
         wanted: &MembershipRequest,
     ) -> Result<IsrResponse, MetadError> {
-        let (volume, epoch, seq) = (wanted.volume, wanted.epoch, wanted.seq);
-        let isr = wanted.new_isr.clone();
-        let Some(found) = wanted.found.clone() else {
-            return self.set_isr(volume, epoch, seq, isr).await;
-        };
-        self.run(Command::VerifyMembership {
-            volume,
-            epoch,
-            seq,
-            found,
-            isr,
-        })
-        .await
+        self.run(membership_command(wanted)).await
     }
 
     /// Reports a snapshot's progress to metad, and retries until metad answers. Returns false if nothing was recorded,

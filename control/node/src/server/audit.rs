@@ -12,12 +12,21 @@ use std::rc::Rc;
 /// The number of characters that a line shows of a command's arguments, and of a subject or a refusal.
 const TEXT_CHARS_MAX: usize = 300;
 
+/// Where a connection comes from.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Source {
+    /// The caller's address. For a relayed connection it is the one that the relay names, if that is a member.
+    pub(super) peer: SocketAddr,
+    /// The address from which the connection was relayed.
+    pub(super) relay: Option<SocketAddr>,
+}
+
 /// Where a request comes from.
 #[derive(Debug)]
 pub(super) struct Origin {
     /// The ID of the connection.
     pub(super) connection: u64,
-    pub(super) peer: SocketAddr,
+    pub(super) source: Source,
     pub(super) caller: Caller,
     pub(super) program: Rc<Program>,
 }
@@ -47,7 +56,7 @@ pub(super) fn is_audited(origin: &Origin, question: &Question) -> bool {
 pub(super) struct AuditLine {
     who: String,
     role: String,
-    from: SocketAddr,
+    from: Source,
     command: String,
     subject: String,
     arguments: String,
@@ -81,7 +90,7 @@ impl AuditLine {
         Self {
             who,
             role,
-            from: origin.peer,
+            from: origin.source,
             command: access::request_name(question),
             subject: shorten(&subject(state, question).unwrap_or_default()),
             arguments: shorten(&arguments),
@@ -126,7 +135,8 @@ impl Drop for AuditLine {
         tracing::info!(
             who = %self.who,
             role = %self.role,
-            from = %self.from,
+            from = %self.from.peer,
+            relay = self.from.relay.map(tracing::field::display),
             command = %self.command,
             subject = ?self.subject,
             outcome = %outcome,

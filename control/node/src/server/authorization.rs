@@ -57,7 +57,7 @@ impl Node {
             // The caller repeats such a request, and the audit log should show how the repetition ends.
             let is_repeated = matches!(answer, Answer::NotLeader { .. } | Answer::Unavailable(_));
             let is_anonymous_failure = origin.caller == Caller::Anonymous && !has_joined;
-            if !is_anonymous_failure || !is_repeated && self.gate.may_audit(origin.peer) {
+            if !is_anonymous_failure || !is_repeated && self.gate.may_audit(origin.source.peer) {
                 line.end(&answer);
             } else {
                 line.discard();

@@ -1,4 +1,5 @@
-//! Authenticates new connections. The first byte tells TLS from plaintext, so both use the same port.
+//! Authenticates new connections. The first byte tells TLS from plaintext, and both from the preamble of a
+//! relay, so all use the same port.
 //!
 //! Until a caller is authenticated, its connection needs one of a few slots, and it is closed at a deadline. Further
 //! connections wait for a slot, as they would in the listen backlog. The member accepts them so that it can serve the
@@ -11,9 +12,11 @@ mod resources;
 pub(super) use resources::Gate;
 
 use super::CONNECTIONS_PER_DAEMON_MAX;
+use super::audit::Source;
 use super::node::Node;
 use crate::raft::dialer::MEMBER_KEY_REMEDY;
 use control_api::link::MEMBER_HINT;
+use control_api::relay::{Preamble, Status};
 use control_leader::access::{self, Caller};
 use control_state::{Certificate, KeyId, Role};
 use std::io;
@@ -39,8 +42,16 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
 
+/// What a new connection is used for.
+pub(super) enum Admission {
+    Rpc(Admitted),
+    /// The caller asks this member to relay it to the member with this ID.
+    Relay(TcpStream, u64),
+}
+
 /// A connection that is ready for RPC.
 pub(super) struct Admitted {
+    pub(super) source: Source,
     pub(super) stream: Box<dyn Stream>,
     pub(super) caller: Caller,
     /// When to close the connection, if its caller is anonymous or is only to be told why it is refused.
@@ -132,13 +143,13 @@ impl Node {
         stream: TcpStream,
         peer: SocketAddr,
         id: u64,
-    ) -> Option<Admitted> {
+    ) -> Option<Admission> {
         // Without a key, no caller is authenticated, so the limits would protect nothing.
         if !self.keys.exist() && self.keys.accepts_plaintext() {
             peek(&stream).await?;
         }
         let deadline = Instant::now() + UNAUTHENTICATED_TIMEOUT;
-        let admitted = timeout_at(deadline, self.authenticate(stream, peer, id, deadline)).await;
+        let admitted = timeout_at(deadline, self.receive(stream, peer, id, deadline)).await;
         let late = |_| {
             Err(format!(
                 "it was not authenticated within {UNAUTHENTICATED_TIMEOUT:?}"
@@ -148,16 +159,55 @@ impl Node {
         admitted.unwrap_or_else(late).map_err(warn).ok()?
     }
 
-    async fn authenticate(
+    /// Reads the preamble, if there is one, and then authenticates the caller unless it asks for a relay.
+    async fn receive(
         &self,
-        stream: TcpStream,
+        mut stream: TcpStream,
         peer: SocketAddr,
         id: u64,
         deadline: Instant,
-    ) -> Result<Option<Admitted>, String> {
+    ) -> Result<Option<Admission>, String> {
         let slots = &self.gate.slots;
+        let source = match slots.wait(id, Preamble::receive(&mut stream)).await? {
+            Ok(None) => Source { peer, relay: None },
+            Ok(Some(Preamble::Request { leader })) => {
+                return Ok(Some(Admission::Relay(stream, leader)));
+            }
+            Ok(Some(Preamble::Forwarded { caller })) => {
+                let sent = Status::Ready.send(&mut stream).await;
+                sent.map_err(|error| format!("cannot answer its relay: {error}"))?;
+                // Any other peer could evade the limits for its address by naming further ones.
+                let is_trusted = slots.is_member(peer.ip());
+                Source {
+                    peer: if is_trusted { caller } else { peer },
+                    relay: Some(peer),
+                }
+            }
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                return Err("it does not speak the protocol of metad".into());
+            }
+            Err(_) => return Ok(None), // the peer has closed the connection
+        };
+        let admitted = self.authenticate(stream, source, id, deadline).await?;
+        Ok(admitted.map(Admission::Rpc))
+    }
+
+    async fn authenticate(
+        &self,
+        stream: TcpStream,
+        source: Source,
+        id: u64,
+        deadline: Instant,
+    ) -> Result<Option<Admitted>, String> {
+        let (slots, peer) = (&self.gate.slots, source.peer);
         let served = async {
-            let opening = peek(&stream).await?;
+            let mut opening = peek(&stream).await?;
+            if let Opening::Tls {
+                claims_to_be_member,
+            } = &mut opening
+            {
+                *claims_to_be_member &= source.relay.is_none(); // members do not use relays
+            }
             let permits = match opening {
                 Opening::Plaintext if self.keys.accepts_plaintext() => Vec::new(),
                 Opening::Plaintext => slots.acquire(peer.ip(), false).await,
@@ -183,9 +233,10 @@ impl Node {
         };
         let is_authenticated = caller != Caller::Anonymous && self.check_caller(caller).is_ok();
         if is_authenticated {
-            permits = Vec::from_iter(self.on_authenticated(caller, peer)?);
+            permits = Vec::from_iter(self.on_authenticated(caller, source)?);
         }
         Ok(Some(Admitted {
+            source,
             stream,
             caller,
             deadline: (!is_authenticated).then_some(deadline),
@@ -209,13 +260,13 @@ impl Node {
     fn on_authenticated(
         &self,
         caller: Caller,
-        peer: SocketAddr,
+        source: Source,
     ) -> Result<Option<OwnedSemaphorePermit>, String> {
         let Caller::Certified(own) = caller else {
             return Ok(None);
         };
-        if own.role == Role::Metad {
-            self.gate.slots.add_member(peer.ip());
+        if own.role == Role::Metad && source.relay.is_none() {
+            self.gate.slots.add_member(source.peer.ip());
         }
         if !own.role.is_daemon() {
             return Ok(None);

@@ -3,6 +3,7 @@
 mod audit;
 mod authorization;
 mod backup_signature;
+mod batches;
 mod bootstrap;
 mod config;
 mod data_path;
@@ -31,6 +32,7 @@ mod proposals;
 mod read_index;
 mod readiness;
 mod recover;
+mod relay;
 mod removal;
 mod renumber;
 mod requests;

@@ -68,6 +68,7 @@ impl Node {
                 sequence,
                 command,
             } => self.answer_command(origin, client, sequence, command).await,
+            Question::Commands(commands) => self.answer_batch(origin, commands).await,
             Question::Report(report) => match self.recover_revocations(caller, &report).await {
                 Ok(()) => self.handle_report(origin, report).await,
                 Err(failure) => failure.into(),

@@ -1,8 +1,8 @@
 //! The RPC listener for clients and other members. A malformed message closes its own connection, and affects no other.
 
-use super::audit::Origin;
+use super::audit::{Origin, Source};
 use super::election::RAFT_HANGS;
-use super::gate::Admitted;
+use super::gate::{Admission, Admitted};
 use super::node::Node;
 use super::plaintext_peers::OpenConnection;
 use super::{CONNECTIONS_MAX, QUESTIONS_PER_CONNECTION_MAX, TOOLS_MAX};
@@ -97,10 +97,19 @@ async fn connection(
     id: u64,
 ) -> Result<(), Error> {
     set_socket_options(&stream).map_err(|e| Error::failed(e.to_string()))?;
-    let Some(admitted) = node.admit(stream, peer, id).await else {
-        return Ok(());
+    let admitted = match node.admit(stream, peer, id).await {
+        Some(Admission::Rpc(admitted)) => admitted,
+        Some(Admission::Relay(stream, leader)) => {
+            // The caller is not authenticated, so it must not be able to flood the log.
+            if let Err(error) = node.relay(stream, peer, leader).await {
+                tracing::debug!(%peer, %error, "relayed connection closed");
+            }
+            return Ok(());
+        }
+        None => return Ok(()),
     };
     let Admitted {
+        source,
         stream,
         caller,
         deadline,
@@ -112,7 +121,7 @@ async fn connection(
     let shared = Rc::new(Connection {
         node: Rc::clone(node),
         id,
-        peer,
+        source,
         caller,
         questions: Semaphore::new(QUESTIONS_PER_CONNECTION_MAX),
         permit: RefCell::default(),
@@ -134,7 +143,7 @@ async fn connection(
 struct Connection {
     node: Rc<Node>,
     id: u64,
-    peer: SocketAddr,
+    source: Source,
     caller: Caller,
     questions: Semaphore,
     /// The permit of a connection from a program that is not a daemon.
@@ -152,7 +161,7 @@ impl Connection {
         if self.caller == Caller::Plaintext {
             reason = format!("{reason}; {remedy}");
         }
-        self.node.gate.warn(self.peer, &reason);
+        self.node.gate.warn(self.source.peer, &reason);
         Err(Error::failed(format!("{ACCESS_DENIED}{reason}")))
     }
 
@@ -183,7 +192,7 @@ impl Connection {
             *listed = Some(
                 self.node
                     .plaintext_peers
-                    .open(self.peer.ip(), &program.name),
+                    .open(self.source.peer.ip(), &program.name),
             );
         }
         Ok(())
@@ -231,7 +240,7 @@ impl entrance::Server for EntranceServer {
             connection: Rc::clone(&self.0),
             origin: Origin {
                 connection: self.0.id,
-                peer: self.0.peer,
+                source: self.0.source,
                 caller: self.0.caller,
                 program: Rc::new(program),
             },
@@ -250,9 +259,10 @@ impl entrance::Server for EntranceServer {
             "run `ubsctl token metad --for ID` as root on a member that has the cluster key, and `ubsctl join` on the \
              member that does not",
         )?;
-        if self.0.caller != Caller::Plaintext && !self.0.is_member() {
+        let may_be_member = self.0.caller == Caller::Plaintext || self.0.is_member();
+        if !may_be_member || self.0.source.relay.is_some() {
             let reason = "only a member of metad may use the interface for members";
-            self.0.node.gate.warn(self.0.peer, reason);
+            self.0.node.gate.warn(self.0.source.peer, reason);
             return Err(Error::failed(format!("{ACCESS_DENIED}{reason}")));
         }
         let node = Rc::clone(&self.0.node);

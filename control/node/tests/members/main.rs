@@ -2,6 +2,7 @@
 
 #[cfg(test)]
 mod test {
+    mod batches;
     mod lab;
     mod levels;
     mod members;

@@ -14,6 +14,10 @@ const SLOTS_MAX: usize = 64;
 const SLOTS_PER_ADDRESS_MAX: usize = 32;
 /// The maximum number of connections that wait for their first byte or for a slot.
 const WAITING_MAX: usize = 1024;
+/// The maximum number of connections that a follower relays. The other half of its connections stays available.
+const RELAYS_MAX: usize = crate::server::CONNECTIONS_MAX / 2;
+/// The maximum number of those from one address.
+const RELAYS_PER_ADDRESS_MAX: usize = 64;
 /// The number of remembered addresses of members.
 const MEMBER_ADDRESSES_MAX: usize = 16;
 /// The interval between two log lines about one address.
@@ -97,6 +101,11 @@ impl Slots {
         }
     }
 
+    pub(super) fn is_member(&self, address: IpAddr) -> bool {
+        let known = self.member_addresses.borrow();
+        known.contains(&address.to_canonical())
+    }
+
     /// Counts a connection as waiting until `ready` completes. Fails if too many newer connections wait, so that silent
     /// peers cannot keep others out.
     pub(super) async fn wait<T>(
@@ -124,7 +133,7 @@ impl Slots {
         claims_to_be_member: bool,
     ) -> Vec<OwnedSemaphorePermit> {
         let address = address.to_canonical();
-        let is_member = claims_to_be_member && self.member_addresses.borrow().contains(&address);
+        let is_member = claims_to_be_member && self.is_member(address);
         let needed = match is_member {
             true => vec![self.by_member.of(address)],
             false => vec![self.by_address.of(address), Arc::clone(&self.all)],
@@ -134,6 +143,38 @@ impl Slots {
             permits.push(semaphore.acquire_owned().await.expect("it is never closed"));
         }
         permits
+    }
+}
+
+/// Bounds the connections that a follower relays, whose callers it does not authenticate.
+#[derive(Debug)]
+pub(crate) struct Relays {
+    all: Arc<Semaphore>,
+    by_address: Quota<IpAddr>,
+}
+
+impl Relays {
+    pub(super) fn new() -> Self {
+        Self {
+            all: Arc::new(Semaphore::new(RELAYS_MAX)),
+            by_address: Quota::new(RELAYS_PER_ADDRESS_MAX),
+        }
+    }
+
+    pub(crate) fn try_acquire(&self, address: IpAddr) -> Result<[OwnedSemaphorePermit; 2], String> {
+        let own = self
+            .by_address
+            .of(address.to_canonical())
+            .try_acquire_owned();
+        let own = own.map_err(|_| {
+            format!(
+                "this member already relays {RELAYS_PER_ADDRESS_MAX} connections from its address"
+            )
+        })?;
+        let shared = Arc::clone(&self.all).try_acquire_owned();
+        let shared =
+            shared.map_err(|_| format!("this member already relays {RELAYS_MAX} connections"))?;
+        Ok([own, shared])
     }
 }
 

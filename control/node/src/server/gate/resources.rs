@@ -1,7 +1,7 @@
 //! What all new connections of a member share: their limits, the log of refusals, and the thread for handshakes.
 
 use super::crypto_thread::CryptoThread;
-use super::limits::{Quota, Slots, Throttle};
+use super::limits::{Quota, Relays, Slots, Throttle};
 use crate::server::CONNECTIONS_PER_DAEMON_MAX;
 use crate::server::config::NodeConfig;
 use std::net::SocketAddr;
@@ -12,6 +12,7 @@ use uuid::Uuid;
 pub(crate) struct Gate {
     pub(super) slots: Slots,
     pub(super) daemons: Quota<Uuid>,
+    pub(crate) relays: Relays,
     warnings: Throttle,
     anonymous_audits: Throttle,
     pub(crate) crypto: CryptoThread,
@@ -28,6 +29,7 @@ impl Gate {
         Self {
             slots,
             daemons: Quota::new(CONNECTIONS_PER_DAEMON_MAX),
+            relays: Relays::new(),
             warnings: Throttle::default(),
             anonymous_audits: Throttle::default(),
             crypto: CryptoThread::default(),

@@ -5,6 +5,7 @@ mod data_path;
 mod first_key;
 mod limits;
 mod migration;
+mod relay;
 
 use super::lab::{VOLUME, confirm_all, volume};
 use control_api::client::{ClientConfig, Credentials, MetadClient, MetadError, ask_on_link};
