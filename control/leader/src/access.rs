@@ -197,6 +197,8 @@ impl<'a> Rules<'a> {
         let is_admin = self.is_admin();
         let is_allowed = match question {
             Question::Command { command, .. } => return self.command(command),
+            // The member also authorizes each of the commands.
+            Question::Commands(_) => is_admin || self.has(Role::Client),
             Question::DryRun(planned) => {
                 let is_allowed = |command| self.command(command) == Verdict::Allowed;
                 self.who != Caller::Anonymous && planned.iter().all(|p| is_allowed(&p.command))

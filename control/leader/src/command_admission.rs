@@ -145,6 +145,7 @@ impl LeaderView<'_> {
         if let Command::ChangeVolume { volume, change } = command {
             self.check_vm_change(*volume, change)?;
         }
+        self.check_host_capacity(command)?;
         self.check_reservation(command)
     }
 

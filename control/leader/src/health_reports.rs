@@ -308,6 +308,11 @@ impl HealthReports {
             .find(|v| v.volume == volume)
     }
 
+    /// Returns a host's last report.
+    pub(crate) fn host_report(&self, host: HostId) -> Option<&ReportContents> {
+        Some(&self.reports.get(&Reporter::Host(host))?.contents)
+    }
+
     /// Returns the slow replicas in a host's last report, unless the host is offline.
     pub(crate) fn slow_replicas(&self, host: HostId) -> &[SlowReplica] {
         let last = self.reports.get(&Reporter::Host(host));

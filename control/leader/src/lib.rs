@@ -34,6 +34,7 @@ mod flatten_progress;
 mod full_stores;
 mod health_reports;
 mod held_slices;
+mod host_capacity;
 mod inventories;
 mod join_admission;
 mod listings;

@@ -414,7 +414,7 @@ impl Control {
             volumes,
             resilvers,
             data_path: self.security.report(self.server.policy()),
-            slow_replicas: Vec::new(),
+            ..ReportContents::default()
         });
     }
 

@@ -173,6 +173,7 @@ impl Sim {
                     resilvers: host.reporting.resilvers.reports(),
                     data_path: control_api::DataPathReport::default(),
                     slow_replicas: host.control.slow_replicas(),
+                    ..ReportContents::default()
                 };
                 Some((Reporter::Host(host.id?), contents))
             }
@@ -232,7 +233,7 @@ impl Sim {
             volumes: volumes.collect(),
             resilvers: server.reporting.resilvers.reports(),
             data_path: self.data_path_report(index),
-            slow_replicas: Vec::new(),
+            ..ReportContents::default()
         };
         Some((from, contents))
     }
