@@ -64,6 +64,7 @@ pub enum Cause {
     Restoring,
     Unverified,
     NotReported,
+    HostSilent,
     SlowReplica,
 }
 
@@ -80,7 +81,8 @@ impl Cause {
             | Self::OutOfSpace
             | Self::SwitchoverStalled
             | Self::StalledOnHost => Health::Unavailable,
-            Self::GrowthBlocked
+            Self::HostSilent
+            | Self::GrowthBlocked
             | Self::ReplicasMissing
             | Self::S3ReplicaProblem
             | Self::S3ReplicaMissing
@@ -112,6 +114,7 @@ impl fmt::Display for Cause {
             Self::OutOfSpace => "a store is full, so writes that need space wait or fail",
             Self::StalledOnHost => "IO is stalled on its host",
             Self::SwitchoverStalled => "IO on one host of its live migration waits for the other host",
+            Self::HostSilent => "its host is not reporting to metad, so the state of its IO is unknown",
             Self::GrowthBlocked => {
                 "a replica is offline, and the volume has not finished growing"
             }
@@ -317,6 +320,8 @@ fn degraded_cause(volume: &VolumeView, available: u8, possible: u8) -> Option<Ca
         Some(Cause::Unverified)
     } else if available < wanted || volume.slices.iter().any(is_unreported) {
         Some(Cause::NotReported)
+    } else if !volume.held_by.is_empty() && volume.holder_liveness != Liveness::Online {
+        Some(Cause::HostSilent)
     } else {
         let is_slow = |s: &SliceView| s.in_sync && volume.slow_stores.contains(&s.store.real_id());
         volume

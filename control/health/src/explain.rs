@@ -357,6 +357,7 @@ fn replica_problems(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<Problem>
             let out = all_out_of_sync(v, cluster);
             let problems = attachment(v, cluster.admission).into_iter().chain(out);
             let problems = problems
+                .chain(stalled_io(v))
                 .chain(not_served(v, cluster))
                 .chain(full_stores(v, cluster));
             let slow = v
@@ -485,11 +486,11 @@ fn attachment(v: &VolumeView, admission: &Admission) -> Option<Problem> {
         )),
         (_, held) if !is_online => Some(Problem::new(
             format!(
-                "{held} has it attached, but is not reporting to metad; IO on that host can continue without \
-                 metad"
+                "{held} has it attached, but is not reporting to metad; its IO may have stopped, because writes \
+                 wait for metad when a replica fails"
             ),
             format!(
-                "make sure that clientd is running on {held}{}; if {held} is permanently lost, run `ubsctl \
+                "make sure that clientd is running on {held} and can reach a member of metad{}; if {held} is permanently lost, run `ubsctl \
                  volume force-detach {}`",
                 admission.unchecked_advice(held),
                 v.name
@@ -512,6 +513,20 @@ fn attachment(v: &VolumeView, admission: &Admission) -> Option<Problem> {
         )),
         _ => None,
     }
+}
+
+/// Describes the IO that waits on an online host, outside a live migration.
+fn stalled_io(v: &VolumeView) -> Option<Problem> {
+    let report = v.report.as_ref()?;
+    let is_held = !v.held_by.is_empty() && v.pair.is_none();
+    let is_current = is_held && v.holder_liveness == Liveness::Online;
+    (is_current && report.health == VolumeHealth::Stalled).then(|| {
+        let host = &v.held_by;
+        Problem::new(
+            format!("its IO waits on {host}"),
+            format!("check metad with `ubsctl status`, and see the log of clientd on {host}"),
+        )
+    })
 }
 
 /// Lists the stores that a rollback writes to and that lack free space.

@@ -143,8 +143,10 @@ fn the_report_of_a_host_counts_while_the_host_is_online() {
         });
         v.holder_liveness = Online;
         assert_eq!(cause(&v), expected);
-        v.holder_liveness = Offline;
-        assert_eq!(cause(&v), None);
+        for silent in [Liveness::Unknown, Liveness::Suspect, Offline] {
+            v.holder_liveness = silent;
+            assert_eq!(cause(&v), Some(Cause::HostSilent));
+        }
     }
 }
 

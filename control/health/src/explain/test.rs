@@ -543,3 +543,17 @@ fn a_replaced_or_leaving_store_is_awaited_while_no_other_replica_can_supply_its_
         );
     }
 }
+
+#[test]
+fn a_volume_whose_host_is_silent_or_whose_io_waits_is_not_healthy() {
+    let mut v = volume([true; 3]);
+    v.holder_liveness = Liveness::Suspect;
+    let text = lines(&v, EMPTY_CLUSTER).join("\n");
+    assert!(text.starts_with("volume v is degraded"), "{text}");
+    assert!(text.contains("its IO may have stopped"), "{text}");
+    v.holder_liveness = Liveness::Online;
+    v.report.as_mut().unwrap().health = VolumeHealth::Stalled;
+    let text = lines(&v, EMPTY_CLUSTER).join("\n");
+    assert!(text.starts_with("volume v is unavailable"), "{text}");
+    assert!(text.contains("its IO waits on h; check metad"), "{text}");
+}

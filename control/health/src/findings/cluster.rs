@@ -46,7 +46,7 @@ pub fn members(replies: &[MemberReply], leader_view: &[MemberView]) -> Vec<Findi
             CHECK,
             format!("no member answers ({})", addresses.join(", ")),
             "start the members (`systemctl start metad` on each) and check the addresses; attached volumes \
-             keep working in the meantime",
+             keep working in the meantime, but writes wait if a replica fails",
         ));
         return found;
     };
