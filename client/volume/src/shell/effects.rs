@@ -299,6 +299,7 @@ impl Volumes {
             self.waiting_copies.get(index).copied()
         {
             let (copy, range, generation) = read;
+            let reserve = self.copy_reserve.clone();
             let Some(entry) = self.entry(slot, slot_gen) else {
                 self.waiting_copies.remove(index);
                 continue;
@@ -308,7 +309,9 @@ impl Volumes {
             let into = if entry.has_copy_buffer() {
                 io.arena().take_unreserved(len_bytes)
             } else {
-                io.arena().take(len_bytes)
+                let unreserved = || io.arena().take_unreserved(len_bytes);
+                let outside = reserve.and_then(|r| unreserved().or_else(|| r.take(len_bytes)));
+                outside.or_else(|| io.arena().take(len_bytes))
             };
             let Some(into) = into else {
                 index += 1;

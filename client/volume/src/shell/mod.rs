@@ -34,14 +34,14 @@ use crate::core::{
     Command, CommandId, Config, CopyId, Event, Grant, HostOpKind, MEMBERS_MAX, OpId, Outbox,
     Position, Replicator, RequestId, Timer, Verdict,
 };
-use crate::limits::{FULL_GRACE_MS, HOST_OPS_MAX};
+use crate::limits::{COPY_BLOCKS_MAX, FULL_GRACE_MS, HOST_OPS_MAX};
 use associations::{KeptPaths, Link, Path, Server};
 use nvmf::initiator::{self, AssociationId, Initiator, InitiatorEvent};
-use reactor::{Completion, Done, Driver, Op, TimerId, Token};
+use reactor::{Arena, ArenaConfig, Completion, Done, Driver, Op, SetupError, TimerId, Token};
 use security::Replacement;
 use shardmap::generations::VolumeGenerations;
 use shardmap::map::VolumeMap;
-use shardmap::units::{BlockRange, Generation, Moment, ReplicaId, VolumeId};
+use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Moment, ReplicaId, VolumeId};
 use slice::id_map::IdMap;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use volume_state::{Call, CallBuffer, Core, VolumeState};
@@ -118,6 +118,8 @@ pub struct Volumes {
     outbox: Outbox,
     /// Copy reads that wait for arena memory.
     waiting_copies: VecDeque<(u32, u32, CommandId, Position, CopyRead)>,
+    /// Large buffers outside the reactor's arena, each of which replaces the one that a volume reserves there.
+    copy_reserve: Option<Arena>,
     /// The slots of the volumes that may have writes waiting for space.
     short_of_space: BTreeSet<u32>,
     events: Vec<VolumeEvent>,
@@ -161,6 +163,7 @@ impl Volumes {
             work: VecDeque::new(),
             outbox: Outbox::default(),
             waiting_copies: VecDeque::new(),
+            copy_reserve: None,
             short_of_space: BTreeSet::new(),
             events: Vec::new(),
             from_initiator: Vec::new(),
@@ -181,6 +184,13 @@ impl Volumes {
     /// [`crate::TraceEvent::Answered`]), for validation against the TLA+ models. This costs time on every IO.
     pub fn record_commands(&mut self) {
         self.record_commands = true;
+    }
+
+    /// Reserves the copy buffers of this many volumes outside the reactor's arena. Such a buffer takes memory only once a
+    /// copy has found the arena exhausted. Call it before the first attach.
+    pub fn reserve_copy_buffers(&mut self, volumes: u32) -> Result<(), SetupError> {
+        self.copy_reserve = Some(Arena::on_demand(&ArenaConfig::of([0, 0, volumes]))?);
+        Ok(())
     }
 
     /// Starts to attach a volume. The result is [`VolumeEvent::Attached`] or [`VolumeEvent::AttachFailed`]. If this
@@ -262,7 +272,12 @@ impl Volumes {
         let in_use = self.servers.len() - self.unused_servers(new).len();
         let [volumes, servers] = [volumes, in_use + 1].map(|n| u32::try_from(n).expect("few"));
         let [small, medium] = initiator::limits::BUFFERS_PER_ASSOCIATION.map(|n| n * servers);
-        io.arena().reserve([small, medium, volumes])
+        let reserve = self.copy_reserve.as_ref();
+        let outside = reserve.map_or(0, |reserve| {
+            reserve.slot_count(COPY_BLOCKS_MAX * BLOCK_BYTES)
+        });
+        io.arena()
+            .reserve([small, medium, volumes.saturating_sub(outside)])
     }
 
     /// Checks that a volume or view is not already open here, that its map is valid, and that every store has a slice.

@@ -197,7 +197,18 @@ fn a_stuck_disk_is_isolated_for_a_volume_that_knows_it_by_an_alias() {
 
 #[test]
 fn waiting_requests_leave_buffers_for_reconciliation() {
-    let mut cluster = Cluster::new(16, STORES, 1);
+    check_reconciles_with_a_full_arena(Cluster::new(16, STORES, 1));
+}
+
+#[test]
+fn copy_buffers_outside_the_arena_serve_more_volumes_than_it_has_buffers() {
+    let cluster = Cluster::new(16, STORES, 60);
+    let reserved = cluster.app.borrow_mut().volumes.reserve_copy_buffers(60);
+    reserved.unwrap();
+    check_reconciles_with_a_full_arena(cluster);
+}
+
+fn check_reconciles_with_a_full_arena(mut cluster: Cluster) {
     for (n, medium) in (1..).zip(cluster.media(VOLUME)) {
         let mut medium = medium.borrow_mut();
         medium.marks = (0..4).map(RegionIndex).collect();
