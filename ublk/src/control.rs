@@ -381,8 +381,17 @@ impl Control {
 
     /// Lists all ublk devices on this host in ascending order, including those of other programs.
     pub fn list(&mut self) -> Result<Vec<DeviceInfo>, ControlError> {
+        self.list_only(&|_| true)
+    }
+
+    /// Like [`Self::list`], but sends a command only for the device numbers that `is_wanted` accepts.
+    pub fn list_only(
+        &mut self,
+        is_wanted: &dyn Fn(u32) -> bool,
+    ) -> Result<Vec<DeviceInfo>, ControlError> {
         let mut devices = Vec::new();
-        for id in device_ids(Path::new("/sys/class/ublk-char")) {
+        let ids = device_ids(Path::new("/sys/class/ublk-char"));
+        for id in ids.into_iter().filter(|id| is_wanted(*id)) {
             match self.info(id) {
                 Ok(info) => devices.push(info),
                 Err(e) if is_refusal(&e, libc::ENODEV) => {} // deleted in the meantime

@@ -18,7 +18,10 @@ pub const OPTION_BYTES_MAX: u32 = 4096;
 /// The maximum number of extents in one block status reply. The client asks again for the rest.
 pub const EXTENTS_MAX: usize = 1024;
 
-pub const CONNECTIONS_MAX: usize = 256;
+/// The maximum number of connections of a server: one for each volume that a host can have, and some more.
+pub const CONNECTIONS_MAX: usize = 4096 + ARENA_CONNECTIONS_MAX;
+/// The maximum number of connections that take their buffers from the reactor's arena.
+pub const ARENA_CONNECTIONS_MAX: usize = 256;
 /// The maximum number of connections to an export on a Unix socket. An export on TCP has one connection.
 pub const EXPORT_CONNECTIONS_MAX: usize = 16;
 /// The maximum number of pieces that one export has at the backend.
@@ -42,4 +45,4 @@ pub const ACCEPT_PAUSE_NS: u64 = 100_000_000;
 
 /// The maximum number of reactor operations in flight: a receive, a send and a close for each connection, and a few for
 /// the listeners.
-pub const OPS_MAX: u32 = 3 * 256 + 64;
+pub const OPS_MAX: u32 = 3 * (4096 + 256) + 64;

@@ -5,11 +5,13 @@ use crate::connection::{Client, Connection, Shared, Start};
 use crate::exports::{Export, ExportSpec, Exports, Member, Transport};
 use crate::handover::{Handover, Peers, SharedExports};
 use crate::limits::{
-    ACCEPT_PAUSE_NS, CONNECTIONS_MAX, PIECE_BYTES_MAX, SEND_BYTES_MAX, SMALL_BUFFER_BYTES,
+    ACCEPT_PAUSE_NS, ARENA_CONNECTIONS_MAX, CONNECTIONS_MAX, PIECE_BYTES_MAX, SEND_BYTES_MAX,
+    SMALL_BUFFER_BYTES,
 };
 use crate::proto::reply::Fault;
 use reactor::{
-    Arena, BufMut, Completion, Done, Driver, Errno, Event, Handle, Mailbox, Op, SetupError, Token,
+    Arena, ArenaConfig, BufMut, Completion, Done, Driver, Errno, Event, Handle, Mailbox, Op,
+    SetupError, Token,
 };
 use rustix::net::sockopt::set_socket_send_buffer_size;
 use std::collections::{BTreeMap, VecDeque};
@@ -46,6 +48,8 @@ pub struct Server {
     exports: Exports,
     next_export: u64,
     removed: Vec<ExportId>,
+    /// The small buffers of all connections, if they are not taken from the reactor's arena.
+    own_buffers: Option<Arena>,
 }
 
 impl Server {
@@ -60,7 +64,19 @@ impl Server {
             exports: Exports::default(),
             next_export: 0,
             removed: Vec::new(),
+            own_buffers: None,
         }
+    }
+
+    /// Creates a server that has a connection for each of this many exports, and [`ARENA_CONNECTIONS_MAX`] more. Their
+    /// small buffers lie outside the reactor's arena, and take memory only once they have been used.
+    pub fn for_exports(owner: u8, exports: u32) -> Result<Self, SetupError> {
+        let connections = (exports as usize + ARENA_CONNECTIONS_MAX).min(CONNECTIONS_MAX);
+        let buffers = 2 * u32::try_from(connections).expect("a few thousand");
+        Ok(Self {
+            own_buffers: Some(Arena::on_demand(&ArenaConfig::of([0, buffers, 0]))?),
+            ..Self::new(owner)
+        })
     }
 
     /// Makes the exports of this server reachable through the listeners of all servers that share the list, and theirs
@@ -94,9 +110,12 @@ impl Server {
         id
     }
 
-    /// Returns how many connections a server on this arena can have.
-    pub fn connections_max(arena: &Arena) -> usize {
-        (arena.slot_count(SMALL_BUFFER_BYTES) as usize / 4).clamp(1, CONNECTIONS_MAX)
+    fn connections_max(&self, arena: &Arena) -> usize {
+        let buffers = |of: &Arena| of.slot_count(SMALL_BUFFER_BYTES) as usize;
+        match &self.own_buffers {
+            Some(own) => buffers(own) / 2,
+            None => (buffers(arena) / 4).clamp(1, ARENA_CONNECTIONS_MAX),
+        }
     }
 
     /// Serves an export on a socket whose other end belongs to a [kernel block device](crate::kernel).
@@ -329,12 +348,19 @@ impl Server {
     }
 
     /// Returns the index and the buffers for a new connection.
-    fn allocate_connection(&self, io: &dyn Driver) -> Result<(u32, [BufMut; 2]), &'static str> {
-        let index = (0..)
-            .take(CONNECTIONS_MAX)
-            .find(|index| !self.connections.contains_key(index))
-            .ok_or("256 connections are open, which is the limit")?;
-        let buffers = buffers_for(io, index)
+    fn allocate_connection(&self, io: &dyn Driver) -> Result<(u32, [BufMut; 2]), String> {
+        let max = self.connections_max(io.arena());
+        let used = self.connections.keys().copied().map(Some).chain([None]);
+        let free = (0..)
+            .zip(used)
+            .take(max)
+            .find(|(index, used)| *used != Some(*index));
+        let (index, _) = free.ok_or_else(|| {
+            format!(
+                "{max} connections are open, which is the limit; raise volumes_max in clientd.toml"
+            )
+        })?;
+        let buffers = buffers_for(io.arena(), self.own_buffers.as_ref(), index)
             .ok_or("no buffer is free; raise arena.slots_16k in clientd.toml")?;
         Ok((index, buffers))
     }
@@ -412,15 +438,15 @@ fn enlarge_send_buffer(io: &dyn Driver, socket: Handle) -> Result<(), Errno> {
 /// Allocates the receive buffer and the header buffer of a connection, which keeps them until it closes. A large
 /// receive buffer takes many requests per system call. Only the first connections get one. All connections together
 /// hold at most an eighth of the large buffers and half of the small ones.
-fn buffers_for(io: &dyn Driver, index: u32) -> Option<[BufMut; 2]> {
-    let arena = io.arena();
-    if index as usize >= Server::connections_max(arena) {
-        return None;
-    }
+fn buffers_for(arena: &Arena, own_buffers: Option<&Arena>, index: u32) -> Option<[BufMut; 2]> {
+    let small = || {
+        own_buffers
+            .unwrap_or(arena)
+            .take_unreserved(SMALL_BUFFER_BYTES)
+    };
     let is_early = index < arena.unreserved_slot_count(PIECE_BYTES_MAX) / 8;
     let large = is_early
         .then(|| arena.take_unreserved(PIECE_BYTES_MAX))
         .flatten();
-    let receive = large.or_else(|| arena.take_unreserved(SMALL_BUFFER_BYTES))?;
-    Some([receive, arena.take_unreserved(SMALL_BUFFER_BYTES)?])
+    Some([large.or_else(small)?, small()?])
 }

@@ -107,13 +107,17 @@ impl Device {
         for entry in entries {
             let name = entry.map_err(failure)?.file_name();
             let number = name.to_str().and_then(|name| name.strip_prefix("nbd"));
-            if let Some(number) = number.and_then(|number| number.parse().ok())
-                && let Some(identifier) = read_setting(number, "backend")?
-            {
-                devices.push(Self { number, identifier });
+            if let Some(number) = number.and_then(|number| number.parse().ok()) {
+                devices.extend(Self::find(number)?);
             }
         }
         Ok(devices)
+    }
+
+    /// Returns the device with this number, if [`Self::list`] would list it.
+    pub fn find(number: u32) -> Result<Option<Self>, Error> {
+        let identifier = read_setting(number, "backend")?;
+        Ok(identifier.map(|identifier| Self { number, identifier }))
     }
 
     /// Creates a device, which disappears when it is disconnected. Also returns the server's end of its connection.

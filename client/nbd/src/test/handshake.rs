@@ -149,6 +149,17 @@ fn connections_are_limited_per_export_and_in_total() {
 }
 
 #[test]
+fn a_server_for_many_exports_has_a_connection_for_each() {
+    let server = crate::Server::for_exports(1, 1000).unwrap();
+    let arena = reactor::Arena::new(&reactor::ArenaConfig::of([8, 16, 8])).unwrap();
+    let mut rig = Rig::serving(server, arena, None);
+    let sockets: Vec<usize> = (0..1300).map(|_| rig.dial(Transport::Unix)).collect();
+    rig.run();
+    assert_eq!(sockets.iter().filter(|s| !rig.is_closed(**s)).count(), 1256);
+    rig.finish();
+}
+
+#[test]
 fn the_backend_may_refuse_a_client() {
     let mut rig = Rig::new();
     rig.memory.refusal = Some("it has failed".to_owned());

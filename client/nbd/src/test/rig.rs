@@ -330,6 +330,10 @@ impl Rig {
 
     /// Like [`Self::with`], for a server that may share its exports with others.
     pub(super) fn sharing(arena: Arena, shared: Option<SharedExports>) -> Self {
+        Self::serving(Server::new(1), arena, shared)
+    }
+
+    pub(super) fn serving(mut server: Server, arena: Arena, shared: Option<SharedExports>) -> Self {
         let mut io = Io {
             arena,
             now_ns: 0,
@@ -341,7 +345,6 @@ impl Rig {
             receive_bytes: usize::MAX,
             doorbell: None,
         };
-        let mut server = Server::new(1);
         if let Some(shared) = shared {
             server.share_exports(&mut io, shared).unwrap();
         }
