@@ -16,6 +16,7 @@ mod attached;
 mod core;
 mod front_end;
 mod gate;
+mod held_volumes;
 mod rate_sampler;
 
 pub use self::core::{
@@ -25,8 +26,10 @@ pub use self::core::{
 pub use attached::{AttachedVolumes, Notice};
 pub use control_api::ExportClient;
 pub use core::front_end_choice::{FrontEndKind, FrontEndPolicy, KernelDevices};
+pub use core::metad_queue::MetadQueue;
 pub use core::rate_limit::{Cost, RateLimits};
-pub use core::reactor_count;
 pub use core::switchover::{GiveWay, SwitchoverTotals};
+pub use core::{capacity, pacing, reactor_count};
 pub use front_end::{DeviceEvent, FrontEnd};
 pub use gate::{DeviceOp, Gate};
+pub use held_volumes::held_volumes;

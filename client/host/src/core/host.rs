@@ -4,7 +4,9 @@
 mod forced_detach;
 mod reclaim;
 mod vm_disks;
+mod volume_limit;
 
+use super::capacity::{VOLUMES_MAX, VolumeLimit};
 use super::device::DeviceDescription;
 use super::event::{Effect, Event, OutOfSync, Request, VolumeEvent};
 use super::placement;
@@ -12,6 +14,7 @@ use super::planned_stop::PlannedStop;
 use super::rate_limit::RateLimits;
 use super::security::Security;
 use super::takeover::LastGrant;
+use super::timers::Timers;
 use super::vm_disk::{REPEAT_MS, VmDisk, role_of};
 use super::volume_state::{Attachment, Stage, VolumeState};
 use control_api::{ExportClient, SlowReplica, VolumeHealth, VolumeReport, connection_errors};
@@ -30,10 +33,13 @@ const STALL_CHECK_MS: u64 = 10_000;
 #[derive(Clone, Debug)]
 pub struct Host {
     reactors: NonZeroUsize,
+    limit: VolumeLimit,
     desired: BTreeMap<VolumeId, DesiredAttachment>,
     /// The lineage of metad that `desired` belongs to.
     lineage: Option<u64>,
     volumes: BTreeMap<VolumeId, VolumeState>,
+    /// The earliest timer of each of `volumes`, as of the last step.
+    timers: Timers,
     /// Volumes that may have a device of an earlier process. The list is kept until metad has sent the desired state.
     leftovers: Vec<VolumeId>,
     /// The leftovers that a program uses, until their takeover has ended.
@@ -59,9 +65,11 @@ impl Host {
     pub fn new(reactors: NonZeroUsize, leftovers: Vec<VolumeId>) -> Self {
         Self {
             reactors,
+            limit: VolumeLimit::configured(VOLUMES_MAX),
             desired: BTreeMap::new(),
             lineage: None,
             volumes: BTreeMap::new(),
+            timers: Timers::default(),
             leftovers,
             in_use: BTreeSet::new(),
             last_grants: BTreeMap::new(),
@@ -94,6 +102,12 @@ impl Host {
 
     /// Handles one event and appends its effects to `out`.
     pub fn step(&mut self, now: Moment, event: Event, out: &mut Vec<Effect>) {
+        // The event of one volume changes no other, and must cost the same however many there are.
+        let only = if let Event::Volume(volume, _) = &event {
+            Some(*volume)
+        } else {
+            None
+        };
         match event {
             Event::Desired(desired) => {
                 self.on_desired(now, desired, out);
@@ -119,17 +133,34 @@ impl Host {
                 }
             }
         }
-        self.advance_disks(now, out);
-        self.released
-            .retain(|volume| match self.volumes.get(volume) {
-                Some(state) => !matches!(state.stage, Stage::Attached(_) | Stage::Standby),
-                None => self.leftovers.contains(volume),
-            });
+        if let Some(volume) = only {
+            self.finish_step(now, volume, out);
+        } else {
+            self.timers = Timers::default();
+            for volume in &BTreeSet::from_iter(self.volumes.keys().copied()) | &self.released {
+                self.finish_step(now, volume, out);
+            }
+        }
         let mut security = std::mem::take(&mut self.security);
         out.extend(security.advance(|| self.have_tickets()).map(Effect::Secure));
         self.security = security;
         if let Some(stop) = &mut self.stop {
             stop.advance(now, out);
+        }
+    }
+
+    /// Does what follows each event that may have changed a volume.
+    fn finish_step(&mut self, now: Moment, volume: VolumeId, out: &mut Vec<Effect>) {
+        self.advance_disk(now, volume, out);
+        let state = self.volumes.get(&volume);
+        self.timers
+            .set(volume, state.and_then(VolumeState::next_due));
+        let stays_released = || match state {
+            Some(state) => !matches!(state.stage, Stage::Attached(_) | Stage::Standby),
+            None => self.leftovers.contains(&volume),
+        };
+        if self.released.contains(&volume) && !stays_released() {
+            self.released.remove(&volume);
         }
     }
 
@@ -144,19 +175,8 @@ impl Host {
 
     /// Returns when the caller must next deliver [`Event::Due`].
     pub fn next_due(&self) -> Option<Moment> {
-        let retries = self.volumes.values().filter_map(|state| state.due);
         let stop = self.stop.as_ref().and_then(PlannedStop::deadline);
-        let checks = self.volumes.values().filter_map(|state| {
-            let Stage::Attached(attachment) = &state.stage else {
-                return None;
-            };
-            attachment.stall_check
-        });
-        let disks = self
-            .volumes
-            .values()
-            .filter_map(|state| state.disk.as_ref()?.next_due());
-        retries.chain(checks).chain(disks).chain(stop).min()
+        self.timers.next_due().into_iter().chain(stop).min()
     }
 
     /// Describes every volume that may have a device. That includes the leftovers, because a restored metad lets a
@@ -205,8 +225,7 @@ impl Host {
     /// Returns the index of the reactor that serves a volume. It stays the same from the first request
     /// until the reactor reports that it no longer has the volume.
     pub fn reactor_of(&self, volume: VolumeId) -> Option<usize> {
-        let of_disk = self.disk_of(volume).map(|disk| disk.reactor);
-        of_disk.or_else(|| Some(self.attachment_of(volume)?.reactor))
+        self.volumes.get(&volume)?.reactor()
     }
 
     fn attachment_of(&self, volume: VolumeId) -> Option<&Attachment> {
@@ -218,7 +237,7 @@ impl Host {
     }
 
     fn least_loaded(&self) -> usize {
-        let in_use = self.volumes.keys().filter_map(|v| self.reactor_of(*v));
+        let in_use = self.volumes.values().filter_map(VolumeState::reactor);
         placement::least_loaded(self.reactors, in_use)
     }
 
@@ -316,6 +335,10 @@ impl Host {
                 }
             }
             Some(Stage::BackingOff) if !self.is_wanted(volume) => self.retry(volume, out),
+            Some(Stage::AtLimit) => {
+                self.volumes.remove(&volume);
+                self.begin(volume, out);
+            }
             // These stages end by an answer or a timer.
             Some(
                 Stage::Requesting | Stage::Clearing(_) | Stage::Releasing(_) | Stage::BackingOff,
@@ -333,6 +356,10 @@ impl Host {
                 let epoch = desired.epoch;
                 self.clear(volume, epoch, out);
             }
+        } else if let Some(reason) = self.lacks_capacity_for(volume) {
+            let mut state = VolumeState::new(Stage::AtLimit, VolumeHealth::Attaching);
+            state.note = reason;
+            self.volumes.insert(volume, state);
         } else if desired.ready {
             self.acquire(volume, out);
         }
@@ -589,7 +616,8 @@ impl Host {
             | Stage::Standby
             | Stage::Requesting
             | Stage::Confirming(_)
-            | Stage::Releasing(_) => {}
+            | Stage::Releasing(_)
+            | Stage::AtLimit => {}
         }
     }
 

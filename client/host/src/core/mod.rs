@@ -3,11 +3,14 @@
 
 mod backoff;
 pub(crate) mod block_locks;
+pub mod capacity;
 mod device;
 mod event;
 pub(crate) mod front_end_choice;
 mod host;
+pub(crate) mod metad_queue;
 pub(crate) mod overwritten_guesses;
+pub mod pacing;
 mod placement;
 mod planned_stop;
 pub(crate) mod rate_limit;
@@ -20,6 +23,7 @@ pub(crate) mod switchover;
 mod takeover;
 #[cfg(test)]
 mod test;
+mod timers;
 mod vm_disk;
 mod volume_state;
 

@@ -6,7 +6,7 @@
 use control_api::{VolumeHealth, VolumeReport};
 use control_state::DesiredAttachment;
 use shardmap::units::VolumeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Tracks the recovery of the attached volumes after a start.
 #[derive(Clone, Debug, Default)]
@@ -35,7 +35,10 @@ impl Readiness {
             };
             attached.map(entry).collect()
         });
-        pending.retain(|volume, _| wanted().any(|d| d.volume == *volume));
+        if !pending.is_empty() {
+            let wanted: BTreeSet<VolumeId> = wanted().map(|d| d.volume).collect();
+            pending.retain(|volume, _| wanted.contains(volume));
+        }
     }
 
     /// Handles the current reports of the host's volumes.

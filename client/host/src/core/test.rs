@@ -13,6 +13,7 @@ use shardmap::units::{Epoch, MembershipSeq, Moment, Nsid, ReplicaId, ServerId, V
 use std::num::NonZeroUsize;
 
 mod forced_detach;
+mod many_volumes;
 mod placement;
 mod planned_stop;
 mod rate_limit;

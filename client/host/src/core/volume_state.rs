@@ -42,6 +42,8 @@ pub(crate) enum Stage {
     Releasing(Epoch),
     /// The host waits for a backoff before it retries the attach.
     BackingOff,
+    /// The host has as many volumes as it takes. The attach waits for a desired state with fewer.
+    AtLimit,
 }
 
 impl Stage {
@@ -162,6 +164,18 @@ impl VolumeState {
             return Some(attachment);
         }
         None
+    }
+
+    /// Returns the earliest of the volume's timers.
+    pub(crate) fn next_due(&self) -> Option<Moment> {
+        let stall_check = self.stage.attachment().and_then(|a| a.stall_check);
+        let of_disk = self.disk.as_ref().and_then(|disk| disk.next_due());
+        [self.due, stall_check, of_disk].into_iter().flatten().min()
+    }
+
+    pub(crate) fn reactor(&self) -> Option<usize> {
+        let of_disk = self.disk.as_ref().map(|disk| disk.reactor);
+        of_disk.or_else(|| Some(self.stage.attachment()?.reactor))
     }
 
     pub(crate) fn has_failed(&self) -> bool {

@@ -117,22 +117,18 @@ impl Host {
         state.disk.take_if(|_| is_over)?.final_event
     }
 
-    /// Takes the next step for every disk. It follows each event.
-    pub(super) fn advance_disks(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        let disks = self
-            .volumes
-            .iter()
-            .filter(|(_, state)| state.disk.is_some());
-        let disks: Vec<VolumeId> = disks.map(|(volume, _)| *volume).collect();
-        for volume in disks {
-            let stays = self.device_stays(volume);
-            let state = self.volumes.get_mut(&volume).expect("it was listed");
-            if advance(now, volume, state, self.desired.get(&volume), stays, out) {
-                if !stays {
-                    self.pass_changes(volume, out); // the device may have grown since the grant
-                }
-                self.converge(now, volume, out);
+    /// Takes the next step if the volume is a disk.
+    pub(super) fn advance_disk(&mut self, now: Moment, volume: VolumeId, out: &mut Vec<Effect>) {
+        if self.disk_of(volume).is_none() {
+            return;
+        }
+        let stays = self.device_stays(volume);
+        let state = self.volumes.get_mut(&volume).expect("it has a disk");
+        if advance(now, volume, state, self.desired.get(&volume), stays, out) {
+            if !stays {
+                self.pass_changes(volume, out); // the device may have grown since the grant
             }
+            self.converge(now, volume, out);
         }
     }
 }
