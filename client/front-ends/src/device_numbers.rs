@@ -3,7 +3,7 @@
 
 use crate::error::{Error, cannot};
 use shardmap::units::VolumeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
@@ -50,9 +50,13 @@ impl DeviceNumbers {
         if let Some(had) = self.0.get(&volume).filter(|n| is_free(**n)) {
             return *had;
         }
-        let is_reserved = |n: &u32| self.0.values().any(|other| other == n);
-        let free = (0..).find(|n| is_free(*n) && !is_reserved(n));
+        let reserved: BTreeSet<u32> = self.0.values().copied().collect();
+        let free = (0..).find(|n| !reserved.contains(n) && is_free(*n));
         free.expect("the kernel has fewer devices than there are numbers")
+    }
+
+    pub(crate) fn get(&self, volume: VolumeId) -> Option<u32> {
+        self.0.get(&volume).copied()
     }
 
     /// Records a volume's number. Returns false if it is unchanged.

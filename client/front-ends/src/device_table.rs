@@ -5,23 +5,24 @@
 
 use crate::device_numbers::DeviceNumbers;
 use shardmap::units::VolumeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// The maximum number of in-flight requests of all devices together. Each needs up to two ops of its reactor: a
-/// command, and the copy of a piece of any request.
-pub(crate) const REQUESTS_MAX: u32 = 16 * 1024;
-
-/// Checks that a device with this many requests fits beside the other devices.
-fn check_capacity(others: impl Iterator<Item = u32> + Clone, requests: u32) -> Result<(), String> {
-    let (count, taken) = (others.clone().count(), others.sum::<u32>());
-    if taken + requests <= REQUESTS_MAX {
+/// Checks that a device with this many requests fits beside the other devices, which together may have `max`.
+fn check_capacity(
+    others: impl ExactSizeIterator<Item = u32>,
+    requests: u32,
+    max: u32,
+) -> Result<(), String> {
+    let (count, taken) = (others.len(), others.sum::<u32>());
+    if taken + requests <= max {
         return Ok(());
     }
     Err(format!(
-        "the devices of this host may have {REQUESTS_MAX} requests in flight; {count} devices already use \
-         {taken}, and this one needs {requests}; lower ublk.queue_depth or ublk.queue_count in clientd.toml and \
-         restart clientd, then detach and attach volumes to apply the new setting"
+        "the devices of this host may have {max} requests in flight; {count} devices already use {taken}, and this \
+         one needs {requests}; run `ubsctl upgrade finish` if an upgrade is unfinished, give the host more memory, or \
+         lower ublk.queue_depth or ublk.queue_count in clientd.toml and restart clientd, then detach and attach \
+         volumes to apply the new setting"
     ))
 }
 
@@ -52,16 +53,28 @@ impl DeviceTable {
         self.0.lock().expect("a panic aborts the process")
     }
 
-    /// Reserves the requests of a volume's device, if they fit beside those of the other devices.
-    pub(crate) fn reserve_requests(&self, volume: VolumeId, requests: u32) -> Result<(), String> {
+    /// Reserves the requests of a volume's device, if they fit into `max` beside those of the other devices.
+    pub(crate) fn reserve_requests(
+        &self,
+        volume: VolumeId,
+        requests: u32,
+        max: u32,
+    ) -> Result<(), String> {
         let mut table = self.lock();
-        check_capacity(table.requests.values().copied(), requests)?;
+        check_capacity(table.requests.values().copied(), requests, max)?;
         table.requests.insert(volume, requests);
         Ok(())
     }
 
     pub(crate) fn release_requests(&self, volume: VolumeId) {
         self.lock().requests.remove(&volume);
+    }
+
+    /// Returns the number that the volume's device had last, and the numbers of the devices of other volumes.
+    pub(crate) fn numbers_for_search(&self, volume: VolumeId) -> (Option<u32>, BTreeSet<u32>) {
+        let table = self.lock();
+        let others = table.claimed.iter().filter(|(other, _)| **other != volume);
+        (table.numbers.get(volume), others.map(|(_, n)| *n).collect())
     }
 
     /// Claims the number of the device that an earlier clientd left, or else a free number. No other reactor chooses
@@ -73,8 +86,11 @@ impl DeviceTable {
         exists: impl Fn(u32) -> bool,
     ) -> u32 {
         let mut table = self.lock();
-        let is_free = |number| !table.claimed.values().any(|n| *n == number) && !exists(number);
-        let number = leftover.unwrap_or_else(|| table.numbers.choose(volume, is_free));
+        let number = leftover.unwrap_or_else(|| {
+            let claimed: BTreeSet<u32> = table.claimed.values().copied().collect();
+            let is_free = |number| !claimed.contains(&number) && !exists(number);
+            table.numbers.choose(volume, is_free)
+        });
         table.claimed.insert(volume, number);
         number
     }
@@ -101,6 +117,7 @@ impl DeviceTable {
 mod test {
     use super::*;
 
+    const MAX: u32 = 16_384;
     const DB: VolumeId = VolumeId([1; 16]);
     const LOGS: VolumeId = VolumeId([2; 16]);
     const WEB: VolumeId = VolumeId([3; 16]);
@@ -108,8 +125,8 @@ mod test {
     #[test]
     fn a_device_that_needs_more_requests_than_are_left_is_refused_with_the_remedy() {
         let others = [1024; 15];
-        assert_eq!(check_capacity(others.into_iter(), 1024), Ok(()));
-        let refused = check_capacity([1024; 16].into_iter(), 1).unwrap_err();
+        assert_eq!(check_capacity(others.into_iter(), 1024, MAX), Ok(()));
+        let refused = check_capacity([1024; 16].into_iter(), 1, MAX).unwrap_err();
         for output in ["16384 requests", "16 devices", "ublk.queue_depth"] {
             assert!(refused.contains(output), "{refused}");
         }
@@ -119,10 +136,10 @@ mod test {
     fn the_request_limit_covers_the_devices_of_all_reactors() {
         let first = DeviceTable::new(DeviceNumbers::default());
         let second = first.clone();
-        first.reserve_requests(DB, REQUESTS_MAX).unwrap();
-        assert!(second.reserve_requests(LOGS, 1).is_err());
+        first.reserve_requests(DB, MAX, MAX).unwrap();
+        assert!(second.reserve_requests(LOGS, 1, MAX).is_err());
         first.release_requests(DB);
-        second.reserve_requests(LOGS, REQUESTS_MAX).unwrap();
+        second.reserve_requests(LOGS, MAX, MAX).unwrap();
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use crate::cluster_level::ClusterLevel;
 use crate::device_numbers::DeviceNumbers;
-use crate::device_table::{DeviceTable, REQUESTS_MAX};
+use crate::device_table::DeviceTable;
 use crate::error::Error;
 use crate::nbd_devices::{NbdDevices, Registry};
 use crate::nbd_front_end::{Listeners, NbdFrontEnd, NbdShared};
@@ -12,6 +12,7 @@ use crate::settings::Settings;
 use crate::takeover_state::TakeoverStore;
 use crate::ublk_front_end::UblkFrontEnd;
 use crate::udev::Udev;
+use host::capacity::UBLK_REQUESTS_MAX;
 use host::{
     DeviceDescription, DeviceEvent, FrontEnd, FrontEndKind, FrontEndPolicy, Gate, KernelDevices,
 };
@@ -25,9 +26,13 @@ use std::convert::Infallible;
 use uuid::Uuid;
 use volume::VolumeEvent;
 
-/// The maximum number of operations that the front ends have in flight on one reactor. Any reactor may have all devices
-/// of the host. It has one NBD server for exports and one for devices.
-pub const OPS_MAX: u32 = 2 * REQUESTS_MAX + 2 * nbd::limits::OPS_MAX;
+/// Returns the maximum number of operations that the front ends have in flight on one reactor. Any reactor may have all
+/// devices of the host. It has one NBD server for exports and one for devices. A request of a ublk device needs up to two
+/// operations: a command, and the copy of a piece of any request.
+pub const fn ops_max(uses_ublk: bool) -> u32 {
+    let ublk_requests = if uses_ublk { UBLK_REQUESTS_MAX } else { 0 };
+    2 * ublk_requests + 2 * nbd::limits::OPS_MAX
+}
 
 /// The settings and the state that the front ends of all reactors share.
 #[derive(Clone, Debug)]
@@ -38,6 +43,7 @@ pub struct SharedState {
     level: ClusterLevel,
     devices: DeviceTable,
     nbd: NbdShared,
+    nbd_devices: Registry,
 }
 
 impl SharedState {
@@ -49,6 +55,10 @@ impl SharedState {
         numbers: DeviceNumbers,
     ) -> Result<(Self, Listeners), Error> {
         let (nbd, listeners) = NbdShared::open(&settings)?;
+        let nbd_devices = Registry::open(&settings.runtime_dir, host)?;
+        if let Err(error) = nbd_devices.find_inherited() {
+            tracing::warn!(%error, "cannot list the NBD devices; each attach searches for its own");
+        }
         let shared = Self {
             settings,
             host,
@@ -56,6 +66,7 @@ impl SharedState {
             level: ClusterLevel::default(),
             devices: DeviceTable::new(numbers),
             nbd,
+            nbd_devices,
         };
         Ok((shared, listeners))
     }
@@ -89,7 +100,8 @@ impl FrontEnds {
         shared: SharedState,
         listeners: Option<Listeners>,
     ) -> Result<Self, Error> {
-        let runtime_dir = &shared.settings.runtime_dir;
+        let (runtime_dir, volumes_max) =
+            (&shared.settings.runtime_dir, shared.settings.volumes_max);
         Ok(Self {
             ublk: UblkFrontEnd::new(
                 OWNER_UBLK,
@@ -100,8 +112,8 @@ impl FrontEnds {
                 Udev::new(runtime_dir),
                 TakeoverStore::new(runtime_dir),
             ),
-            nbd: NbdFrontEnd::new(io, shared.nbd, shared.level, listeners)?,
-            nbd_devices: NbdDevices::new(io, Registry::open(runtime_dir, shared.host)?)?,
+            nbd: NbdFrontEnd::new(io, shared.nbd, shared.level, listeners, volumes_max)?,
+            nbd_devices: NbdDevices::new(io, shared.nbd_devices, volumes_max)?,
             policy: shared.policy,
             kinds: BTreeMap::new(),
         })

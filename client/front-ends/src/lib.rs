@@ -15,6 +15,7 @@ mod leftovers;
 mod nbd_devices;
 mod nbd_front_end;
 mod nbd_pieces;
+mod open_files;
 mod owners;
 mod settings;
 #[cfg(test)]
@@ -26,10 +27,11 @@ mod udev;
 
 pub use device_numbers::{DeviceNumbers, NumberWriter, number_of};
 pub use error::Error;
-pub use front_ends::{FrontEnds, OPS_MAX, SharedState};
+pub use front_ends::{FrontEnds, SharedState, ops_max};
 pub use last_grants::LastGrants;
 pub use leftovers::Leftovers;
 pub use nbd_front_end::Listeners;
+pub use open_files::raise_open_files_limit;
 pub use owners::OWNERS;
 pub use settings::{NbdSettings, Settings, UblkSettings, machine_name};
 pub use ublk_front_end::devices_max;

@@ -7,6 +7,8 @@ use std::path::PathBuf;
 pub struct Settings {
     /// The directory for the takeover state, which must be on tmpfs.
     pub runtime_dir: PathBuf,
+    /// The maximum number of volumes of the host, all of which one reactor may have.
+    pub volumes_max: u32,
     pub ublk: UblkSettings,
     pub nbd: NbdSettings,
 }
@@ -17,6 +19,8 @@ pub struct UblkSettings {
     /// The number of queues of a new device.
     pub queue_count: u16,
     pub queue_depth: u16,
+    /// The number of in-flight requests of all devices together that the host's memory allows.
+    pub requests_max: u32,
 }
 
 #[derive(Clone, Debug)]

@@ -2,11 +2,12 @@
 //! kernel is submitted to the *gate*, which converts sectors to 4 KiB blocks, and is completed when the volume answers.
 
 use crate::cluster_level::ClusterLevel;
-use crate::device_table::{DeviceTable, REQUESTS_MAX};
+use crate::device_table::DeviceTable;
 use crate::settings::UblkSettings;
 use crate::takeover_state::TakeoverStore;
 use crate::ublk_leftovers;
 use crate::udev::Udev;
+use host::capacity::{UBLK_REQUESTS_MAX, usable_ublk_requests};
 use host::{Cost, DeviceDescription, DeviceEvent, DeviceOp, FrontEnd, Gate};
 use reactor::{Completion, Driver};
 use shardmap::device::SectorSize;
@@ -41,7 +42,7 @@ const _: () =
 
 /// Returns how many new devices fit on this host.
 pub fn devices_max(settings: &UblkSettings) -> u32 {
-    REQUESTS_MAX / requests_of_new(settings)
+    settings.requests_max / requests_of_new(settings)
 }
 
 fn requests_of_new(settings: &UblkSettings) -> u32 {
@@ -339,9 +340,14 @@ impl FrontEnd for UblkFrontEnd {
 
     fn reserve(&mut self, device: &DeviceDescription) -> Result<(), String> {
         let volume = device.volume;
-        let leftover = ublk_leftovers::find(owner_tag_of(self.host, volume))?;
+        let (expected, others) = self.table.numbers_for_search(volume);
+        let leftover = ublk_leftovers::find(owner_tag_of(self.host, volume), expected, &others)?;
         let requests = self.requests_of(leftover.as_ref());
-        self.table.reserve_requests(volume, requests)?;
+        let max = match leftover {
+            Some(_) => UBLK_REQUESTS_MAX, // the device exists, however little memory the host has now
+            None => usable_ublk_requests(self.level.get(), self.settings.requests_max),
+        };
+        self.table.reserve_requests(volume, requests, max)?;
         let reserved = Reserved {
             device: device.clone(),
             leftover: leftover.map(|found| found.id),
@@ -627,12 +633,18 @@ mod test {
             enabled: true,
             queue_count: 1,
             queue_depth: 128,
+            requests_max: host::capacity::ublk_requests(4 << 30),
         };
         let most = u128::from(devices_max(&settings));
         let table = DeviceTable::new(DeviceNumbers::default());
         let reserve = |nth: u128| {
-            table.reserve_requests(VolumeId(nth.to_be_bytes()), requests_of_new(&settings))
+            table.reserve_requests(
+                VolumeId(nth.to_be_bytes()),
+                requests_of_new(&settings),
+                settings.requests_max,
+            )
         };
+        assert_eq!(most, 1024);
         assert_eq!((0..most).try_for_each(reserve), Ok(()));
         assert!(reserve(most).is_err());
     }

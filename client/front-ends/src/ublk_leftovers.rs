@@ -1,19 +1,21 @@
 //! Finds, stops and removes the ublk devices that an earlier clientd left in the kernel.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use ublk::control::block_path;
 use ublk::{Control, ControlError, DeviceInfo, DeviceState};
 
 /// The operations of the ublk driver that this module uses.
 trait Driver {
-    fn list(&mut self) -> Result<Vec<DeviceInfo>, ControlError>;
+    /// Lists the devices whose numbers `is_wanted` accepts. Each costs a command.
+    fn list(&mut self, is_wanted: &dyn Fn(u32) -> bool) -> Result<Vec<DeviceInfo>, ControlError>;
     fn stop(&mut self, device: u32, force: bool) -> Result<(), ControlError>;
     fn delete(&mut self, device: u32) -> Result<(), ControlError>;
 }
 
 impl Driver for Control {
-    fn list(&mut self) -> Result<Vec<DeviceInfo>, ControlError> {
-        Self::list(self)
+    fn list(&mut self, is_wanted: &dyn Fn(u32) -> bool) -> Result<Vec<DeviceInfo>, ControlError> {
+        self.list_only(is_wanted)
     }
 
     fn stop(&mut self, device: u32, force: bool) -> Result<(), ControlError> {
@@ -26,9 +28,14 @@ impl Driver for Control {
 }
 
 /// Returns the device with this owner tag, if there is one. A device that never became live is removed
-/// instead.
-pub(crate) fn find(owner_tag: u64) -> Result<Option<DeviceInfo>, String> {
-    let found = Control::open().and_then(|mut control| find_by(&mut control, owner_tag));
+/// instead. The search begins at the number `expected`, and skips the devices of `others`.
+pub(crate) fn find(
+    owner_tag: u64,
+    expected: Option<u32>,
+    others: &BTreeSet<u32>,
+) -> Result<Option<DeviceInfo>, String> {
+    let found =
+        Control::open().and_then(|mut control| find_by(&mut control, owner_tag, expected, others));
     found.map_err(|error| error.to_string())
 }
 
@@ -64,7 +71,7 @@ pub(crate) fn fail(owner_tag: u64) -> Result<(), String> {
 
 fn fail_by(driver: &mut impl Driver, owner_tag: u64) -> Result<(), ControlError> {
     let ours = |d: &DeviceInfo| d.owner_tag == owner_tag && d.state != DeviceState::Dead;
-    for device in driver.list()?.into_iter().filter(ours) {
+    for device in driver.list(&|_| true)?.into_iter().filter(ours) {
         driver.stop(device.id, true)?;
         tracing::info!(
             device = device.id,
@@ -74,9 +81,18 @@ fn fail_by(driver: &mut impl Driver, owner_tag: u64) -> Result<(), ControlError>
     Ok(())
 }
 
-fn find_by(driver: &mut impl Driver, owner_tag: u64) -> Result<Option<DeviceInfo>, ControlError> {
-    let mut all = driver.list()?.into_iter();
-    match all.find(|device| device.owner_tag == owner_tag) {
+fn find_by(
+    driver: &mut impl Driver,
+    owner_tag: u64,
+    expected: Option<u32>,
+    others: &BTreeSet<u32>,
+) -> Result<Option<DeviceInfo>, ControlError> {
+    let ours = |all: Vec<DeviceInfo>| all.into_iter().find(|d| d.owner_tag == owner_tag);
+    let mut found = ours(driver.list(&|number| Some(number) == expected)?);
+    if found.is_none() {
+        found = ours(driver.list(&|number| !others.contains(&number))?);
+    }
+    match found {
         Some(device) if device.state == DeviceState::Dead => {
             driver.delete(device.id)?;
             Ok(None)
@@ -86,7 +102,7 @@ fn find_by(driver: &mut impl Driver, owner_tag: u64) -> Result<Option<DeviceInfo
 }
 
 fn remove_by(driver: &mut impl Driver, owner_tag: u64) -> Result<(), ControlError> {
-    let all = driver.list()?;
+    let all = driver.list(&|_| true)?;
     for device in all.iter().filter(|d| d.owner_tag == owner_tag) {
         match device.state {
             DeviceState::Dead => {}
@@ -116,11 +132,18 @@ mod test {
         devices: Vec<DeviceInfo>,
         asked: Vec<String>,
         in_use: bool,
+        listed: usize,
     }
 
     impl Driver for Fake {
-        fn list(&mut self) -> Result<Vec<DeviceInfo>, ControlError> {
-            Ok(self.devices.clone())
+        fn list(
+            &mut self,
+            is_wanted: &dyn Fn(u32) -> bool,
+        ) -> Result<Vec<DeviceInfo>, ControlError> {
+            let mut devices = self.devices.clone();
+            devices.retain(|device| is_wanted(device.id));
+            self.listed += devices.len();
+            Ok(devices)
         }
 
         fn stop(&mut self, device: u32, force: bool) -> Result<(), ControlError> {
@@ -151,6 +174,7 @@ mod test {
             devices: devices.iter().map(info).collect(),
             asked: Vec::new(),
             in_use: true,
+            listed: 0,
         }
     }
 
@@ -184,12 +208,30 @@ mod test {
     }
 
     #[test]
+    fn a_search_asks_about_few_devices_and_does_not_depend_on_the_saved_number() {
+        let tag = |id| if id == 700 { OURS } else { OTHER };
+        let all: Vec<_> = (0..1000)
+            .map(|id| (id, tag(id), DeviceState::Waiting))
+            .collect();
+        for (expected, others, listed) in [(Some(700), 0, 1), (Some(3), 0, 1001), (None, 700, 300)]
+        {
+            let mut driver = fake(&all);
+            let found = find_by(&mut driver, OURS, expected, &(0..others).collect());
+            assert_eq!((found.unwrap().unwrap().id, driver.listed), (700, listed));
+        }
+    }
+
+    #[test]
     fn a_dead_device_is_deleted_instead_of_taken_over() {
         let mut driver = fake(&[(4, OURS, DeviceState::Dead)]);
-        assert!(find_by(&mut driver, OURS).unwrap().is_none());
+        assert!(
+            find_by(&mut driver, OURS, None, &[].into())
+                .unwrap()
+                .is_none()
+        );
         assert_eq!(driver.asked, ["delete 4"]);
         let mut driver = fake(&[(5, OURS, DeviceState::Waiting)]);
-        let found = find_by(&mut driver, OURS).unwrap();
+        let found = find_by(&mut driver, OURS, None, &[].into()).unwrap();
         assert_eq!(found.map(|device| device.id), Some(5));
         assert!(driver.asked.is_empty());
     }

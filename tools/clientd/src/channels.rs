@@ -10,8 +10,8 @@ use prometheus_client::registry::Registry;
 use reactor::Mailbox;
 use reactor_tls::Credentials;
 use shardmap::level::Level;
-use shardmap::units::VolumeId;
-use std::collections::{BTreeSet, VecDeque};
+use shardmap::units::{ReplicaId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -113,18 +113,27 @@ async fn send(mailbox: &Mailbox<ToReactor>, mut message: ToReactor) {
     }
 }
 
-/// Returns whether a message supersedes an earlier one.
-fn replaces(message: &Notice, earlier: &Notice) -> bool {
-    match (message, earlier) {
-        (
-            Notice::Volume(volume, VolumeEvent::Status { .. }),
-            Notice::Volume(other, VolumeEvent::Status { .. }),
-        ) => volume == other,
-        (Notice::Progress(volume, now), Notice::Progress(other, then)) => {
-            (volume, now.store) == (other, then.store)
-        }
-        (Notice::Rates(_), Notice::Rates(_)) => true,
-        _ => false,
+/// What a message describes, if it supersedes earlier messages about the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Topic {
+    Status(VolumeId),
+    Membership(VolumeId),
+    Progress(VolumeId, ReplicaId),
+    Rates,
+}
+
+const fn topic_of(message: &Notice) -> Option<Topic> {
+    match message {
+        Notice::Volume(volume, VolumeEvent::Status { .. }) => Some(Topic::Status(*volume)),
+        Notice::Membership(request) => Some(Topic::Membership(request.volume)),
+        Notice::Progress(volume, progress) => Some(Topic::Progress(*volume, progress.store)),
+        Notice::Rates(_) => Some(Topic::Rates),
+        Notice::Volume(..)
+        | Notice::Snapshot(_)
+        | Notice::GuessesOverwritten(..)
+        | Notice::ResilverAborted(_)
+        | Notice::Resilvered(..)
+        | Notice::Observed(_) => None,
     }
 }
 
@@ -135,36 +144,48 @@ pub(crate) type ControlReceiver = mpsc::Receiver<Notice>;
 #[derive(Debug)]
 pub(crate) struct ControlSender {
     channel: mpsc::Sender<Notice>,
-    /// The messages that did not fit into the channel, in order. Of repeated status and progress reports, only the
-    /// newest is kept.
-    waiting: VecDeque<Notice>,
+    /// The messages that did not fit into the channel, by increasing number. Only the newest of each topic is kept.
+    waiting: BTreeMap<u64, Notice>,
+    /// The number of the waiting message of each topic.
+    newest: BTreeMap<Topic, u64>,
+    next_number: u64,
 }
 
 impl ControlSender {
-    pub(crate) fn new(channel: mpsc::Sender<Notice>) -> Self {
+    pub(crate) const fn new(channel: mpsc::Sender<Notice>) -> Self {
         Self {
             channel,
-            waiting: VecDeque::new(),
+            waiting: BTreeMap::new(),
+            newest: BTreeMap::new(),
+            next_number: 0,
         }
     }
 
     pub(crate) fn send(&mut self, message: Notice) {
-        self.waiting.retain(|earlier| !replaces(&message, earlier));
-        self.waiting.push_back(message);
+        self.next_number += 1;
+        if let Some(topic) = topic_of(&message)
+            && let Some(earlier) = self.newest.insert(topic, self.next_number)
+        {
+            self.waiting.remove(&earlier);
+        }
+        self.waiting.insert(self.next_number, message);
         self.flush();
     }
 
     /// Sends the queued messages that fit into the channel. Returns false if some remain.
     pub(crate) fn flush(&mut self) -> bool {
-        while let Some(message) = self.waiting.pop_front() {
+        while let Some((number, message)) = self.waiting.pop_first() {
+            let topic = topic_of(&message);
             match self.channel.try_send(message) {
-                Ok(()) => {}
                 Err(TrySendError::Full(message)) => {
-                    self.waiting.push_front(message);
+                    self.waiting.insert(number, message);
                     return false;
                 }
-                // The control thread is gone, and the process is about to exit.
-                Err(TrySendError::Closed(_)) => {}
+                // If the control thread is gone, the process is about to exit.
+                Ok(()) | Err(TrySendError::Closed(_)) => {}
+            }
+            if let Some(topic) = topic {
+                self.newest.remove(&topic);
             }
         }
         true

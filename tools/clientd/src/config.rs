@@ -2,13 +2,15 @@
 //!
 //! `make reference` copies the doc comments of the fields to `docs/reference/configuration.md`.
 
-use clientd_front_ends::{NbdSettings, Settings, UblkSettings, machine_name};
+use clientd_front_ends::{NbdSettings, Settings, UblkSettings, devices_max, machine_name};
+use control_api::HostCapacity;
 use control_state::check_name;
 use daemon::config::{
     ArenaConfig, Config, InvalidValue, IoDriver, check_metrics_listen, check_spin,
 };
 use daemon::machine::{Machine, may_lock_all_memory};
 use daemon::reactor_count::ReactorCount;
+use host::capacity::{self, VolumeLimit};
 use host::reactor_count;
 use input::Address;
 use serde::{Deserialize, Serialize};
@@ -54,6 +56,10 @@ pub(crate) struct ClientdConfig {
     /// chooses one for every four cores, but at most 4, and uses fewer in a cluster of more than 8 hosts.
     #[serde(default = "reactors_default")]
     pub(crate) reactors: ReactorCount,
+    /// The maximum number of attached volumes and views, 1 to 4000. metad refuses a further attach. Default: 1000, or the
+    /// number of reactors times one less than `arena.slots_128k` if that is more.
+    #[serde(default)]
+    pub(crate) volumes_max: Option<u32>,
     /// `"uring"`, or `"poll"` for a [host without io_uring](../install.md#hosts-without-io_uring), which is slower and
     /// ignores `spin_us`. With `"poll"`, clientd does not use ublk.
     #[serde(default)]
@@ -64,8 +70,7 @@ pub(crate) struct ClientdConfig {
     /// Whether large sends on encrypted connections are zero-copy, where io_uring and the network card allow it.
     #[serde(default = "daemon::config::zero_copy_sends_default")]
     pub(crate) zero_copy_sends: bool,
-    /// The pool of IO buffers of each reactor, as for storaged. Requests wait when all buffers are in use. Each
-    /// attached volume reserves one buffer of 128 KiB, and an attach that would leave none free is refused.
+    /// The pool of IO buffers of each reactor, as for storaged. Requests wait when all buffers are in use.
     #[serde(default)]
     pub(crate) arena: ArenaConfig,
     /// The NVMe/TCP connections to the storage servers.
@@ -103,6 +108,28 @@ impl ClientdConfig {
             }
         };
         NonZeroUsize::new(count).expect("the configuration was checked")
+    }
+
+    pub(crate) fn volumes_max(&self) -> u32 {
+        let default = || capacity::default_volumes(self.reactors.get(), self.arena.slots_128k);
+        self.volumes_max.unwrap_or_else(default)
+    }
+
+    pub(crate) fn volume_limit(&self, level: Level) -> VolumeLimit {
+        let (reactors, large_buffers) = (self.reactors.get(), self.arena.slots_128k);
+        VolumeLimit::at(level, self.volumes_max(), reactors, large_buffers)
+    }
+
+    /// Returns the limits for the report to metad.
+    pub(crate) fn capacity(&self) -> HostCapacity {
+        let volumes = self.volumes_max();
+        HostCapacity {
+            volumes,
+            ublk_devices: match self.ublk_refusal() {
+                Some(_) => volumes,
+                None => devices_max(&self.ublk.settings()).min(volumes),
+            },
+        }
     }
 
     fn check_paths_and_ports(&self) -> Result<(), InvalidValue> {
@@ -153,6 +180,7 @@ impl ClientdConfig {
     pub(crate) fn front_ends(&self) -> Settings {
         Settings {
             runtime_dir: self.runtime_dir.clone(),
+            volumes_max: self.volumes_max(),
             ublk: self.ublk.settings(),
             nbd: NbdSettings {
                 devices: self.nbd.devices,
@@ -287,11 +315,12 @@ impl Default for UblkConfig {
 }
 
 impl UblkConfig {
-    pub(crate) const fn settings(&self) -> UblkSettings {
+    fn settings(&self) -> UblkSettings {
         UblkSettings {
             enabled: self.enabled,
             queue_count: self.queue_count,
             queue_depth: self.queue_depth,
+            requests_max: capacity::ublk_requests(Machine::detect().memory_bytes),
         }
     }
 
@@ -393,20 +422,22 @@ impl Config for ClientdConfig {
             ));
         }
         within("reactors", self.reactors.get() as u64, 1, REACTORS_MAX)?;
+        within(
+            "volumes_max",
+            self.volumes_max().into(),
+            1,
+            capacity::VOLUMES_MAX.into(),
+        )?;
         // metad suspects a daemon that is silent for 12 s.
         within("report_interval_ms", self.report_interval_ms, 100, 10_000)?;
+        let (deadline_ms, alive_ms) = (self.paths.command_deadline_ms, self.paths.keep_alive_ms);
         within(
             "paths.command_deadline_ms",
-            self.paths.command_deadline_ms.into(),
+            deadline_ms.into(),
             100,
             600_000,
         )?;
-        within(
-            "paths.keep_alive_ms",
-            self.paths.keep_alive_ms.into(),
-            1_000,
-            600_000,
-        )?;
+        within("paths.keep_alive_ms", alive_ms.into(), 1_000, 600_000)?;
         within(
             "volume.degrade_grace_ms",
             self.volume.degrade_grace_ms,

@@ -7,19 +7,19 @@ use crate::config::ClientdConfig;
 use crate::metad_calls;
 use crate::security::Security;
 use anyhow::{Context, Result};
-use clientd_front_ends::{DeviceNumbers, Leftovers, NumberWriter, devices_max, number_of};
-use control_api::client::{
-    ClientConfig, MembershipRequest, MetadClient, MetadError, ReportHandle, ResilverLog,
-};
-use control_api::host::{HeldVolume, HostServer, HostState, SOCKET};
+use clientd_front_ends::{DeviceNumbers, Leftovers, NumberWriter, number_of};
+use control_api::client::{ClientConfig, MetadClient, MetadError, ReportHandle, ResilverLog};
+use control_api::host::{HostServer, HostState, SOCKET};
 use control_api::identity_file::IdentityFile;
 use control_api::wall_clock::unix_ms;
-use control_api::{ReportContents, Reporter, VolumeHealth, VolumeReport};
+use control_api::{HostCapacity, HostDesiredState, ReportContents, Reporter, VolumeReport};
 use control_state::desired_state::lineage_of;
 use control_state::{DesiredAttachment, HostId, NewHost, VolumeChange};
 use daemon::identity::Identity;
 use daemon::service;
-use host::{Effect, Event, Host, Notice, PairCall, Readiness, Request, VolumeEvent};
+use host::pacing::{self, Pacer};
+use host::{Effect, Event, Host, MetadQueue, Notice, PairCall, Readiness, Request, VolumeEvent};
+use shardmap::level::Level;
 use shardmap::units::{Epoch, Moment, VolumeId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +37,13 @@ const ANSWERS_MAX: usize = 256;
 /// The maximum number of queued requests from other programs to recreate a device.
 const RECREATE_REQUESTS_MAX: usize = 16;
 
+/// The result of a background task.
+enum Answer {
+    Volume(VolumeId, VolumeEvent),
+    Attaches(Vec<(VolumeId, VolumeEvent)>),
+    Memberships(Vec<MetadAnswer>),
+}
+
 pub(crate) struct Control {
     config: ClientdConfig,
     identity: Identity,
@@ -44,6 +51,12 @@ pub(crate) struct Control {
     reactors: Reactors,
     from_reactors: ControlReceiver,
     host: Host,
+    queue: MetadQueue,
+    /// Decides when the report to metad and the published state are rebuilt.
+    reports: Pacer,
+    capacity: HostCapacity,
+    /// The cluster's level, as of the last desired state.
+    level: Level,
     leftovers: Leftovers,
     /// The volumes of `leftovers`, until the first desired state arrives.
     unchecked: Option<Vec<VolumeId>>,
@@ -54,8 +67,8 @@ pub(crate) struct Control {
     /// The device number of each volume, which is kept across reboots.
     numbers: DeviceNumbers,
     number_writer: NumberWriter,
-    answers: mpsc::Sender<(VolumeId, VolumeEvent)>,
-    answers_in: mpsc::Receiver<(VolumeId, VolumeEvent)>,
+    answers: mpsc::Sender<Answer>,
+    answers_in: mpsc::Receiver<Answer>,
     /// The last desired state from metad.
     desired: Vec<DesiredAttachment>,
     /// Volumes that are being detached although they are wanted, so that their device is recreated.
@@ -106,12 +119,16 @@ impl Control {
         Ok(Self {
             security: Security::new(reactors.credentials().clone()),
             client,
+            capacity: config.capacity(),
             config,
             identity,
             reactors,
             from_reactors,
             unchecked: Some(leftover),
             host,
+            queue: MetadQueue::default(),
+            reports: Pacer::default(),
+            level: Level::FIRST,
             leftovers,
             started: Instant::now(),
             resilvers: ResilverLog::default(),
@@ -144,32 +161,27 @@ impl Control {
         let mut recreate_requests = self.serve_local_socket(cluster)?;
         let reporter = self.client.reporter(Reporter::Host(id));
         // The first report must already list the leftovers.
-        self.report(&reporter);
+        self.report(&reporter, self.host.reports());
         let client = self.client.clone();
         if client.identity().is_some() {
             // The certificate must be in use before the first attach.
             let certificate = self.security.next_certificate(&client).await;
             self.step(id, certificate).await;
         }
-        let watch = client.watch_attachments(id, 0);
+        let watch = next_desired(&client, id, 0, 0);
         tokio::pin!(watch);
         while !self.is_exiting {
-            let due = self.host.next_due();
+            let (due, report_due) = (self.host.next_due(), self.reports.next_due());
             let event = tokio::select! {
                 event = self.security.next_certificate(&client) => Some(event),
                 update = &mut watch => {
                     let update = update.context("metad ended the watch")?;
-                    watch.set(client.watch_attachments(id, update.index));
-                    self.reactors.set_level(update.level);
-                    let usable = self.config.usable_reactors(update.level, update.host_count, update.volumes.len());
-                    self.host.use_reactors(usable);
-                    self.step(id, Event::Policy(update.policy)).await;
-                    self.step(id, Event::Lineage(lineage_of(update.index))).await;
-                    self.desired = update.volumes;
-                    self.keep_used_leftovers().await?;
-                    self.readiness.borrow_mut().on_desired(&self.desired);
-                    self.reactors.set_wanted(&wanted_of(&self.desired)).await;
-                    Some(self.desired_event())
+                    let index = update.index;
+                    self.on_desired(id, update).await?;
+                    // Each batch changes the desired state, and each desired state covers all volumes.
+                    let volumes = if self.queue.is_busy() { self.desired.len() } else { 0 };
+                    watch.set(next_desired(&client, id, index, pacing::pause_ns(volumes)));
+                    None
                 }
                 Some(volume) = recreate_requests.recv() => {
                     self.recreating.insert(volume);
@@ -179,8 +191,12 @@ impl Control {
                     Some(message) => self.on_message(message),
                     None => return Ok(()),
                 },
-                Some((volume, event)) = self.answers_in.recv() => Some(Event::Volume(volume, event)),
+                Some(answer) = self.answers_in.recv() => {
+                    self.on_answer(id, answer).await;
+                    None
+                }
                 () = sleep_until(self.started, due) => Some(Event::Due),
+                () = sleep_until(self.started, report_due) => None,
                 _ = &mut stop, if !stop.is_terminated() => {
                     self.readiness.borrow_mut().on_stop();
                     Some(Event::Stop)
@@ -189,13 +205,86 @@ impl Control {
             if let Some(event) = event {
                 self.step(id, event).await;
             }
-            if self.forget_recreated() {
-                self.step(id, self.desired_event()).await;
+            self.reports.request(self.now());
+            if self.reports.is_due(self.now()) {
+                self.report_and_publish(id, &reporter).await;
             }
-            self.report(&reporter);
-            self.publish();
+            self.send_batches(id);
         }
         Ok(())
+    }
+
+    fn now(&self) -> Moment {
+        moment_of(self.started.elapsed())
+    }
+
+    async fn on_desired(&mut self, id: HostId, update: HostDesiredState) -> Result<()> {
+        let (level, volumes) = (update.level, update.volumes.len());
+        self.level = level;
+        self.reactors.set_level(level);
+        let usable = self
+            .config
+            .usable_reactors(level, update.host_count, volumes);
+        self.host.use_reactors(usable);
+        self.host.limit_volumes(self.config.volume_limit(level));
+        self.step(id, Event::Policy(update.policy)).await;
+        self.step(id, Event::Lineage(lineage_of(update.index)))
+            .await;
+        self.desired = update.volumes;
+        self.keep_used_leftovers().await?;
+        self.readiness.borrow_mut().on_desired(&self.desired);
+        self.reactors.set_wanted(&wanted_of(&self.desired)).await;
+        self.step(id, self.desired_event()).await;
+        Ok(())
+    }
+
+    async fn on_answer(&mut self, id: HostId, answer: Answer) {
+        match answer {
+            Answer::Volume(volume, event) => self.step(id, Event::Volume(volume, event)).await,
+            Answer::Attaches(events) => {
+                for (volume, event) in events {
+                    self.queue.on_attach_ended(volume);
+                    self.step(id, Event::Volume(volume, event)).await;
+                }
+            }
+            Answer::Memberships(answers) => {
+                for answer in answers {
+                    self.queue.on_change_ended(self.now(), &answer);
+                    // A reactor ignores the answer for an earlier attachment.
+                    if let Some(reactor) = self.host.reactor_of(answer.volume) {
+                        self.reactors.send(reactor, ToReactor::Metad(answer)).await;
+                    }
+                }
+            }
+        }
+    }
+
+    fn send_batches(&mut self, id: HostId) {
+        if let Some(requests) = self.queue.next_changes() {
+            let call = metad_calls::change_memberships(self.client.clone(), self.level, requests);
+            self.spawn(async move { Answer::Memberships(call.await) });
+        }
+        if let Some(volumes) = self.queue.next_attaches() {
+            let call = metad_calls::attach(self.client.clone(), self.level, id, volumes);
+            self.spawn(async move { Answer::Attaches(call.await) });
+        }
+    }
+
+    /// Does the work that covers all volumes, apart from that for a new desired state.
+    async fn report_and_publish(&mut self, id: HostId, reporter: &ReportHandle) {
+        let mut volumes = self.host.reports();
+        if self.forget_recreated(&volumes) {
+            self.step(id, self.desired_event()).await;
+            volumes = self.host.reports();
+        }
+        let next_check = self.queue.mark_stalled(self.now(), &mut volumes);
+        let count = volumes.len();
+        self.publish(&volumes);
+        self.report(reporter, volumes);
+        self.reports.on_pass(self.now(), count);
+        if let Some(at) = next_check {
+            self.reports.request(at);
+        }
     }
 
     /// Names the leftovers that may be in use to the host. The search of `/proc` would delay the takeover of a wanted
@@ -237,7 +326,7 @@ impl Control {
         self.published.send_modify(|published| {
             published.name.clone_from(&self.config.name);
             published.cluster = cluster;
-            published.devices_max = devices_max(&self.config.ublk.settings());
+            published.devices_max = self.capacity.ublk_devices;
         });
         let (recreate_requests, receiver) = mpsc::channel(RECREATE_REQUESTS_MAX);
         let server = HostServer {
@@ -262,20 +351,18 @@ impl Control {
     }
 
     /// Lets volumes be attached again once their old device is gone. Returns true if there were any.
-    fn forget_recreated(&mut self) -> bool {
-        if self.recreating.is_empty() {
-            return false;
-        }
+    fn forget_recreated(&mut self, held: &[VolumeReport]) -> bool {
         let before = self.recreating.len();
-        let held = self.host.reports();
-        let is_held = |volume: &VolumeId| held.iter().any(|r| r.volume == *volume);
-        self.recreating.retain(is_held);
+        if before > 0 {
+            let held: BTreeSet<VolumeId> = held.iter().map(|report| report.volume).collect();
+            self.recreating.retain(|volume| held.contains(volume));
+        }
         self.recreating.len() < before
     }
 
     /// Publishes the state of the volumes to other programs on this host, if it has changed.
-    fn publish(&self) {
-        let volumes = held_volumes(&self.host, &self.desired);
+    fn publish(&self, reports: &[VolumeReport]) {
+        let volumes = host::held_volumes(&self.host, &self.desired, reports);
         self.published.send_if_modified(|published| {
             let changed = published.volumes != volumes || published.version == 0;
             if changed {
@@ -329,7 +416,8 @@ impl Control {
             }
         }
         self.note_numbers(&event);
-        let now = moment_of(self.started.elapsed());
+        self.queue.observe(&event);
+        let now = self.now();
         let mut effects = Vec::new();
         self.host.step(now, event, &mut effects);
         for effect in effects {
@@ -339,7 +427,7 @@ impl Control {
 
     async fn carry_out(&mut self, host: HostId, effect: Effect) {
         match effect {
-            Effect::RequestAttach(volume) => self.request_attach(host, volume),
+            Effect::RequestAttach(volume) => self.queue.request_attach(volume),
             Effect::Reclaim {
                 volume,
                 epoch,
@@ -434,16 +522,6 @@ impl Control {
         }
     }
 
-    fn request_attach(&self, id: HostId, volume: VolumeId) {
-        let client = self.client.clone();
-        self.answer(volume, async move {
-            match client.attach(volume, id).await {
-                Ok(grant) => VolumeEvent::Granted(Box::new(grant)),
-                Err(error) => metad_calls::not_granted(&error),
-            }
-        });
-    }
-
     /// Reports the detach of a volume to metad.
     fn release(&mut self, volume: VolumeId, epoch: Epoch) {
         let (client, report) = (self.client.clone(), self.guess_reports.remove(&volume));
@@ -451,7 +529,7 @@ impl Control {
             if let Some(report) = report {
                 report.await.expect("only a replaced report is aborted");
             }
-            report_detach(&client, volume, epoch).await;
+            metad_calls::report_detach(&client, volume, epoch).await;
             VolumeEvent::Released
         });
     }
@@ -469,11 +547,14 @@ impl Control {
 
     /// Spawns a task whose result is an event for the host's state machine.
     fn answer(&self, volume: VolumeId, task: impl Future<Output = VolumeEvent> + 'static) {
+        self.spawn(async move { Answer::Volume(volume, task.await) });
+    }
+
+    fn spawn(&self, task: impl Future<Output = Answer> + 'static) {
         let answers = self.answers.clone();
         tokio::task::spawn_local(async move {
-            let event = task.await;
             // The receiver is gone only when the program exits.
-            drop(answers.send((volume, event)).await);
+            drop(answers.send(task.await).await);
         });
     }
 
@@ -490,7 +571,7 @@ impl Control {
                 return Some(Event::Volume(volume, event));
             }
             Notice::Rates(rates) => return Some(Event::Rates(rates)),
-            Notice::Membership(request) => self.ask_for_membership(request),
+            Notice::Membership(request) => self.queue.request_change(self.now(), request),
             Notice::Snapshot(report) => {
                 let client = self.client.clone();
                 tokio::task::spawn_local(async move { client.record_snapshot(report).await });
@@ -526,30 +607,13 @@ impl Control {
         None
     }
 
-    /// Sends a request for a new in-sync set to metad, and passes the answer back to the volume's reactor. If the
-    /// volume is detached in the meantime, the reactor ignores the answer.
-    fn ask_for_membership(&self, ask: MembershipRequest) {
-        let reactor = self.host.reactor_of(ask.volume);
-        let (client, reactors) = (self.client.clone(), self.reactors.clone());
-        tokio::task::spawn_local(async move {
-            let answer = client.change_membership(&ask).await;
-            if let Err(error) = &answer {
-                tracing::warn!(%error, "metad did not change the in-sync set");
-            }
-            if let Some(reactor) = reactor {
-                let answer = MetadAnswer::of(ask, answer.ok());
-                reactors.send(reactor, ToReactor::Metad(answer)).await;
-            }
-        });
-    }
-
-    fn report(&self, reporter: &ReportHandle) {
-        let volumes = self.host.reports();
+    fn report(&self, reporter: &ReportHandle, volumes: Vec<VolumeReport>) {
         self.readiness.borrow_mut().on_reports(&volumes);
         reporter.update(ReportContents {
             volumes,
             resilvers: self.resilvers.reports(),
             slow_replicas: self.host.slow_replicas(),
+            capacity: self.capacity,
             ..ReportContents::default()
         });
     }
@@ -563,31 +627,17 @@ fn wanted_of(desired: &[DesiredAttachment]) -> BTreeSet<VolumeId> {
         .collect()
 }
 
-/// Returns the volumes that are attached, being attached or detached, or still awaited.
-fn held_volumes(host: &Host, desired: &[DesiredAttachment]) -> Vec<HeldVolume> {
-    let waited_for = desired.iter().map(|d| VolumeReport {
-        volume: d.volume,
-        health: VolumeHealth::Attaching,
-        device: String::new(),
-        note: String::new(),
-        full_stores: [].into(),
-        rates: None,
-        standby: d.is_standby(),
-        clients: Vec::new(),
-    });
-    let reports = waited_for.chain(host.reports());
-    let reports: BTreeMap<VolumeId, VolumeReport> = reports.map(|r| (r.volume, r)).collect();
-    let held = reports.into_values().map(|mut report| {
-        report.rates = None; // they would wake every watcher in each report interval
-        let desired = desired.iter().find(|d| d.volume == report.volume);
-        HeldVolume {
-            epoch: host.attached(report.volume).unwrap_or_default(),
-            wanted: host.stays_attached(report.volume),
-            content: desired.map(|d| d.content).unwrap_or_default(),
-            report,
-        }
-    });
-    held.collect()
+/// Returns the first desired state that is newer than `after`, but not before the end of a pause.
+async fn next_desired(
+    client: &MetadClient,
+    id: HostId,
+    after: u64,
+    pause_ns: u64,
+) -> Result<HostDesiredState, MetadError> {
+    if pause_ns > 0 {
+        tokio::time::sleep(Duration::from_nanos(pause_ns)).await;
+    }
+    client.watch_attachments(id, after).await
 }
 
 /// Converts the time since the start into a time of the state machine's clock.
@@ -655,17 +705,5 @@ fn log(volume: VolumeId, event: &VolumeEvent) {
         | VolumeEvent::NotGrown(_)
         | VolumeEvent::Failed(_)
         | VolumeEvent::Status { .. } => {}
-    }
-}
-
-async fn report_detach(client: &MetadClient, volume: VolumeId, epoch: Epoch) {
-    loop {
-        match client.detach(volume, epoch).await {
-            Err(error @ MetadError::Unreachable { .. }) => {
-                tracing::warn!(%volume, %error, "cannot report the detach to metad yet");
-            }
-            Err(error) => return tracing::warn!(%volume, %error, "detach not recorded"),
-            Ok(ours) => return tracing::info!(%volume, ours, "detached"),
-        }
     }
 }

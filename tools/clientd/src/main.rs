@@ -80,6 +80,9 @@ fn serve(config: ClientdConfig) -> Result<()> {
         DirLock::acquire(&config.data_dir)?,
         DirLock::acquire(runtime_dir).context("runtime_dir")?,
     ];
+    if let Err(error) = clientd_front_ends::raise_open_files_limit() {
+        tracing::warn!(%error, "cannot raise the limit on open files; each device and NBD connection needs one");
+    }
     let policy = prepare_front_ends(&config)?;
     let identity = Identity::load_or_create(&config.data_dir)?;
     let name = Name {

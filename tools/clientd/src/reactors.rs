@@ -23,6 +23,8 @@ use volume::VolumesConfig;
 /// A reactor's ops in addition to those for device requests. Each server needs a few on two connections, and a cluster
 /// has up to 1024 servers.
 const OTHER_OPS_MAX: u32 = 8 * 1024;
+/// A reactor's sockets and files in addition to a device and an NBD connection for each volume.
+const OTHER_HANDLES_MAX: u32 = 4096;
 
 /// The settings and the shared state from which each reactor is built.
 #[derive(Clone)]
@@ -86,7 +88,9 @@ impl ReactorSetup {
         let mut driver = AnyDriver::new(
             config.io.to_reactor(),
             UringConfig {
-                ops_max: clientd_front_ends::OPS_MAX + OTHER_OPS_MAX,
+                ops_max: clientd_front_ends::ops_max(config.ublk_refusal().is_none())
+                    + OTHER_OPS_MAX,
+                handles_max: OTHER_HANDLES_MAX + 2 * config.volumes_max(),
                 spin_us: config.spin_us,
                 zero_copy_sends: config.zero_copy_sends,
                 arena: config.arena.to_reactor(),
@@ -103,6 +107,9 @@ impl ReactorSetup {
         let front_ends = FrontEnds::new(&mut driver, self.front_ends.clone(), listeners)?;
         let mut attached = AttachedVolumes::new(volumes, config.volume.options(), front_ends);
         attached.report_rates_every(config.report_interval_ms);
+        attached
+            .volumes_mut()
+            .reserve_copy_buffers(config.volumes_max())?;
         let control = ControlSender::new(self.to_control.clone());
         let app = Clientd::new(mailbox.clone(), control, attached);
         Ok(Reactor {

@@ -90,11 +90,15 @@ pub(crate) struct NbdDevices {
 }
 
 impl NbdDevices {
-    pub(crate) fn new(io: &mut dyn Driver, registry: Registry) -> Result<Self, SetupError> {
+    pub(crate) fn new(
+        io: &mut dyn Driver,
+        registry: Registry,
+        volumes_max: u32,
+    ) -> Result<Self, SetupError> {
         Ok(Self {
             registry,
-            server: Server::new(OWNER_NBD_DEVICE_IO),
-            devices_max: Server::connections_max(io.arena()),
+            server: Server::for_exports(OWNER_NBD_DEVICE_IO, volumes_max)?,
+            devices_max: volumes_max as usize + nbd::limits::ARENA_CONNECTIONS_MAX,
             reserved: BTreeMap::new(),
             table: Table::default(),
             jobs: Jobs::new(io.doorbell(JOBS_TOKEN)?),
@@ -243,7 +247,7 @@ impl FrontEnd for NbdDevices {
         let volume = device.volume;
         if self.reserved.len() + self.table.disks.len() >= self.devices_max {
             return Err(format!(
-                "each reactor of this host serves at most {} NBD devices; detach a volume, or raise reactors in \
+                "each reactor of this host serves at most {} NBD devices; detach a volume, or raise volumes_max in \
                  clientd.toml",
                 self.devices_max
             ));
@@ -288,6 +292,7 @@ impl FrontEnd for NbdDevices {
         size_blocks: u64,
     ) -> Result<(), String> {
         let reserved = self.reserved.remove(&volume).expect("it was reserved");
+        self.registry.on_open(volume);
         let Reserved {
             identifier,
             description,

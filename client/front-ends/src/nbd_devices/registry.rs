@@ -10,7 +10,9 @@ use crate::udev::Udev;
 use host::DeviceDescription;
 use nbd::kernel::{Device, Error};
 use shardmap::units::{Epoch, VolumeId};
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard};
 use uuid::Uuid;
 
 #[derive(Clone, Debug)]
@@ -19,6 +21,9 @@ pub(crate) struct Registry {
     prefix: String,
     pub(crate) takeover: TakeoverStore,
     pub(super) udev: Udev,
+    /// The numbers of the devices of an earlier clientd, for the volumes that this process has not opened yet. Without
+    /// them, the takeover of each volume would examine all devices. Clones share them.
+    inherited: Arc<Mutex<BTreeMap<VolumeId, Vec<u32>>>>,
 }
 
 impl Registry {
@@ -29,7 +34,30 @@ impl Registry {
             prefix: format!("ublkstor:{host}:"),
             takeover: TakeoverStore::new(&dir),
             udev: Udev::new(runtime_dir),
+            inherited: Arc::default(),
         })
+    }
+
+    fn inherited(&self) -> MutexGuard<'_, BTreeMap<VolumeId, Vec<u32>>> {
+        self.inherited.lock().expect("a panic aborts the process")
+    }
+
+    /// Records the devices of an earlier clientd. Call it before this process creates one.
+    pub(crate) fn find_inherited(&self) -> Result<(), Error> {
+        for device in Device::list()? {
+            if let Some((volume, _)) = self.parse(&device) {
+                self.inherited()
+                    .entry(volume)
+                    .or_default()
+                    .push(device.number);
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes that the volume may get a device with another number from now on.
+    pub(super) fn on_open(&self, volume: VolumeId) {
+        self.inherited().remove(&volume);
     }
 
     pub(super) fn identifier(&self, volume: VolumeId, epoch: Epoch) -> String {
@@ -53,7 +81,16 @@ impl Registry {
     }
 
     pub(crate) fn devices_of(&self, volume: VolumeId) -> Result<Vec<Device>, Error> {
-        let mut devices = Device::list()?;
+        let inherited = self.inherited().get(&volume).cloned();
+        let mut devices = match inherited {
+            Some(numbers) => {
+                let found = numbers
+                    .into_iter()
+                    .filter_map(|n| Device::find(n).transpose());
+                found.collect::<Result<_, _>>()?
+            }
+            None => Device::list()?,
+        };
         devices.retain(|device| self.parse(device).is_some_and(|(of, _)| of == volume));
         Ok(devices)
     }

@@ -153,8 +153,9 @@ impl NbdFrontEnd {
         shared: NbdShared,
         level: ClusterLevel,
         listeners: Option<Listeners>,
+        volumes_max: u32,
     ) -> Result<Self, Error> {
-        let mut server = Server::new(OWNER_NBD);
+        let mut server = Server::for_exports(OWNER_NBD, volumes_max)?;
         server.share_exports(io, shared.exports)?;
         if let Some(listeners) = listeners {
             listeners.accept_on(io, &mut server)?;

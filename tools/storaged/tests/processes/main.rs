@@ -19,6 +19,7 @@ mod test {
     mod held_slices;
     mod interface;
     mod many_slices;
+    mod many_volumes;
     mod metad_restore;
     mod offline_resilver;
     mod pools;
