@@ -186,8 +186,8 @@ impl Volumes {
         self.record_commands = true;
     }
 
-    /// Reserves the copy buffers of this many volumes outside the reactor's arena. Such a buffer takes memory only once a
-    /// copy has found the arena exhausted. Call it before the first attach.
+    /// Reserves the copy buffers of this many volumes outside the reactor's arena. Such a buffer takes memory only once
+    /// a copy has found the arena exhausted. Call it before the first attach.
     pub fn reserve_copy_buffers(&mut self, volumes: u32) -> Result<(), SetupError> {
         self.copy_reserve = Some(Arena::on_demand(&ArenaConfig::of([0, 0, volumes]))?);
         Ok(())
