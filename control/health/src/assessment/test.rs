@@ -170,7 +170,7 @@ fn a_volume_is_unavailable_while_its_online_host_reports_a_full_store() {
         (Some(Cause::OutOfSpace), Health::Unavailable, 3)
     );
     v.holder_liveness = Offline;
-    assert_eq!(cause(&v), None);
+    assert_eq!(cause(&v), Some(Cause::HostSilent));
 }
 
 #[test]
