@@ -27,8 +27,8 @@ use uuid::Uuid;
 use volume::VolumeEvent;
 
 /// Returns the maximum number of operations that the front ends have in flight on one reactor. Any reactor may have all
-/// devices of the host. It has one NBD server for exports and one for devices. A request of a ublk device needs up to two
-/// operations: a command, and the copy of a piece of any request.
+/// devices of the host. It has one NBD server for exports and one for devices. A request of a ublk device needs up to
+/// two operations: a command, and the copy of a piece of any request.
 pub const fn ops_max(uses_ublk: bool) -> u32 {
     let ublk_requests = if uses_ublk { UBLK_REQUESTS_MAX } else { 0 };
     2 * ublk_requests + 2 * nbd::limits::OPS_MAX

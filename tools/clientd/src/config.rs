@@ -56,8 +56,8 @@ pub(crate) struct ClientdConfig {
     /// chooses one for every four cores, but at most 4, and uses fewer in a cluster of more than 8 hosts.
     #[serde(default = "reactors_default")]
     pub(crate) reactors: ReactorCount,
-    /// The maximum number of attached volumes and views, 1 to 4000. metad refuses a further attach. Default: 1000, or the
-    /// number of reactors times one less than `arena.slots_128k` if that is more.
+    /// The maximum number of attached volumes and views, 1 to 4000. metad refuses a further attach. Default: 1000, or
+    /// the number of reactors times one less than `arena.slots_128k` if that is more.
     #[serde(default)]
     pub(crate) volumes_max: Option<u32>,
     /// `"uring"`, or `"poll"` for a [host without io_uring](../install.md#hosts-without-io_uring), which is slower and

@@ -1,8 +1,8 @@
 //! Queues a host's attach requests and membership changes, and forms batches of them (ADR 0089).
 //!
-//! A failover or a start makes every volume ask at once. Each of the two kinds has one batch in flight, and the requests
-//! that arrive meanwhile form the next ones. A volume has at most one request of each kind waiting, and a repetition of
-//! the request in flight is dropped.
+//! A failover or a start makes every volume ask at once. Each of the two kinds has one batch in flight, and the
+//! requests that arrive meanwhile form the next ones. A volume has at most one request of each kind waiting, and a
+//! repetition of the request in flight is dropped.
 
 use super::event::{Event, VolumeEvent};
 use control_api::{BATCH_COMMANDS_MAX, VolumeHealth, VolumeReport};

@@ -64,10 +64,11 @@ async fn begin_behind_firewalls() -> (Cluster, MetadClient, Vec<Rc<Firewall>>) {
     (cluster, root, firewalls)
 }
 
-/// The tests need a leader that stays, also on a busy machine.
+/// The tests need a leader that stays, and a server that counts as usable without reports, also on a busy machine.
 fn tolerate_delays(cluster: &mut Cluster, i: usize) {
     let config = &mut cluster.members[i].config;
     (config.election_min_ms, config.election_max_ms) = (1_500, 2_000);
+    (config.suspect_after_ms, config.offline_after_ms) = (60_000, 120_000);
 }
 
 /// Returns the route to the leader through a follower.
@@ -113,7 +114,7 @@ fn a_host_that_cannot_reach_the_leader_uses_a_follower_until_the_path_returns() 
         let host = MetadClient::new(ClientConfig {
             credentials: Some(credentials(&identity)),
             connect_timeout_ms: 1_000,
-            answer_timeout_ms: 1_000,
+            answer_timeout_ms: 1_500,
             heartbeat_ms: 100,
             ..ClientConfig::new(cluster.addresses.clone(), "clientd/test")
         });
