@@ -559,6 +559,12 @@ impl Buf {
         self.0.bytes()
     }
 
+    /// Returns the size of the slot that the window keeps in use.
+    #[inline]
+    pub fn slot_bytes(&self) -> u32 {
+        SLOT_BYTES[self.0.arena.class_of(self.0.slot)]
+    }
+
     /// Returns the CRC32C of the bytes. Clones share the result, so a payload for several replicas is read only once.
     pub fn crc32c(&self) -> u32 {
         let (start, len_bytes) = (self.0.start, self.0.len_bytes);
