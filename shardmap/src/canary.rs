@@ -225,6 +225,8 @@ mechanisms! {
     SwitchoverPartialWrite = "switchover-partial-write";
     /// Hazard: the next holder resumes a resilver beyond a write that the target has missed. Model: `FPointLowered`.
     LowerResumePoint = "resume-point";
+    /// Hazard: a member that lost its cache is trusted without receiving the retained writes again. Model: `FResend`.
+    Resend = "resend";
 }
 
 #[cfg(not(debug_assertions))]
