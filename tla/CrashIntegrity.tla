@@ -251,7 +251,7 @@ Told(s, z) == LET list == UNION {rep[t].unflushed \cup rep[t].missed : t \in z.s
 Open(s) ==
   LET r        == rep[s]
       lost     == IF r.crashed THEN r.unflushed ELSE {}
-      suspect  == s \in isr /\ (r.suspect \/ lost # {})
+      suspect  == s \in isr /\ (r.suspect \/ lost \cap r.current # {})
       doubtful == IF r.crashed /\ st[s].unchecked /\ FUnsettled THEN r.current ELSE {}
       trusted  == s \in isr /\ ~suspect
   IN /\ ~r.open

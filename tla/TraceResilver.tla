@@ -101,12 +101,13 @@ ReopenOfOthers(s) ==
   /\ UNCHANGED <<d, w, cp, rs, g>>
 
 \* The block was unflushed but settled, so the store has kept it and the client does not copy it (rule P3).
+\* The store is suspect only if it has lost other blocks.
 ReopenSettled(s) ==
   /\ cl.up /\ s \in Seated \ se /\ cl.inc[s] \notin {0, d[s].inc} /\ cl.unf[s] # {}
   /\ d[s].blank \/ Reads(Cont(d[s].v[B])) = Reads(Cont(cl.cur[B]))
   /\ se' = se \cup {s}
   /\ cl' = [cl EXCEPT !.inc[s] = d[s].inc, !.unf[s] = {}, !.wit = IF s \in cl.bits THEN @ \ {s} ELSE @,
-                      !.sus = IF s \in Counts THEN @ \cup {s} ELSE @]
+                      !.sus = IF s \in Counts /\ (d[s].blank \/ Ev.sus) THEN @ \cup {s} ELSE @]
   /\ UNCHANGED <<d, w, cp, rs, g>>
 
 Nothing == UNCHANGED vars

@@ -251,8 +251,16 @@ Resilvers(e) ==
           /\ cl[e].rs.ph = "copying" /\ Reads(m[x.s].v) = Reads(x.v) /\ Deliver(x)
      \/ Is("F") /\ cl[e].rs.t = S /\ RsFlush(e)
 
+\* The block was unflushed but settled, so the restarted store has kept it and is not suspect (rule L2).
+WasSettled ==
+  /\ Is("opens") /\ Alive(E) /\ S \in cl[E].unf \ cl[E].on /\ cl[E].inc[S] # d[S].inc
+  /\ Reads(m[S].v) \in {Reads(cl[E].cur)} \cup IF cl[E].w = None THEN {} ELSE {Reads(cl[E].w.v)}
+  /\ cl' = [cl EXCEPT ![E].unf = @ \ {S}]
+  /\ UNCHANGED <<md, bk, d, m, net, g>>
+
 Silent ==
   \/ Ahead
+  \/ WasSettled
   \/ \E e \in Epochs : Serves(e) \/ Resilvers(e)
   \/ (Ev.a \in {"W", "WF"} \/ (Is("F") /\ (Others => Covers))) /\ Resend(E, S)
   \/ /\ Ev.a \in {"break", "drop", "learn", "gone", "release"} /\ Later({"W", "WF", "F"}, E)
