@@ -166,6 +166,9 @@ pub struct VolumeOptions {
     pub stable_period_ms: u64,
     /// How much of the volume may keep its write-intent bits, in bytes. Beyond this, bits are cleared early.
     pub write_intent_bytes_max: u64,
+    /// How much unflushed data is retained, in bytes, to be sent again to a store that loses its cache. With zero, the
+    /// device fails if every replica of a shard does so.
+    pub resend_bytes_max: u64,
 }
 
 impl Default for VolumeOptions {
@@ -183,6 +186,7 @@ impl Default for VolumeOptions {
             resilver_share_percent: crate::limits::RESILVER_SHARE_PERCENT_DEFAULT,
             stable_period_ms: 45_000,
             write_intent_bytes_max: crate::limits::WRITE_INTENT_BYTES_DEFAULT,
+            resend_bytes_max: 0,
         }
     }
 }
@@ -254,8 +258,8 @@ pub enum RejectReason {
 #[derive(Debug)]
 pub enum HostBuffer {
     Read(BufMut),
-    /// The buffer of a write. Clones of it may still be in flight to a replica that was removed. A write that has failed
-    /// while it waited for space has none.
+    /// The buffer of a write. Clones of it may be retained until a flush, or still be in flight to a replica that was
+    /// removed. A write that has failed while it waited for space has none.
     Write(Buf),
     /// The result of a successful request for changed blocks.
     Changes(PresentBlocks),
@@ -470,6 +474,11 @@ pub struct VolumeCounters {
     pub reads_repeated: u64,
     pub degrades: u64,
     pub resilvered_bytes: u64,
+    /// How often a store that had lost its cache was sent the unflushed writes again, and the size of those writes.
+    pub resends: u64,
+    pub resent_bytes: u64,
+    /// The unflushed data that is retained now. Unlike the other counters, it also falls.
+    pub retained_bytes: u64,
     pub metad_requests: u64,
     /// Commands to stores other than reads, writes and flushes.
     pub admin_commands: u64,

@@ -73,6 +73,16 @@ pub const GUESS_WAIT_MS: u64 = 60_000;
 
 /// The interval between Settles. It is a little longer than a store takes to journal its checksums by itself.
 pub const SETTLE_PERIOD_MS: u64 = 1_000;
+/// The default for how much unflushed data a host retains for one volume. The share of the arena may be smaller.
+pub const RESEND_BYTES_DEFAULT: u64 = 32 << 20;
+/// The maximum number of retained writes of a volume, apart from those that wait. It bounds discards, which have no data.
+pub const RETAINED_WRITES_MAX: usize = 16_384;
+/// A write that stays retained for this long is flushed. Stores flush their disks about as often by themselves.
+pub const RETAIN_MS: u64 = 1_000;
+/// The maximum number of retained writes in flight to one store. It leaves most of a connection to other volumes.
+pub const RESENDS_MAX: u32 = 32;
+/// How often a member may fail a resend before its data counts as lost. With the backoff, that takes about half a minute.
+pub const RESEND_FAILURES_MAX: u32 = 10;
 /// The maximum number of concurrent read repairs. Each holds a lock and an arena slot, and a disk that fails every read
 /// must not use up the slots.
 pub const REPAIRS_MAX: usize = 4;

@@ -142,7 +142,7 @@ impl Replicator {
         }
         self.phase = Phase::Serving;
         if self.attach.is_takeover {
-            self.inherit_unflushed(&regions);
+            self.inherit_unflushed(&regions, step);
         }
         step.trace(TraceEvent::Establish {
             regions: blocks.regions().count() as u64,
@@ -159,14 +159,17 @@ impl Replicator {
 
     /// Records the marked regions as unflushed on every member. They contain all writes that the previous client
     /// acknowledged but did not flush. A member that restarts from now on may lose those writes, and the host's next
-    /// flush must cover them.
-    fn inherit_unflushed(&mut self, regions: &RegionSet) {
+    /// flush must cover them. This client cannot resend them, so it flushes them at once if it retains its own.
+    fn inherit_unflushed(&mut self, regions: &RegionSet, step: &mut Step) {
         for region in regions.iter() {
             let replicas = self.layout.replica_set_of_region(region);
             for at in replicas.and(self.membership.isr()).iter() {
                 let size_blocks = self.layout.map().size_blocks;
                 self.replicas[at].flushes.inherit(region, size_blocks);
             }
+        }
+        if self.retains_writes() && !regions.is_empty() {
+            self.flush_retained(step);
         }
     }
 

@@ -37,6 +37,8 @@ pub struct Config {
     pub stable_period_ms: u64,
     /// How much of the volume may keep its write-intent bits. Beyond this, bits are cleared early.
     pub write_intent_bytes_max: u64,
+    /// How much unflushed data is retained, to be sent again to a member that loses its cache. Zero retains nothing.
+    pub resend_bytes_max: u64,
     /// How long a pending snapshot waits for its in-flight writes before it assumes that they need an out-of-sync
     /// store, and allows a resilver (rule N8).
     pub snapshot_stuck_ms: u64,
@@ -66,6 +68,7 @@ impl Default for Config {
             resilver_share_percent: crate::limits::RESILVER_SHARE_PERCENT_DEFAULT,
             stable_period_ms: 45_000,
             write_intent_bytes_max: WRITE_INTENT_BYTES_DEFAULT,
+            resend_bytes_max: 0,
             snapshot_stuck_ms: 2_000,
             snapshot_hold_ms: 3_000,
             seed: 1,

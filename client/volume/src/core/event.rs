@@ -78,6 +78,13 @@ pub enum Payload {
     /// A copy buffer. The shell allocates it for the read and keeps it until [`Effect::DropCopy`]. A write sends the
     /// part that holds its range.
     Copy(CopyId),
+    /// A part of a buffer that [`Effect::Retain`] has retained.
+    Retained {
+        /// The number of such effects before that one.
+        buffer: u64,
+        /// The offset from the start of the buffer, in blocks.
+        first_block: u32,
+    },
     /// A temporary buffer for a read whose data is not needed. If none is free, the read ends in [`Fault::NoSpace`].
     Discard,
 }
@@ -199,6 +206,8 @@ pub enum Timer {
     Reconcile,
     /// Settle the recent writes.
     Settle,
+    /// Flush the writes that have been retained for a whole period.
+    Retained,
     /// Asks the stores that have changed for their open IDs.
     History,
     /// Check whether write-intent bits can be cleared.
@@ -321,6 +330,16 @@ pub enum Effect {
     },
     /// The copy buffer is not needed any more.
     DropCopy(CopyId),
+    /// Keep the data of this write beyond its completion, as the next [`Payload::Retained`].
+    Retain {
+        op: OpId,
+        /// The write completes only when its buffer is released.
+        waits: bool,
+    },
+    /// The retained buffers with lower numbers are not needed any more.
+    ReleaseRetained {
+        before: u64,
+    },
     /// Ask metad to record a new in-sync set. The answer is [`Event::Metad`].
     AskMetad {
         request: RequestId,
@@ -428,7 +447,8 @@ pub enum FailReason {
     #[error("a newer attachment holds the volume, or metad has ended this one")]
     Fenced,
     #[error(
-        "every in-sync store of a shard has lost writes: it restarted before a flush, or its disk was reverted"
+        "every in-sync store of a shard has lost writes that this host cannot send again: it restarted before a flush, or \
+         its disk was reverted"
     )]
     DataLost,
     #[error("the membership in metad changed unexpectedly during this attachment")]
@@ -491,6 +511,16 @@ pub enum TraceEvent {
         /// The incarnation that acknowledged the writes.
         was: Incarnation,
         now: Incarnation,
+    },
+    /// A member that lost its cache has received the unflushed writes again.
+    Resent {
+        store: ReplicaId,
+        blocks: u64,
+    },
+    /// A member has failed one of those writes.
+    ResendFailed {
+        store: ReplicaId,
+        fault: Fault,
     },
     /// The client asked metad for a smaller in-sync set. Model: `Propose`.
     Propose {

@@ -3,6 +3,7 @@
 //!
 //! The numbered rules are in `docs/internals/replication-io.md`.
 
+use super::retained_writes::LogPosition;
 use super::{
     Command, FlushFor, HostFault, Members, Position, Purpose, Replicator, Step, TraceEvent,
 };
@@ -119,6 +120,11 @@ impl ReplicaFlushes {
         std::mem::take(&mut self.completed)
     }
 
+    /// Records lost blocks as unflushed again, because they are resent before the next flush.
+    pub(super) fn restore(&mut self, blocks: &BlockSet) {
+        self.completed.merge(blocks);
+    }
+
     /// Forgets all flush requests that wait for this store.
     pub(super) fn forget_waiters(&mut self) {
         (self.running, self.forced) = (false, false);
@@ -132,6 +138,8 @@ struct FlushRequest {
     purpose: FlushFor,
     needs: Members,
     forced: bool,
+    /// The end of the retained writes that the flush makes durable on every store.
+    releases: LogPosition,
 }
 
 /// All outstanding flush requests.
@@ -202,6 +210,10 @@ impl Replicator {
             purpose,
             needs,
             forced,
+            releases: match over.covers(self.write_set()) {
+                true => self.retained.end(),
+                false => LogPosition::default(),
+            },
         };
         self.flushes.requests.insert(id, request);
         needs.iter().for_each(|at| self.advance_flush(at, step));
@@ -284,12 +296,14 @@ impl Replicator {
             return;
         }
         self.flushes.requests.remove(&id);
+        self.retained.release(request.releases, step);
         match request.purpose {
             FlushFor::Host(op) => {
                 step.complete(op, Ok(()));
                 self.after_host_request(step);
             }
             FlushFor::Sync(number) => step.trace(TraceEvent::Synced(number)),
+            FlushFor::Retained => self.on_retained_flushed(step),
             FlushFor::Reconcile => self.reconcile.on_flushed(step),
             FlushFor::Resilver => self.on_resilver_flushed(step),
             FlushFor::Marks => self.on_clearing_flushed(step),

@@ -32,7 +32,8 @@ enum Stage {
     Held,
     /// Holds its lock. Its commands are sent as soon as the stores are usable.
     Running,
-    /// Every store has answered. The request waits until the members are stamped.
+    /// Every store has answered. The request waits until the members are stamped, and at a limit of the retained writes
+    /// for a flush.
     Finished,
 }
 
@@ -62,6 +63,8 @@ struct Piece {
     finished: bool,
     /// The piece has failed on every required member, or on one that cannot be removed.
     has_failed: bool,
+    /// Some store needs a flush to make the write durable.
+    is_volatile: bool,
 }
 
 /// A read, write, discard or write-zeroes of the host.
@@ -75,6 +78,8 @@ struct Request {
     /// The order in which requests got their locks. Zero until this request has its lock.
     start_no: u64,
     fault: Option<HostFault>,
+    /// The write is acknowledged when the retained writes before this number are released.
+    awaits_release: u64,
     /// The generation of the request's writes: the head at the time when it got its lock.
     generation: Generation,
     /// For an allocation query: the allocated blocks that the stores have reported so far.
@@ -235,6 +240,19 @@ impl HostIo {
         }
     }
 
+    /// Lets a restarted store retry the running writes that it has failed. Below the in-sync minimum they would otherwise
+    /// keep it unchecked, while the resilver that they wait for needs it to heal a block (rule P2).
+    pub(super) fn forget_failures(&mut self, at: Position) {
+        let requests = self.requests.values_mut();
+        let running = requests.filter(|r| !r.is_read() && r.stage == Stage::Running);
+        for piece in running
+            .flat_map(|r| &mut r.pieces)
+            .filter(|p| !p.full.has(at))
+        {
+            piece.failed.remove(at);
+        }
+    }
+
     /// Discards a store's answers to all writes, including those that only wait for a stamp.
     pub(super) fn forget_completed(&mut self, at: Position) {
         let writes = self.requests.values_mut().filter(|r| !r.is_read());
@@ -309,6 +327,7 @@ impl Replicator {
             pieces: self.pieces_of(op, range),
             start_no: 0,
             fault: None,
+            awaits_release: 0,
             generation: self.snapshots.tag(),
             found: BlockSet::new(),
         };
@@ -334,6 +353,7 @@ impl Replicator {
             repeats: 0,
             finished: false,
             has_failed: false,
+            is_volatile: false,
         };
         pieces.enumerate().map(piece).collect()
     }
@@ -512,22 +532,40 @@ impl Replicator {
             request.fail_with_refused_piece();
         }
         if request.pieces.iter().all(|p| p.finished) {
-            request.stage = Stage::Finished;
-            let is_written = !request.is_read() && !request.pieces.iter().any(|p| p.has_failed);
-            if is_written && self.snapshots.draining().is_none() {
-                self.reconcile.on_overwritten(request.range, step);
-            }
-            for piece in request.failed() {
-                self.on_failed(&piece, generation, step);
-            }
-            self.try_ack(id, step);
+            self.finish_request(id, step);
+        }
+    }
+
+    /// Handles a request whose pieces all have a result.
+    fn finish_request(&mut self, id: OpId, step: &mut Step) {
+        let retains = self.retains_writes();
+        let request = self.host.requests.get_mut(&id).expect("just seen");
+        request.stage = Stage::Finished;
+        let (is_write, generation) = (!request.is_read(), request.generation);
+        if is_write && retains {
+            let write = (id, request.what, generation);
+            let (pieces, bytes_max) = (request.written(), self.config.resend_bytes_max);
+            request.awaits_release = self.retained.retain(write, pieces, bytes_max, step);
+        }
+        let is_written = is_write && !request.pieces.iter().any(|p| p.has_failed);
+        if is_written && self.snapshots.draining().is_none() {
+            self.reconcile.on_overwritten(request.range, step);
+        }
+        for piece in request.failed() {
+            self.on_failed(&piece, generation, step);
+        }
+        self.try_ack(id, step);
+        if is_write && retains {
+            self.limit_retained(step);
         }
     }
 
     /// Completes a request to the host. A write waits until every member is stamped with the current membership.
     fn try_ack(&mut self, id: OpId, step: &mut Step) {
         let request = &self.host.requests[&id];
-        if !request.is_read() && !self.membership.is_stamped() {
+        let may_ack =
+            || self.membership.is_stamped() && self.retained.is_released(request.awaits_release);
+        if !request.is_read() && !may_ack() {
             return;
         }
         let mut request = self.host.requests.remove(&id).expect("just seen");
@@ -577,6 +615,7 @@ impl Replicator {
             step.complete(*op, Err(HostFault::Failed));
         }
         self.flushes.fail_all(step);
+        self.retained.release(self.retained.end(), step);
         self.planned_stop.fail_all(step);
         self.copies.drop_all(step);
         let all = self.layout.occupied().iter();

@@ -349,6 +349,7 @@ impl Replicator {
     /// flapping.
     fn exclude(&mut self, at: Position, step: &mut Step) {
         let reason = self.replicas[at].eviction();
+        self.replicas[at].cancel_resend();
         self.keep_as_crash_peer(at);
         self.close_slice(at, step);
         self.leave_write_set(at, step);

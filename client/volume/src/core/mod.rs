@@ -42,6 +42,7 @@ mod repair;
 mod replica_slots;
 mod replicas;
 mod replicator;
+mod retained_writes;
 mod settle;
 mod snapshots;
 mod space_queue;
@@ -58,6 +59,7 @@ pub use event::{
     RequestId, Resilvered, SliceStatus, Stamp, StoreState, Timer, TraceEvent, Verdict,
 };
 pub use membership::Intent;
+pub use retained_writes::BufferPressure;
 pub use slice::members::{self, MEMBERS_MAX, Members, Position};
 pub use space_queue::SpaceQueue;
 pub use step::Outbox;
@@ -91,6 +93,8 @@ pub struct Replicator {
     /// Orders overlapping host requests and copies.
     lock: range_lock::RangeLock,
     flushes: flush::Flushes,
+    /// The completed writes that are not known to be durable.
+    retained: retained_writes::RetainedWrites,
     /// The head, the snapshots, and the snapshot in progress.
     snapshots: snapshots::Snapshots,
     /// Which regions have write-intent bits, and when these are cleared.

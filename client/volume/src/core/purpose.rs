@@ -14,6 +14,8 @@ pub(super) enum Purpose {
     ReadProbe,
     HostRead(PieceId),
     HostWrite(PieceId),
+    /// Repeats a retained write on a member that has lost its cache.
+    Resend,
     Flush,
     CopyRead(CopyId, CopyFor),
     CopyWrite(CopyId, CopyFor),
@@ -104,6 +106,8 @@ pub(super) enum FlushFor {
     Host(OpId),
     Reconcile,
     Sync(u64),
+    /// Releases the retained writes.
+    Retained,
     Resilver,
     Marks,
     Snapshot,
@@ -133,6 +137,7 @@ impl Purpose {
             | Self::StampProbe
             | Self::ReadProbe
             | Self::HostRead(_)
+            | Self::Resend
             | Self::CopyRead(..)
             | Self::CopyWrite(..)
             | Self::Inspect(_)

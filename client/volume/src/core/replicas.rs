@@ -6,6 +6,7 @@ mod full_members;
 mod late_reads;
 mod probation;
 mod read;
+mod resend;
 mod s3_slices;
 mod sessions;
 mod slow_members;
@@ -41,7 +42,7 @@ use std::ops::{Index, IndexMut};
 ///
 /// ```text
 /// Closed --OpenSlice sent--> Opening --SliceState sent--> Learning --[ReadHistory]----[ReadGenerations]--
-///    ^                             --[Set- or ReadUnflushed]----[ReadMarks]--> Open
+///    ^                             --[Set- or ReadUnflushed]----[ReadMarks | resends]--> Open
 ///    |__________ path lost, session refused or closed, from anywhere ______________|
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,6 +54,7 @@ enum Session {
     Generations,
     Unflushed,
     Marks,
+    Resending,
     Open,
 }
 
@@ -132,6 +134,8 @@ pub(super) struct Replica {
     inherited: bool,
     eviction: Option<Eviction>,
     pub(super) flushes: ReplicaFlushes,
+    /// Set while the store is a member that lacks retained writes.
+    resending: Option<resend::Resending>,
     pub(super) missed: Missed,
     /// Set while the store is a crash peer because this client has removed it.
     pub(super) former_member: Option<FormerMember>,

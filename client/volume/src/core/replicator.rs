@@ -8,7 +8,7 @@ use super::{
     Answer, CatchUpStep, CommandId, Config, CopyFor, Event, Fault, Grant, Members, Outbox, Phase,
     Position, PresentBlocks, Purpose, Replicator, ResilverStep, SessionStep, Step, StoreState,
     Timer, TraceEvent, attach, detach, flush, host_io, layout, membership, planned_stop, repair,
-    replica_slots, snapshots, write_intent,
+    replica_slots, retained_writes, snapshots, write_intent,
 };
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
@@ -63,6 +63,7 @@ impl Replicator {
             host: host_io::HostIo::default(),
             lock: RangeLock::default(),
             flushes: flush::Flushes::default(),
+            retained: retained_writes::RetainedWrites::default(),
             snapshots: snapshots::Snapshots::new(grant.generations),
             marks: write_intent::Marks::new(&config),
             copies: repair::Copies::default(),
@@ -156,6 +157,7 @@ impl Replicator {
             Timer::Metad => self.on_metad_timer(step),
             Timer::Stable => self.on_marks_timer(step),
             Timer::Settle => self.on_settle_timer(step),
+            Timer::Retained => self.on_retained_timer(step),
             Timer::History => self.on_history_timer(step),
             Timer::Slow => self.on_slow_timer(step),
             Timer::LateReads => self.on_late_reads_timer(step),
@@ -301,6 +303,7 @@ impl Replicator {
             }
             (Purpose::HostWrite(piece), Answer::Done) => self.on_write_done(piece, at, false, step),
             (Purpose::Flush, Answer::Done) => self.on_flushed(at, step),
+            (Purpose::Resend, Answer::Done) => self.on_resent(at, step),
             (Purpose::CopyRead(copy, _), Answer::Copied { zero_blocks }) => {
                 self.on_copy_read(copy, zero_blocks, step);
             }
@@ -470,6 +473,7 @@ impl Replicator {
         match purpose {
             Purpose::HostRead(piece) => self.on_read_fault(piece, at, fault, step),
             Purpose::HostWrite(piece) => self.on_write_fault(piece, at, fault, step),
+            Purpose::Resend => self.on_resend_fault(at, fault, step),
             Purpose::CopyRead(copy, _) => self.on_copy_unreadable(copy, at, fault, step),
             Purpose::CopyWrite(copy, CopyFor::Repair) => self.repair_refused(copy, at, fault, step),
             Purpose::CopyWrite(copy, CopyFor::Reconcile) if fault == Fault::NoSpace => {

@@ -11,7 +11,7 @@ use crate::core::{
 };
 use nvmf::initiator::{Failure, InitiatorEvent, Reply, Request};
 use reactor::{Driver, Token};
-use shardmap::units::{BLOCK_BYTES, Moment, Nsid};
+use shardmap::units::{BLOCK_BYTES, Moment, Nsid, VolumeId};
 use shardmap::zeroes::is_zero;
 use slice::wire::Opener;
 
@@ -29,11 +29,15 @@ impl Volumes {
             if let Event::PathUp(at) = event {
                 self.announce_if_local(slot, slot_gen, at);
             }
+            let retention = self.retention;
             let Some(entry) = self.entry(slot, slot_gen) else {
                 continue;
             };
             let was_resilvering = entry.core.is_resilvering();
-            entry.core.step(Moment(io.now_ns()), event, &mut out);
+            let pressure = retention.pressure_on(&entry.retained);
+            entry
+                .core
+                .step(Moment(io.now_ns()), event, pressure, &mut out);
             if entry.core.is_resilvering() != was_resilvering {
                 self.announce_resilvers();
             }
@@ -72,6 +76,10 @@ impl Volumes {
             Effect::Complete { op, result } => self.on_request_ended(io, slot, op, result),
             Effect::Found { op, found } => entry.found(op, found),
             Effect::DropCopy(copy) => entry.drop_copy(copy),
+            Effect::Retain { op, waits } => entry.retain(op, waits, &mut self.retention),
+            Effect::ReleaseRetained { before } => {
+                entry.retained.release(before, &mut self.retention)
+            }
             Effect::Arm { timer, at } => self.arm(io, slot, timer, at),
             Effect::Trace(what) => self.on_trace(slot, what, Moment(io.now_ns())),
             Effect::AskMetad { .. }
@@ -123,34 +131,10 @@ impl Volumes {
                     "dropping this store after it failed a command; if this repeats, check its server's log");
             }
         }
-        if let TraceEvent::Lost {
-            lba, generation, ..
-        } = what
-        {
-            let offset = lba.0 * u64::from(BLOCK_BYTES);
-            tracing::error!(%volume, offset, %generation,
-                "no replica can read this block, so it was recorded as lost; overwrite it or restore it from a backup");
-        }
-        if let TraceEvent::LeftUndecided {
-            lba,
-            blocks,
-            generation,
-        } = what
-        {
-            let offset = lba.0 * u64::from(BLOCK_BYTES);
-            tracing::error!(%volume, offset, blocks, %generation,
-                "no replica can read these blocks or record them as lost, so the replicas may differ in them; \
-                overwrite them or restore them from a backup");
-        }
-        if let TraceEvent::AwaitsStore { store, left_ms } = what {
-            let seconds = left_ms.div_ceil(1000);
-            tracing::warn!(%volume, %store,
-                "the volume waits up to {seconds} s for this offline store to verify blocks after a crash; \
-                start its server, or the unverified blocks are used and reported as guesses");
-        }
-        if let TraceEvent::Full { store } = what {
-            tracing::warn!(%volume, %store,
-                "this store is full, so writes that need space wait or fail; see `ubsctl volume explain`");
+        log_for_operator(volume, what);
+        if let TraceEvent::Resent { blocks, .. } = what {
+            entry.counters.resends += 1;
+            entry.counters.resent_bytes += blocks * u64::from(BLOCK_BYTES);
         }
         if let TraceEvent::Propose { .. } = what {
             entry.counters.degrades += 1;
@@ -188,6 +172,7 @@ impl Volumes {
                     Some(call.buffer.lend(*first_block, blocks))
                 }
                 Payload::Discard => io.arena().take_unreserved(blocks * BLOCK_BYTES),
+                Payload::Retained { .. } => unreachable!("retained data is only written"),
                 Payload::Copy(copy) => {
                     entry.copies.insert(*copy, CopyBuffer::Waiting);
                     let read = (*copy, *range, *generation);
@@ -459,7 +444,7 @@ impl Volumes {
             .filter(|s| s.slot_gen == slot_gen)?;
         let entry = slot.entry.as_mut()?;
         match into {
-            Payload::Discard => None,
+            Payload::Discard | Payload::Retained { .. } => None,
             Payload::Host { op, first_block } => {
                 let call = entry
                     .calls
@@ -488,5 +473,43 @@ impl Volumes {
                 Some(Ok(Answer::Copied { zero_blocks }))
             }
         }
+    }
+}
+
+/// Logs the transitions on which an operator may have to act.
+fn log_for_operator(volume: VolumeId, what: TraceEvent) {
+    if let TraceEvent::Lost {
+        lba, generation, ..
+    } = what
+    {
+        let offset = lba.0 * u64::from(BLOCK_BYTES);
+        tracing::error!(%volume, offset, %generation,
+            "no replica can read this block, so it was recorded as lost; overwrite it or restore it from a backup");
+    }
+    if let TraceEvent::LeftUndecided {
+        lba,
+        blocks,
+        generation,
+    } = what
+    {
+        let offset = lba.0 * u64::from(BLOCK_BYTES);
+        tracing::error!(%volume, offset, blocks, %generation,
+            "no replica can read these blocks or record them as lost, so the replicas may differ in them; \
+            overwrite them or restore them from a backup");
+    }
+    if let TraceEvent::AwaitsStore { store, left_ms } = what {
+        let seconds = left_ms.div_ceil(1000);
+        tracing::warn!(%volume, %store,
+            "the volume waits up to {seconds} s for this offline store to verify blocks after a crash; \
+            start its server, or the unverified blocks are used and reported as guesses");
+    }
+    if let TraceEvent::Full { store } = what {
+        tracing::warn!(%volume, %store,
+            "this store is full, so writes that need space wait or fail; see `ubsctl volume explain`");
+    }
+    if let TraceEvent::ResendFailed { store, fault } = what {
+        tracing::warn!(%volume, %store, ?fault,
+            "this store has lost unflushed writes and does not accept them again, so IO waits unless another replica \
+            has them; free space on the store if it is full, and otherwise check its server's log");
     }
 }

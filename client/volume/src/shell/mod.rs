@@ -16,6 +16,7 @@ mod local_stores;
 mod nvme_requests;
 mod open_ids;
 mod paths;
+mod retained_buffers;
 mod security;
 mod stopping_servers;
 mod switchover;
@@ -26,7 +27,7 @@ mod waiting_writes;
 
 use crate::api::{
     AttachGrant, HostOp, HostRequest, MetadAnswer, MetadVerdict, RejectReason, Rejected, SlicePath,
-    StoreStatus, ViewGrant, VolumeEvent, VolumeStatus,
+    StoreStatus, ViewGrant, VolumeCounters, VolumeEvent, VolumeStatus,
 };
 use crate::core::latency::Latencies;
 use crate::core::renewal::Renewal;
@@ -38,6 +39,7 @@ use crate::limits::{FULL_GRACE_MS, HOST_OPS_MAX};
 use associations::{KeptPaths, Link, Path, Server};
 use nvmf::initiator::{self, AssociationId, Initiator, InitiatorEvent};
 use reactor::{Completion, Done, Driver, Op, TimerId, Token};
+use retained_buffers::RetentionPool;
 use security::Replacement;
 use shardmap::generations::VolumeGenerations;
 use shardmap::map::VolumeMap;
@@ -120,6 +122,7 @@ pub struct Volumes {
     waiting_copies: VecDeque<(u32, u32, CommandId, Position, CopyRead)>,
     /// The slots of the volumes that may have writes waiting for space.
     short_of_space: BTreeSet<u32>,
+    retention: RetentionPool,
     events: Vec<VolumeEvent>,
     from_initiator: Vec<InitiatorEvent>,
     /// The reads to cancel at the end of this reactor iteration, each with its volume's slot and slot generation.
@@ -162,6 +165,7 @@ impl Volumes {
             outbox: Outbox::default(),
             waiting_copies: VecDeque::new(),
             short_of_space: BTreeSet::new(),
+            retention: RetentionPool::default(),
             events: Vec::new(),
             from_initiator: Vec::new(),
             late_reads: BTreeSet::new(),
@@ -309,6 +313,7 @@ impl Volumes {
             resilver_share_percent: options.resilver_share_percent,
             stable_period_ms: options.stable_period_ms,
             write_intent_bytes_max: options.write_intent_bytes_max,
+            resend_bytes_max: options.resend_bytes_max,
             seed: self.config.seed ^ grant.epoch.0,
             record_commands: self.record_commands,
             ..Config::default()
@@ -602,6 +607,7 @@ impl Volumes {
     /// one.
     pub fn on_iteration_end(&mut self, io: &mut dyn Driver, out: &mut Vec<VolumeEvent>) {
         self.cancel_late_reads(io);
+        self.retention.resize(io.arena());
         self.acknowledge_stops(io);
         self.start_waiting_copies(io);
         self.retry_waiting_writes(io);
@@ -653,7 +659,10 @@ impl Volumes {
             leaving_stores: core.leaving_stores().count(),
             waiting_writes: entry.space_queue.len(),
             stores: stores.collect(),
-            counters: entry.counters,
+            counters: VolumeCounters {
+                retained_bytes: core.retained_bytes(),
+                ..entry.counters
+            },
         })
     }
 
@@ -708,6 +717,9 @@ impl Volumes {
         assert!(entry.timers.remove(&timer).is_some());
         if timer == Timer::SpaceRetry {
             return self.on_retry_timer(io, token.index);
+        }
+        if timer == Timer::Retained {
+            entry.retained.shrink_if_empty();
         }
         self.step(io, token.index, Event::Timer(timer));
     }
@@ -782,6 +794,7 @@ fn timer_value(timer: Timer) -> u64 {
         Timer::Reconcile => 14,
         Timer::Settle => 15,
         Timer::History => 24,
+        Timer::Retained => 25,
         Timer::Space => 16,
         Timer::SpaceRetry => 17,
         Timer::Release => 18,
@@ -807,6 +820,7 @@ fn timer_of(value: u64) -> Timer {
         14 => Timer::Reconcile,
         15 => Timer::Settle,
         24 => Timer::History,
+        25 => Timer::Retained,
         16 => Timer::Space,
         17 => Timer::SpaceRetry,
         18 => Timer::Release,

@@ -297,6 +297,7 @@ impl Volumes {
         let entry = table_slot.entry.take().expect("just seen");
         table_slot.slot_gen = table_slot.slot_gen.wrapping_add(1);
         self.by_id.remove(&entry.volume);
+        self.retention.forget(&entry.retained);
         entry.timers.values().for_each(|timer| io.disarm(*timer));
         for pending in self
             .commands

@@ -5,6 +5,7 @@ mod address_changes;
 mod cluster;
 mod fairness;
 mod pauses;
+mod retained_buffers;
 mod scale;
 mod security;
 mod switchover;

@@ -4,11 +4,13 @@
 use super::associations::Path;
 use super::failed_commands::FailedCommands;
 use super::open_ids::OpenIds;
+use super::retained_buffers::{RetainedBuffers, RetentionPool};
 use crate::api::{AttachGrant, HostBuffer, HostRequest, ViewGrant, VolumeCounters, VolumeEvent};
 use crate::core::latency::Latencies;
 use crate::core::{
-    AttachFault, CopyId, Effect, Event, HostFault, HostOpKind, MEMBERS_MAX, Members, OpId, Outbox,
-    Payload, Position, PresentBlocks, Replicator, RequestId, SpaceQueue, Timer, View,
+    AttachFault, BufferPressure, CopyId, Effect, Event, HostFault, HostOpKind, MEMBERS_MAX,
+    Members, OpId, Outbox, Payload, Position, PresentBlocks, Replicator, RequestId, SpaceQueue,
+    Timer, View,
 };
 use reactor::{Buf, BufMut, TimerId};
 use shardmap::generations::{SnapshotReport, SnapshotStep};
@@ -145,9 +147,18 @@ impl Core {
         matches!(self, Self::Volume(core) if core.is_resilvering())
     }
 
-    pub(super) fn step(&mut self, now: Moment, event: Event, out: &mut Outbox) {
+    pub(super) fn step(
+        &mut self,
+        now: Moment,
+        event: Event,
+        pressure: BufferPressure,
+        out: &mut Outbox,
+    ) {
         match self {
-            Self::Volume(core) => core.step(now, event, out),
+            Self::Volume(core) => {
+                core.set_buffer_pressure(pressure);
+                core.step(now, event, out);
+            }
             Self::View(core) => core.step(now, event, out),
         }
     }
@@ -191,6 +202,7 @@ pub(super) struct VolumeState {
     pub(super) unassigned: Vec<SliceSlot>,
     pub(super) calls: IdMap<OpId, Call>,
     pub(super) space_queue: SpaceQueue,
+    pub(super) retained: RetainedBuffers,
     pub(super) copies: BTreeMap<CopyId, CopyBuffer>,
     pub(super) timers: BTreeMap<Timer, TimerId>,
     pub(super) counters: VolumeCounters,
@@ -260,6 +272,7 @@ impl VolumeState {
             unassigned: Vec::new(),
             calls: IdMap::default(),
             space_queue: SpaceQueue::default(),
+            retained: RetainedBuffers::default(),
             copies: BTreeMap::new(),
             timers: BTreeMap::new(),
             counters: VolumeCounters::default(),
@@ -399,6 +412,14 @@ impl VolumeState {
         }
     }
 
+    /// Retains the data of a write that is about to complete.
+    pub(super) fn retain(&mut self, op: OpId, waits: bool, pool: &mut RetentionPool) {
+        let CallBuffer::Write(data) = &self.calls[&op].buffer else {
+            unreachable!("a write has data")
+        };
+        self.retained.retain(data.clone(), waits, pool);
+    }
+
     /// Returns the immutable data of a write. Every replica gets a clone of the same buffer.
     pub(super) fn write_data(&self, from: &Payload, range: BlockRange) -> Buf {
         let blocks = range.blocks().0;
@@ -408,6 +429,13 @@ impl VolumeState {
                 let CallBuffer::Write(data) = &self.calls[op].buffer else {
                     unreachable!("a write has data")
                 };
+                data.slice(first_block * BLOCK_BYTES, blocks * BLOCK_BYTES)
+            }
+            Payload::Retained {
+                buffer,
+                first_block,
+            } => {
+                let data = self.retained.get(*buffer);
                 data.slice(first_block * BLOCK_BYTES, blocks * BLOCK_BYTES)
             }
             Payload::Copy(copy) => {
@@ -519,6 +547,8 @@ impl VolumeState {
             | Effect::Complete { .. }
             | Effect::Found { .. }
             | Effect::DropCopy(_)
+            | Effect::Retain { .. }
+            | Effect::ReleaseRetained { .. }
             | Effect::Arm { .. }
             | Effect::Trace(_) => unreachable!("handled by the shell"),
         }

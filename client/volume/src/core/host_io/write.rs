@@ -7,6 +7,7 @@ use super::{Piece, Request, Stage};
 use crate::core::layout::Layout;
 use crate::core::membership::Membership;
 use crate::core::replicas::Replicas;
+use crate::core::retained_writes::WrittenPiece;
 use crate::core::{
     Command, Fault, HostFault, HostOpKind, Members, PieceId, Position, Purpose, Replicator, Step,
 };
@@ -24,6 +25,17 @@ impl Request {
             self.fault.get_or_insert(HostFault::Medium);
         }
         failed
+    }
+
+    /// Iterates over the pieces that have succeeded. The host can read them even if another piece has failed.
+    pub(super) fn written(&self) -> impl Iterator<Item = WrittenPiece> {
+        let pieces = self.pieces.iter().filter(|p| !p.has_failed);
+        pieces.map(|piece| WrittenPiece {
+            range: piece.range,
+            first_block: u32::try_from(piece.range.start().0 - self.range.start().0)
+                .expect("inside it"),
+            is_durable: !piece.is_volatile || self.is_durable(),
+        })
     }
 
     /// Fails the pieces that wait for something else once one has failed for lack of space. They would keep the lock of
@@ -183,6 +195,7 @@ impl Replicator {
         };
         piece.sent.remove(at);
         piece.done.insert(at);
+        piece.is_volatile |= !reported_durable;
         let range = piece.range;
         let request = &self.host.requests[&id.op];
         let (running, durable) = (request.stage == Stage::Running, request.is_durable());

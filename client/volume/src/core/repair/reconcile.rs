@@ -273,8 +273,12 @@ impl Replicator {
         }
         if !self.reconcile.flushed {
             if !std::mem::replace(&mut self.reconcile.flushing, true) {
-                let members = self.membership.ack_set();
-                self.start_flush(FlushFor::Reconcile, members, true, step);
+                // This also releases the retained writes, which must not undo the result of a vote (rule L4).
+                let over = match self.retains_writes() {
+                    true => self.write_set(),
+                    false => self.membership.ack_set(),
+                };
+                self.start_flush(FlushFor::Reconcile, over, true, step);
             }
             return;
         }

@@ -125,36 +125,14 @@ impl Replicator {
         incarnation: Incarnation,
         step: &mut Step,
     ) {
-        let in_sync = self.membership.may_be_member(at);
         let replica = &mut self.replicas[at];
         assert_eq!(replica.session, Session::Opening);
         replica.awaits_first_offload = false;
+        replica.session = Session::Learning;
         let was = replica.incarnation.replace(incarnation);
         if was != Some(incarnation) {
-            replica.unsettled.on_restart();
-            replica.history.on_restart();
-            let mut lost = replica.flushes.take_lost();
-            let lost_some = replica.inherited || !lost.is_empty();
-            let suspected = in_sync && enabled(Mechanism::Incarnation);
-            if suspected && lost_some {
-                replica.mark_suspect();
-                step.trace(TraceEvent::Suspect {
-                    store: replica.store,
-                    was: was.unwrap_or_default(),
-                    now: incarnation,
-                });
-            }
-            if replica.status.tracks_blocks && !replica.flushes.has_inherited() {
-                lost.intersect(&replica.unsettled.at_restart); // settled writes are durable (rule P2)
-            }
-            if suspected || !in_sync && enabled(Mechanism::RecopyLostWrites) {
-                replica.missed.on_cache_lost(&lost);
-            }
-            if let Some(former) = &mut replica.former_member {
-                former.on_cache_lost(&lost);
-            }
+            self.on_store_restarted(at, was.unwrap_or_default(), step);
         }
-        replica.session = Session::Learning;
         self.ask_session(at, SessionStep::Status, Command::SliceState, step);
     }
 
@@ -173,6 +151,11 @@ impl Replicator {
         if (1..self.layout.map().size_blocks).contains(&status.size_blocks) {
             // The slice missed a growth that a restored metad learned from the other slices. Its storaged will grow it.
             return self.fail_store(at, step);
+        }
+        if status.tracks_blocks && !replica.status.tracks_blocks {
+            // No Settle has covered what the store received before its upgrade.
+            let unflushed = replica.flushes.unflushed();
+            replica.unsettled.current.merge(&unflushed);
         }
         replica.status = status;
         if !self.membership.may_be_member(at) && replica.waits_for_offload(step.now) {
@@ -219,12 +202,12 @@ impl Replicator {
         self.exchange_unflushed(at, step);
     }
 
-    /// Reads the write-intent bits of a possible member during the attach. Otherwise the session is ready.
+    /// Reads the write-intent bits of a possible member during the attach. Later sessions may need a resend instead.
     pub(super) fn learn_marks(&mut self, at: Position, step: &mut Step) {
         let wanted = self.phase == Phase::Attaching && self.membership.may_be_member(at);
         let replica = &mut self.replicas[at];
         if !wanted || replica.status.mark_count == 0 {
-            return self.session_ready(at, step);
+            return self.resend_lost_writes(at, step);
         }
         replica.session = Session::Marks;
         let from = RegionIndex(0);
@@ -276,7 +259,7 @@ impl Replicator {
         }
     }
 
-    fn session_ready(&mut self, at: Position, step: &mut Step) {
+    pub(super) fn session_ready(&mut self, at: Position, step: &mut Step) {
         let replica = &mut self.replicas[at];
         replica.session = Session::Open;
         if replica.eviction != Some(Eviction::Diverged) {

@@ -38,6 +38,8 @@ pub(super) struct Cluster {
     values: Vec<u64>,
     results: BTreeMap<OpId, Result<(), HostFault>>,
     copies: BTreeMap<(CopyId, u64), u64>,
+    /// The value of each retained buffer.
+    retained: Vec<u64>,
     rng: Rng,
 }
 
@@ -61,6 +63,7 @@ impl Cluster {
             values: Vec::new(),
             results: BTreeMap::new(),
             copies: BTreeMap::new(),
+            retained: Vec::new(),
             rng: Rng::new(1),
         };
         cluster.attach();
@@ -92,6 +95,7 @@ impl Cluster {
         self.metad.epoch.0 += 1;
         self.client = Script::with(self.config, self.metad.clone());
         self.metad.equal = None;
+        self.retained.clear();
         self.step(Event::Start);
         if !self.client.machine.is_serving() {
             self.pass_ms(self.config.attach_wait_ms);
@@ -264,6 +268,10 @@ impl Cluster {
                 return Some(self.perform(command, to.index(), what));
             }
             Effect::Complete { op, result } => assert!(self.results.insert(op, result).is_none()),
+            Effect::Retain { op, .. } => {
+                let value = *self.value_mut(op);
+                self.retained.push(value);
+            }
             Effect::AskMetad { request, seq, isr } => {
                 assert_eq!(seq, self.metad.seq);
                 let seq = MembershipSeq(seq.0 + 1);
@@ -299,6 +307,11 @@ impl Cluster {
                 from: Payload::Host { op, .. },
                 ..
             } => vec![*self.value_mut(op); range.blocks().0 as usize],
+            Command::Write {
+                range,
+                from: Payload::Retained { buffer, .. },
+                ..
+            } => vec![self.retained[usize::try_from(buffer).unwrap()]; range.blocks().0 as usize],
             _ => Vec::new(),
         };
         let message = Message { what, data };

@@ -31,6 +31,7 @@ mod read_repair;
 mod recovery;
 mod repair_cost;
 mod replica_moves;
+mod resends;
 mod resilvering;
 mod resume_point;
 mod s3_reads;

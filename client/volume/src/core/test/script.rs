@@ -483,7 +483,9 @@ impl ScriptedStore {
     pub(super) fn reply(&self, what: &Command) -> Answer {
         match what {
             Command::Read { into, .. } => match into {
-                crate::core::Payload::Host { .. } | crate::core::Payload::Discard => Answer::Done,
+                crate::core::Payload::Host { .. }
+                | crate::core::Payload::Retained { .. }
+                | crate::core::Payload::Discard => Answer::Done,
                 crate::core::Payload::Copy(_) => Answer::Copied { zero_blocks: 0 },
             },
             Command::ReadGenerations => Answer::Generations(self.generations.clone()),

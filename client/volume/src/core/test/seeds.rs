@@ -35,6 +35,7 @@ fn plan(seed: u64) -> Plan {
         settles: false,
         upgrade: seed % 11 >= 8,
         switchovers: false,
+        resend_bytes_max: 0,
     }
 }
 
@@ -139,6 +140,23 @@ fn plan_with_switchovers(seed: u64) -> Plan {
     }
 }
 
+/// Returns a plan in which the client retains its writes. With the smaller limits, most writes wait for a flush.
+fn plan_with_resends(seed: u64) -> Plan {
+    let plans = [
+        plan,
+        plan_with_corruption,
+        plan_with_snapshots,
+        plan_with_moves,
+        plan_with_s3_replica,
+        plan_with_switchovers,
+        plan_with_slow_stores,
+    ];
+    Plan {
+        resend_bytes_max: [1 << 20, 1 << 20, 64 << 10, 4 << 10][(seed / 17 % 4) as usize],
+        ..plans[(seed / 5 % 7) as usize](seed)
+    }
+}
+
 /// Runs one simulation, and prints its log if `logging` is set.
 fn run(plan: Plan, logging: bool) -> Result<Coverage, String> {
     let mut world = World::new(plan);
@@ -155,6 +173,8 @@ fn add(into: &mut Coverage, coverage: Coverage) {
     into.attaches += coverage.attaches;
     into.degrades += coverage.degrades;
     into.suspects += coverage.suspects;
+    into.resends += coverage.resends;
+    into.failed_resends += coverage.failed_resends;
     into.resilvers += coverage.resilvers;
     into.dropped_resilvers += coverage.dropped_resilvers;
     into.resumed_resilvers += coverage.resumed_resilvers;
@@ -245,6 +265,21 @@ fn no_seed_breaks_a_snapshot() {
     assert!(
         count < 300 || rare.iter().all(|n| *n > 0),
         "a path was never taken: {all:?}"
+    );
+}
+
+#[test]
+fn no_seed_fails_a_device_that_retains_its_writes() {
+    let (count, all) = run_all("no_seed_fails_a_device_that_retains", plan_with_resends);
+    let rare = [
+        all.resends,
+        all.failed_resends,
+        all.complete_snapshots,
+        all.takeovers,
+    ];
+    assert!(
+        count < 300 || rare.iter().all(|n| *n > 10),
+        "a path was hardly taken: {all:?}"
     );
 }
 

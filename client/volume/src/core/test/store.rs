@@ -245,6 +245,11 @@ impl FakeStore {
         self.stop();
     }
 
+    /// Discards the unflushed writes, so that the next crash keeps none.
+    pub(super) fn drop_cache(&mut self) {
+        self.volatile.clear();
+    }
+
     /// Stops the store cleanly, which flushes everything and keeps the incarnation.
     pub(super) fn clean_stop(&mut self) {
         self.flush();
@@ -362,9 +367,9 @@ impl FakeStore {
                 }
                 data = self.read(*range, *generation)?;
                 match into {
-                    crate::core::Payload::Host { .. } | crate::core::Payload::Discard => {
-                        Answer::Done
-                    }
+                    crate::core::Payload::Host { .. }
+                    | crate::core::Payload::Retained { .. }
+                    | crate::core::Payload::Discard => Answer::Done,
                     crate::core::Payload::Copy(_) => Answer::Copied {
                         zero_blocks: data
                             .iter()

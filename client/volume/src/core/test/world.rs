@@ -82,6 +82,8 @@ pub(super) struct Plan {
     pub(super) upgrade: bool,
     /// Clients release the volume, and the application continues with the next one.
     pub(super) switchovers: bool,
+    /// How much unflushed data the client retains. If that is not zero, all stores also lose their power together.
+    pub(super) resend_bytes_max: u64,
 }
 
 #[derive(Debug)]
@@ -103,6 +105,11 @@ struct Client {
     calls: BTreeMap<OpId, HostCall>,
     /// The values that each copy has read, by block.
     copies: BTreeMap<CopyId, BTreeMap<u64, u64>>,
+    /// The values of each retained buffer, and how many of these buffers are released.
+    retained: Vec<Vec<u64>>,
+    released: u64,
+    /// The client has taken over from another one, and has not completed a flush of the host since.
+    has_inherited: bool,
     timers: BTreeMap<Timer, u64>,
     attached: bool,
     /// The host issues no more requests to this client.
@@ -203,6 +210,8 @@ pub(super) struct Coverage {
     pub(super) attaches: u64,
     pub(super) degrades: u64,
     pub(super) suspects: u64,
+    pub(super) resends: u64,
+    pub(super) failed_resends: u64,
     pub(super) resilvers: u64,
     pub(super) dropped_resilvers: u64,
     pub(super) resumed_resilvers: u64,

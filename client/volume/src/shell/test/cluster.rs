@@ -325,6 +325,8 @@ impl App for ClientApp {
 /// One client, and a metad that grants every request. Every volume has three stores: either on three servers that all
 /// volumes share, or on three disks of its own in a single server.
 pub(super) struct Cluster {
+    /// The option of the next attachments.
+    pub(super) resend_bytes_max: u64,
     pub(super) world: SimWorld,
     pub(super) servers: Vec<NodeId>,
     pub(super) server_apps: BTreeMap<usize, Rc<RefCell<StoreApp>>>,
@@ -370,6 +372,7 @@ impl Cluster {
         let others = (1..volumes).map(|n| VolumeId([100 + n; 16]));
         let volumes = [VOLUME].into_iter().chain(others);
         let mut cluster = Self {
+            resend_bytes_max: 0,
             world,
             servers,
             server_apps: BTreeMap::new(),
@@ -517,6 +520,7 @@ impl Cluster {
             options: VolumeOptions {
                 stable_period_ms: 0,
                 space_wait_ms: 40_000,
+                resend_bytes_max: self.resend_bytes_max,
                 ..VolumeOptions::default()
             },
         }

@@ -47,6 +47,7 @@ impl World {
             min_in_sync: self.plan.min_in_sync,
             stable_period_ms: if self.plan.settles { 10_000 } else { 400 },
             snapshot_hold_ms: 200,
+            resend_bytes_max: self.plan.resend_bytes_max,
             snapshot_stuck_ms: if self.plan.seed.is_multiple_of(2) {
                 20
             } else {
@@ -68,6 +69,9 @@ impl World {
             cancelled: BTreeSet::new(),
             calls: BTreeMap::new(),
             copies: BTreeMap::new(),
+            retained: Vec::new(),
+            released: 0,
+            has_inherited: self.surviving.is_some(),
             timers: BTreeMap::new(),
             attached: false,
             is_releasing: false,
@@ -112,6 +116,8 @@ impl World {
             Effect::DropCopy(copy) => {
                 client.copies.remove(&copy);
             }
+            Effect::Retain { op, .. } => client.retained.push(client.calls[&op].data.clone()),
+            Effect::ReleaseRetained { before } => client.released = before,
             Effect::AskMetad { request, seq, isr } => {
                 self.send_to_metad(request, seq, None, isr);
             }
@@ -168,6 +174,11 @@ impl World {
             self.client = None;
             return Ok(());
         }
+        let has_inherited = self.client.as_ref().is_some_and(|c| c.has_inherited);
+        let may_lose = self.plan.resend_bytes_max == 0 || has_inherited || self.plan.disk_swaps;
+        if reason == FailReason::DataLost && !may_lose {
+            return Err("the device failed although the client retains its writes".into());
+        }
         self.client_dies()
     }
 
@@ -203,6 +214,8 @@ impl World {
         match event {
             TraceEvent::Propose { .. } => self.coverage.degrades += 1,
             TraceEvent::Suspect { .. } => self.coverage.suspects += 1,
+            TraceEvent::Resent { .. } => self.coverage.resends += 1,
+            TraceEvent::ResendFailed { .. } => self.coverage.failed_resends += 1,
             TraceEvent::Resilvered(_) => self.coverage.resilvers += 1,
             TraceEvent::DropRs { .. } => self.coverage.dropped_resilvers += 1,
             TraceEvent::Planned { is_resumed, .. } => {

@@ -31,7 +31,7 @@ impl World {
                 self.stores[at.index()].journal_all();
                 Ok(())
             }
-            5 if self.plan.settles => {
+            5 if self.plan.settles || self.plan.resend_bytes_max > 0 => {
                 note!(self, "fault: power cut of all stores");
                 self.occupied()
                     .iter()

@@ -130,6 +130,7 @@ impl World {
             }
             (HostOpKind::Flush, Ok(())) => {
                 self.oracle.flush_completed(call.issued);
+                self.client.as_mut().expect("it completes").has_inherited = false;
                 return self.check_survivors("after a flush");
             }
             (HostOpKind::Read(range), Err(HostFault::Medium)) => {

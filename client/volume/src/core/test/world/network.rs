@@ -15,6 +15,15 @@ impl World {
             let count = range.blocks().0 as usize;
             match from {
                 Payload::Discard => unreachable!("only for reads"),
+                Payload::Retained {
+                    buffer,
+                    first_block,
+                } => {
+                    assert!(*buffer >= client.released, "buffer {buffer} was released");
+                    let first = *first_block as usize;
+                    client.retained[usize::try_from(*buffer).unwrap()][first..first + count]
+                        .to_vec()
+                }
                 Payload::Host { op, first_block } => {
                     let first = *first_block as usize;
                     client.calls[op].data[first..first + count].to_vec()
@@ -141,7 +150,7 @@ impl World {
         let result = result.map(|(answer, data)| {
             if let Command::Read { into, range, .. } = &what {
                 match into {
-                    Payload::Discard => {}
+                    Payload::Discard | Payload::Retained { .. } => {}
                     Payload::Host { op, first_block } => {
                         if let Some(call) = client.calls.get_mut(op) {
                             let first = *first_block as usize;

@@ -243,6 +243,8 @@ impl World {
             | TraceEvent::Differed { .. }
             | TraceEvent::LeftUndecided { .. }
             | TraceEvent::AwaitsStore { .. }
+            | TraceEvent::Resent { .. }
+            | TraceEvent::ResendFailed { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::ReadyToExit { .. }
             | TraceEvent::Synced(_)

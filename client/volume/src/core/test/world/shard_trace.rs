@@ -295,6 +295,8 @@ impl World {
             | TraceEvent::Differed { .. }
             | TraceEvent::LeftUndecided { .. }
             | TraceEvent::AwaitsStore { .. }
+            | TraceEvent::Resent { .. }
+            | TraceEvent::ResendFailed { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::Lost { .. }
             | TraceEvent::HeadBegun { .. }
