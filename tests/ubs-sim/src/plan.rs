@@ -8,6 +8,7 @@ use shardmap::map::Layout;
 use shardmap::units::{EXTENT_BLOCKS, REGION_BLOCKS, REGION_BYTES};
 use uuid::Uuid;
 use volume::VolumeOptions;
+use volume::limits::RESEND_BYTES_DEFAULT;
 
 pub(crate) const CLUSTER: Uuid = Uuid::from_u128(0xc1);
 /// The minimum number of disks per server in a cluster that uses the failure domain `store`.
@@ -22,6 +23,9 @@ const MARKS_SALT: u64 = 0x6d61_726b_7300_0000;
 const LATE_SALT: u64 = 0x6c61_7465_0000_0000;
 const DAMAGE_SALT: u64 = 0x6461_6d61_6765_0000;
 const SPACE_SALT: u64 = 0x7370_6163_6500_0000;
+const RESEND_SALT: u64 = 0x7265_7365_6e64_0000;
+/// The limits of retained writes. With the small one, writes often wait for a flush.
+const RESEND_BYTES: [u64; 4] = [0, 256 << 10, RESEND_BYTES_DEFAULT, RESEND_BYTES_DEFAULT];
 const POWER_SALT: u64 = 0x726f_6f6d_0000_0000;
 
 /// The size of a store's device in bytes, or the smallest size if they differ.
@@ -263,6 +267,8 @@ impl Plan {
         }
         plan.options.space_wait_ms =
             [0, 2_000, 12_000][index(&mut Prng::new(seed ^ SPACE_SALT), 3)];
+        plan.options.resend_bytes_max =
+            RESEND_BYTES[index(&mut Prng::new(seed ^ RESEND_SALT), RESEND_BYTES.len())];
         plan.late_disk = LateDisk::draw(&mut Prng::new(seed ^ LATE_SALT));
         let mut damage_prng = Prng::new(seed ^ DAMAGE_SALT);
         plan.damage = DamagePlan::draw(&mut damage_prng);
@@ -301,6 +307,7 @@ impl Plan {
             hot: scenario.working_set(),
             options: VolumeOptions {
                 space_wait_ms: 60_000,
+                resend_bytes_max: RESEND_BYTES_DEFAULT,
                 ..VolumeOptions::default()
             },
             host_buffers: Some(ArenaConfig::default().slot_counts),

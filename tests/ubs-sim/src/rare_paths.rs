@@ -99,6 +99,10 @@ rare! {
     SupersededWriteRefused = "a superseded client's write was refused", true;
     /// A device failed because every in-sync copy of a shard had lost acknowledged writes.
     DataLost = "device failed: unflushed data lost everywhere", true;
+    /// A member that had lost its cache was sent unflushed writes again.
+    Resent = "unflushed writes sent again", true;
+    /// It failed one of them.
+    ResendFailed = "a write that was sent again failed", false;
     /// A host request failed with a media error.
     MediumFault = "host request failed with a media error", true;
     /// A host had as many outstanding requests as a host under real load.

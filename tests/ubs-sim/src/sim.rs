@@ -27,6 +27,7 @@ mod inbox;
 mod leader;
 mod log_cost;
 mod losses;
+mod lost_data;
 pub(crate) mod metad;
 mod metad_restore;
 mod moves;
@@ -324,11 +325,13 @@ impl Sim {
     }
 
     /// Creates a simulation for recording. The models have no permanent losses, S3 replicas or corruption, so it has none,
-    /// and no write-through disks, because the recorders do not see which writes a store reports as durable.
+    /// and no write-through disks, because the recorders do not see which writes a store reports as durable. Its
+    /// hosts retain no writes, because only the model `ResendWrites` has that.
     pub(crate) fn for_models(seed: u64) -> Self {
         let mut sim = Self::draw(seed, |_, _| None, |_, _| None, false);
         sim.plan.write_through = WriteThrough::None;
         sim.plan.damage = DamagePlan::default();
+        sim.plan.options.resend_bytes_max = 0;
         sim
     }
 

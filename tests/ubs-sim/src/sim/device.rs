@@ -6,6 +6,7 @@
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::guest::{GUEST_DISK, GuestDevice};
+use crate::sim::metad::VOLUME;
 use crate::sim::task::{Party, Task};
 use host::{DeviceDescription, DeviceEvent, FrontEnd, Gate, TakeoverState};
 use reactor::{Completion, Driver};
@@ -217,8 +218,10 @@ impl Sim {
         self.rare.note(Rare::DeviceLost);
         let host = &self.hosts[index];
         let trusted = host.device.as_ref().is_some_and(|d| d.trusted);
-        if trusted {
-            self.check_data_was_lost(index);
+        if trusted && !self.has_lost_a_shard(VOLUME, &host.isr, host.origins[&VOLUME]) {
+            self.fail(format!(
+                "host {index}: the takeover failed with a data loss, but no data was lost"
+            ));
         }
     }
 

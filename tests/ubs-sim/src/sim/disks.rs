@@ -122,6 +122,8 @@ pub(crate) struct Disk {
     pub(crate) capacity_bytes: u64,
     /// When the store last stopped uncleanly.
     pub(crate) lost_at_ns: Option<u64>,
+    /// When the disk was last reverted or replaced.
+    pub(crate) history_lost_at_ns: Option<u64>,
     /// When the store failed, if it has not opened since. Its server may be running.
     pub(crate) failed_since_ns: Option<u64>,
     /// The disk was reverted to an older image, and its storaged has not compared it with metad's record yet.

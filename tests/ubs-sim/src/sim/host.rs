@@ -9,6 +9,7 @@ use crate::sim::device::{Device, SimFrontEnd};
 use crate::sim::guest::{GUEST_DISK, GuestDevice};
 use crate::sim::host_reactors::REACTORS_MAX;
 use crate::sim::inbox::InboxEvent;
+use crate::sim::lost_data::DeviceOrigin;
 use crate::sim::metad::{MetadRequest, Purpose, VOLUME};
 use crate::sim::reports::Reporting;
 use crate::sim::task::{CriticalMoment, Party, Task};
@@ -162,7 +163,7 @@ pub(crate) struct Host {
     pub(crate) reporting: Reporting,
     /// The next scheduled deadline of `control`.
     pub(crate) due_ns: Option<u64>,
-    pub(crate) granted_at_ns: u64,
+    pub(crate) origins: BTreeMap<VolumeId, DeviceOrigin>,
     pub(crate) detaching_since_ns: Option<u64>,
     /// The kernel's block device for the volume.
     pub(crate) device: Option<Device>,
@@ -210,6 +211,7 @@ pub(crate) fn critical_moment_of(what: TraceEvent) -> Option<CriticalMoment> {
         | TraceEvent::CatchUp { .. }
         | TraceEvent::DropCatchUp { .. }
         | TraceEvent::CaughtUp { .. }
+        | TraceEvent::Resent { .. }
         | TraceEvent::ViewSource { .. } => Some(CriticalMoment::Change),
         TraceEvent::Stable => Some(CriticalMoment::Clean),
         TraceEvent::Establish { regions: 1.. } => Some(CriticalMoment::Reconcile),
@@ -217,6 +219,7 @@ pub(crate) fn critical_moment_of(what: TraceEvent) -> Option<CriticalMoment> {
         | TraceEvent::Open { .. }
         | TraceEvent::ConnBreak { .. }
         | TraceEvent::Suspect { .. }
+        | TraceEvent::ResendFailed { .. }
         | TraceEvent::Verify { .. }
         | TraceEvent::Slow { .. }
         | TraceEvent::NoLongerSlow { .. }
@@ -740,7 +743,7 @@ impl Sim {
             }
             FailReason::DataLost => {
                 self.rare.note(Rare::DataLost);
-                self.check_data_was_lost(index);
+                self.check_data_was_lost(index, VOLUME);
             }
             FailReason::Membership => {
                 self.fail(format!(
@@ -751,28 +754,6 @@ impl Sim {
         let pause = self.control_prng.within(500_000_000, 3_000_000_000);
         let boot_id = self.hosts[index].boot_id;
         self.schedule(pause, Task::Reattach(Party::Host(index), boot_id));
-    }
-
-    /// Checks that a device's failure for lost data was justified: every in-sync store of some shard must have lost its
-    /// volatile state during the attachment. The in-sync set is the client's, which may be outdated.
-    pub(crate) fn check_data_was_lost(&mut self, index: usize) {
-        let since_ns = self.hosts[index].granted_at_ns;
-        let volume = self.main_volume();
-        let isr = &self.hosts[index].isr;
-        let shards = (0..volume.map.shard_count()).map(shardmap::units::ShardIndex);
-        let lost = |store: &ReplicaId| {
-            let lost_at_ns = self.disk(self.bay_of(*store)).lost_at_ns;
-            lost_at_ns.is_some_and(|at| at >= since_ns)
-        };
-        let mut all_lost = shards.map(|shard| {
-            let mut members = volume.map.stores_of(shard).filter(|s| isr.contains(s));
-            members.all(|s| lost(&s))
-        });
-        if !all_lost.any(|lost| lost) {
-            self.fail(format!(
-                "host {index}: the device failed with a data loss, but no data was lost"
-            ));
-        }
     }
 
     fn on_transition(&mut self, index: usize, what: TraceEvent) {
@@ -808,6 +789,8 @@ impl Sim {
                 host.isr = members.filter(|store| *store != FREE_SLOT).collect();
             }
             TraceEvent::Suspect { .. } => rare.note(Rare::Suspect),
+            TraceEvent::Resent { blocks, .. } => rare.add(Rare::Resent, (blocks > 0).into()),
+            TraceEvent::ResendFailed { .. } => rare.note(Rare::ResendFailed),
             TraceEvent::Slow { .. } => rare.note(Rare::FoundSlow),
             TraceEvent::NoLongerSlow { .. } => rare.note(Rare::FastAgain),
             TraceEvent::Full { .. } => rare.note(Rare::MemberFull),

@@ -238,8 +238,10 @@ impl Sim {
     ) -> Option<BTreeMap<ReplicaId, Incarnation>> {
         let now_ns = self.world.now_ns();
         let host = &mut self.hosts[index];
-        if host.device.is_none() {
-            host.granted_at_ns = now_ns;
+        let origin = host.origins.entry(VOLUME).or_default();
+        origin.is_takeover = host.device.is_some();
+        if !origin.is_takeover {
+            origin.since_ns = now_ns;
         }
         host.isr.clone_from(&grant.isr);
         host.forget_attachment();

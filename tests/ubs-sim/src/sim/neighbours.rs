@@ -32,7 +32,7 @@ use shardmap::units::{Generation, VolumeId};
 use sparse::Sparse;
 use state::{BLOCKS, Neighbour, Served};
 use std::collections::BTreeMap;
-use volume::{HostBuffer, HostFault, VolumeEvent};
+use volume::{FailReason, HostBuffer, HostFault, VolumeEvent};
 
 /// A salt that gives neighbours a random stream of their own.
 const NEIGHBOUR_SALT: u64 = 0x6e65_6967_6862_0000;
@@ -367,6 +367,7 @@ impl Sim {
             "host {host}: granted {volume} under {epoch:?}"
         ));
         let now_ns = self.world.now_ns();
+        self.hosts[host].origins.entry(volume).or_default().since_ns = now_ns;
         let soon = |at_ns: u64| now_ns < at_ns + SOON_NS;
         if let Some(neighbour) = self.neighbours.all.get_mut(&volume) {
             neighbour.size_blocks = grant.map.size_blocks;
@@ -403,7 +404,10 @@ impl Sim {
                     }
                 }
             }
-            VolumeEvent::Failed { .. } => {
+            VolumeEvent::Failed { reason, .. } => {
+                if reason == FailReason::DataLost {
+                    self.check_data_was_lost(host, id);
+                }
                 if let Some(neighbour) = self.neighbours.all.get_mut(&id)
                     && let Some(_) = neighbour.served.take_if(|served| served.host == host)
                     && let Some(groups) = &mut self.neighbours.groups

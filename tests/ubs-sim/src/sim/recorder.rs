@@ -226,6 +226,8 @@ impl Sim {
             | TraceEvent::Differed { .. }
             | TraceEvent::LeftUndecided { .. }
             | TraceEvent::AwaitsStore { .. }
+            | TraceEvent::Resent { .. }
+            | TraceEvent::ResendFailed { .. }
             | TraceEvent::Repaired { .. }
             | TraceEvent::ReadyToExit { .. }
             | TraceEvent::Synced(_)

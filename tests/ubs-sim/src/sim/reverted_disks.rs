@@ -241,6 +241,7 @@ impl Sim {
         self.disk_mut(bay).capacity_bytes = 0;
         self.disk_mut(bay).is_reverted = true;
         self.disk_mut(bay).has_lost_history = true;
+        self.disk_mut(bay).history_lost_at_ns = Some(self.world.now_ns());
         self.disk_mut(bay).reverted_at_seq = Some(self.main_volume().seq);
         // To the clients that have written to the store, this is like a crash.
         self.disk_mut(bay).lost_at_ns = Some(self.world.now_ns());

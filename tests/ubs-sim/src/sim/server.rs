@@ -153,6 +153,7 @@ impl Sim {
     /// Replaces the disk in a bay with one that holds a blank store.
     pub(crate) fn give_blank_store(&mut self, bay: Bay) {
         self.disk_mut(bay).has_lost_history = self.disk(bay).store.is_some();
+        self.disk_mut(bay).history_lost_at_ns = self.disk(bay).store.map(|_| self.world.now_ns());
         self.disk_mut(bay).capacity_bytes = 0;
         self.disk_mut(bay).ledger = DiskLedger::default();
         let write_through = self.plan.write_through;

@@ -7,6 +7,7 @@ use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::host::{Client, nqn, volumes_config};
 use crate::sim::inbox::InboxEvent;
+use crate::sim::lost_data::DeviceOrigin;
 use crate::sim::security::Machine;
 use crate::sim::task::Task;
 use crate::sim::workload::{InFlight, Kind, check_completion, request_of, runs_of};
@@ -52,6 +53,7 @@ pub(crate) struct Visits {
 struct Visit {
     clone: VolumeId,
     epoch: Epoch,
+    origin: DeviceOrigin,
     app: Rc<RefCell<Client>>,
     /// The era of the clone's oracle, once the clone is served.
     era: Option<u32>,
@@ -220,9 +222,14 @@ impl Sim {
         if let Err(fault) = begun {
             self.fail(format!("visitor: {fault}"));
         }
+        let origin = DeviceOrigin {
+            since_ns: self.world.now_ns(),
+            is_takeover: false,
+        };
         self.visits().visit = Some(Visit {
             clone: volume,
             epoch,
+            origin,
             app,
             era: None,
             to_read: Vec::new(),
@@ -234,6 +241,18 @@ impl Sim {
         self.log(format_args!("visitor: attaches {volume} under {epoch:?}"));
         self.schedule(VISIT_NS, Task::EndVisit(number));
         true
+    }
+
+    fn check_visitor_failure(&mut self, reason: FailReason) {
+        if reason != FailReason::DataLost {
+            return self.fail(format!(
+                "visitor: {reason}, although no newer epoch was granted"
+            ));
+        }
+        let visit = self.visits().visit.as_ref().expect("it has failed");
+        let (clone, origin) = (visit.clone, visit.origin);
+        let status = visit.app.borrow().volumes().status(clone);
+        self.check_cause_of_loss("visitor", clone, origin, status);
     }
 
     /// Ends a visit whose time is up, or reports its end again after an outage of metad.
@@ -328,11 +347,7 @@ impl Sim {
             }
             VolumeEvent::Failed { reason, .. } => {
                 self.log(format_args!("visitor: {reason}"));
-                if reason != FailReason::DataLost {
-                    self.fail(format!(
-                        "visitor: {reason}, although no newer epoch was granted"
-                    ));
-                }
+                self.check_visitor_failure(reason);
                 self.end_visit();
             }
             VolumeEvent::AskMetad(_)

@@ -87,6 +87,7 @@ impl Sim {
             self.on_guest_device_failed(host, reason);
         } else if matches!(event, HostEvent::Live(_)) && self.guest().process(host).is_some() {
             let is_holder = self.guest().holder == Some(host);
+            self.note_guest_takeover(host, is_holder);
             self.rare.note(if is_holder {
                 Rare::HolderRestarted
             } else {
@@ -99,11 +100,18 @@ impl Sim {
             self.rare.note(Rare::NotResumed);
         } else if matches!(event, HostEvent::Interrupted(_)) {
             self.rare.note(Rare::GuestInterrupted);
+            self.note_guest_takeover(host, true);
         } else if matches!(event, HostEvent::Detached) {
             self.guest_mut().end_hold(host); // an interrupted attachment ends without a flush
         } else if matches!(event, HostEvent::NotRecorded(_)) {
             self.rare.note(Rare::ReleaseNotRecorded);
         }
+    }
+
+    /// Records whether the next attachment of the guest's device continues one that ended without a flush.
+    fn note_guest_takeover(&mut self, host: usize, is_takeover: bool) {
+        let origins = &mut self.hosts[host].origins;
+        origins.entry(GUEST_DISK).or_default().is_takeover = is_takeover;
     }
 
     pub(crate) fn on_guest_event(&mut self, host: usize, event: VolumeEvent) {
@@ -113,6 +121,7 @@ impl Sim {
             } => self.on_guest_done(host, id, result, &buffer),
             VolumeEvent::Attached { .. } => self.on_guest_attached(host),
             VolumeEvent::Released { equal, .. } => {
+                self.note_guest_takeover(host, false);
                 if let Some(equal) = equal.filter(|_| self.guest().holder == Some(host)) {
                     self.check_reported_equal(host, &equal);
                 }
@@ -121,7 +130,9 @@ impl Sim {
             }
             VolumeEvent::Detached { .. } => self.on_guest_flushed(host),
             VolumeEvent::Failed { reason, .. } => {
-                if !matches!(reason, FailReason::DataLost) && self.must_not_be_fenced(host) {
+                if reason == FailReason::DataLost {
+                    self.check_data_was_lost(host, GUEST_DISK);
+                } else if self.must_not_be_fenced(host) {
                     self.fail(format!(
                         "the guest on host {host} loses its disk without a forced detach: {reason}"
                     ));
