@@ -229,6 +229,11 @@ pub(crate) struct VolumeConfig {
     /// spread over more than the limit.
     #[serde(deserialize_with = "input::size::deserialize")]
     pub(crate) write_intent_bytes_max: u64,
+    /// How much unflushed data of a volume clientd retains, to [send it again](../operating/crashes.md#the-servers-crash-and-the-host-survives)
+    /// after a crash of the servers. All volumes of a reactor together retain at most half the size of its 128 KiB
+    /// buffers. With 0, a device with unflushed writes fails if all replicas of a shard crash.
+    #[serde(deserialize_with = "input::size::deserialize")]
+    pub(crate) resend_bytes_max: u64,
 }
 
 impl Default for VolumeConfig {
@@ -243,6 +248,7 @@ impl Default for VolumeConfig {
             resilver_share_percent: usual.resilver_share_percent,
             stable_period_ms: usual.stable_period_ms,
             write_intent_bytes_max: usual.write_intent_bytes_max,
+            resend_bytes_max: volume::limits::RESEND_BYTES_DEFAULT,
         }
     }
 }
@@ -259,6 +265,7 @@ impl VolumeConfig {
             resilver_share_percent: self.resilver_share_percent,
             stable_period_ms: self.stable_period_ms,
             write_intent_bytes_max: self.write_intent_bytes_max,
+            resend_bytes_max: self.resend_bytes_max,
             ..VolumeOptions::default()
         }
     }

@@ -148,6 +148,8 @@ pub(crate) fn registry(reactors: &[ReactorMetrics], tls: reactor_tls::Counters) 
             ("reads_repeated", c.reads_repeated),
             ("degrades", c.degrades),
             ("resilvered_bytes", c.resilvered_bytes),
+            ("resends", c.resends),
+            ("resent_bytes", c.resent_bytes),
             ("metad_requests", c.metad_requests),
             ("admin_commands", c.admin_commands),
         ] {
@@ -186,6 +188,7 @@ pub(crate) fn registry(reactors: &[ReactorMetrics], tls: reactor_tls::Counters) 
     registry.register("volume_latency_seconds", help, Histograms::of(reactors));
     register_store_latencies(&mut registry, reactors);
     register_waiting_writes(&mut registry, reactors);
+    register_retained_bytes(&mut registry, reactors);
     register_throttling(&mut registry, reactors);
     register_switchovers(&mut registry, reactors);
     register_reactors(&mut registry, reactors);
@@ -204,6 +207,18 @@ fn register_waiting_writes(registry: &mut Registry, reactors: &[ReactorMetrics])
     }
     let help = "Writes that wait for space on a full store";
     registry.register("volume_waiting_writes", help, waiting);
+}
+
+fn register_retained_bytes(registry: &mut Registry, reactors: &[ReactorMetrics]) {
+    let retained = Family::<[(&'static str, String); 1], Gauge>::default();
+    for (id, status) in reactors.iter().flat_map(|r| &r.statuses) {
+        let bytes = i64::try_from(status.counters.retained_bytes).expect("it fits the arena");
+        retained
+            .get_or_create(&[("volume", id.to_string())])
+            .set(bytes);
+    }
+    let help = "Unflushed data that the host retains to send it again after a crash of the servers";
+    registry.register("volume_retained_bytes", help, retained);
 }
 
 fn register_throttling(registry: &mut Registry, reactors: &[ReactorMetrics]) {
