@@ -233,6 +233,7 @@ impl IdleVolumes {
                 host: options.host.clone(),
                 snapshot_every: None,
                 no_digests: false,
+                no_resend: false,
             };
             let (metad, attachment) = Metad::attach(&one, registered, mailbox.clone())
                 .with_context(|| format!("cannot attach volume {name}"))?;

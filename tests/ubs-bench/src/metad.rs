@@ -250,6 +250,16 @@ async fn detach(client: &MetadClient, volume: VolumeId, epoch: Epoch) {
     }
 }
 
+fn knobs(options: &VolumeOptions) -> Knobs {
+    Knobs {
+        resend_bytes_max: match options.no_resend {
+            true => 0,
+            false => volume::limits::RESEND_BYTES_DEFAULT,
+        },
+        ..Knobs::default()
+    }
+}
+
 async fn attach(
     client: &MetadClient,
     options: &VolumeOptions,
@@ -294,7 +304,7 @@ async fn attach(
     };
     Ok(Attachment {
         slices: grant.slices.clone(),
-        grant: AttachGrant::new(grant, Knobs::default()),
+        grant: AttachGrant::new(grant, knobs(options)),
         host,
         host_nqn,
         host_id: uuid.into_bytes(),

@@ -45,6 +45,9 @@ pub(crate) struct VolumeOptions {
     /// Disable header and data digests, which release 0.3 did not use by default
     #[arg(long)]
     pub(crate) no_digests: bool,
+    /// Retain no unflushed writes, like clientd with `volume.resend_bytes_max = 0`
+    #[arg(long)]
+    pub(crate) no_resend: bool,
 }
 
 fn parse_pause(text: &str) -> Result<f64, String> {
