@@ -71,6 +71,7 @@ run_part() {
         advisories) tests/ci/advisories.sh ;;
         postgres) tests/postgres/run.sh native ;;
         long-postgres) tests/postgres/run.sh vm ;;
+        long-postgres-restarts) tests/postgres/run.sh vm restarts ;;
         powercut) POWERCUT_SEED=$first_seed tests/powercut/run.sh ;;
         soak) tests/soak/run.sh ;;
         drills) tests/drills/run.sh ;;

@@ -4,72 +4,19 @@
 #   scenario.sh nbd|ublk POSTGRES.tar --bucket FILE     as root; ubsctl and the daemons must be in PATH
 # Run it with `make test-postgres`. This is POSIX sh, because the VM runs it too.
 set -eu
-export LC_ALL=C
-# Never act on the user's own cluster.
-unset UBS_METAD UBS_IDENTITY
 here=$(dirname "$(realpath "$0")")
 front_end=$1 archive=$(realpath "$2") bucket_file=$(realpath "$4")
-# Every wait is for an event. This limit only ends a run that hangs.
-limit_s=600
-# shellcheck source=tests/lib.sh
-. "$here/../lib.sh"
-# shellcheck source=tests/postgres/database.sh
-. "$here/database.sh"
-# shellcheck source=tests/postgres/nbd.sh
-. "$here/$front_end.sh"
+# shellcheck source=tests/postgres/cluster.sh
+. "$here/cluster.sh"
 
-wait_pause() {
-    [ -z "$pgbench" ] || is_running "$pgbench" || fail "pgbench ended while the test was waiting for $1"
-    sleep 0.5
-}
-
-# ---- the cluster -------------------------------------------------------------------------------
-
-dev() { ubsctl dev "$@" --dir cluster --timeout $limit_s; }
-ctl() { ubsctl --config cluster/ubsctl.toml --timeout $limit_s "$@"; }
-volume_field() { ctl volume show "$1" -o json | sed -n "s/.*\"$2\": \"\([^\"]*\).*/\1/p" | head -n 1; }
 state_is() { [ "$(volume_field db state)" = "$1" ]; }
 has_leader_other_than() { # sets $leader
     leader=$(ctl status 2>> status.log | sed -n 's/.*member \([0-9]*\) leads.*/\1/p')
     [ -n "$leader" ] && [ "$leader" != "$1" ]
 }
-attach_device() {
-    ctl volume attach "$1" --on dev --via "$front_end" --wait
-    open_device "$(volume_field "$1" device)"
-}
-
-clean_up() {
-    code=$?
-    trap '' INT TERM HUP PIPE
-    set +e
-    if [ "$code" != 0 ]; then
-        tail -n 15 cluster/*.log ./*.log >&2
-        echo "postgres: FAILED; the reason is above the logs" >&2
-        # Errors are expected here: some of these have not started, or have ended.
-        {
-            abort_database
-            for daemon in clientd storaged1 storaged2 storaged3 metad1 metad2 metad3; do dev kill $daemon; done
-        } > /dev/null 2>&1
-    fi
-    rm -rf "$work"
-    exit "$code"
-}
-
-# ---- the scenario ------------------------------------------------------------------------------
-
-# Not in the checkout, which the database user may be unable to enter.
-work=$(mktemp -d "${TMPDIR:-/var/tmp}/ublkstor-postgres.XXXXXX")
-cd "$work"
-work=$PWD
-trap clean_up EXIT
-trap 'exit 130' INT TERM HUP PIPE
-install_postgres "$archive"
-prepare_directory
 
 say "Start a cluster, and create a volume with three replicas"
-dev up --store-bytes 512MiB
-export_metad dev status
-touch cluster/ubsctl.toml
+start_cluster
 mkdir -p cluster/buckets
 cp "$bucket_file" cluster/buckets/site.toml
 ctl volume create db --size 192MiB --replicas 3 --wait

@@ -85,6 +85,7 @@ def healthy(run):
 def finish(run):
     site = run.site
     check_old_snapshots(run, len(run.snapshots))
+    run.counts["resends to a restarted store"] += site.host.count("resends")
     for volume in run.volumes.values():
         run.detach(volume)
     for server in site.servers:
@@ -138,6 +139,9 @@ def end_round(run, cut):
     for volume in run.volumes.values():
         run.note(cut, volume, "crashes")
         report_wrong_reads(run, cut, volume, guessed)
+        errors = [what for what in volume.counts if what.startswith("requests with error")]
+        if errors and cut.startswith("server") and not (run.options.full or run.options.tears or run.options.damage):
+            run.fault("request failed", f"{volume.name}: {', '.join(errors)}")
         run.counts.update(volume.counts)
         volume.counts.clear()
         volume.wrong.clear()

@@ -7,7 +7,7 @@ from cluster import Stuck
 from ledger import BLOCK, FLUSH
 from machines import MIB, sh
 
-CUTS = ["site", "rolling", "twice", "servers", "server", "host", "node", "site-and-disk"]
+CUTS = ["site", "rolling", "twice", "servers", "servers-twice", "server", "host", "node", "site-and-disk"]
 # The magic of a structure on a store, and how many of its writes may pass before the cut.
 STRUCTURES = {"any": 200, "UBSJ": 30, "UBSP": 6, "UBSC": 3, "UBSD": 2, "UBSX": 1, "UBSSTORE": 3}
 CHECKPOINT = [*STRUCTURES][2:]
@@ -47,7 +47,7 @@ def outage(run, cut, structure, upgrade):
     site, rng = run.site, run.rng
     one = [run.holder(rng.choice([*run.volumes.values()])) if cut == "site-and-disk" else rng.choice(site.servers)]
     victims = {"servers": site.servers, "server": one, "host": [site.host], "node": one + [site.host]}.get(
-        cut, site.machines
+        cut.removesuffix("-twice"), site.machines
     )
     if cut == "rolling":  # power supplies and batteries last for different times
         for machine in rng.sample(victims, len(victims)):
@@ -64,7 +64,7 @@ def outage(run, cut, structure, upgrade):
     boot(run, [m for m in victims if cut != "site-and-disk" or m not in one], run.options.damage)
     if cut == "site-and-disk":
         boot_with_new_disk(run, *one)
-    if cut == "twice":
+    if cut.endswith("twice"):
         site.cut(victims, "any", rng.randint(1, 30), 3)
         boot(run, victims)
     return victims
@@ -78,7 +78,7 @@ def reconnect(run, volume, cut, victims):
         volume.lose_cache()
         run.wait("export of " + volume.name, volume.connect)
     elif volume.crashed or volume.nbd.call(FLUSH):
-        run.note(cut, volume, "needed a manual detach and attach")
+        run.fault("device failed", f"{volume.name} needs a new attach, although its host has survived")
         volume.lose_cache()
         run.detach(volume)
         run.attach(volume)

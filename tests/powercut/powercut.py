@@ -48,7 +48,7 @@ def arguments():
         default="1,2,3",
         help="replicas of each volume; s3 is one replica and an S3 replica",
     )
-    add("--cuts", type=some_of(outages.CUTS), default=DEFAULT_CUTS, help="what loses power; also site-and-disk")
+    add("--cuts", type=some_of(outages.CUTS), default=DEFAULT_CUTS, help="what loses power; also servers-twice and site-and-disk")
     add(
         "--activities",
         type=some_of(ACTIVITIES),

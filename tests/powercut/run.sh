@@ -6,7 +6,7 @@ set -uo pipefail
 cd "$(dirname "$0")/../.." || exit
 . tests/drills/lib/runner.sh
 rounds=${POWERCUT_ROUNDS:-40} seed=${POWERCUT_SEED:-1}
-scenarios=(no-guesses mixed secure torn s3 upgrade lying-disk)
+scenarios=(no-guesses mixed host-survives secure torn s3 upgrade lying-disk)
 
 cut_power() { tests/powercut/powercut.py --seed "$seed" --rounds "$rounds" --logs "$DRILL_DIR" "$@"; }
 
@@ -20,6 +20,15 @@ upgrade() {
     done
 }
 
+# Each kind of disk gets three quarters of the rounds, which makes 60 by default.
+host_survives() {
+    local device
+    for device in file write-through; do
+        cut_power --cuts servers,servers,servers-twice --activities none,none,snapshot,checkpoint --device "$device" \
+            --rounds $(((3 * rounds + 3) / 4)) || return
+    done
+}
+
 lying_disk() {
     cut_power --device ignores-flush --database --cuts site --activities none --rounds 5 --timeout 30
     [ $? = 1 ] || { echo "the test did not notice disks that ignore flushes"; return 1; }
@@ -30,6 +39,7 @@ scenario() {
     case $1 in
         no-guesses) cut_power --no-guesses --volumes 1,2,s3 --database --cuts site --activities none --metads 3 ;;
         mixed) cut_power ;;
+        host-survives) host_survives ;;
         secure) cut_power --secure --metads 3 --device write-through ;;
         torn) cut_power --tears 1 --activities checkpoint,none ;;
         s3) cut_power --volumes s3 --activities backup,replace,snapshot ;;

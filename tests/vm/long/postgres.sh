@@ -3,6 +3,7 @@
 # vm: build=metad build=storaged build=clientd build=ubsctl mem=3G disk=4G,serial=cluster limit=3600
 # vm: tool=s3s-fs tool=comm tool=mountpoint tool=setpriv tool=sync tool=xfs_io
 # vm: file=tests/postgres/scenario.sh:/usr/lib/ubs/postgres/scenario.sh
+# vm: file=tests/postgres/cluster.sh:/usr/lib/ubs/postgres/cluster.sh
 # vm: file=tests/postgres/database.sh:/usr/lib/ubs/postgres/database.sh
 # vm: file=tests/postgres/ublk.sh:/usr/lib/ubs/postgres/ublk.sh
 # vm: file=tests/postgres/transaction.sql:/usr/lib/ubs/postgres/transaction.sql

@@ -183,6 +183,15 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) async fn attach(metad: &Metad, volume: VolumeId, name: &str) -> Self {
+        Self::attach_with(metad, volume, name, VolumeOptions::default()).await
+    }
+
+    pub(super) async fn attach_with(
+        metad: &Metad,
+        volume: VolumeId,
+        name: &str,
+        options: VolumeOptions,
+    ) -> Self {
         let uuid = Uuid::new_v4();
         let host_nqn = format!("{CLIENTD_NQN_PREFIX}{uuid}");
         let metad = metad.client.clone();
@@ -195,7 +204,7 @@ impl Client {
         metad.request_attach(volume, host).await.unwrap();
         let granted = metad.attach(volume, host).await.unwrap();
         let epoch = granted.epoch;
-        let grant = AttachGrant::new(granted, VolumeOptions::default());
+        let grant = AttachGrant::new(granted, options);
         let (event_sender, seen) = mpsc::unbounded_channel();
         let (step_sender, steps) = mpsc::unbounded_channel();
         let (mailbox_sender, requests) = std::sync::mpsc::channel();

@@ -166,6 +166,31 @@ fn an_old_corrupt_block_of_a_single_replica_fails_if_the_host_survives() {
 }
 
 #[test]
+fn io_continues_with_an_unflushed_write_after_all_servers_have_crashed() {
+    run_in_dir(async |dir| {
+        let mut it = Cluster::begin(dir, NO_SCRUB).await;
+        it.create_with_replicas(SINGLE, "single", 1).await;
+        let options = volume::VolumeOptions {
+            resend_bytes_max: volume::limits::RESEND_BYTES_DEFAULT,
+            ..volume::VolumeOptions::default()
+        };
+        let mut hosts = [
+            Client::attach_with(&it.metad, VOLUME, "h1", options).await,
+            Client::attach_with(&it.metad, SINGLE, "h2", options).await,
+        ];
+        for host in &mut hosts {
+            host.write_range(block(7), 1).await;
+        }
+        (1..=3).for_each(|number| it.kill(number));
+        (1..=3).for_each(|number| it.start(number));
+        for host in &mut hosts {
+            assert!(host.read(block(7)).await == content(7, 1));
+            host.flush().await;
+        }
+    });
+}
+
+#[test]
 fn a_guess_on_a_single_replica_is_reported_until_the_operator_clears_it() {
     run_in_dir(async |dir| {
         let mut it = Cluster::begin(dir, NO_SCRUB).await;
