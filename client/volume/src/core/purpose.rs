@@ -16,6 +16,8 @@ pub(super) enum Purpose {
     ReadProbe,
     HostRead(PieceId),
     HostWrite(PieceId),
+    /// Repeats a retained write on a member that has lost its cache.
+    Resend,
     Flush,
     CopyRead(CopyId, CopyFor),
     CopyWrite(CopyId, CopyFor),
@@ -106,6 +108,8 @@ pub(super) enum FlushFor {
     Host(OpId),
     Reconcile,
     Sync(u64),
+    /// Releases the retained writes.
+    Retained,
     Resilver,
     Marks,
     Snapshot,
@@ -136,6 +140,7 @@ impl Purpose {
             | Self::ResilverRecord
             | Self::ReadProbe
             | Self::HostRead(_)
+            | Self::Resend
             | Self::CopyRead(..)
             | Self::CopyWrite(..)
             | Self::Inspect(_)

@@ -111,7 +111,8 @@ pub fn check(volume: &VolumeView, all: &[VolumeView]) -> Result<(), String> {
             "volume {name} has not been verified since metad was restored; see `ubsctl volume explain {name}`"
         ));
     }
-    let is_undecided = |it: &&SliceView| matches!(it.liveness, Liveness::Unknown | Liveness::Suspect);
+    let is_undecided =
+        |it: &&SliceView| matches!(it.liveness, Liveness::Unknown | Liveness::Suspect);
     if let Some(slice) = volume.slices.iter().find(is_undecided) {
         return Err(format!(
             "{} has a replica of volume {name}, and may come back at any moment; try again when `ubsctl server ls` \
@@ -119,7 +120,8 @@ pub fn check(volume: &VolumeView, all: &[VolumeView]) -> Result<(), String> {
             slice.server_name
         ));
     }
-    let needs_image = |shard| slices_of(volume, shard).any(is_held) && !slices_of(volume, shard).any(serves);
+    let needs_image =
+        |shard| slices_of(volume, shard).any(is_held) && !slices_of(volume, shard).any(serves);
     if volume.map.existing_period().any(needs_image) {
         return Err(format!(
             "a reverted store holds a replica of volume {name}, which may be newer than the stale ones; `ubsctl volume \

@@ -55,7 +55,8 @@ pub(super) async fn run(context: &Context, options: &AcceptStale) -> Result<(), 
         let has_hold = volume.slices.iter().any(|it| it.hold.is_some());
         if earlier_run(&volume).is_some() || volume.reverted && !has_hold {
             recovery_host::run(context, &volume, async |_| Ok(())).await?;
-            let sentence = format!("an interrupted command was finished; volume {name} can be attached");
+            let sentence =
+                format!("an interrupted command was finished; volume {name} can be attached");
             print_success(context.format, &sentence);
             return Ok(());
         }
@@ -65,7 +66,9 @@ pub(super) async fn run(context: &Context, options: &AcceptStale) -> Result<(), 
         return Ok(());
     };
     let lost = &choice.acceptance.lost_snapshots;
-    let deleted = snapshots.iter().filter(|it| it.pending || lost.contains(&it.generation));
+    let deleted = snapshots
+        .iter()
+        .filter(|it| it.pending || lost.contains(&it.generation));
     let deleted = list_or_none(&Vec::from_iter(deleted.map(|it| it.name.as_str())));
     if volume.phase != Phase::RollingBack {
         // Finds the clones and views of those snapshots before the attachment is ended.
