@@ -11,7 +11,7 @@ pub struct ExportId(pub(crate) u64);
 
 /// Identifies a piece until it completes. The highest bit is never set, so the backend can use it for requests of its
 /// own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PieceId(pub u64);
 
 /// A part of a client's request. It lies within the export and is aligned to [`crate::limits::ALIGNMENT_BYTES`].

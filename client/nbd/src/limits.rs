@@ -23,8 +23,14 @@ pub const CONNECTIONS_MAX: usize = 256;
 pub const EXPORT_CONNECTIONS_MAX: usize = 16;
 /// The maximum number of pieces that one export has at the backend.
 pub const EXPORT_PIECES_MAX: u32 = 1000;
-/// The maximum number of pieces that one connection has at the backend.
+/// Writes and preallocations leave this many of them to other requests, because they may wait for space for long.
+pub const EXPORT_SPARE_PIECES: u32 = 40;
+/// The maximum number of pieces that one connection has at the backend, apart from those that wait for space.
 pub const CONNECTION_PIECES_MAX: u32 = 128;
+/// A connection submits a write or a preallocation only while it has fewer pieces at the backend, including those that
+/// wait for space (104 MiB). The rest of the export's pieces is enough for one other connection.
+pub const CONNECTION_WAITING_PIECES_MAX: u32 =
+    EXPORT_PIECES_MAX - EXPORT_SPARE_PIECES - CONNECTION_PIECES_MAX;
 /// The maximum total size of the payload buffers that one connection holds.
 pub const CONNECTION_BUFFER_BYTES_MAX: u32 = 4 << 20;
 /// The maximum size of the reply headers that wait to be sent. Beyond it, the server stops reading from the connection.

@@ -9,11 +9,15 @@ use super::{Pause, Shared};
 use crate::backend::{Backend, Demand, ExportId, Outcome, Piece, PieceId};
 use crate::budget::{self, BufferCounts};
 use crate::exports::{Exports, Transport};
-use crate::limits::{CONNECTION_BUFFER_BYTES_MAX, CONNECTION_PIECES_MAX, EXPORT_PIECES_MAX};
+use crate::limits::{
+    CONNECTION_BUFFER_BYTES_MAX, CONNECTION_PIECES_MAX, CONNECTION_WAITING_PIECES_MAX,
+    EXPORT_PIECES_MAX, EXPORT_SPARE_PIECES,
+};
 use crate::proto::reply::Fault;
 use crate::proto::request::{Command, HEADER_BYTES, Request};
 use crate::proto::{Terms, Violation, gather};
 use reactor::{Buf, BufMut, Driver};
+use std::collections::BTreeSet;
 
 impl PieceId {
     fn new(connection: u32, (request, index): (u32, u16)) -> Self {
@@ -54,7 +58,7 @@ pub(super) struct Session {
     /// Pieces at the backend.
     pub(super) pieces: u32,
     /// Those of them that wait for space.
-    waiting: Vec<PieceId>,
+    waiting: BTreeSet<PieceId>,
     held: BufferCounts,
 }
 
@@ -78,7 +82,7 @@ impl Session {
             payload: None,
             in_flight: InFlight::new(terms.structured_replies),
             pieces: 0,
-            waiting: Vec::new(),
+            waiting: BTreeSet::new(),
             held: BufferCounts::default(),
         }
     }
@@ -117,7 +121,7 @@ impl Session {
                     Err(pause) => return Ok(pause),
                 }
             }
-            if outbox.is_full() || self.in_flight.len() >= CONNECTION_PIECES_MAX as usize {
+            if outbox.is_full() || self.in_flight.len() >= self.pieces_max() {
                 return Ok(Pause::Limit);
             }
             if !inbox.read(|input| gather(&mut self.header, input, HEADER_BYTES)) {
@@ -133,6 +137,25 @@ impl Session {
         }
     }
 
+    /// Returns the limit on pieces and on requests. Pieces that wait for space do not count, so that the connection
+    /// reaches the requests behind them, such as the discard that frees space.
+    fn pieces_max(&self) -> usize {
+        CONNECTION_PIECES_MAX as usize + self.waiting.len()
+    }
+
+    /// Returns whether a piece of this command is within the limits of the connection and the export.
+    fn may_submit(&self, command: Command, export_pieces: u32) -> bool {
+        let needs_space = matches!(
+            command,
+            Command::Write { .. } | Command::Zero { no_hole: true, .. }
+        );
+        let may_wait = self.pieces < CONNECTION_WAITING_PIECES_MAX
+            && export_pieces < EXPORT_PIECES_MAX - EXPORT_SPARE_PIECES;
+        (self.pieces as usize) < self.pieces_max()
+            && export_pieces < EXPORT_PIECES_MAX
+            && (may_wait || !needs_space)
+    }
+
     /// Submits the next piece of the newest request.
     fn advance(
         &mut self,
@@ -142,7 +165,7 @@ impl Session {
         request: Request,
     ) -> Result<(), Pause> {
         let export = shared.exports.get_mut(self.export);
-        if self.pieces >= CONNECTION_PIECES_MAX || export.pieces >= EXPORT_PIECES_MAX {
+        if !self.may_submit(request.command, export.pieces) {
             return Err(Pause::Limit);
         }
         let (offset_bytes, len_bytes) = (request.offset_bytes, request.first_piece_bytes());
@@ -283,26 +306,24 @@ impl Session {
         result: Result<Outcome<'_>, Fault>,
     ) {
         self.pieces -= 1;
-        self.waiting.retain(|other| *other != id);
+        self.waiting.remove(&id);
         exports.get_mut(self.export).pieces -= 1;
         let freed = self.in_flight.on_piece_done(id.request_and_index(), result);
         self.release(exports, freed);
     }
 
     pub(super) fn on_waiting(&mut self, exports: &mut Exports, id: PieceId) {
-        if !self.waiting.contains(&id) {
-            self.waiting.push(id);
-        }
+        self.waiting.insert(id);
         let freed = self.in_flight.on_buffer_released(id.request_and_index());
         self.release(exports, freed);
     }
 
-    pub(super) const fn has_waiting(&self) -> bool {
+    pub(super) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
     pub(super) fn cancel_waiting(&mut self, io: &mut dyn Driver, backend: &mut dyn Backend) {
-        for id in self.waiting.drain(..) {
+        for id in std::mem::take(&mut self.waiting) {
             backend.cancel(io, self.export, id);
         }
     }
