@@ -8,9 +8,9 @@
 use crate::error::{ControlError, DeviceName};
 use crate::limits::{
     BLOCK_BYTES, BLOCK_SECTORS, CONTROL_ANSWER_SECONDS, IO_BYTES_MAX, IO_OPTIMAL_SHIFT,
-    NODE_WAIT_MS, OPENER_WAIT_MS, RANGE_BYTES_MAX, RETRY_PAUSE_MS, SECTOR_BYTES, STOP_WAIT_MS,
+    NODE_WAIT_MS, OPENER_PAUSES_MS, RANGE_BYTES_MAX, RETRY_PAUSE_MS, SECTOR_BYTES, STOP_WAIT_MS,
 };
-use crate::openers::{Use, find_use};
+use crate::openers::{Use, find_use_of_disk};
 use crate::sys::{CallFault, ControlRing};
 use crate::uapi::{self, CtrlCmd, DevInfo, Params};
 use reactor::Errno;
@@ -274,8 +274,8 @@ impl Control {
     /// Removes `/dev/ublkbN` and aborts all fetches.
     ///
     /// With `force`, processes that use the disk get IO errors and lose their unflushed writes. Without it, the stop is
-    /// refused while the disk is in use. From Linux 7.0, any open descriptor counts as use; older kernels detect only a
-    /// mount, a device mapping, a RAID or swap.
+    /// refused while the disk is in use. Kernels before Linux 7.0 detect only a mount, a device mapping, a RAID or swap,
+    /// so `/proc` is searched for open descriptors there.
     pub fn stop(&mut self, device: u32, force: bool) -> Result<(), ControlError> {
         if force {
             return self.run(Command::StopDev, device, 0, Vec::new()).map(drop);
@@ -295,6 +295,7 @@ impl Control {
                 e => e,
             });
         }
+        check_openers(device)?;
         // A disk without openers has no dirty pages, so this open and close cause no IO.
         let path = block_path(device);
         let probe = || {
@@ -309,26 +310,6 @@ impl Control {
         };
         retry(timeout, probe, |_| true)?;
         self.run(Command::StopDev, device, 0, Vec::new()).map(drop)
-    }
-
-    /// Fails if a process has the disk open and [`Self::stop`] would not notice that. It first waits for short-lived
-    /// users, such as udev.
-    pub(crate) fn check_openers(&mut self, device: u32) -> Result<(), ControlError> {
-        if self.info(device)?.flags & uapi::F_SAFE_STOP_DEV != 0 {
-            return Ok(());
-        }
-        let search =
-            || match find_use(Path::new("/proc"), &block_path(device)).map_err(|e| errno_of(&e)) {
-                Ok(None) => Ok(()),
-                Ok(Some(Use::Descriptor { pid })) => Err(ControlError::OpenedBy { device, pid }),
-                Ok(Some(Use::Lock | Use::NewOpen)) => Err(ControlError::InUse { device }),
-                Err(errno) => Err(ControlError::OpenersUnknown { device, errno }),
-            };
-        // A search is too expensive for polling.
-        search().or_else(|_| {
-            std::thread::sleep(Duration::from_millis(OPENER_WAIT_MS));
-            search()
-        })
     }
 
     /// Deletes a device. Returns once its last descriptor and mapping are closed.
@@ -422,6 +403,28 @@ impl Control {
                 },
             })
     }
+}
+
+/// Fails if a process has the disk or one of its partitions open. It first waits for short-lived users, such as udev.
+fn check_openers(device: u32) -> Result<(), ControlError> {
+    let (proc, sys_block) = (Path::new("/proc"), Path::new("/sys/block"));
+    let search = || match find_use_of_disk(proc, sys_block, &block_path(device)) {
+        Ok(None) => Ok(()),
+        Ok(Some(Use::Descriptor { pid })) => Err(ControlError::OpenedBy { device, pid }),
+        Ok(Some(Use::Lock | Use::NewOpen)) => Err(ControlError::InUse { device }),
+        Err(error) => Err(ControlError::OpenersUnknown {
+            device,
+            errno: errno_of(&error),
+        }),
+    };
+    OPENER_PAUSES_MS
+        .into_iter()
+        .fold(search(), |found, pause_ms| {
+            found.or_else(|_| {
+                std::thread::sleep(Duration::from_millis(pause_ms));
+                search()
+            })
+        })
 }
 
 /// Opens `/dev/ublkcN`, retrying while udev has not created it yet or it is busy.

@@ -15,26 +15,11 @@ use std::sync::mpsc::Sender;
 #[derive(Debug)]
 pub(crate) enum Job {
     Create(DeviceSpec),
-    Recover {
-        device: u32,
-        owner_tag: u64,
-    },
-    Start {
-        device: u32,
-        origin: Origin,
-    },
-    Stop {
-        device: u32,
-        force: bool,
-        checks_openers: bool,
-    },
-    Remove {
-        device: u32,
-    },
-    Grow {
-        device: u32,
-        size_blocks: u64,
-    },
+    Recover { device: u32, owner_tag: u64 },
+    Start { device: u32, origin: Origin },
+    Stop { device: u32, force: bool },
+    Remove { device: u32 },
+    Grow { device: u32, size_blocks: u64 },
 }
 
 /// A device whose tags are ready to be fetched.
@@ -102,16 +87,9 @@ impl Job {
                     Origin::Recovered => control.end_recovery(device),
                 }))
             }
-            Self::Stop {
-                device,
-                force,
-                checks_openers,
-            } => JobResult::Stopped(Control::open().and_then(|mut control| {
-                if checks_openers && !force {
-                    control.check_openers(device)?;
-                }
-                control.stop(device, force)
-            })),
+            Self::Stop { device, force } => {
+                JobResult::Stopped(Control::open().and_then(|mut it| it.stop(device, force)))
+            }
             Self::Remove { device } => JobResult::Removed(remove(device)),
             Self::Grow {
                 device,

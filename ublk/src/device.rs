@@ -123,7 +123,6 @@ pub struct Device {
     /// The `force` flag of a stop that is deferred until the resize ends. Linux 6.16 to 6.18 can crash if a stop and a
     /// resize run concurrently.
     stop_after_growth: Option<bool>,
-    checks_openers: bool,
     tag_effects: Vec<TagEffect>,
 }
 
@@ -179,7 +178,6 @@ impl Device {
             start_job: Job::spawn,
             is_growing: false,
             stop_after_growth: None,
-            checks_openers: false,
             tag_effects: Vec::new(),
         })
     }
@@ -196,11 +194,6 @@ impl Device {
     /// Returns the size in blocks, or zero while it is unknown.
     pub fn size_blocks(&self) -> u64 {
         self.size_blocks
-    }
-
-    /// Makes every open descriptor count as a use of the disk in [`Self::stop`], also before Linux 7.0.
-    pub const fn protect_openers(&mut self) {
-        self.checks_openers = true;
     }
 
     /// Starts stopping and removing the device. [`UblkEvent::Stopped`], [`UblkEvent::StopRefused`] or
@@ -413,7 +406,6 @@ impl Device {
                     self.run(Job::Stop {
                         device: self.known_id(),
                         force,
-                        checks_openers: self.checks_openers,
                     });
                 }
                 LifecycleEffect::Close => {

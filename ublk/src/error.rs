@@ -56,7 +56,7 @@ pub enum ControlError {
     )]
     InUse { device: u32 },
     #[error(
-        "/dev/ublkb{device} is in use by process {pid}; stop the virtual machine, or unplug its disk"
+        "/dev/ublkb{device} is in use by process {pid}; stop that program, or unplug the disk if it is a virtual machine"
     )]
     OpenedBy { device: u32, pid: u32 },
     #[error(

@@ -51,8 +51,9 @@ pub const RECOVERY_WAIT_SECONDS: u64 = 45;
 /// How long a stop waits for short-lived users, such as udev and blkid, to close the device.
 pub const STOP_WAIT_MS: u64 = 3_000;
 
-/// How long a stop waits before it searches `/proc` a second time for a process that has the disk open.
-pub const OPENER_WAIT_MS: u64 = 500;
+/// The pauses between a stop's searches of `/proc` for a process that has the disk open. A search is too expensive for
+/// polling. Together they last as long as [`STOP_WAIT_MS`].
+pub const OPENER_PAUSES_MS: [u64; 3] = [500, 1_000, 1_500];
 
 /// How long to wait for `/dev/ublkcN` to appear and to be free.
 pub const NODE_WAIT_MS: u64 = 5_000;

@@ -30,9 +30,31 @@ pub(crate) enum Use {
     NewOpen,
 }
 
+/// Like [`find_use`], for a disk and its partitions. `sys_block` is `/sys/block` except in tests.
+pub(crate) fn find_use_of_disk(
+    proc: &Path,
+    sys_block: &Path,
+    disk: &Path,
+) -> io::Result<Option<Use>> {
+    let name = disk.file_name().expect("a device node has a name");
+    let entries = match std::fs::read_dir(sys_block.join(name)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        if entry.path().join("partition").exists()
+            && let Some(found) = find_use(proc, &disk.with_file_name(entry.file_name()))?
+        {
+            return Ok(Some(found));
+        }
+    }
+    find_use(proc, disk)
+}
+
 /// Like [`find_opener`], but also notices users of this node whose descriptors the search misses. `proc` is `/proc`
 /// except in tests.
-pub(crate) fn find_use(proc: &Path, node: &Path) -> io::Result<Option<Use>> {
+fn find_use(proc: &Path, node: &Path) -> io::Result<Option<Use>> {
     if !node.try_exists()? {
         return Ok(None);
     }
@@ -149,6 +171,24 @@ mod test {
         });
         assert_eq!(find_use(proc.path(), &node).unwrap(), Some(Use::NewOpen));
         user.join().unwrap();
+    }
+
+    #[test]
+    fn the_user_of_a_partition_counts_for_its_disk() {
+        let root = tempfile::tempdir().unwrap();
+        let [proc, sys_block, dev] = ["proc", "block", "dev"].map(|it| root.path().join(it));
+        for directory in ["proc/7/fd", "block/a/a1/partition", "dev"] {
+            std::fs::create_dir_all(root.path().join(directory)).unwrap();
+        }
+        for (link, target) in [
+            ("dev/a", "/dev/null"),
+            ("dev/a1", "/dev/zero"),
+            ("proc/7/fd/3", "/dev/zero"),
+        ] {
+            std::os::unix::fs::symlink(target, root.path().join(link)).unwrap();
+        }
+        let found = find_use_of_disk(&proc, &sys_block, &dev.join("a"));
+        assert_eq!(found.unwrap(), Some(Use::Descriptor { pid: 7 }));
     }
 
     #[test]

@@ -213,13 +213,10 @@ impl UblkFrontEnd {
                 Device::create(io, DeviceConfig { owner, index, spec })
             }
         };
-        let mut device = opened.map_err(|error| {
+        let device = opened.map_err(|error| {
             self.table.cancel_claim(volume);
             error.to_string()
         })?;
-        if reserved.device.is_vm() {
-            device.protect_openers();
-        }
         self.table.confirm_number(volume, number);
         let disk = UblkDevice {
             volume,

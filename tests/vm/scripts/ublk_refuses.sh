@@ -36,6 +36,10 @@ mount /dev/ublkb7 /mnt/seven
 refuses "a stop of a mounted disk" ublk_admin stop 7
 grep -q '/dev/ublkb7 is in use' /tmp/refuses.out || fail "$(cat /tmp/refuses.out)"
 umount /mnt/seven
+exec 7< /dev/ublkb7
+refuses "a stop of a disk that a process has open" ublk_admin stop 7
+grep -q '/dev/ublkb7 is' /tmp/refuses.out || fail "$(cat /tmp/refuses.out)"
+exec 7<&-
 
 say "another process removes the device, and its server exits"
 ublk_admin delete 7
@@ -52,6 +56,18 @@ id=$(sed -n 's/^live .dev.ublkb//p' $out)
 ublk_admin stop $id force
 wait $pid || fail "exit code $?: $(cat $out)"
 same "devices left" "" "$(ls /sys/class/ublk-char)"
+
+say "a stop waits for a short-lived user"
+: > $out
+ram_disk --size-mib 64 > $out 2>&1 &
+pid=$!
+wait_for 30 "the disk" grep -q '^live ' $out
+id=$(sed -n 's/^live .dev.ublkb//p' $out)
+exec 7< /dev/ublkb$id
+sleep 1 &
+exec 7<&-
+ublk_admin stop $id || fail "the stop was refused"
+wait $pid || fail "exit code $?: $(cat $out)"
 
 say "a device without a server can be removed"
 : > $out
