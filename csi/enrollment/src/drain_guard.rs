@@ -11,10 +11,11 @@ use control_api::Filter;
 use control_api::client::{ClientConfig, MetadClient, MetadError};
 use control_api::identity_file::IdentityFile;
 use control_api::wall_clock::unix_ms;
+use daemon::service;
 use hyper::Method;
 use serde_json::{Value, json};
-use std::convert::Infallible;
 use std::path::PathBuf;
+use std::time::Duration;
 
 const METAD_TIMEOUT_MS: u64 = 5_000;
 /// The label for each action. If it is `no`, the annotation of the same name has the reason.
@@ -22,6 +23,10 @@ const LABELS: [(Action, &str); 2] = [
     (Action::Drain, "ublkstor.io/can-drain"),
     (Action::Restart, "ublkstor.io/can-restart"),
 ];
+/// The annotation whose change wakes the DaemonSet controller.
+const RENEWED: &str = "ublkstor.io/permission-renewed";
+/// The label with which the DaemonSet controller identifies the template of a pod or a revision.
+const TEMPLATE_HASH: &str = "controller-revision-hash";
 const CORDONED_NODES: &str = "/api/v1/nodes?fieldSelector=spec.unschedulable%3Dtrue";
 const POD_SELECTOR: &str = "labelSelector=app+in+(metad,storaged,ubs-drain-lock)";
 
@@ -38,7 +43,8 @@ pub(crate) struct Options {
     without_redundancy: WithoutRedundancy,
 }
 
-pub(crate) async fn run(api: &Api, options: &Options) -> Result<Infallible> {
+/// Runs until a signal requests a stop, and then withdraws all permissions.
+pub(crate) async fn run(api: &Api, options: &Options) -> Result<()> {
     let identity = options
         .identity
         .as_deref()
@@ -58,12 +64,29 @@ pub(crate) async fn run(api: &Api, options: &Options) -> Result<Infallible> {
         namespace: api.namespace()?,
         policy: options.without_redundancy,
         is_idle: false,
+        is_stopping: false,
     };
     let mut log = ErrorLog::default();
+    let (mut stop, mut pause) = (std::pin::pin!(service::stop_requested()), Duration::ZERO);
+    // A round is never interrupted, because its last permission could then arrive after the withdrawal.
     loop {
-        log.check(guard.round().await);
-        tokio::time::sleep(retry::INTERVAL).await;
+        tokio::select! {
+            biased;
+            signal = &mut stop => {
+                signal?;
+                break;
+            }
+            () = tokio::time::sleep(pause) => {
+                log.check(guard.round().await);
+            }
+        }
+        pause = retry::INTERVAL;
     }
+    guard.is_stopping = true;
+    guard
+        .round()
+        .await
+        .context("cannot withdraw the permissions")
 }
 
 struct Guard<'a> {
@@ -73,24 +96,37 @@ struct Guard<'a> {
     policy: WithoutRedundancy,
     /// The last round has removed all verdicts, so the pods need not be read until a drain or an update begins.
     is_idle: bool,
+    /// This is the last round. No later one would withdraw a permission that has become wrong, so it withdraws all.
+    is_stopping: bool,
 }
 
 impl Guard<'_> {
     async fn round(&mut self) -> Result<()> {
-        let activity = Activity {
+        let mut activity = Activity {
             cordoned: self.list(CORDONED_NODES).await?,
             metad: self.workload("statefulsets/metad").await?,
             storaged: self.workload("daemonsets/storaged").await?,
+            storaged_revisions: Vec::new(),
         };
         self.is_idle &= activity.is_idle();
         if self.is_idle {
             return Ok(());
+        }
+        if rollout(&activity.storaged) != Rollout::Idle {
+            let path = format!(
+                "/apis/apps/v1/namespaces/{}/controllerrevisions",
+                self.namespace
+            );
+            activity.storaged_revisions = self
+                .list(&format!("{path}?labelSelector=app%3Dstoraged"))
+                .await?;
         }
         let path = format!("/api/v1/namespaces/{}/pods", self.namespace);
         let objects = self.list(&format!("{path}?{POD_SELECTOR}")).await?;
         let pods: Vec<Pod> = objects.iter().filter_map(|pod| activity.pod(pod)).collect();
         // metad is asked last, so that it already misses the daemons whose pods no longer exist.
         let cluster = match pods.iter().any(Pod::needs_verdict) {
+            true if self.is_stopping => Err("the drain guard has stopped".to_owned()),
             true => self
                 .cluster()
                 .await
@@ -98,8 +134,11 @@ impl Guard<'_> {
             false => Err("metad was not asked".to_owned()),
         };
         let cluster = cluster.as_ref().map_err(String::as_str);
-        for (pod, verdicts) in drain_policy::changes(&pods, cluster, self.policy, unix_ms() / 1000)
-        {
+        let changes = drain_policy::changes(&pods, cluster, self.policy, unix_ms() / 1000);
+        if changes.is_empty() {
+            self.wake_daemon_set_controller(&path, &pods).await?;
+        }
+        for (pod, verdicts) in changes {
             // The subresource accepts labels. The right to patch the pod itself would include its image.
             let path = format!("{path}/{}/status", pod.name);
             self.api
@@ -114,6 +153,23 @@ impl Guard<'_> {
             }
         }
         self.is_idle = activity.is_idle();
+        Ok(())
+    }
+
+    /// Makes the controller try again while a server may restart. It picks any outdated pod, and after each refusal it
+    /// waits twice as long, unless one of its pods changes.
+    async fn wake_daemon_set_controller(&self, path: &str, pods: &[Pod]) -> Result<()> {
+        let mut servers = pods
+            .iter()
+            .filter(|pod| pod.app == App::Storaged && pod.is_running);
+        if let Some(pod) = servers.find(|pod| pod.verdicts.get(&Action::Restart) == Some(&Ok(()))) {
+            let metadata =
+                json!({ "uid": pod.uid, "annotations": { RENEWED: unix_ms().to_string() } });
+            let path = format!("{path}/{}/status", pod.name);
+            self.api
+                .request(Method::PATCH, &path, Some(&json!({ "metadata": metadata })))
+                .await?;
+        }
         Ok(())
     }
 
@@ -153,6 +209,8 @@ struct Activity {
     cordoned: Vec<Value>,
     metad: Value,
     storaged: Value,
+    /// The versions of storaged's template, during its update.
+    storaged_revisions: Vec<Value>,
 }
 
 impl Activity {
@@ -201,20 +259,24 @@ impl Activity {
     }
 
     fn rollout_of_server(&self, pod: &Value, node: &str) -> Rollout {
-        let (spec, status) = (&self.storaged["spec"], &self.storaged["status"]);
+        let spec = &self.storaged["spec"];
         let affinity = &spec["template"]["spec"]["affinity"]["nodeAffinity"];
         let required = &affinity["requiredDuringSchedulingIgnoredDuringExecution"];
         let is_listed = elements(&required["nodeSelectorTerms"])
             .any(|term| term["matchFields"][0]["values"][0] == node);
         let is_ready = elements(&pod["status"]["conditions"])
             .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
-        // A ready pod is available only after `minReadySeconds`, and the status does not say which ones are still waiting.
-        let is_available =
-            is_ready && number(&status["numberAvailable"]) >= number(&status["numberReady"]);
-        let of_all = rollout(&self.storaged);
-        match of_all == Rollout::Idle || is_listed && is_available {
-            true => of_all,
-            false => Rollout::Batch,
+        let revisions = self.storaged_revisions.iter();
+        let newest = revisions.max_by_key(|revision| number(&revision["revision"]));
+        let is_current = newest.is_some_and(|newest| {
+            newest["metadata"]["labels"][TEMPLATE_HASH] == pod["metadata"]["labels"][TEMPLATE_HASH]
+        });
+        if rollout(&self.storaged) == Rollout::Idle || is_listed && is_current {
+            Rollout::Idle
+        } else if is_listed && is_ready {
+            Rollout::Updating
+        } else {
+            Rollout::Batch
         }
     }
 
@@ -300,14 +362,17 @@ mod test {
     }
 
     #[test]
-    fn unavailable_and_unlisted_servers_form_a_batch() {
-        for (node, ready, available, expected) in [
-            ("a", "True", 2, Rollout::Updating),
-            ("b", "True", 2, Rollout::Batch),
-            ("a", "False", 2, Rollout::Batch),
-            ("a", "True", 1, Rollout::Batch),
+    fn current_servers_need_no_permission_and_unready_or_unlisted_ones_form_a_batch() {
+        let metadata = |hash: &str| json!({ "labels": { TEMPLATE_HASH: hash } });
+        let revisions = [(3, "new"), (2, "old")]
+            .map(|(revision, hash)| json!({ "revision": revision, "metadata": metadata(hash) }));
+        for (node, ready, hash, expected) in [
+            ("a", "True", "old", Rollout::Updating),
+            ("a", "False", "old", Rollout::Batch),
+            ("a", "False", "new", Rollout::Idle),
+            ("b", "True", "new", Rollout::Batch),
         ] {
-            let status = json!({ "currentNumberScheduled": 3, "numberReady": 2, "numberAvailable": available });
+            let status = json!({ "currentNumberScheduled": 3 });
             let mut storaged = workload(&status);
             storaged["spec"]["template"]["spec"]["affinity"]["nodeAffinity"] = json!({
                 "requiredDuringSchedulingIgnoredDuringExecution": {
@@ -318,8 +383,10 @@ mod test {
                 cordoned: Vec::new(),
                 metad: Value::Null,
                 storaged,
+                storaged_revisions: revisions.to_vec(),
             };
-            let pod = json!({ "status": { "conditions": [{ "type": "Ready", "status": ready }] } });
+            let status = json!({ "conditions": [{ "type": "Ready", "status": ready }] });
+            let pod = json!({ "metadata": metadata(hash), "status": status });
             assert_eq!(activity.rollout_of_server(&pod, node), expected);
         }
     }
@@ -330,6 +397,7 @@ mod test {
             cordoned: vec![json!({ "metadata": { "name": "a" } })],
             metad: workload(&Value::Null),
             storaged: Value::Null,
+            storaged_revisions: Vec::new(),
         };
         let [(_, drain), (_, restart)] = LABELS;
         let object = json!({

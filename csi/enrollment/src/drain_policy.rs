@@ -10,7 +10,8 @@ use shardmap::units::ServerId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A cordon does not show whether a drain follows. Cordoned nodes that exclude each other therefore get the permission
-/// alternately, each for this long. `kubectl drain` retries every 5 s.
+/// alternately, each for this long. `kubectl drain` retries every 5 s. The same holds for the servers of a rolling
+/// update, among which the DaemonSet controller chooses.
 const ROTATION_S: u64 = 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,10 +37,11 @@ pub(crate) type Verdicts = BTreeMap<Action, Verdict>;
 /// What the pod's StatefulSet or DaemonSet is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rollout {
+    /// The controller has no reason to delete the pod.
     Idle,
-    /// The controller deletes one such pod at a time.
+    /// The controller deletes one such pod at a time, as long as they are all ready.
     Updating,
-    /// The DaemonSet controller deletes all such pods at once: they are unavailable, or their nodes are no longer listed.
+    /// The DaemonSet controller deletes all such pods at once: they are not ready, or their nodes are no longer listed.
     Batch,
     /// The operator has scaled the StatefulSet down, so that it no longer includes the pod.
     Removing,
@@ -102,9 +104,7 @@ pub(crate) fn changes<'a>(
         drains.insert(node, verdict);
     }
     let mut changed = Vec::new();
-    let mut running = Vec::from_iter(pods.iter().filter(|pod| pod.is_running));
-    running.sort_by_key(|pod| pod.rollout != Rollout::Batch);
-    for pod in running {
+    for pod in restart_order(pods, unix_s) {
         let mut new = Verdicts::new();
         if pod.awaits_drain() {
             new.insert(Action::Drain, drains[pod.node.as_str()].clone());
@@ -126,10 +126,23 @@ pub(crate) fn changes<'a>(
 fn drain_order(pods: &[Pod], unix_s: u64) -> Vec<&str> {
     let waiting = pods.iter().filter(|pod| pod.awaits_drain());
     let nodes: BTreeSet<&str> = waiting.map(|pod| pod.node.as_str()).collect();
-    let mut nodes = Vec::from_iter(nodes);
-    let first = unix_s / ROTATION_S % nodes.len().max(1) as u64;
-    nodes.rotate_left(usize::try_from(first).expect("at most the length"));
-    nodes
+    rotated(nodes, unix_s)
+}
+
+/// Returns the running pods. A batch comes first, because the controller deletes no other server until it is replaced.
+fn restart_order(pods: &[Pod], unix_s: u64) -> Vec<&Pod> {
+    let running = pods.iter().filter(|pod| pod.is_running);
+    let (servers, mut order): (Vec<_>, Vec<_>) =
+        running.partition(|pod| pod.app == App::Storaged && pod.rollout == Rollout::Updating);
+    order.extend(rotated(servers, unix_s));
+    order
+}
+
+fn rotated<T>(items: impl IntoIterator<Item = T>, unix_s: u64) -> Vec<T> {
+    let mut items = Vec::from_iter(items);
+    let first = unix_s / ROTATION_S % items.len().max(1) as u64;
+    items.rotate_left(usize::try_from(first).expect("at most the length"));
+    items
 }
 
 /// Kubernetes may use a permission just before it is withdrawn. A round that withdraws one therefore grants none, and
@@ -152,8 +165,10 @@ struct Plan<'a> {
     cluster: &'a Cluster,
     /// The nodes that may go down at any moment, although their daemons may still be running.
     released: BTreeSet<&'a str>,
-    /// The nodes whose storaged may be deleted together with any other one.
-    batch: BTreeSet<&'a str>,
+    /// The nodes whose lock pod does not run, so that nothing would hold their drain.
+    unlocked: BTreeSet<&'a str>,
+    /// The nodes whose storaged may be deleted.
+    restarting: BTreeSet<&'a str>,
 }
 
 impl<'a> Plan<'a> {
@@ -162,9 +177,9 @@ impl<'a> Plan<'a> {
             pods.iter()
                 .any(|pod| pod.app == App::Lock && pod.is_running && pod.node == node)
         };
-        let drained = pods
-            .iter()
-            .filter(|pod| pod.app == App::Storaged && pod.is_cordoned && !has_lock(&pod.node));
+        let servers = pods.iter().filter(|pod| pod.app == App::Storaged);
+        let unlocked = servers.filter(|pod| !has_lock(&pod.node));
+        let drained = unlocked.clone().filter(|pod| pod.is_cordoned);
         let mut released: BTreeSet<&str> = drained.map(|pod| pod.node.as_str()).collect();
         let in_maintenance = cluster
             .servers
@@ -175,28 +190,38 @@ impl<'a> Plan<'a> {
             pods,
             cluster,
             released,
-            batch: BTreeSet::new(),
+            unlocked: unlocked.map(|pod| pod.node.as_str()).collect(),
+            restarting: BTreeSet::new(),
         }
     }
 
     /// A node that may be drained counts as stopped in all later decisions.
     fn drain(&mut self, node: &'a str, policy: WithoutRedundancy) -> Verdict {
-        let objection = self.volume_objection(node, policy);
+        let objection = self.volume_objection(node, policy, &BTreeSet::new());
         self.verdict(objection.or_else(|| self.quorum_objection(node, policy)))?;
+        if let Some(reason) = self.volume_objection(node, policy, &self.unlocked) {
+            let nodes = Vec::from_iter(self.unlocked.difference(&self.released).copied());
+            return Err(format!(
+                "{reason}; these nodes count as stopped, because their pod ubs-drain-lock is not running: {}",
+                nodes.join(", ")
+            ));
+        }
         self.released.insert(node);
         Ok(())
     }
 
-    /// Only a pod of a batch counts as stopped in later decisions. The controller chooses among the others, so each of
-    /// them needs the permission. An update does not wait for redundancy that will never exist.
+    /// A server that may restart counts as stopped in later decisions, because the DaemonSet controller deletes all that
+    /// become unready at once. An update does not wait for redundancy that will never exist.
     fn restart(&mut self, pod: &'a Pod) -> Verdict {
         self.verdict(match pod.app {
             App::Metad(_) => self.quorum_objection(&pod.node, WithoutRedundancy::Allow),
-            App::Storaged => self.volume_objection(&pod.node, WithoutRedundancy::Allow),
+            App::Storaged => {
+                self.volume_objection(&pod.node, WithoutRedundancy::Allow, &self.restarting)
+            }
             App::Lock => None,
         })?;
-        if pod.rollout == Rollout::Batch {
-            self.batch.insert(pod.node.as_str());
+        if pod.app == App::Storaged {
+            self.restarting.insert(pod.node.as_str());
         }
         Ok(())
     }
@@ -217,13 +242,19 @@ impl<'a> Plan<'a> {
         pod.is_running && pod.node != node && !self.released.contains(pod.node.as_str())
     }
 
-    fn volume_objection(&self, node: &str, policy: WithoutRedundancy) -> Option<String> {
+    /// The servers of the released nodes and of the nodes in `others` count as stopped too.
+    fn volume_objection(
+        &self,
+        node: &str,
+        policy: WithoutRedundancy,
+        others: &BTreeSet<&'a str>,
+    ) -> Option<String> {
         let servers = &self.cluster.servers;
         let own = [servers.iter().find(|server| server.name == node)?.id];
         if let Some(reason) = stop::adoption_objection(&self.cluster.stores, &own) {
             return Some(reason);
         }
-        let mut nodes: BTreeSet<&str> = self.released.union(&self.batch).copied().collect();
+        let mut nodes: BTreeSet<&str> = self.released.union(others).copied().collect();
         let pods = self.pods.iter();
         let ending = pods.filter(|pod| pod.app == App::Storaged && !pod.is_running);
         nodes.extend(ending.map(|pod| pod.node.as_str()));

@@ -85,21 +85,22 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Key(member) => member.prepare(&api).await,
         Command::Issuer(options) => match issuer::run(&api, &options).await {},
         Command::Node { data_dir } => node::enroll(&api, &data_dir).await,
-        Command::DrainGuard(options) => match drain_guard::run(&api, &options).await? {},
+        Command::DrainGuard(options) => drain_guard::run(&api, &options).await,
         Command::Inventory { file, secret } => inventory::store(&api, &file, &secret).await,
     }
 }
 
 fn run_until_stopped(cli: Cli) -> Result<()> {
     service::init_logging(&cli.log).map_err(anyhow::Error::msg)?;
-    let is_service = matches!(cli.command, Command::Issuer(_) | Command::DrainGuard(_));
+    let is_service = matches!(cli.command, Command::Issuer(_));
+    let handles_signals = matches!(cli.command, Command::DrainGuard(_));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     tokio::task::LocalSet::new().block_on(&runtime, async {
         tokio::select! {
             ended = run(cli) => ended,
-            signal = service::stop_requested() => {
+            signal = service::stop_requested(), if !handles_signals => {
                 let signal = signal?;
                 anyhow::ensure!(is_service, "stopped by {signal} before the work was done");
                 Ok(())

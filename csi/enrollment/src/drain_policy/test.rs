@@ -135,7 +135,7 @@ fn cordoned_nodes_alternate_until_one_is_drained() {
 }
 
 #[test]
-fn a_drained_node_counts_as_stopped_until_it_is_uncordoned() {
+fn a_drained_node_counts_as_stopped_until_its_lock_runs_again() {
     let mut case = Case::new([true, true, false]);
     case.pods
         .retain(|pod| !pod.name.starts_with("metad") && pod.name != "lock1");
@@ -145,6 +145,10 @@ fn a_drained_node_counts_as_stopped_until_it_is_uncordoned() {
     case.assert_reason("lock2", "volume v would have 0 in-sync replicas");
     case.assert_reason("lock2", "maintenance mode: s1");
     case.set("1", |pod| pod.is_cordoned = false);
+    assert_eq!(case.round(), "");
+    case.assert_reason("lock2", "ubs-drain-lock is not running: s1");
+    let [.., lock] = pods_of_node(1);
+    case.pods.push(lock);
     assert_eq!(case.round(), "lock2");
     case.cluster.servers[0].maintenance_until_unix_ms = 1;
     assert_eq!(case.round(), "");
@@ -190,13 +194,13 @@ fn a_drain_waits_for_a_restart_that_metad_has_not_noticed() {
         let mut case = Case::new([true, true, false]);
         case.set(app, |pod| pod.rollout = Rollout::Updating);
         case.round();
-        case.set("1", |pod| pod.is_cordoned = true);
-        assert!(!case.round().contains("lock1"));
-        case.set(&format!("{app}2"), |pod| pod.is_running = false);
+        case.set("2", |pod| pod.is_cordoned = true);
+        assert!(!case.round().contains("lock2"));
+        case.set(&format!("{app}1"), |pod| pod.is_running = false);
         case.round();
-        assert!(!case.round().contains("lock1"));
+        assert!(!case.round().contains("lock2"));
         case.set(app, |pod| pod.is_running = true);
-        assert!(case.round().contains("lock1"));
+        assert!(case.round().contains("lock2"));
     }
 }
 
@@ -212,6 +216,18 @@ fn servers_that_are_deleted_together_leave_enough_replicas() {
         case.set("storaged", |pod| pod.rollout = Rollout::Updating);
         case.set(batch, |pod| pod.rollout = Rollout::Batch);
         assert_eq!(case.round(), expected);
+    }
+}
+
+#[test]
+fn an_update_permits_only_servers_that_can_stop_together_and_each_of_them_in_time() {
+    let mut case = Case::new([true; 3]);
+    case.cluster.volumes[0].min_in_sync = 2;
+    case.set("storaged", |pod| pod.rollout = Rollout::Updating);
+    for expected in ["storaged1", "storaged2", "storaged3"] {
+        assert_eq!(case.round(), expected);
+        case.unix_s += ROTATION_S;
+        assert_eq!(case.round(), "");
     }
 }
 

@@ -76,6 +76,9 @@ rules:
     resources: [statefulsets, daemonsets]
     resourceNames: [metad, storaged]
     verbs: [get]
+  - apiGroups: [apps]
+    resources: [controllerrevisions]
+    verbs: [list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
