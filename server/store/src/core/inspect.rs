@@ -100,7 +100,6 @@ impl Core {
             unreachable!("the command is an Inspect")
         };
         let first = usize::try_from(lba.0 - inspection.start.0).expect("within the piece");
-        let expected = expected.filter(|_| inspection.sender == Sender::Healer);
         for (report, block) in inspection.reports[first..].iter_mut().zip(blocks) {
             report.state = block.state;
             report.checksum = match block.state.has_digest() {
@@ -133,7 +132,8 @@ impl Core {
     }
 
     /// Returns the checksum of a block that the device has failed to read, if it is cached and cannot be outdated. The
-    /// healer of another replica must not guess other content, because the device may recover (rule I7).
+    /// healer of another replica must not guess other content, because the device may recover (rule I7). A resilver
+    /// recognizes an outdated copy on its target by this checksum (rule S7).
     fn checksum_of_unreadable(&self, nsid: u32, block: &VerifiedBlock) -> Option<u32> {
         if block.state != BlockState::Unreadable || self.is_block_unchecked(nsid, block.number) {
             return None;

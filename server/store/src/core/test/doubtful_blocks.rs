@@ -221,9 +221,11 @@ fn an_unchecked_block_that_was_unreadable_loses_its_checksum() {
 }
 
 #[test]
-fn a_healer_learns_the_checksum_of_an_unreadable_block_unless_it_is_unchecked() {
-    let reported = |world: &mut World, lba| {
-        let id = world.submit(1, Command::Local(Local::Inspect(range(lba, 1), HEAD)));
+fn an_inspection_reports_the_checksum_of_an_unreadable_block_unless_it_is_unchecked() {
+    let by_healer: fn(u64) -> Command = |lba| Command::Local(Local::Inspect(range(lba, 1), HEAD));
+    let by_client = |lba| Command::Inspect(range(lba, 1), HEAD);
+    let reported = |world: &mut World, command| {
+        let id = world.submit(1, command);
         assert!(world.fail(|pending| matches!(pending, Pending::Read { .. })));
         let Ok(Response::Inspected(reports)) = world.take_response(id) else {
             panic!("the store has not inspected the block");
@@ -231,10 +233,12 @@ fn a_healer_learns_the_checksum_of_an_unreadable_block_unless_it_is_unchecked() 
         assert_eq!(reports[0].state, Unreadable);
         reports[0].checksum
     };
-    let (mut world, _) = crashed();
-    let proven = world.inspect(1, 0, 0, 1)[0].checksum;
-    assert_eq!(reported(&mut world, 0), proven);
-    assert_eq!(reported(&mut world, 1), 0);
+    for inspect in [by_healer, by_client] {
+        let (mut world, _) = crashed();
+        let proven = world.inspect(1, 0, 0, 1)[0].checksum;
+        assert_eq!(reported(&mut world, inspect(0)), proven);
+        assert_eq!(reported(&mut world, inspect(1)), 0);
+    }
 }
 
 #[test]
