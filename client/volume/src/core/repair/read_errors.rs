@@ -14,9 +14,10 @@ use slice::recovery::{BlockReport, BlockState};
 /// that has lost the checksum accepts no copy that may be outdated, and its guess may be waiting for this resilver to
 /// replace an offline store.
 fn cannot_heal(target: BlockReport, member: BlockReport) -> bool {
-    let expects_other = member.state == BlockState::Corrupt
-        && target.state.has_digest()
-        && member.checksum != target.checksum;
+    let has_checksum = member.state == BlockState::Corrupt
+        || member.state == BlockState::Unreadable && member.checksum != 0;
+    let expects_other =
+        has_checksum && target.state.has_digest() && member.checksum != target.checksum;
     expects_other
         || member.state == BlockState::ChecksumLost
         || [target.state, member.state].contains(&BlockState::Unwritten)

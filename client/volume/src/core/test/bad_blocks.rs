@@ -262,6 +262,17 @@ fn an_outdated_copy_of_a_corrupt_block_does_not_keep_the_target_out_of_sync() {
 }
 
 #[test]
+fn only_a_current_copy_of_an_unreadable_block_keeps_the_target_out_of_sync() {
+    for (bad, joins_at, lost) in [(OUTDATED, Some(371), vec![OUTDATED]), (5, None, vec![])] {
+        let mut script = super::repair_cost::attached_without_store_1(&[range(0, 40)]);
+        script.stores[0].bad_state = BlockState::Unreadable;
+        let on_source = |at, block, _| (at == 0 && block == bad).then_some(Fault::Medium);
+        assert_eq!(resilver_with(&mut script, on_source), joins_at);
+        assert_eq!(recorded_lost(&script), lost);
+    }
+}
+
+#[test]
 fn a_lost_checksum_delays_the_resilver_of_a_complete_target_but_does_not_stop_it() {
     let mut script = super::repair_cost::attached_without_store_1(&[range(0, 40)]);
     script.stores[0].bad_state = BlockState::ChecksumLost;
