@@ -168,6 +168,11 @@ pub const RECHECK_SKIPS_MAX: u32 = 256;
 pub const SCRUB_PAUSE_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 /// The maximum number of blocks that one store heals at a time. Healing is background work.
 pub const HEALS_MAX: usize = 1;
+/// How long a block must be unreadable before an unpacking records it as lost, in milliseconds. That outlasts a passing
+/// outage of the whole disk, like the wait of a resilver.
+pub const SALVAGE_WAIT_MS: u64 = 360_000;
+/// The maximum number of unreadable blocks for which that wait runs at a time.
+pub const SALVAGE_BLOCKS_MAX: usize = 1024;
 /// The memory for the recent and changed blocks of all slices. Above it, the largest sets are rounded to regions.
 pub const WRITTEN_MEMORY_BYTES_MAX: usize = 64 << 20;
 /// That memory is measured after this many writes.

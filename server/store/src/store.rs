@@ -347,6 +347,11 @@ impl Store {
         self.step(io, CoreEvent::AdvanceOpenIds, out);
     }
 
+    /// Makes a store without slices salt its filler, after which releases up to 0.4 refuse it. It may still be opening.
+    pub fn salt_filler(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
+        self.step(io, CoreEvent::SaltFiller, out);
+    }
+
     /// Returns the number of advances after which the open ID covers all changes so far.
     pub fn pending_advances(&self) -> u32 {
         self.core.pending_advances()
@@ -431,7 +436,7 @@ impl Store {
         let (command, mut body) = split(op, size);
         let (kind, bytes) = kind_of(&command);
         if !body.fits(bytes) {
-            body = match allocate_block(io, &command, bytes) {
+            body = match allocate_block(io, &self.core, &command, bytes) {
                 Ok(block) => block,
                 Err(fault) => {
                     let result = Err(fault);

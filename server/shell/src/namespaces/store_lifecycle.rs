@@ -42,6 +42,7 @@ impl Slices {
                 }
                 if self.advances_open_ids {
                     store.advance_open_ids(io, &mut events);
+                    store.salt_filler(io, &mut events);
                 }
                 self.stores[index] = Some(store);
             }
@@ -64,13 +65,15 @@ impl Slices {
         }
     }
 
-    /// Lets the open IDs of all stores advance, including those of stores that open later.
+    /// Lets the open IDs of all stores advance, including those of stores that open later. Empty stores also salt
+    /// their filler, because both begin at level 15.
     pub(crate) fn advance_open_ids(&mut self, io: &mut dyn Driver) {
         self.advances_open_ids = true;
         for index in 0..self.stores.len() {
             let mut events = std::mem::take(&mut self.scratch);
             if let Some(store) = &mut self.stores[index] {
                 store.advance_open_ids(io, &mut events);
+                store.salt_filler(io, &mut events);
             }
             self.queue_events(index, events);
         }

@@ -6,7 +6,6 @@ use super::checksum_cache::{Check, Span};
 use super::checksum_log::Mode;
 use super::errors::StoreFault;
 use super::format::checksums::UNKNOWN;
-use super::format::filler::FILLER_CHECKSUM;
 use super::io::{CommandId, Outbox};
 use super::status::{BadBlock, Stamp};
 use super::unchecked::Suspicion;
@@ -89,7 +88,7 @@ impl Core {
     /// Returns whether content that no stored checksum supports is the filler of a lost block. A store that serves
     /// blocks without a checksum cannot tell, because one of those might have the filler's checksum by chance.
     pub(crate) fn is_filler(&self, read: u32) -> bool {
-        read == FILLER_CHECKSUM && self.all_checksummed()
+        self.sb.filler.has_checksum(read) && self.all_checksummed()
     }
 
     /// Describes a block that cannot be compared with a checksum.

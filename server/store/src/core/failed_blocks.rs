@@ -21,6 +21,7 @@
 //! listed.
 
 use super::cell::{lanes, present_lanes};
+use super::checkpoint::Repair;
 use super::checksum_cache::{AfterWrite, Span};
 use super::errors::StoreFault;
 use super::format::superblock::FAILED_EXTENTS_MAX;
@@ -225,8 +226,27 @@ impl Core {
         )
     }
 
+    /// Returns the content for a lost block.
+    pub(crate) fn filler(&self) -> Vec<u8> {
+        self.sb.filler.block()
+    }
+
+    /// Switches a store without slices to the salted filler. Any other store may have lost blocks that only the plain
+    /// filler records, and a store without checksums never relies on the filler.
+    pub(super) fn salt_filler_if_wanted(&mut self) {
+        if std::mem::take(&mut self.wants_salted_filler)
+            && !self.sb.filler.is_salted
+            && self.has_checksums()
+            && self.slices.is_empty()
+            && matches!(self.phase, Phase::Serving)
+        {
+            self.sb.filler.is_salted = true;
+            self.repairs.insert(Repair::Plain);
+        }
+    }
+
     /// Returns whether the store will recognize the filler even after a crash.
-    fn may_rely_on_filler(&self) -> bool {
+    pub(super) fn may_rely_on_filler(&self) -> bool {
         let durable_update = self.sb.update - u64::from(!self.sb_writes.is_empty());
         self.all_checksummed() && durable_update >= self.initial_scrub_update
     }

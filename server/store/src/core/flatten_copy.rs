@@ -13,7 +13,6 @@ use super::active::FirstWrite;
 use super::checksum_cache::{AfterWrite, Span};
 use super::flatten_cursor::Inherited;
 use super::format::checksums::UNKNOWN;
-use super::format::filler::filler;
 use super::io::{Effect, IoKind, Outbox};
 use super::status::BadBlock;
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, Generation, Lba};
@@ -152,7 +151,7 @@ impl Core {
                 out.push(Effect::WriteMeta {
                     io: self.ios.start(IoKind::Filler(nth)),
                     offset_bytes: self.extent_offset(extent) + within * u64::from(BLOCK_BYTES),
-                    bytes: filler(),
+                    bytes: self.filler(),
                     durable: false, // like the copies, it is flushed before the map refers to it
                 });
             } else {

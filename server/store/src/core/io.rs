@@ -125,6 +125,8 @@ pub enum Event<'a> {
     EnableChecksumJournal,
     /// The open ID may advance from now on. The store may still be opening.
     AdvanceOpenIds,
+    /// The store may start to use the salted filler. It may still be opening.
+    SaltFiller,
     /// The device was removed or truncated. Requests fail with this description and error number.
     DeviceLost {
         what: &'static str,
@@ -261,6 +263,19 @@ pub enum LocalResponse {
     PartialRead { missing: u32, snapshot: Generation },
 }
 
+/// A part of the copy that a merge, a relocation or a flatten makes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct CopyIo {
+    /// Its interval in the data drain.
+    pub(super) interval: u64,
+    pub(super) from: Span,
+    pub(super) to: Span,
+    /// The checksum cache's clock when the operation began.
+    pub(super) since: u64,
+    /// The failed-block list's clock when the operation began.
+    pub(super) began: u64,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IoKind {
     /// A read or write for a command. `interval` is its interval in the data drain: an extent that is freed later is
@@ -289,15 +304,11 @@ pub(super) enum IoKind {
     /// A metadata write of a growth, to a location that is not in use yet.
     Growth,
     GrowthFlush,
-    /// A part of the copy that a merge makes. `interval` is its interval in the data drain.
-    Copy {
-        interval: u64,
-        from: Span,
-        to: Span,
-        since: u64,
-        /// The failed-block list's clock when the operation began.
-        began: u64,
-    },
+    Copy(CopyIo),
+    /// A read of the source of a failed copy of one block, which shows whether the source has caused the failure.
+    SalvageRead(CopyIo),
+    /// The write of the filler in place of that copy.
+    SalvageFiller(CopyIo),
     /// The write of the filler for this copy of the flatten's batch.
     Filler(usize),
     /// The flush after the copies of a backward merge.

@@ -19,7 +19,7 @@ use super::cell::{Cell, known_lanes, present_lanes, present_mask};
 use super::checkpoint::Operation;
 use super::checksum_cache::{AfterWrite, Check, Requester, Span};
 use super::format::entry::{Entry, Merge as MergeEntry};
-use super::io::{Effect, IoKind, Outbox};
+use super::io::{CopyIo, Effect, IoKind, Outbox};
 use super::leaf::{CellKey, Leaf};
 use super::merge_backlog::CopyFailure;
 use super::merge_backward::{BackwardBatch, BackwardCopy, is_full_batch};
@@ -666,13 +666,13 @@ impl Core {
             let (from, to) = (self.span(source + at, count), self.span(target + at, count));
             let since = self.begin_io(from, false);
             self.begin_io(to, true);
-            let io = self.ios.start(IoKind::Copy {
+            let io = self.ios.start(IoKind::Copy(CopyIo {
                 interval,
                 from,
                 to,
                 since,
                 began: self.failed.now(),
-            });
+            }));
             out.push(Effect::Copy {
                 io,
                 from_bytes: source + at,
@@ -683,26 +683,30 @@ impl Core {
         ios
     }
 
-    /// Handles a finished copy. The copied blocks are used only if they match the checksums of their source.
-    pub(super) fn on_copy_io(
-        &mut self,
-        from: Span,
-        to: Span,
-        since: u64,
-        result: Result<&[u32], i32>,
-        out: &mut Outbox,
-    ) {
+    /// Handles a finished copy. `sums` has the checksums of its blocks, unless it has failed.
+    pub(super) fn on_copy_io(&mut self, copy: CopyIo, sums: Option<&[u32]>, out: &mut Outbox) {
+        self.data.leave(copy.interval);
+        if sums.is_some() {
+            self.mark_repaired(copy.to, copy.began);
+        }
+        self.verify_copy(copy, sums, out);
+        self.release_drained(out);
+    }
+
+    /// The copied blocks are used only if they match the checksums of their source.
+    fn verify_copy(&mut self, copy: CopyIo, sums: Option<&[u32]>, out: &mut Outbox) {
+        let CopyIo { from, to, .. } = copy;
         if !self.has_checksums() {
             let intact = self.failed.mask(from) == 0; // without checksums, a failed block is bad
-            return self.on_copied(from, result.is_ok() && intact, out);
+            return self.on_copied(from, sums.is_some() && intact, out);
         }
-        self.end_write(self.copying_slice(), to, result.ok());
-        match result {
-            Ok(sums) if !matches!(self.phase, Phase::Poisoned(_)) => {
-                let check = Check::new(Requester::Copy { to }, from, since);
+        self.end_write(self.copying_slice(), to, sums);
+        match sums {
+            Some(sums) if !matches!(self.phase, Phase::Poisoned(_)) => {
+                let check = Check::new(Requester::Copy { to }, from, copy.since);
                 self.check(check, sums, out);
             }
-            Ok(_) | Err(_) => {
+            Some(_) | None => {
                 self.checksums_mut().end(from);
                 self.on_copied(from, false, out);
             }

@@ -10,6 +10,8 @@ pub(super) enum CopyFailure {
     Damaged,
     /// The device has failed, or nothing would mark the copy of a bad block.
     Uncopyable,
+    /// A salvage has failed too.
+    Unsalvageable,
 }
 
 #[derive(Debug, Default)]

@@ -95,6 +95,7 @@ mod restore_progress;
 pub mod revert_detection;
 mod rollback_cost;
 mod s3_feature;
+mod salvage;
 mod scrub;
 mod session;
 mod settle;
@@ -190,6 +191,7 @@ pub struct Core {
     /// The damage that the shell has not collected yet.
     metadata_damage: Vec<status::MetadataDamage>,
     journal_feature: JournalFeature,
+    wants_salted_filler: bool,
     metadata_scrub: metadata_scrub::MetadataScrub,
     growing: Option<grow::Growing>,
     merge: merge::Merge,
@@ -262,6 +264,7 @@ impl Core {
             Event::CacheEnabled => self.on_cache_enabled(),
             Event::EnableChecksumJournal => self.journal_feature = JournalFeature::Wanted,
             Event::AdvanceOpenIds => self.advance.enable(),
+            Event::SaltFiller => self.wants_salted_filler = true,
             Event::DeviceLost { what, errno } => self.poison(what, errno, out),
             Event::Stop => self.begin_stop(out),
         }
@@ -287,6 +290,7 @@ impl Core {
         self.continue_releasing(out);
         self.refill_page_reserve();
         self.continue_journal_feature();
+        self.salt_filler_if_wanted();
         self.pump_checksums(out);
         self.pace_writes(out);
         self.continue_backward(out);
@@ -331,23 +335,10 @@ impl Core {
                 self.on_data_io(command, lba, span, since, sums, out);
                 self.release_drained(out);
             }
-            (
-                IoKind::Copy {
-                    interval,
-                    from,
-                    to,
-                    since,
-                    began,
-                },
-                _,
-            ) => {
-                self.data.leave(interval);
-                if result.is_ok() {
-                    self.mark_repaired(to, began);
-                }
-                self.on_copy_io(from, to, since, sums, out);
-                self.release_drained(out);
-            }
+            (IoKind::Copy(copy), Err(_)) if self.is_salvaging(copy) => self.read_source(copy, out),
+            (IoKind::Copy(copy), _) => self.on_copy_io(copy, sums.ok(), out),
+            (IoKind::SalvageRead(copy), _) => self.on_source_unreadable(copy, out),
+            (IoKind::SalvageFiller(copy), _) => self.on_source_replaced(copy, result, out),
             (IoKind::Filler(copy), result) => self.on_filler_written(copy, result),
             (IoKind::MergeFlush, result) => self.on_merge_flush(result, out),
             (IoKind::ChecksumsRead(checksum_block), Err(errno)) => {

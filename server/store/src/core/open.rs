@@ -78,6 +78,7 @@ impl Core {
             parity: Parity::default(),
             metadata_damage: Vec::new(),
             journal_feature: JournalFeature::Unchanged,
+            wants_salted_filler: false,
             metadata_scrub: super::metadata_scrub::MetadataScrub::default(),
             growing: None,
             merge: super::merge::Merge::default(),
@@ -170,6 +171,9 @@ impl Core {
         let kind = self.ios.end(io);
         if let IoKind::ChecksumsRead(checksum_block) = kind {
             return self.on_checksums_read(checksum_block, Ok(bytes), out);
+        }
+        if let IoKind::SalvageRead(copy) = kind {
+            return self.on_copy_io(copy, None, out); // the source is readable, so the copy has simply failed
         }
         if kind == IoKind::MetadataScrub {
             return self.on_metadata_scrubbed(Some(bytes), out);

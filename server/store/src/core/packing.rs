@@ -85,7 +85,7 @@ fn plan(leaf: u32, mut extents: Vec<Occupied>) -> Vec<Move> {
                 from,
                 to,
                 mask,
-                with_damage: false,
+                failed_before: None,
             });
             runs += (mask & !(mask << 1)).count_ones();
         }

@@ -37,8 +37,24 @@ pub(super) struct Move {
     pub(super) to: u32,
     /// The cell's present blocks.
     pub(super) mask: u16,
-    /// Bad blocks move too, and stay bad.
-    pub(super) with_damage: bool,
+    /// How the previous move of the cell has failed. If it has, bad blocks move too, and stay bad.
+    pub(super) failed_before: Option<CopyFailure>,
+}
+
+impl Move {
+    /// Returns whether the blocks are copied one by one (see `salvage.rs`).
+    pub(super) fn is_salvage(&self) -> bool {
+        self.failed_before >= Some(CopyFailure::Uncopyable)
+    }
+
+    /// Returns the masks of the blocks that are copied together.
+    fn parts(self) -> Vec<u16> {
+        let blocks = (0..EXTENT_BLOCKS).map(|block| self.mask & 1 << block);
+        match self.is_salvage() {
+            true => blocks.collect(),
+            false => vec![self.mask],
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -65,6 +81,15 @@ pub(super) struct Relocation {
     /// The targets that were allocated for the batch, and have no cell yet.
     pub(super) new_extents: Vec<u32>,
     stage: Stage,
+}
+
+impl Relocation {
+    /// Returns the move to which a copy belongs.
+    pub(super) fn move_of(&self, from: Span) -> Move {
+        let mut moves = self.moves.iter().map(|(it, _)| *it);
+        let found = moves.find(|it| from.begins_in(it.from, it.mask));
+        found.expect("one of them")
+    }
 }
 
 impl Core {
@@ -128,7 +153,8 @@ impl Core {
             return;
         }
         let moves = batch.moves.clone().into_iter();
-        let ios = moves.map(|(it, _)| self.copy_blocks(it.from, it.to, it.mask, out));
+        let parts = moves.flat_map(|(it, _)| it.parts().into_iter().map(move |mask| (it, mask)));
+        let ios = parts.map(|(it, mask)| self.copy_blocks(it.from, it.to, mask, out));
         let ios = ios.sum();
         self.merge.relocation.as_mut().expect("just seen").stage = Stage::Copying { ios };
         if ios == 0 {
@@ -171,11 +197,7 @@ impl Core {
         if !bad().all(|(block, _)| self.stays_bad_in_copy(nsid, block)) {
             return self.on_relocated(from, Some(CopyFailure::Uncopyable), out);
         }
-        if !batch
-            .moves
-            .iter()
-            .any(|(it, _)| it.with_damage && from.begins_in(it.from, it.mask))
-        {
+        if batch.move_of(from).failed_before.is_none() {
             return self.on_relocated(from, Some(CopyFailure::Damaged), out);
         }
         for (block, copy) in bad() {
@@ -221,7 +243,10 @@ impl Core {
             self.flusher.note_write();
         }
         for (it, failure) in batch.moves {
-            if let Some(failure) = failure {
+            if let Some(mut failure) = failure {
+                if it.is_salvage() {
+                    failure = CopyFailure::Unsalvageable;
+                }
                 let slice = self.slices.get_mut(&nsid).expect("waits for the batch");
                 slice.merging.unmovable.insert((it.leaf, it.key.0), failure);
                 continue;
@@ -233,6 +258,9 @@ impl Core {
                 None => self.shared.add_cell(it.to),
             }
             self.move_cell(nsid, it);
+            if it.is_salvage() {
+                self.on_salvaged(nsid, it, out);
+            }
         }
         self.on_unmapped(nsid, batch.new_extents.len() as u64);
         self.quarantine(batch.new_extents.into(), Destination::Pool, out);

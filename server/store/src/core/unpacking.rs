@@ -1,7 +1,8 @@
 //! Gives a packed cell an extent of its own, before a write, a merge or a flatten adds blocks to it (ADR 0062).
 //!
 //! The cell moves to a new extent. If one of its blocks is bad, the other cells of the shared extent move instead. A bad
-//! block therefore keeps its place, and with it everything that the store has recorded about it.
+//! block therefore keeps its place, and with it everything that the store has recorded about it. If both sides are bad,
+//! one of them moves with its damage.
 
 use super::cell::present_mask;
 use super::errors::StoreFault;
@@ -10,6 +11,7 @@ use super::io::{CommandId, Outbox};
 use super::leaf::CellKey;
 use super::merge_backlog::CopyFailure;
 use super::relocation::Move;
+use super::salvage::UnreadableBlocks;
 use super::slice::Slice;
 use super::{Core, Phase};
 use crate::limits::{MERGE_COPIES_MAX, PACK_WINDOW_EXTENTS};
@@ -35,6 +37,7 @@ pub(super) struct Unpacking {
     starved: BTreeSet<u32>,
     /// The free and the claimed extents when those slices were last examined.
     examined_at: (u32, u64),
+    pub(super) unreadable: UnreadableBlocks,
 }
 
 impl Unpacking {
@@ -46,16 +49,16 @@ impl Unpacking {
 
 impl Slice {
     /// Returns the cells that must leave the extent of a cell which others share. Returns `None` if neither it nor they
-    /// can be copied. A merge can wait for repairs. A command cannot, so its cell moves with its damage if need be.
+    /// can be copied. A merge can wait for repairs. A command cannot, so the side with the lesser damage moves.
     fn cells_to_move(
         &self,
         requester: Requester,
         (number, key): SliceCell,
     ) -> Option<Vec<CellKey>> {
-        let is_movable = |key: &CellKey| !self.merging.unmovable.contains_key(&(number, key.0));
-        if is_movable(&key) {
+        let failure_of = |key: &CellKey| self.merging.unmovable.get(&(number, key.0)).copied();
+        let Some(own) = failure_of(&key) else {
             return Some(vec![key]);
-        }
+        };
         let leaf = &self.leaves[&number];
         let extent = leaf.get(key).physical;
         let window = leaf.window(key.0 - key.0 % PACK_WINDOW_EXTENTS);
@@ -66,11 +69,13 @@ impl Slice {
             Some((index, generation))
         });
         let others: Vec<CellKey> = others.collect();
-        if others.iter().all(is_movable) {
+        let Some(theirs) = others.iter().filter_map(failure_of).max() else {
             return Some(others);
+        };
+        if requester == Requester::Merge || own.min(theirs) == CopyFailure::Unsalvageable {
+            return None;
         }
-        let failure = self.merging.unmovable[&(number, key.0)];
-        (requester == Requester::Command && failure == CopyFailure::Damaged).then(|| vec![key])
+        Some(if own <= theirs { vec![key] } else { others })
     }
 }
 
@@ -221,7 +226,7 @@ impl Core {
                         from,
                         to,
                         mask,
-                        with_damage: slice.merging.unmovable.contains_key(&(leaf, key.0)),
+                        failed_before: slice.merging.unmovable.get(&(leaf, key.0)).copied(),
                     }
                 }));
             }

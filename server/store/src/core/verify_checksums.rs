@@ -6,7 +6,6 @@ use super::block_states::VerifiedBlocks;
 use super::checksum_cache::{AfterWrite, Check, Checksums, Requester, Span};
 use super::errors::StoreFault;
 use super::format::checksums::{UNKNOWN, decode, next_change};
-use super::format::filler::FILLER_CHECKSUM;
 use super::format::{Corrupt, geometry::Geometry};
 use super::io::{CommandId, Effect, IoKind, Outbox, Response};
 use super::status::MetadataDamage;
@@ -137,7 +136,9 @@ impl Core {
             return;
         }
         self.protect_from_redo(id, span);
-        self.active_mut(id).wrote_filler |= sums.is_some_and(|it| it.contains(&FILLER_CHECKSUM));
+        let mut written = sums.into_iter().flatten();
+        let wrote_filler = written.any(|sum| self.sb.filler.has_checksum(*sum));
+        self.active_mut(id).wrote_filler |= wrote_filler;
         if sums.is_some() && self.marks_lost(id) {
             // The filler of a lost block must never pass verification.
             self.end_write(nsid, span, Some(&[UNKNOWN]));

@@ -1,8 +1,8 @@
 //! The shell's record of each command in flight. It holds the payload, which never passes through the core.
 
 use crate::api::{LocalOp, StoreOp};
+use crate::core::Core;
 use crate::core::errors::StoreFault;
-use crate::core::format::filler::filler;
 use crate::core::io::{Command, Local};
 use crate::counters::OpKind;
 use crate::hash::block_checksum;
@@ -152,6 +152,7 @@ pub(super) fn kind_of(command: &Command) -> (OpKind, u64) {
 /// the filler. Any other command that gets here has a buffer of the wrong length, and fails.
 pub(super) fn allocate_block(
     io: &dyn Driver,
+    core: &Core,
     command: &Command,
     bytes: u64,
 ) -> Result<Body, StoreFault> {
@@ -166,6 +167,6 @@ pub(super) fn allocate_block(
     if !marks_lost {
         return Ok(Body::read(block));
     }
-    block.bytes_mut().copy_from_slice(&filler());
+    block.bytes_mut().copy_from_slice(&core.filler());
     Ok(Body::Write(block.freeze()))
 }

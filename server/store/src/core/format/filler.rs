@@ -2,16 +2,50 @@
 //!
 //! A block that holds the filler and does not match its stored checksum is lost. This record takes no space in the
 //! metadata, so any number of blocks can have it. A host may write the same content, which then gets its checksum.
-//! The store answers that write only when the checksum is durable.
+//! The store answers that write only when the checksum is durable, but a crash before that makes the block lost.
+//!
+//! The *salted* filler contains the store's UUID, so no host writes it by accident, not even one that keeps stores of
+//! its own on a volume. The *plain* filler is the same for all stores.
 
+use crate::hash::block_checksum;
 use shardmap::units::BLOCK_BYTES;
 
-const PATTERN: &[u8; 16] = b"UBS lost block.\n";
-/// The checksum of the filler, by which the store recognizes it.
-pub const FILLER_CHECKSUM: u32 = 0x19b2_5f49;
+const PATTERN: [u8; 16] = *b"UBS lost block.\n";
+const PLAIN_CHECKSUM: u32 = 0x19b2_5f49;
 
-pub fn filler() -> Vec<u8> {
-    PATTERN.repeat(BLOCK_BYTES as usize / PATTERN.len())
+fn block_with(salt: [u8; 16]) -> Vec<u8> {
+    let unit = [PATTERN, salt].concat();
+    unit.repeat(BLOCK_BYTES as usize / unit.len())
+}
+
+/// The filler of one store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Filler {
+    store: [u8; 16],
+    salted_checksum: u32,
+    /// The store writes the salted filler, and none of its lost blocks has the plain one.
+    pub is_salted: bool,
+}
+
+impl Filler {
+    pub fn new(store: [u8; 16], is_salted: bool) -> Self {
+        Self {
+            store,
+            salted_checksum: block_checksum(&block_with(store)),
+            is_salted,
+        }
+    }
+
+    /// Returns the content for a lost block.
+    pub fn block(&self) -> Vec<u8> {
+        block_with(if self.is_salted { self.store } else { PATTERN })
+    }
+
+    /// Returns whether content with this checksum is the filler. The salted filler always counts, because a crash can
+    /// lose the superblock that enables it.
+    pub const fn has_checksum(&self, checksum: u32) -> bool {
+        checksum == self.salted_checksum || !self.is_salted && checksum == PLAIN_CHECKSUM
+    }
 }
 
 #[cfg(test)]
@@ -19,7 +53,13 @@ mod test {
     use super::*;
 
     #[test]
-    fn the_filler_has_its_checksum() {
-        assert_eq!(crate::hash::block_checksum(&filler()), FILLER_CHECKSUM);
+    fn a_store_recognizes_only_the_fillers_that_it_may_have_written() {
+        let fillers = [(1, false), (1, true), (2, true)];
+        let fillers = fillers.map(|(store, is_salted)| Filler::new([store; 16], is_salted));
+        let checksums = fillers.map(|filler| block_checksum(&filler.block()));
+        assert_eq!(fillers[0].block(), PATTERN.repeat(256));
+        let recognized = fillers.map(|filler| checksums.map(|it| filler.has_checksum(it)));
+        assert_eq!(recognized[0], [true, true, false]);
+        assert_eq!(recognized[1], [false, true, false]);
     }
 }

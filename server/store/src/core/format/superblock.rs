@@ -1,6 +1,7 @@
 //! The format of the superblock, which holds the store's identity, layout, incarnation and current checkpoint.
 
 use super::cursor::Cursor;
+use super::filler::Filler;
 use super::geometry::{DIRECTORY_PAGES_MAX, Geometry, Segment};
 use super::segments::{self, GROWTHS_MAX};
 use super::{Corrupt, VERSION, has_valid_checksum, is_known, write_checksum};
@@ -51,8 +52,11 @@ const S3_SLICES: u64 = 8;
 const CHECKSUM_JOURNAL: u64 = 16;
 /// Feature: the store was reverted at level 15 or later, so slices may be held (rule B20).
 const HELD_SLICES: u64 = 64;
+/// Feature: lost blocks hold the salted filler.
+const SALTED_FILLER: u64 = 128;
 /// All features that this release knows.
-const FEATURES: u64 = CHECKSUMS | FAILED | GROWN | S3_SLICES | CHECKSUM_JOURNAL | HELD_SLICES;
+const FEATURES: u64 =
+    CHECKSUMS | FAILED | GROWN | S3_SLICES | CHECKSUM_JOURNAL | HELD_SLICES | SALTED_FILLER;
 
 /// The on-disk superblock. There are two copies. The valid copy with the larger `update` is current, and the next
 /// update overwrites the other one first.
@@ -120,6 +124,7 @@ pub struct Superblock {
     pub s3_slices: bool,
     /// Slices may be held.
     pub held_slices: bool,
+    pub filler: Filler,
     /// Rules J1 to J4 apply, and releases up to 0.3 refuse the store. It is never cleared. In a running store, it is
     /// true only once it is durable in both copies of the superblock.
     pub checksum_journal: bool,
@@ -173,6 +178,7 @@ impl Superblock {
             growths: 0,
             s3_slices: false,
             held_slices: false,
+            filler: Filler::new(store, false),
             checksum_journal: false,
             clean: true,
             untrusted_checksums: false,
@@ -209,6 +215,7 @@ impl Superblock {
         checksums
             | grown
             | held
+            | (u64::from(self.filler.is_salted) * SALTED_FILLER)
             | s3_slices
             | journal
             | (u64::from(!self.failed.is_empty()) * FAILED)
@@ -322,6 +329,7 @@ impl Superblock {
             growths,
             s3_slices: raw.features.get() & S3_SLICES != 0,
             held_slices: raw.features.get() & HELD_SLICES != 0,
+            filler: Filler::new(raw.store, raw.features.get() & SALTED_FILLER != 0),
             checksum_journal: raw.features.get() & CHECKSUM_JOURNAL != 0,
             clean: raw.flags.get() & CLEAN != 0,
             all_checksummed: raw.flags.get() & ALL_CHECKSUMMED != 0,

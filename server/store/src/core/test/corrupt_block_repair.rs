@@ -12,7 +12,7 @@ use shardmap::units::{Generation, Lba};
 
 const SIZE: u64 = 4096;
 
-fn correct_content(world: &World, lba: u64) -> Content {
+pub(super) fn correct_content(world: &World, lba: u64) -> Content {
     let head = world.model.head(1);
     world.model.content(1, head, lba)
 }
@@ -33,7 +33,7 @@ const fn healed(how: HealOutcome) -> CommandResult {
 }
 
 #[track_caller]
-fn heal(world: &mut World, lba: u64, content: &Content) -> HealOutcome {
+pub(super) fn heal(world: &mut World, lba: u64, content: &Content) -> HealOutcome {
     let id = offer(world, lba, 0, content);
     world.settle();
     let Ok(Response::Local(LocalResponse::Healed(healed))) = world.take_response(id) else {

@@ -4,6 +4,7 @@ use super::checksums::world;
 use super::device::{BLOCK, Content};
 use super::world::{Pending, World, read, write, zero};
 use crate::core::errors::StoreFault;
+use crate::core::format::filler::Filler;
 use crate::core::format::superblock::FAILED_EXTENTS_MAX;
 use crate::core::io::{Command, Event, Local, LocalResponse, Response};
 use crate::core::status::HealOutcome;
@@ -616,16 +617,54 @@ fn superblock_writes_of_a_growth_and_of_the_failed_block_list_are_serialized() {
     }
 }
 
+/// Changes the data of the only write in flight.
+fn replace_second_block(world: &mut World, content: Content) {
+    let Some(Pending::Write { blocks, .. }) = world.pending.values_mut().next() else {
+        panic!("the write is in flight")
+    };
+    blocks[1].1 = content;
+}
+
+#[test]
+fn an_interrupted_write_of_the_filler_of_another_store_is_not_a_loss() {
+    for is_salted in [false, true] {
+        let mut world = World::salted(32 << 20, SIZE);
+        world.ok(1, write(0, 8, true));
+        cut_power(&mut world, false);
+        world.submit(1, write(0, 2, false));
+        replace_second_block(&mut world, Filler::new([0x77; 16], is_salted).block());
+        world.complete(0);
+        cut_power(&mut world, true);
+        assert_eq!(world.inspect(1, 0, 1, 1)[0].state, BlockState::Doubtful);
+    }
+}
+
+#[test]
+fn lost_blocks_stay_lost_whether_or_not_the_store_could_salt_its_filler() {
+    let size = 16 * 512;
+    for mut world in [
+        World::salted(64 << 20, size),
+        World::with(64 << 20, size, Some(64)),
+    ] {
+        for extent in 0..=FAILED_EXTENTS_MAX as u64 / 2 {
+            world.ok(1, lose(extent * 16));
+        }
+        world.step(Event::SaltFiller);
+        world.settle();
+        cut_power(&mut world, false);
+        let unlisted = FAILED_EXTENTS_MAX as u64 / 2 * 16;
+        assert_eq!(world.inspect(1, 0, unlisted, 1)[0].state, BlockState::Lost);
+    }
+}
+
 #[test]
 fn a_flushed_block_that_equals_the_filler_survives_a_power_cut() {
     for fua in [false, true] {
         let mut world = world();
         world.ok(1, write(0, 8, true));
         world.submit(1, write(0, 2, fua));
-        let Some(Pending::Write { blocks, .. }) = world.pending.values_mut().next() else {
-            panic!("the write is in flight")
-        };
-        blocks[1].1 = crate::core::format::filler::filler();
+        let filler = world.core.filler();
+        replace_second_block(&mut world, filler);
         world.settle();
         world.ok(1, Command::Flush);
         world.lose_power(|| false);

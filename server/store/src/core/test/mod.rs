@@ -41,6 +41,7 @@ mod replay_pages;
 mod reservations;
 mod revert_detection;
 mod rules;
+mod salvage;
 mod space_accounting;
 mod tla_trace;
 mod torn;

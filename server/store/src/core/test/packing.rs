@@ -127,7 +127,7 @@ fn world() -> World {
 }
 
 /// Returns a world whose head has inherited three cells in one extent.
-fn with_packed_head() -> World {
+pub(super) fn with_packed_head() -> World {
     let mut world = before_packing(world());
     world.run_timers();
     world.ok(1, delete(1));
@@ -136,7 +136,7 @@ fn with_packed_head() -> World {
     world
 }
 
-fn read_extents(world: &mut World) {
+pub(super) fn read_extents(world: &mut World) {
     for generation in world.model.generations(1).into_keys() {
         [0, 32]
             .into_iter()

@@ -183,6 +183,14 @@ impl World {
         world.with_slices(size_blocks)
     }
 
+    /// Like `with`, but the store has salted its filler before it got its slices.
+    pub(super) fn salted(device_bytes: u64, size_blocks: u64) -> Self {
+        let mut world = Self::empty(device_bytes, Some(64));
+        world.step(Event::SaltFiller);
+        world.enable_checksum_journal();
+        world.with_slices(size_blocks)
+    }
+
     /// Like `with`, but the store has no checksum journal, as before an upgrade is finished.
     pub(super) fn without_journal(
         device_bytes: u64,
@@ -366,7 +374,7 @@ impl World {
             Command::Local(Local::Scrub) => buffer = vec![b"untouched".to_vec(); 16],
             Command::ReadReplica(..) => buffer = vec![b"untouched".to_vec()],
             Command::Local(Local::Heal { .. }) => buffer.extend(self.offered.take()),
-            Command::MarkLost(..) => buffer = vec![crate::core::format::filler::filler()],
+            Command::MarkLost(..) => buffer = vec![self.core.filler()],
             Command::Flush => covers = self.model.completed(nsid),
             _ => {}
         }

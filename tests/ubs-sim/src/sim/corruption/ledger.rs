@@ -10,7 +10,7 @@ use reactor::sim::PageHistory;
 use shardmap::units::{Generation, Lba, Nsid, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use store::core::format::filler::FILLER_CHECKSUM;
+use store::core::format::filler::Filler;
 use store::core::format::geometry::Geometry;
 use store::hash::block_checksum;
 use volume::{StoreState, VolumeStatus};
@@ -135,7 +135,8 @@ impl Sim {
         });
         let content = self.content(bay, to.offset_bytes);
         let checksum = block_checksum(&content);
-        if self.is_damaged(from) || checksum == FILLER_CHECKSUM {
+        let filler = Filler::new(self.disk(bay).uuid.into_bytes(), false);
+        if self.is_damaged(from) || filler.has_checksum(checksum) {
             self.medium_mut(bay).damage(to.offset_bytes, &content);
         }
         if self.may_lack_checksum(from) {
