@@ -12,7 +12,6 @@ use super::relocation::Move;
 use super::slice::Slice;
 use super::status::BadBlock;
 use super::{Core, Phase};
-use crate::hash::block_checksum;
 use crate::limits::{SALVAGE_BLOCKS_MAX, SALVAGE_WAIT_MS};
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, Lba, Moment};
 use std::collections::BTreeMap;
@@ -102,7 +101,7 @@ impl Core {
         result: Result<(), i32>,
         out: &mut Outbox,
     ) {
-        let sums = [block_checksum(&self.filler())];
+        let sums = [self.sb.filler.checksum()];
         self.on_copy_io(copy, result.is_ok().then_some(&sums), out);
     }
 

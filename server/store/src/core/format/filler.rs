@@ -7,7 +7,7 @@
 //! The *salted* filler contains the store's UUID, so no host writes it by accident, not even one that keeps stores of
 //! its own on a volume. The *plain* filler is the same for all stores.
 
-use crate::hash::block_checksum;
+use super::checksums::UNKNOWN;
 use shardmap::units::BLOCK_BYTES;
 
 const PATTERN: [u8; 16] = *b"UBS lost block.\n";
@@ -29,9 +29,13 @@ pub struct Filler {
 
 impl Filler {
     pub fn new(store: [u8; 16], is_salted: bool) -> Self {
+        let salted_checksum = match crc_fast::crc32_iscsi(&block_with(store)) {
+            UNKNOWN => u32::MAX,
+            crc => crc,
+        };
         Self {
             store,
-            salted_checksum: block_checksum(&block_with(store)),
+            salted_checksum,
             is_salted,
         }
     }
@@ -41,16 +45,26 @@ impl Filler {
         block_with(if self.is_salted { self.store } else { PATTERN })
     }
 
+    /// Returns the checksum of that content.
+    pub const fn checksum(&self) -> u32 {
+        if self.is_salted {
+            self.salted_checksum
+        } else {
+            PLAIN_CHECKSUM
+        }
+    }
+
     /// Returns whether content with this checksum is the filler. The salted filler always counts, because a crash can
     /// lose the superblock that enables it.
     pub const fn has_checksum(&self, checksum: u32) -> bool {
-        checksum == self.salted_checksum || !self.is_salted && checksum == PLAIN_CHECKSUM
+        checksum == self.checksum() || checksum == self.salted_checksum
     }
 }
 
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::hash::block_checksum;
 
     #[test]
     fn a_store_recognizes_only_the_fillers_that_it_may_have_written() {
@@ -58,6 +72,7 @@ mod test {
         let fillers = fillers.map(|(store, is_salted)| Filler::new([store; 16], is_salted));
         let checksums = fillers.map(|filler| block_checksum(&filler.block()));
         assert_eq!(fillers[0].block(), PATTERN.repeat(256));
+        assert_eq!(fillers.map(|filler| filler.checksum()), checksums);
         let recognized = fillers.map(|filler| checksums.map(|it| filler.has_checksum(it)));
         assert_eq!(recognized[0], [true, true, false]);
         assert_eq!(recognized[1], [false, true, false]);
