@@ -27,7 +27,7 @@ use super::Step;
 use super::s3_replica::check_not_needed_for_s3;
 use crate::placement::replication;
 use crate::query::{
-    check_no_clones_on, clones_joining, has_clones_on, is_replaced, is_rotation,
+    check_no_clones_on, check_spare_slot, clones_joining, has_clones_on, is_replaced, is_rotation,
     joining_replacement, may_take, movable, next_free_slot, no_free_slot, replica_bytes, successor,
 };
 use crate::wording::text;
@@ -178,6 +178,8 @@ impl Step<'_> {
         if !volume.can_have(shard_group) || !volume.is_piece_of(from, shard_group) {
             return Ok(Reply::Done);
         }
+        let whole = volume.map.group_of_store(from).expect("it has pieces");
+        check_spare_slot(self.state.level(), volume, whole, shard_group)?;
         self.add_joining_replica(id, shard_group, to)?;
         // From now on, the replicas of each shard are counted separately.
         for relative in crate::query::family(self.state, id) {

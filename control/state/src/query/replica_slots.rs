@@ -4,6 +4,7 @@
 use crate::indexes::SliceKey;
 use crate::limits::S3_RESERVATION_DIVISOR;
 use crate::model::{Slice, State, Volume};
+use crate::refusal::{Refusal, RefusalCode};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::level::Level;
 use shardmap::map::{SLOTS_MAX, ShardGroup, VolumeMap};
@@ -157,6 +158,38 @@ pub(crate) fn next_free_slot(state: &State, id: VolumeId, shard_group: ShardGrou
     let slots = || (position..SLOTS_MAX).step_by(usize::from(stride));
     let mut round = slots().filter(|s| *s > newest).chain(slots());
     round.find(|slot| !taken.contains(slot))
+}
+
+/// Refuses a piece of `whole` that would keep the last replica slot of its position, because no slice at that position
+/// could move again (rule V12). Slots that a move or a removal is about to free count as free.
+pub(crate) fn check_spare_slot(
+    level: Level,
+    volume: &Volume,
+    whole: ShardGroup,
+    piece: ShardGroup,
+) -> Result<(), Refusal> {
+    if level < Level(15) || volume.clone_of.is_some() {
+        return Ok(()); // a clone has no more shard groups than its parent, and must follow it
+    }
+    let map = &volume.map;
+    let stride = map.shape.of_replica_set(piece.replica_set).stride;
+    let slots = map.slots().map(|(slot, _)| slot);
+    let at_position = slots.filter(|slot| slot % stride == piece.position);
+    let staying: BTreeSet<ShardGroup> = at_position
+        .map(|slot| map.group_of_slot(slot))
+        .filter(|group| *group != whole && !volume.is_group_leaving(*group))
+        .collect();
+    if staying.len() + 1 < (piece.position..SLOTS_MAX).step_by(stride.into()).count() {
+        return Ok(());
+    }
+    Err(Refusal::new(
+        RefusalCode::Limit,
+        format!(
+            "splitting a replica of volume {} among several stores would take the last replica slot that its moves need",
+            volume.name
+        ),
+        "add or uncordon a store that can take the whole replica, such as one in the same failure domain",
+    ))
 }
 
 /// Returns a shard of which none of these stores holds a replica.

@@ -13,9 +13,9 @@ use super::{Move, MoveReason, MoveStatus, PlanInput, is_moving, is_unwanted, mis
 use crate::indexes::SliceKey;
 use crate::model::{AdminState, Domain, State, Store, Volume};
 use crate::query::{
-    conflicting_stores, domain_of, has_clones_on, joining_replacement, joining_replicas,
-    may_add_s3_slice, may_move, may_place_again, may_take, next_free_slot, no_free_slot, not_ready,
-    replica_bytes, successor,
+    check_spare_slot, conflicting_stores, domain_of, has_clones_on, joining_replacement,
+    joining_replicas, may_add_s3_slice, may_move, may_place_again, may_take, next_free_slot,
+    no_free_slot, not_ready, replica_bytes, successor,
 };
 use crate::refusal::Refusal;
 use shardmap::canary::{Mechanism, enabled};
@@ -456,6 +456,14 @@ impl<'a> Planner<'a> {
         let may_begin = self.input.thorough || self.can_send(from);
         if !may_begin || self.input.stranded.contains(&id) {
             return MoveStatus::Waits;
+        }
+        if let Some(whole) = volume
+            .map
+            .group_of_store(piece_of)
+            .filter(|_| piece_of != FREE_SLOT)
+            && let Err(refusal) = check_spare_slot(state.level(), volume, whole, shard_group)
+        {
+            return MoveStatus::Stuck(refusal);
         }
         let Some(parent) = self.parent_to_follow(volume, shard_group) else {
             return self.plan_target(id, from, piece_of, shard_group, &[]);

@@ -10,7 +10,7 @@ use super::PlanInput;
 use super::clones::gathers_on;
 use crate::model::{AdminState, Domain, State, Volume};
 use crate::pool::Pool;
-use crate::query::{conflicting_stores, domain_of, next_free_slot, successor};
+use crate::query::{check_spare_slot, conflicting_stores, domain_of, next_free_slot, successor};
 use shardmap::map::ShardGroup;
 use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
@@ -118,7 +118,11 @@ impl<'a> Splitter<'a> {
         });
         let is_wanted = self.unplaced.contains(&(id, shard_group))
             || pieces(volume, shard_group).any(|(_, exists)| exists);
-        let has_slot = |(piece, exists)| exists || next_free_slot(state, id, piece).is_some();
+        let has_slot = |(piece, exists)| {
+            let leaves_spare =
+                || check_spare_slot(state.level(), volume, shard_group, piece).is_ok();
+            exists || next_free_slot(state, id, piece).is_some() && leaves_spare()
+        };
         all.is_subset(&taken) || is_wanted && pieces(volume, shard_group).all(has_slot)
     }
 

@@ -1,9 +1,10 @@
 //! Tests draining a server of a small cluster whose volumes use all servers. Its shards are split among the others.
 
-use super::{cloned, copies, in_sync, lab, settle, settle_for};
+use super::{cloned, copies, in_sync, lab, lab_of, settle, settle_for};
 use crate::placement::moves::{Move, MoveStatus, PlanInput, Usage, moves};
-use crate::test::{TestCluster, VOL, server, store, stores};
-use crate::{AdminState, Command, Domain, VolumeChange};
+use crate::query::next_free_slot;
+use crate::test::{TestCluster, VOL, server, store, stores, volume};
+use crate::{AdminState, Command, Domain, NewVolume, RefusalCode, VolumeChange};
 use shardmap::units::{ReplicaId, ServerId, StoreId};
 
 fn change_admin_state(it: &mut TestCluster, server: u32, admin_state: AdminState) {
@@ -167,4 +168,45 @@ fn a_piece_leaves_a_store_that_it_has_filled() {
         Some(VolumeChange::RemoveReplica(to)),
         "{planned:?}"
     );
+}
+
+/// With a stride of 22, the positions 20 and 21 have two replica slots.
+#[test]
+fn a_split_leaves_a_slot_for_the_next_move_of_every_position() {
+    let wide = NewVolume {
+        replicas: 3,
+        stride: Some(22),
+        ..volume("v")
+    };
+    let mut it = lab_of(22, wide);
+    let map = it.state.volumes[&VOL].map.clone();
+    let server_at = |position: usize| map.stores[position].real_id().0;
+    // Each of the other stores shares a shard with the last one.
+    for position in 2..19 {
+        change_admin_state(&mut it, server_at(position), AdminState::Cordoned);
+    }
+    change_admin_state(&mut it, server_at(21), AdminState::Draining);
+    settle(&mut it);
+    for (slot, _) in it.state.volumes[&VOL].map.slots() {
+        let group = it.state.volumes[&VOL].map.group_of_slot(slot);
+        assert!(next_free_slot(&it.state, VOL, group).is_some(), "{group:?}");
+    }
+    let planned = moves(&it.state, &PlanInput::default());
+    let stuck = planned
+        .iter()
+        .find(|m| matches!(m.step, MoveStatus::Stuck(_)));
+    let change = VolumeChange::Split {
+        from: map.stores[21],
+        shard_group: stuck.expect("a piece has no slot").shard_group,
+        to: map.stores[1],
+    };
+    let split = Command::ChangeVolume {
+        volume: VOL,
+        change,
+    };
+    assert_eq!(it.refused(split), RefusalCode::Limit);
+
+    change_admin_state(&mut it, server_at(10), AdminState::Active);
+    settle(&mut it);
+    check(&it, 3, &[server_at(21)]);
 }
