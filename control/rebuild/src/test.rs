@@ -415,6 +415,32 @@ fn a_clone_is_recovered_only_with_its_parent_and_its_snapshot() {
 }
 
 #[test]
+fn a_position_without_data_needs_no_slice() {
+    let mut files = with_clone();
+    for slice in files.iter_mut().flat_map(slices_of) {
+        (slice.shape, slice.size_blocks) = (shape(3, 1), 2 * u64::from(SHARD_BLOCKS));
+    }
+    slices_of(&mut files[2]).clear();
+    assert_eq!(
+        rebuild(&files, &options(true, false))
+            .unwrap()
+            .report
+            .left_out[0]
+            .obstacle,
+        missing_members(&[2]),
+        "the volume may have grown on the missing slice"
+    );
+    let state = accepted(&files);
+    assert_eq!(in_sync(&state), [1, 2]);
+    for volume in [VOL, OTHER].map(|id| &state.volumes[&id]) {
+        let blank: Vec<_> = volume.map.stores_of(ShardIndex(2)).collect();
+        assert_eq!(blank, Vec::from_iter(volume.out_of_sync()));
+        assert_eq!((blank.len(), volume.map.replicas()), (1, 1));
+    }
+    assert!(state.volumes[&OTHER].clone_of.is_some());
+}
+
+#[test]
 fn a_clone_with_one_flattened_slice_is_recovered_as_an_ordinary_volume() {
     let mut files = with_clone();
     slices_of(&mut files[0])[1].parent = None;

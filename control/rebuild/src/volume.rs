@@ -73,8 +73,9 @@ pub(crate) fn recover<'a>(
     };
     map.size_blocks = smallest_size(&in_sync);
     set_replica_count(&mut map, parent, has_gaps, &membership, all);
-    if parent.is_none() {
-        blank_replicas::add(state, &mut map, all);
+    match parent {
+        Some(parent) => blank_replicas::add_beside(parent, &mut map, all),
+        None => blank_replicas::add(state, &mut map, all),
     }
     // metad needs a store even for the shards that the volume would get if it grew.
     if let Some(shard) = map.period().find(|s| !layout::has_full_replica(&map, *s)) {
