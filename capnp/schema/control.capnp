@@ -274,7 +274,10 @@ struct VolumeChange {
     }
     leavePair :group { host @97 :UInt32; assignment @98 :UInt64; }
     forceRelease @99 :UInt32;          # the host
-    reclaim :group { host @100 :UInt32; epoch @101 :UInt64; via @102 :Via; ticket @103 :List(UInt8); }
+    reclaim :group {
+      host @100 :UInt32; epoch @101 :UInt64; via @102 :Via; ticket @103 :List(UInt8);
+      heldSince @109 :UInt64;          # 0: the disk of a virtual machine; level 15
+    }
     keepHeld @104 :Void;               # level 15
     durableChecksums @105 :DurableChecksums;  # level 15
     guessesOverwritten :group { epoch @107 :UInt64; remaining @108 :Faults.HeadGuesses; }  # level 15

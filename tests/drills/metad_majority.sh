@@ -22,7 +22,11 @@ done
 wait_for 180 "three members" voters_are 3
 took=$(($(now) - began))
 
-say "attached volumes must be detached and attached again"
-load_ends
-load_begins clean
+say "the device stays in use, also when a replica leaves and rejoins"
+load_keeps_device
+server=$(volume_field data server)
+dev kill "$server"
+load_lives "without $server"
+dev start "$server"
+wait_until_healthy data
 end "metad was recovered from one of three directories in $took s"

@@ -41,8 +41,7 @@ revert metad1
 on metad1 install_saved_key
 on metad1 recover
 start_members metad1 metad2 metad3
-load_ends
-load_begins clean
+load_keeps_device
 adopt "$new" new
 if is_secure; then
     wait_for 60 "the unwanted volume" leftover_is "$unwanted" blocked

@@ -19,10 +19,8 @@ rmdir "$dir"/metad2/before-lineage-*
 say "the recovery keeps the previous key"
 on metad2 manual 'metad --config /etc/ublkstor/metad.toml --recover ublkstor --keep-previous-key' 'recover ublkstor=recover dev'
 start_members metad2 metad1 metad3
-# The old attachment would fail when storaged3 rejoins, so the manual renews it first.
-load_ends
-load_begins clean
 dev start storaged3
 wait_for 60 "the stores" stores_online 6
+load_keeps_device
 finish_rotation
 end "a rotation was finished after a recovery, and no identity had to join again"

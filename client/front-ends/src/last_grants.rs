@@ -1,4 +1,4 @@
-//! Keeps the newest grant of each virtual machine's disk in `runtime_dir`. With it, a restarted clientd reclaims the
+//! Keeps the newest grant of each device and export in `runtime_dir`. With it, a restarted clientd reclaims the
 //! volume from a restored metad. An outdated file does no harm, because metad and rule K4 check its epoch.
 
 use crate::takeover_state::delete;
@@ -15,6 +15,9 @@ struct Record {
     epoch: u64,
     via: Via,
     ticket: Vec<u8>,
+    /// 0 for the disk of a virtual machine. Release 0.4 saved only those.
+    #[serde(default)]
+    held_since: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -36,14 +39,15 @@ impl LastGrants {
     pub fn load(&self, volume: VolumeId) -> Option<LastGrant> {
         let text = std::fs::read_to_string(self.path(volume));
         match text.and_then(|text| toml::from_str::<Record>(&text).map_err(io::Error::other)) {
-            Ok(Record { epoch, via, ticket }) => Some(LastGrant {
-                epoch: Epoch(epoch),
-                via,
-                ticket,
+            Ok(record) => Some(LastGrant {
+                epoch: Epoch(record.epoch),
+                via: record.via,
+                ticket: record.ticket,
+                held_since: Epoch(record.held_since),
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
-                tracing::error!(%volume, %error, "cannot read the last grant of a virtual machine's disk");
+                tracing::error!(%volume, %error, "cannot read the last grant of a device");
                 None
             }
         }
@@ -51,30 +55,33 @@ impl LastGrants {
 
     /// Updates the file for a request that is about to be sent to a reactor.
     pub fn on_request(&self, volume: VolumeId, request: &Request) {
-        if let Request::AttachForVm(grant, _) | Request::Resume(grant, _) = request
-            && grant.view.is_none()
-        {
-            self.save(volume, grant.epoch, grant.via, &grant.ticket);
-        } else if let Request::Ticket(ticket) = request
-            && let Some(last) = self.load(volume)
-        {
-            self.save(volume, last.epoch, last.via, ticket);
-        } else if matches!(request, Request::Attach(_)) {
-            self.forget(volume);
+        let last = if let Request::AttachForVm(grant, _) | Request::Resume(grant, _) = request {
+            LastGrant::of(grant, true)
+        } else if let Request::Attach(grant) | Request::TakeOver(grant) = request {
+            LastGrant::of(grant, false)
+        } else if let Request::Ticket(ticket) = request {
+            let ticket = ticket.clone();
+            self.load(volume).map(|last| LastGrant { ticket, ..last })
+        } else {
+            None
+        };
+        if let Some(last) = last {
+            self.save(volume, last);
         }
     }
 
     pub fn forget(&self, volume: VolumeId) {
         if let Err(error) = delete(&self.path(volume)) {
-            tracing::error!(%volume, %error, "cannot delete the last grant of a virtual machine's disk");
+            tracing::error!(%volume, %error, "cannot delete the last grant of a device");
         }
     }
 
-    fn save(&self, volume: VolumeId, epoch: Epoch, via: Via, ticket: &[u8]) {
+    fn save(&self, volume: VolumeId, last: LastGrant) {
         let record = Record {
-            epoch: epoch.0,
-            via,
-            ticket: ticket.to_vec(),
+            epoch: last.epoch.0,
+            via: last.via,
+            ticket: last.ticket,
+            held_since: last.held_since.0,
         };
         if let Err(error) = replace(&self.path(volume), &record) {
             tracing::error!(%volume, %error, "cannot save the grant; do not restart clientd during a restore of metad");
@@ -101,15 +108,23 @@ mod test {
     use super::*;
     use crate::stored::{new_runtime_dir, runtime_dirs_since};
 
+    fn last_grant(ticket: &[u8], held_since: u64) -> LastGrant {
+        LastGrant {
+            epoch: Epoch(5),
+            via: Via::Nbd,
+            ticket: ticket.to_vec(),
+            held_since: Epoch(held_since),
+        }
+    }
+
     #[test]
-    fn a_new_ticket_is_saved_only_for_the_disk_of_a_virtual_machine() {
+    fn a_new_ticket_is_saved_only_together_with_a_grant() {
         let dir = tempfile::tempdir().unwrap();
         let (grants, volume) = (LastGrants::new(dir.path()), VolumeId([7; 16]));
-        let (epoch, via, ticket) = (Epoch(5), Via::Nbd, vec![2]);
-        let renewal = Request::Ticket(ticket.clone());
-        grants.save(volume, epoch, via, &[]);
+        let renewal = Request::Ticket(vec![2]);
+        grants.save(volume, last_grant(&[], 3));
         grants.on_request(volume, &renewal);
-        assert_eq!(grants.load(volume), Some(LastGrant { epoch, via, ticket }));
+        assert_eq!(grants.load(volume), Some(last_grant(&[2], 3)));
         grants.forget(volume);
         grants.on_request(volume, &renewal);
         assert_eq!(grants.load(volume), None);
@@ -118,15 +133,14 @@ mod test {
     #[test]
     fn grants_of_earlier_releases_are_read() {
         for dir in runtime_dirs_since("0.4") {
-            let (epoch, via, ticket) = (Epoch(5), Via::Nbd, vec![1, 255]);
             let grant = LastGrants::new(&dir).load(VolumeId([9; 16]));
-            assert_eq!(grant, Some(LastGrant { epoch, via, ticket }));
+            assert_eq!(grant, Some(last_grant(&[1, 255], 0)));
         }
     }
 
     #[test]
     #[ignore = "makes the data of a release: tests/stored/make.sh"]
     fn stored_data() {
-        LastGrants::new(&new_runtime_dir()).save(VolumeId([9; 16]), Epoch(5), Via::Nbd, &[1, 255]);
+        LastGrants::new(&new_runtime_dir()).save(VolumeId([9; 16]), last_grant(&[1, 255], 0));
     }
 }

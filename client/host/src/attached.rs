@@ -6,9 +6,11 @@
 //! ```
 //!
 //! A device that is still in use returns to `Device`. A device that is lost, or was never created, goes on to
-//! `Detaching`. The disk of a virtual machine stays in `Device` while its volume is on another host.
+//! `Detaching`. The disk of a virtual machine stays in `Device` while its volume is on another host, and so does
+//! any device while it changes to a new attachment after a restore of metad.
 
 mod guess_reports;
+mod reclaim;
 mod vm_disks;
 
 use crate::core::rate_limit::RateLimits;
@@ -22,6 +24,7 @@ use crate::rate_sampler::RateSampler;
 use control_api::VolumeRates;
 use control_state::VolumeChange;
 use reactor::{Completion, Driver};
+use shardmap::device::SectorSize;
 use shardmap::generations::SnapshotReport;
 use shardmap::grant::{AttachGrant as Granted, MembershipRequest};
 use shardmap::units::{ReplicaId, VolumeId};
@@ -57,16 +60,23 @@ struct Attached {
     is_live: bool,
     /// The last report about the device's size was [`HostEvent::NotGrown`].
     has_old_size: bool,
+    request_unit: SectorSize,
+    takeover_state: Option<TakeoverState>,
+    /// metad's answer that the attachment has ended, which the volume has not got yet.
+    fenced: Option<MetadAnswer>,
     disk: Option<Disk>,
 }
 
 impl Attached {
-    const fn new(size_blocks: u64, disk: Option<Disk>) -> Self {
+    const fn new(size_blocks: u64, request_unit: SectorSize, disk: Option<Disk>) -> Self {
         Self {
             stage: Stage::Attaching,
             size_blocks,
             is_live: false,
             has_old_size: false,
+            request_unit,
+            takeover_state: None,
+            fenced: None,
             disk,
         }
     }
@@ -153,9 +163,10 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             Request::Attach(granted) => self.attach(io, *granted, None),
             Request::AttachForVm(granted, number) => self.attach(io, *granted, Some(number)),
             Request::StandBy(device) => self.stand_by(io, &device),
-            Request::Resume(granted, number) => self.resume(io, *granted, number),
+            Request::Resume(granted, number) => self.resume(io, *granted, Some(number)),
+            Request::TakeOver(granted) => self.take_over(io, *granted),
             Request::KeepAssociations(wanted) => self.keep_associations(io, volume, wanted),
-            Request::GiveWay(give_way) => self.gate.set_give_way(volume, give_way),
+            Request::GiveWay(give_way) => self.set_give_way(io, volume, give_way),
             Request::FailStandby => {
                 if self.is_disk(volume) {
                     let reason = "a forced detach, a restore of metad or a reverted store has taken the volume from \
@@ -202,10 +213,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
 
     /// Passes on metad's answer to [`Notice::Membership`].
     pub fn on_metad(&mut self, io: &mut dyn Driver, answer: MetadAnswer) {
-        // metad may have been restored. The host then reclaims the disk of a virtual machine.
-        if answer.verdict != MetadVerdict::Fenced
-            || !self.gate.interrupt(io, answer.volume, answer.epoch)
-        {
+        if answer.verdict == MetadVerdict::Fenced {
+            self.on_fenced(io, answer);
+        } else {
             self.volumes_mut().on_metad(io, answer);
         }
     }
@@ -301,11 +311,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         if !self.reserve(&device) {
             return;
         }
-        if let Some(number) = assignment
-            && is_released(self.front_end.released(volume), assignment)
-        {
+        if assignment.is_some() && is_released(self.front_end.released(volume), assignment) {
             self.add_disk(&device, true);
-            return self.resume(io, granted, number);
+            return self.resume(io, granted, assignment);
         }
         let takeover = match self.front_end.trusted_stores(&granted) {
             Ok(takeover) => takeover,
@@ -323,7 +331,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             self.add_disk(&device, false);
         } else {
             self.attached
-                .insert(volume, Attached::new(device.size_blocks, None));
+                .insert(volume, Attached::new(device.size_blocks, sector_size, None));
         }
         self.sampler.reset(volume);
     }
@@ -422,9 +430,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                 epoch,
                 stores,
             } => {
-                if let Some(disk) = self.disk(*volume) {
+                if let Some(attached) = self.attached.get_mut(volume) {
                     let (epoch, stores) = (*epoch, stores.clone());
-                    disk.takeover_state = Some(TakeoverState { epoch, stores });
+                    attached.takeover_state = Some(TakeoverState { epoch, stores });
                 }
             }
             VolumeEvent::AskMetad(_) => unreachable!("passed on as a notice"),
@@ -549,6 +557,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                 self.gate.fail_disk(io, volume);
                 self.flush_overwrites(io, volume);
                 self.volumes_mut().detach(io, volume);
+                self.deliver_fenced(io, volume);
             } else {
                 self.finish_detach(io, volume);
             }

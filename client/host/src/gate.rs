@@ -119,7 +119,7 @@ pub struct Gate {
     limiters: BTreeMap<VolumeId, RateLimiter>,
     /// One for each volume whose head has guessed blocks.
     pub(crate) guesses: BTreeMap<VolumeId, OverwrittenGuesses>,
-    /// One for each disk of a virtual machine.
+    /// One for each disk of a virtual machine, and for each device that is being reclaimed.
     switchovers: BTreeMap<VolumeId, Switchover>,
     /// The disks that admit no requests, each with those that were submitted nevertheless. The front end's limit on
     /// outstanding requests bounds them.

@@ -46,8 +46,8 @@ fn host_remedy(host: &str, admission: &Admission) -> String {
         None => format!("make sure that clientd is running on {host}"),
     };
     format!(
-        "{first}; if the volume is attached there, stop the programs that use it, then detach and attach it; \
-         for a running guest's disk, run `ubsctl volume attach VOLUME --on {host} --vm` instead; if \
+        "{first}; it reclaims a volume that is in use there; if its log shows that metad refuses that, run \
+         `ubsctl volume attach VOLUME --on {host}`, with --vm for a running guest's disk; if \
          {host} is permanently lost, run `ubsctl host rm {host}`"
     )
 }

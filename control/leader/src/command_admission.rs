@@ -51,6 +51,7 @@ impl Leader {
             self.schedule.adopt_soon(now); // the verification needs an approval
         }
         self.admit_verification(state, now, command)?;
+        self.admit_reclaim(state, now, command)?;
         if let Command::ChangeVolume {
             change: VolumeChange::Retire,
             ..
@@ -232,7 +233,8 @@ impl LeaderView<'_> {
                 && volume.may_have_device(*host)
                 && !self.health.is_silent(self.now, Reporter::Host(*host))
         };
-        let Some(holder) = volume.hosts().find(is_active) else {
+        let claimant = || from.filter(|host| self.is_reclaiming(id, volume, *host));
+        let Some(holder) = volume.hosts().find(is_active).or_else(claimant) else {
             return Ok(());
         };
         let (host, name) = (self.state.host_name(holder), self.state.volume_name(id));

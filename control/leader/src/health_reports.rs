@@ -19,7 +19,7 @@ use control_api::{
 use control_state::{ClientId, HostId};
 use resilvers::resilver_events;
 use shardmap::level::Level;
-use shardmap::units::{Generation, Moment, ReplicaId, ServerId, StoreId, VolumeId};
+use shardmap::units::{Epoch, Generation, Moment, ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use uuid::Uuid;
@@ -39,6 +39,17 @@ struct LastReport {
     unix_ms: u64,
     connection: u64,
     liveness: Liveness,
+}
+
+/// The attempts of one host to reclaim a volume.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Claim {
+    pub(crate) epoch: Epoch,
+    /// The inventories must be newer than this: the first attempt, or the last one that had to wait for another host.
+    pub(crate) since: Moment,
+    pub(crate) repeated: Moment,
+    /// A store has seen a later epoch.
+    pub(crate) is_superseded: bool,
 }
 
 /// How long a store counts as reverted, or as copied, after its request. Its storaged retries at least once a minute.
@@ -62,6 +73,8 @@ pub(crate) struct HealthReports {
     /// Which server offered a copy of a store that another server serves, and when.
     copies: BTreeMap<StoreId, (ServerId, Moment)>,
     pub(crate) inventories: Inventories,
+    /// The hosts that have asked for an unverified volume back.
+    pub(crate) claims: BTreeMap<(VolumeId, HostId), Claim>,
     pub(crate) outages: Outages,
     pub(crate) slow_time: SlowTime,
     pub(crate) move_progress: MoveProgress,
@@ -291,6 +304,16 @@ impl HealthReports {
     pub(crate) fn silence_ns(&self, now: Moment, of: Reporter) -> u64 {
         let reported_at = self.reports.get(&of).map_or(self.since, |last| last.at);
         now.since_ns(reported_at)
+    }
+
+    /// Returns whether the term is so young that a running daemon may not have reported yet.
+    pub(crate) fn awaits_first_reports(&self, now: Moment) -> bool {
+        now < self.since.plus_ms(self.suspect_after_ms)
+    }
+
+    /// Returns when a daemon's current process first reported to this leader.
+    pub(crate) fn first_report_at(&self, of: Reporter) -> Option<Moment> {
+        Some(self.reports.get(&of)?.began)
     }
 
     /// Returns whether a daemon has reported to this leader.

@@ -108,12 +108,22 @@ impl Inventories {
         state: &State,
         id: StoreId,
     ) -> Option<impl Iterator<Item = &Slice>> {
-        let store = state.stores.get(&id)?;
-        let pages = self.servers.get(&store.server)?.get(&(id, store.uuid))?;
+        let pages = self.pages(state, id)?;
         pages
             .iter()
             .all(Option::is_some)
             .then(|| pages.iter().flatten().flatten())
+    }
+
+    fn pages(&self, state: &State, id: StoreId) -> Option<&Pages> {
+        let store = state.stores.get(&id)?;
+        self.servers.get(&store.server)?.get(&(id, store.uuid))
+    }
+
+    /// Returns the time within which a storaged reads every page of a store again, with a margin of one page.
+    pub(crate) fn refresh_ms(&self, state: &State, id: StoreId) -> u64 {
+        let pages = self.pages(state, id).map_or(0, Vec::len);
+        (pages as u64 + 1) * InventoryPage::REFRESH_MS
     }
 
     /// Returns the complete inventories of the servers that are online. Those of the others are only kept because a

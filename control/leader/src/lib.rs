@@ -45,6 +45,7 @@ mod moves;
 mod offline_resilver;
 mod pagination;
 mod periodic_duties;
+mod reclaims;
 mod report_limits;
 mod reservations;
 mod restored_level;

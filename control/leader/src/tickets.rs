@@ -84,7 +84,9 @@ impl<'a> Issuer<'a> {
         Err(Refusal::new(
             RefusalCode::NotDesired,
             format!("{host} has no valid ticket for volume {name} under {epoch}"),
-            format!("if its guest runs there, run `ubsctl volume attach {name} --on {host} --vm`"),
+            format!(
+                "if the volume is in use there, run `ubsctl volume attach {name} --on {host}`, with --vm for a guest's disk"
+            ),
         ))
     }
 

@@ -1,9 +1,9 @@
 //! Checks the commands for the disks of virtual machines against the health reports, and describes a pair of hosts.
 
 use crate::LeaderView;
-use control_api::{Liveness, PairView, Reporter, VolumeHealth};
+use control_api::{Liveness, PairView, Reporter};
 use control_state::{HostId, PairHost, Refusal, RefusalCode, VmRequest, Volume, VolumeChange};
-use shardmap::units::{Epoch, Nsid, ReplicaId, StoreId, VolumeId};
+use shardmap::units::{ReplicaId, VolumeId};
 
 impl LeaderView<'_> {
     pub(crate) fn check_vm_change(
@@ -19,12 +19,6 @@ impl LeaderView<'_> {
         {
             self.check_no_unrecorded_guest(id, volume, request.host)?;
             self.check_target(volume, request)?;
-        }
-        if let VolumeChange::Reclaim { host, epoch, .. } = change
-            && volume.is_reclaimable_by(*host)
-        {
-            self.check_reclaim(id, volume, *epoch)?;
-            self.check_no_other_holder(id, volume, *host)?;
         }
         Ok(())
     }
@@ -88,77 +82,6 @@ impl LeaderView<'_> {
                 "wait until the volume is verified (`ubsctl volume explain {name}`); if {user} is permanently lost, \
                  run `ubsctl host rm {user}`"
             ),
-        ))
-    }
-
-    /// Refuses a host unless the inventories show that no holder has followed its epoch. Also refuses it while the
-    /// verification would wait for a store, because the guest can continue under the old epoch meanwhile.
-    fn check_reclaim(&self, id: VolumeId, volume: &Volume, epoch: Epoch) -> Result<(), Refusal> {
-        let name = &volume.name;
-        let inventory = |store: StoreId| self.health.inventories.slices(self.state, store);
-        let slices = self
-            .state
-            .stores
-            .keys()
-            .filter_map(|store| inventory(*store))
-            .flatten();
-        let epochs = slices
-            .filter(|slice| slice.volume.into_bytes() == id.0)
-            .map(|slice| slice.epoch);
-        let newest = epochs.max();
-        if let Some(newest) = newest.filter(|newest| *newest > epoch) {
-            return Err(Refusal::new(
-                RefusalCode::NotDesired,
-                format!("another holder has opened volume {name} under {newest}, after {epoch}"),
-                "stop the applications that use its device",
-            ));
-        }
-        let approval = volume.inventory_check.approval();
-        let is_awaited = |(_, store, nsid): (u16, ReplicaId, Nsid)| {
-            let is_member =
-                volume.isr.contains(&store) || approval.is_some_and(|a| a.members.contains(&nsid));
-            let is_lost = volume
-                .declared_lost
-                .iter()
-                .any(|lost| lost.real_id() == store.real_id());
-            let has_reported = self.is_available(store) && inventory(store.real_id()).is_some();
-            is_member && !is_lost && !has_reported
-        };
-        let is_held_back =
-            volume.awaits_inventory() || approval.is_some_and(|a| a.members.is_empty());
-        if newest.is_none() || is_held_back || volume.slices_by_slot().any(is_awaited) {
-            return Err(Refusal::new(
-                RefusalCode::NotReady,
-                format!("metad was restored, and has not found all replicas of volume {name} yet"),
-                format!("`ubsctl volume explain {name}` says what it waits for"),
-            ));
-        }
-        Ok(())
-    }
-
-    /// Defers the reclaim of a released device while another host reports an attachment. That host may have opened the
-    /// stores after their inventories, and the new epoch would fence its guest.
-    fn check_no_other_holder(
-        &self,
-        id: VolumeId,
-        volume: &Volume,
-        host: HostId,
-    ) -> Result<(), Refusal> {
-        let holds = |host: HostId| {
-            let report = self.health.volume(Reporter::Host(host), id);
-            report.is_some_and(|report| !report.standby && report.health != VolumeHealth::Failed)
-        };
-        let Some(other) = self
-            .possible_users(id, volume)
-            .find(|other| holds(*other) && !holds(host))
-        else {
-            return Ok(());
-        };
-        let (name, other) = (&volume.name, self.state.host_name(other));
-        Err(Refusal::new(
-            RefusalCode::NotReady,
-            format!("metad was restored, and {other} still has volume {name} attached"),
-            format!("stop the programs that use it on {other}, unless its guest runs there"),
         ))
     }
 

@@ -26,6 +26,9 @@ pub struct InventoryPage {
 }
 
 impl InventoryPage {
+    /// The interval after which a storaged reads the next page. A holder from before the restore may still change a stamp.
+    pub const REFRESH_MS: u64 = 2_000;
+
     /// The average number of slices on a page is at most this.
     const SLICES: usize = 1024;
     /// The same limit for all pages of one report together, which must fit into a message.

@@ -11,9 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use store::SliceState;
 use uuid::Uuid;
 
-/// The interval after which the next page is read. A holder from before the restore may still change a stamp.
-const REFRESH_MS: u64 = 2_000;
-
 #[derive(Debug, Default)]
 pub(crate) struct InventoryReports {
     /// The open stores that have passed the checks for a reverted disk, by index.
@@ -59,7 +56,8 @@ impl InventoryReports {
 
     pub(crate) fn refresh_later(&mut self, now: Moment) {
         if !self.trusted.is_empty() {
-            self.refresh_at.get_or_insert(now.plus_ms(REFRESH_MS));
+            self.refresh_at
+                .get_or_insert(now.plus_ms(InventoryPage::REFRESH_MS));
         }
     }
 

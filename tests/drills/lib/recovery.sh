@@ -80,6 +80,11 @@ start_members() { # start_members RECOVERED EMPTY...
         on "$_first" manual 'ubsctl meta add 3 node3:7700 --wait' "3 node3:7700=${_member#metad} $(address_of "$_member")"
     done
 }
+is_reclaimed() { [ "$(volume_field data attachedOn)" = "$host" ] && health_is data healthy; }
+load_keeps_device() { # the host reclaims the volume, and the load notices nothing
+    wait_for 180 "the host to reclaim the volume" is_reclaimed
+    load_lives "after the reclaim"
+}
 voters_are() { [ "$(ubsctl meta members | grep -cE ' (leader|follower) +-')" = "$1" ]; }
 leftover_is() { ubsctl store leftovers | grep "^$1 .* $2"; }
 adopt() { # adopt UUID NAME: for a volume of `import_random` that is newer than the metadata

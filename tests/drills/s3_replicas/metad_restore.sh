@@ -30,8 +30,7 @@ load_lives "without metad"
 on metad1 install_saved_key
 on metad1 restore --image "$image"
 start_members metad1 metad2 metad3
-load_ends
-load_begins clean
+load_keeps_device
 adopt "$new" new
 
 if is_secure; then

@@ -53,7 +53,7 @@ def check_recovery(cluster: Cluster, writer: Writer, identity: Object) -> None:
     expect(status["cluster"] == identity, f"the cluster was {identity}, and is now {status['cluster']}")
     expect(writer.volume in release.volumes(), f"the restored metad does not have the volume {writer.volume}")
 
-    # The restore has cleared the request to attach the volume. The attacher repeats it, while the old device is in use.
+    # The restore has cleared the request to attach the volume. The attacher or the host's reclaim repeats it.
     def is_requested() -> None:
         volume = release.volumes()[writer.volume]
         require(volume["desiredOn"] == writer.node, f"the volume is {volume}")
@@ -61,7 +61,7 @@ def check_recovery(cluster: Cluster, writer: Writer, identity: Object) -> None:
     wait_for("a new request to attach the volume", 180, is_requested, interval=1)
     writer.finish()
 
-    # The manual asks the operator to detach and attach the volume. The new pod checks the data again.
+    # A new pod checks the data again.
     writer.restart()
     workload.writer("new").finish()
     writer.finish()

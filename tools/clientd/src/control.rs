@@ -345,12 +345,14 @@ impl Control {
                 epoch,
                 via,
                 ticket,
+                held_since,
             } => {
                 let change = VolumeChange::Reclaim {
                     host,
                     epoch,
                     via,
                     ticket,
+                    held_since,
                 };
                 self.call(volume, PairCall::Reclaim, change);
             }

@@ -145,7 +145,7 @@ pub(crate) async fn run(
     let valid = restore.begin(lineage).await?;
     println!(
         "member {} is now the only member of cluster {}: {what}. Start it, then start the other members with empty \
-         data directories: they are admitted within minutes. Then detach every attached volume and attach it again",
+         data directories: they are admitted within minutes. Then run `ubsctl doctor` for the remaining steps",
         config.id, known.name
     );
     key.print_next_steps(&valid);

@@ -9,7 +9,6 @@ use crate::core::{
 use crate::front_end::FrontEnd;
 use reactor::Driver;
 use shardmap::canary::{Mechanism, enabled};
-use shardmap::device::SectorSize;
 use shardmap::grant::{AttachGrant as Granted, Equal};
 use shardmap::units::{Epoch, Incarnation, Moment, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,20 +16,31 @@ use volume::AttachGrant;
 
 #[derive(Debug)]
 pub(super) struct Disk {
-    assignment: u64,
-    request_unit: SectorSize,
+    /// `None` for an ordinary device that is being reclaimed.
+    assignment: Option<u64>,
     /// The final event of an attachment is still to come.
     pub(super) has_attachment: bool,
     /// [`FrontEnd::open`] was called.
     pub(super) is_opened: bool,
     /// The stores that a standby must reach before its device appears.
     required: Option<BTreeSet<ReplicaId>>,
-    /// Every write of the device is flushed.
+    /// Every write of the device is flushed, and its next attachment may trust every store.
     is_flushed: bool,
-    pub(super) takeover_state: Option<TakeoverState>,
 }
 
 impl Disk {
+    pub(super) const fn of_ordinary_device() -> Self {
+        Self {
+            assignment: None,
+            has_attachment: true,
+            is_opened: true,
+            required: None,
+            is_flushed: false,
+        }
+    }
+}
+
+impl Attached {
     /// Returns the stores that have the unflushed writes of an interrupted attachment (rules K1 and K4).
     fn trusted_stores(&mut self, granted: &Granted) -> BTreeMap<ReplicaId, Incarnation> {
         let saved = self.takeover_state.as_ref();
@@ -53,15 +63,14 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     /// Adds a disk whose device is reserved. Unless it is flushed, its attach has begun.
     pub(super) fn add_disk(&mut self, device: &DeviceDescription, is_flushed: bool) {
         let disk = Disk {
-            assignment: device.assignment.expect("a disk has an assignment"),
-            request_unit: self.front_end.request_unit(device),
+            assignment: device.assignment,
             has_attachment: !is_flushed,
             is_opened: false,
             required: None,
             is_flushed,
-            takeover_state: None,
         };
-        let attached = Attached::new(device.size_blocks, Some(disk));
+        let request_unit = self.front_end.request_unit(device);
+        let attached = Attached::new(device.size_blocks, request_unit, Some(disk));
         self.attached.insert(device.volume, attached);
         self.gate.add_disk(device.volume);
     }
@@ -143,15 +152,22 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     }
 
     /// Attaches the volume of a flushed disk, which may trust every store, or takes over an interrupted one.
-    pub(super) fn resume(&mut self, io: &mut dyn Driver, granted: Granted, assignment: u64) {
+    pub(super) fn resume(
+        &mut self,
+        io: &mut dyn Driver,
+        granted: Granted,
+        assignment: Option<u64>,
+    ) {
         let volume = granted.volume;
         let Some(disk) = self.disk(volume) else {
             return; // its final event is already on its way to the control thread
         };
         assert!(!disk.has_attachment, "{volume} is still attached");
         (disk.assignment, disk.has_attachment) = (assignment, true);
-        let unit = disk.request_unit;
-        let takeover = (!disk.is_flushed).then(|| disk.trusted_stores(&granted));
+        let is_flushed = disk.is_flushed;
+        let attached = self.attached.get_mut(&volume).expect("it is a disk");
+        let unit = attached.request_unit;
+        let takeover = (!is_flushed).then(|| attached.trusted_stores(&granted));
         let mut grant = AttachGrant::new(granted, self.options);
         (grant.resumes_device, grant.takeover) = (true, takeover);
         if grant.map.size_blocks > self.attached[&volume].size_blocks {
@@ -168,7 +184,8 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         let disk = self.disk(volume).expect("the caller has checked it");
         disk.is_flushed = false;
         let is_opened = disk.is_opened;
-        if enabled(Mechanism::ReleasedRecord)
+        if disk.assignment.is_some()
+            && enabled(Mechanism::ReleasedRecord)
             && let Err(reason) = self.front_end.set_released(volume, None)
         {
             self.fail(io, volume, reason.clone());
@@ -178,6 +195,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             return;
         }
         self.gate.resume(io, volume);
+        self.end_reclaim(volume);
         self.notify(volume, HostEvent::Resumed);
         self.notify_status(volume);
         self.create_device(io, volume);
@@ -189,11 +207,18 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         volume: VolumeId,
         equal: Option<Equal>,
     ) {
-        self.disk(volume)
-            .expect("only disks are released")
-            .is_flushed = true;
+        let disk = self.disk(volume).expect("only disks are released");
+        // Without an assignment number, only a takeover can check that the volume has stayed with this device.
+        disk.is_flushed = disk.assignment.is_some();
+        let event = if disk.is_flushed {
+            HostEvent::GaveWay(equal)
+        } else {
+            HostEvent::AttachFailed(
+                "it is being attached again after a restore of metad".to_owned(),
+            )
+        };
         self.gate.on_released(io, volume);
-        self.on_attachment_ended(io, volume, HostEvent::GaveWay(equal));
+        self.on_attachment_ended(io, volume, event);
     }
 
     /// Handles the final event of a disk's attachment, which the device usually survives.
@@ -229,7 +254,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                 "the attachment ended before its writes were flushed".to_owned(),
             );
         }
-        let event = match (self.front_end.set_released(volume, Some(assignment)), event) {
+        let event = match (self.front_end.set_released(volume, assignment), event) {
             (Err(reason), _) => HostEvent::NotRecorded(reason),
             (Ok(()), HostEvent::AttachFailed(reason) | HostEvent::DeviceLost(reason)) => {
                 HostEvent::NotResumed(reason)
@@ -247,7 +272,11 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         timeout_ms: u64,
         interrupt: Option<Epoch>,
     ) {
-        if self.gate.phase(volume) == Some(Phase::Failed) {
+        let is_gone = self
+            .attached
+            .get(&volume)
+            .is_some_and(|a| a.stage == Stage::Detaching);
+        if is_gone || self.gate.phase(volume) == Some(Phase::Failed) {
             self.fence_if_stalled(io, volume, timeout_ms);
         } else if let Some(epoch) = interrupt {
             self.gate.interrupt(io, volume, epoch);
@@ -300,7 +329,11 @@ impl<F: FrontEnd> AttachedVolumes<F> {
 
     /// Deletes the record of a device that accepts no more writes. If it remains, it is therefore still true.
     pub(super) fn delete_released_record(&mut self, volume: VolumeId) {
-        if let Err(reason) = self.front_end.set_released(volume, None) {
+        if self
+            .disk(volume)
+            .is_some_and(|disk| disk.assignment.is_some())
+            && let Err(reason) = self.front_end.set_released(volume, None)
+        {
             tracing::error!(%volume, why = reason, "cannot delete the record of a released device");
         }
     }

@@ -58,7 +58,7 @@ pub enum VolumeEvent {
     NotRecorded(String),
     /// The attachment has ended without a flush, or its takeover has failed. The device stays, and its requests wait.
     Interrupted(String),
-    /// The disk of a virtual machine is attached and serves IO.
+    /// The disk of a virtual machine, or a reclaimed device, is attached and serves IO.
     Resumed,
     /// Why the device of a standby does not appear yet.
     Unreachable(String),
@@ -150,6 +150,8 @@ pub enum Effect {
         epoch: Epoch,
         via: Via,
         ticket: Vec<u8>,
+        /// The first epoch of the attachment, or 0 for the disk of a virtual machine.
+        held_since: Epoch,
     },
     /// Ask for the volume as the standby with this assignment number. Ends in [`VolumeEvent::PairReply`].
     RequestSwitchover(VolumeId, u64),
@@ -188,9 +190,12 @@ pub enum Request {
     /// [`VolumeEvent::NotResumed`] or [`VolumeEvent::NotRecorded`], unless the device fails or is removed. After
     /// [`VolumeEvent::Interrupted`] it is a takeover, whose failure repeats that event.
     Resume(Box<AttachGrant>, u64),
+    /// Like [`Self::Resume`] after [`VolumeEvent::Interrupted`], for a device that is not the disk of a virtual machine.
+    TakeOver(Box<AttachGrant>),
     /// Replace the associations that stay open between attachments.
     KeepAssociations(Option<Associations>),
     /// When to release the volume. A release ends in [`VolumeEvent::GaveWay`] or [`VolumeEvent::NotRecorded`].
+    /// For a device that is not the disk of a virtual machine, it ends in [`VolumeEvent::Interrupted`].
     GiveWay(GiveWay),
     /// Fail a released device, because the volume will not return.
     FailStandby,
@@ -223,7 +228,7 @@ pub enum Request {
     FenceIfStalled {
         timeout_ms: u64,
     },
-    /// Like `FenceIfStalled`, for a disk that the host reclaims. While its device works, its requests keep waiting.
+    /// Like `FenceIfStalled`, for a device that the host reclaims. While it works, its requests keep waiting.
     CheckReclaim {
         timeout_ms: u64,
         /// The attachment to interrupt, because it has not given way to the new epoch in time.

@@ -38,7 +38,7 @@ pub struct Host {
     leftovers: Vec<VolumeId>,
     /// The leftovers that a program uses, until their takeover has ended.
     in_use: BTreeSet<VolumeId>,
-    /// The grants of the leftovers that are disks of virtual machines, until metad has sent the desired state.
+    /// The newest grants of the leftovers. Only those of the volumes in `in_use` count.
     last_grants: BTreeMap<VolumeId, LastGrant>,
     /// The leftovers with a "released" record, until a reactor has them or they are gone.
     released: BTreeSet<VolumeId>,
@@ -512,7 +512,7 @@ impl Host {
         reason: String,
         out: &mut Vec<Effect>,
     ) {
-        if self.is_wanted(volume) {
+        if self.is_wanted(volume) || self.may_reclaim_leftover(volume) {
             return self.back_off(now, volume, reason);
         }
         let known = self.desired.get(&volume).and_then(|d| d.epoch);
@@ -565,6 +565,10 @@ impl Host {
 
     /// Retries the current stage after its backoff has expired.
     fn retry(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
+        let stage = self.volumes.get(&volume).map(|state| &state.stage);
+        if matches!(stage, Some(Stage::BackingOff)) && self.begin_reclaim(volume, out) {
+            return;
+        }
         let stays = self.device_stays(volume);
         let wanted = self.is_wanted(volume);
         let Some(state) = self.volumes.get_mut(&volume) else {
@@ -674,6 +678,7 @@ impl Host {
             VolumeEvent::DetachRefused(reason) => {
                 self.on_detach_refused(now, volume, reason);
                 self.fence_if_force_detached(volume, out);
+                self.reclaim_if_restored(volume);
             }
             VolumeEvent::Detached if matches!(state.stage, Stage::Standby) => {
                 self.on_gone(now, volume, out);
@@ -755,6 +760,9 @@ impl Host {
         let grant = Box::new(grant);
         if assignment.is_some() && !is_confirmed {
             return state.enter(Stage::Confirming(grant), None);
+        }
+        if let Some(last) = LastGrant::of(&grant, assignment.is_some()) {
+            self.last_grants.entry(volume).and_modify(|it| *it = last);
         }
         state.enter(Stage::Attached(Attachment::new(&grant, reactor)), None);
         let request = if let Some(number) = assignment {

@@ -4,6 +4,8 @@
 //! ```text
 //! Standby ──attached──► Serving ──give way──► Draining ──no request left──► Releasing ──released──► Standby
 //! ```
+//!
+//! An ordinary device has this state only while it is reclaimed. Its release ends in `Interrupted`.
 
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::Moment;
@@ -87,6 +89,10 @@ pub(crate) struct Switchover {
     since: Moment,
     /// The started requests. One with 512-byte sectors counts until its last write-back has completed.
     outstanding: usize,
+    /// The requests are not counted, because the volume finishes them itself before it is released.
+    is_uncounted: bool,
+    /// The device is not the disk of a virtual machine.
+    pub(crate) is_ordinary: bool,
     /// `None` if a request was outstanding at or after the last poll.
     idle_since: Option<Moment>,
     has_written: bool,
@@ -97,6 +103,19 @@ pub(crate) struct Switchover {
 }
 
 impl Switchover {
+    /// Returns the state of an ordinary device that serves IO. `emulated` counts the requests in its sector emulator, if
+    /// it has one.
+    pub(crate) fn of_ordinary_device(now: Moment, emulated: Option<usize>) -> Self {
+        Self {
+            phase: Phase::Serving,
+            since: now,
+            outstanding: emulated.unwrap_or(0),
+            is_uncounted: emulated.is_none(),
+            is_ordinary: true,
+            ..Self::default()
+        }
+    }
+
     pub(crate) const fn phase(&self) -> Phase {
         self.phase
     }
@@ -114,13 +133,17 @@ impl Switchover {
     }
 
     pub(crate) const fn on_started(&mut self, is_write: bool) {
-        self.outstanding += 1;
+        if !self.is_uncounted {
+            self.outstanding += 1;
+        }
         self.has_written |= is_write;
         self.idle_since = None;
     }
 
     pub(crate) const fn on_done(&mut self) {
-        self.outstanding -= 1;
+        if !self.is_uncounted {
+            self.outstanding -= 1;
+        }
     }
 
     pub(crate) fn serve(&mut self, now: Moment) {
@@ -132,7 +155,11 @@ impl Switchover {
 
     pub(crate) fn on_released(&mut self) {
         if self.phase == Phase::Releasing {
-            self.phase = Phase::Standby;
+            self.phase = if self.is_ordinary {
+                Phase::Interrupted
+            } else {
+                Phase::Standby
+            };
             self.totals.releases += 1;
         }
     }

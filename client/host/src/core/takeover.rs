@@ -4,6 +4,7 @@
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use shardmap::device::Via;
+use shardmap::grant::AttachGrant;
 use shardmap::units::{Epoch, Incarnation, ReplicaId};
 use std::collections::BTreeMap;
 
@@ -31,11 +32,25 @@ pub(crate) fn is_released(record: Option<u64>, assignment: Option<u64>) -> bool 
     record.is_some() && record == assignment
 }
 
-/// The newest grant for the disk of a virtual machine. A restarted clientd needs it if metad was restored meanwhile.
+/// The newest grant for a device. A restarted clientd needs it if metad was restored meanwhile.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LastGrant {
     pub epoch: Epoch,
     pub via: Via,
     /// Empty if there is none.
     pub ticket: Vec<u8>,
+    /// The first epoch of the attachment, or 0 for the disk of a virtual machine.
+    pub held_since: Epoch,
+}
+
+impl LastGrant {
+    /// Returns `None` for a view, which keeps working without an attachment.
+    pub fn of(grant: &AttachGrant, is_vm: bool) -> Option<Self> {
+        grant.view.is_none().then(|| Self {
+            epoch: grant.epoch,
+            via: grant.via,
+            ticket: grant.ticket.clone(),
+            held_since: if is_vm { Epoch(0) } else { grant.held_since },
+        })
+    }
 }

@@ -18,6 +18,7 @@ mod planned_stop;
 mod rate_limit;
 mod rates;
 mod readiness;
+mod reclaim;
 mod reverted_stores;
 mod security;
 mod slow_stores;

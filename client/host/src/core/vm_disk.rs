@@ -1,5 +1,6 @@
 //! Decides what a host asks of metad for the disk of a virtual machine, whose device outlives its attachments. See
-//! `docs/internals/switchover.md`.
+//! `docs/internals/switchover.md`. An *ordinary* device is treated as such a disk while the host reclaims it after a
+//! restore of metad.
 //!
 //! Replies can be lost, and metad can skip desired states. So each call follows from the newest desired state, and is
 //! repeated until that changes. At most one call is in flight.
@@ -56,7 +57,12 @@ pub(crate) struct VmDisk {
     via: Via,
     pub(crate) is_view: bool,
     pub(crate) reactor: usize,
+    /// 0 for an ordinary device.
     pub(crate) assignment: u64,
+    /// The first epoch of an ordinary device's attachment. 0 for the disk of a virtual machine.
+    held_since: Epoch,
+    /// A program has just prevented the removal of the device.
+    pub(crate) is_found_in_use: bool,
     /// The size that the reactor got last.
     pub(crate) size_blocks: u64,
     /// The setting that the reactor got last.
@@ -97,7 +103,9 @@ impl VmDisk {
             via: device.via,
             is_view: device.read_only,
             reactor,
-            assignment: device.assignment.expect("a disk has an assignment"),
+            assignment: device.assignment.unwrap_or(0),
+            held_since: device.held_since,
+            is_found_in_use: false,
             size_blocks: device.size_blocks,
             give_way: GiveWay::Never,
             associations: None,
@@ -121,9 +129,26 @@ impl VmDisk {
         }
     }
 
-    /// Returns whether the host has had the volume, as holder or standby, ever since it created the device.
+    pub(crate) const fn is_ordinary(&self) -> bool {
+        self.held_since.0 > 0
+    }
+
+    /// Returns whether the host has had the volume, as holder or standby, ever since it created the device. For an
+    /// ordinary device, returns whether metad records an attachment, and rule K4 checks that it is the same one.
     pub(crate) fn is_assigned(&self, desired: &DesiredAttachment) -> bool {
+        if self.is_ordinary() {
+            return desired.vm.is_none() && desired.epoch.is_some();
+        }
         assignment_of(desired) == self.assignment
+    }
+
+    /// Returns whether an ordinary device serves IO under the epoch that metad records, and no reply is outstanding.
+    pub(crate) fn is_reclaimed(&self, desired: &DesiredAttachment, epoch: Epoch) -> bool {
+        self.is_ordinary()
+            && desired.epoch == Some(epoch)
+            && !self.is_interrupted
+            && self.call.is_none()
+            && self.pending.is_none()
     }
 
     pub(crate) fn next_due(&self) -> Option<Moment> {
@@ -230,13 +255,18 @@ impl VmDisk {
     }
 
     /// Asks for a volume that metad no longer assigns to this host. Only a restored metad agrees.
+    ///
+    /// An ordinary device asks only right after a refused detach. A later call could attach a volume that an
+    /// orchestrator has released meanwhile, and nothing would detach it again.
     pub(crate) fn reclaim(&mut self, epoch: Epoch, ticket: &[u8]) -> Option<Effect> {
-        let asks = !self.is_view && self.begin(PairCall::Reclaim);
+        let is_due = std::mem::take(&mut self.is_found_in_use) || !self.is_ordinary();
+        let asks = is_due && !self.is_view && self.begin(PairCall::Reclaim);
         asks.then(|| Effect::Reclaim {
             volume: self.volume,
             epoch,
             via: self.via,
             ticket: ticket.to_vec(),
+            held_since: self.held_since,
         })
     }
 
@@ -252,7 +282,7 @@ impl VmDisk {
 
     pub(crate) fn on_reply(&mut self, now: Moment, is_applied: bool) {
         let call = self.call.take().expect("each call has one reply");
-        let due = if call == PairCall::Reclaim {
+        let due = if call == PairCall::Reclaim && !self.is_ordinary() {
             self.backoff.end_of_next(now)
         } else {
             now.plus_ms(REPEAT_MS)
@@ -276,6 +306,9 @@ impl VmDisk {
     pub(crate) fn on_resumed(&mut self) {
         self.not_before.clear();
         self.is_interrupted = false;
+        if self.is_ordinary() {
+            self.needed_since = None; // the reactor no longer reports that
+        }
         (self.backoff, self.has_attach_failed) = (ATTACH_BACKOFF, false);
     }
 

@@ -2,6 +2,7 @@
 //! retried, and the health that is reported to metad.
 
 use super::backoff::{ATTACH_BACKOFF, Backoff, DETACH_BACKOFF};
+use super::device::DeviceDescription;
 use super::rate_limit::RateLimits;
 use super::takeover::LastGrant;
 use super::vm_disk::VmDisk;
@@ -23,7 +24,7 @@ pub(crate) enum Stage {
     Requesting,
     /// The grant for a virtual machine's disk waits for the desired state that names its assignment number.
     Confirming(Box<AttachGrant>),
-    /// The host asks a restored metad for the volume of a guest's device that an earlier process left. `due` is set once
+    /// The host asks a restored metad for the volume of a device that an earlier process left. `due` is set once
     /// metad has answered.
     Reclaiming {
         last: LastGrant,
@@ -31,7 +32,7 @@ pub(crate) enum Stage {
         granted: Option<Epoch>,
     },
     Attached(Attachment),
-    /// A reactor has the disk of a virtual machine, but no attachment.
+    /// A reactor has the disk of a virtual machine or a device that is being reclaimed, but no attachment.
     Standby,
     /// The device is gone, which is being reported to metad. `due` is set once metad has answered.
     LeavingPair,
@@ -57,6 +58,8 @@ impl Stage {
 #[derive(Clone, Debug)]
 pub(crate) struct Attachment {
     pub(crate) epoch: Epoch,
+    /// The device as it is without `--vm`.
+    pub(crate) device: DeviceDescription,
     /// The index of the reactor that serves the volume.
     pub(crate) reactor: usize,
     pub(crate) generations: Option<VolumeGenerations>,
@@ -88,6 +91,7 @@ impl Attachment {
     pub(crate) fn new(granted: &AttachGrant, reactor: usize) -> Self {
         Self {
             epoch: granted.epoch,
+            device: DeviceDescription::of(granted, None),
             reactor,
             generations: None,
             size_blocks: granted.map.size_blocks,
@@ -127,7 +131,7 @@ pub(crate) struct VolumeState {
     pub(crate) clients: Vec<ExportClient>,
     /// The device of an earlier process could not be taken over, and there is no new one yet.
     pub(crate) is_closed: bool,
-    /// Set for the disk of a virtual machine, in the stages `Attached` and `Standby`.
+    /// Set for the disk of a virtual machine and for a device that is being reclaimed, in the stages `Attached` and `Standby`.
     pub(crate) disk: Option<Box<VmDisk>>,
 }
 

@@ -90,6 +90,10 @@ impl Emulator {
         })
     }
 
+    pub(super) fn outstanding(&self) -> usize {
+        self.requests.len()
+    }
+
     /// Queues a request; [`Self::start_ready`] starts it.
     pub(super) fn accept(&mut self, id: u64, mut op: DeviceOp) -> Result<(), HostFault> {
         if !op.is_aligned(SectorSize::Bytes512.bytes()) {

@@ -1,6 +1,6 @@
 //! Holds the requests of virtual machines' disks while their volumes are on another host. [`Switchover`] decides when.
 
-use super::{DeviceOp, Gate};
+use super::{DeviceOp, Emulator, Gate};
 use crate::core::switchover::{Action, GiveWay, Phase, Switchover, SwitchoverTotals};
 use reactor::Driver;
 use shardmap::units::{Epoch, Moment, VolumeId};
@@ -13,13 +13,34 @@ impl Gate {
     }
 
     pub fn switchover_totals(&self) -> impl Iterator<Item = (VolumeId, SwitchoverTotals)> {
-        self.switchovers.iter().map(|(id, disk)| (*id, disk.totals))
+        let disks = self
+            .switchovers
+            .iter()
+            .filter(|(_, disk)| !disk.is_ordinary);
+        disks.map(|(id, disk)| (*id, disk.totals))
     }
 
     /// Adds a disk. Its requests wait until [`Self::resume`].
     pub(crate) fn add_disk(&mut self, volume: VolumeId) {
         self.switchovers.insert(volume, Switchover::default());
         self.paused.insert(volume, Vec::new());
+    }
+
+    /// Treats an ordinary device that serves IO as a disk, until [`Self::end_reclaim`].
+    pub(crate) fn begin_reclaim(&mut self, io: &dyn Driver, volume: VolumeId) {
+        let emulated = self.emulators.get(&volume).map(Emulator::outstanding);
+        let disk = Switchover::of_ordinary_device(Moment(io.now_ns()), emulated);
+        self.switchovers.insert(volume, disk);
+    }
+
+    /// Makes a reclaimed device an ordinary one again. Returns false unless it serves IO and keeps its attachment.
+    pub(crate) fn end_reclaim(&mut self, volume: VolumeId) -> bool {
+        let is_over = self.switchovers.get(&volume).is_some_and(|disk| {
+            disk.is_ordinary && disk.phase() == Phase::Serving && disk.give_way == GiveWay::Never
+        });
+        is_over
+            && !self.interrupted.contains_key(&volume)
+            && self.switchovers.remove(&volume).is_some()
     }
 
     /// Removes a disk that has no attachment. Returns the completions that the front end must get first.

@@ -8,6 +8,7 @@ mod limits;
 mod new_volumes;
 mod operator;
 mod pools;
+mod reclaims;
 
 use super::*;
 use crate::access::{Caller, may};
@@ -30,6 +31,7 @@ struct Lab {
     it: TestCluster,
     leader: Leader,
     disks: Vec<(u32, Slice)>,
+    now: Moment,
 }
 
 impl Lab {
@@ -55,6 +57,7 @@ impl Lab {
             it,
             leader: Leader::new(Config::default(), Moment(0)),
             disks: Vec::new(),
+            now: Moment(0),
         }
     }
 
@@ -140,7 +143,7 @@ impl Lab {
         self.leader
             .on_report(
                 &self.it.state,
-                Moment(0),
+                self.now,
                 Connection {
                     id: number.into(),
                     program,
@@ -573,52 +576,4 @@ fn a_recorded_volume_does_not_adopt_slices_of_five_strides() {
     }
     assert_eq!(lab.plan(&ALL), []);
     assert_eq!(lab.states(), [LeftoverState::Blocked]);
-}
-
-#[test]
-fn only_the_last_holder_reclaims_a_volume_and_only_when_its_stores_have_reported() {
-    use control_state::RefusalCode::{NotDesired, NotReady};
-    let refusal = |lab: &mut Lab, counter| {
-        let mut command = requests::reclaim(VOL, 1, Epoch::new(1, counter).unwrap(), &[]);
-        let admitted = lab.leader.admit(
-            &lab.it.state,
-            Moment(0),
-            ClientId(Uuid::nil()),
-            &mut command,
-        );
-        admitted.err().map(|refusal| refusal.code)
-    };
-    let mut lab = Lab::moved();
-    assert_eq!(refusal(&mut lab, 5), Some(NotReady));
-    lab.report(&ALL);
-    assert_eq!(refusal(&mut lab, 4), Some(NotDesired));
-    assert_eq!(refusal(&mut lab, 5), None);
-    // The other host of a pair may have attached since the inventories. Only a host that can flush may then reclaim.
-    for (host, expected) in [(2, Some(NotReady)), (1, None)] {
-        let volumes = vec![control_api::VolumeReport {
-            volume: VOL,
-            health: control_api::VolumeHealth::Online,
-            device: String::new(),
-            note: String::new(),
-            full_stores: [].into(),
-            rates: None,
-            standby: false,
-            clients: Vec::new(),
-        }];
-        let contents = ReportContents {
-            volumes,
-            ..ReportContents::default()
-        };
-        let report = first_report(
-            control_api::Reporter::Host(control_state::HostId(host)),
-            contents,
-        );
-        lab.leader
-            .health
-            .on_report(Moment(0), (100 + host).into(), report);
-        assert_eq!(refusal(&mut lab, 5), expected);
-    }
-    lab.leader = Leader::new(Config::default(), Moment(0));
-    lab.send(2, |_| ());
-    assert_eq!(refusal(&mut lab, 5), Some(NotReady));
 }

@@ -7,7 +7,7 @@ use control_api::{ReportContents, VolumeHealth, VolumeReport};
 use control_state::fixtures::requests::{attach, attach_for_vm, release};
 use control_state::fixtures::{TestCluster, VOL};
 use control_state::{ClientId, Command};
-use shardmap::units::Moment;
+use shardmap::units::{Epoch, Moment};
 use uuid::Uuid;
 
 /// Passes a command through a leader that is an hour old. Only the listed hosts report the volume, each with its

@@ -147,7 +147,7 @@ impl Step<'_> {
         )))
     }
 
-    /// Issues an epoch to a host. `reclaimed` is the epoch under which it held the volume before a restore of metad.
+    /// Issues an epoch to a host. `reclaimed` is the epoch since which it held the volume before a restore of metad.
     pub(super) fn begin_attachment(
         &mut self,
         id: VolumeId,
@@ -262,8 +262,9 @@ impl Step<'_> {
 
     pub(super) fn force_detach(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
         self.check_no_pair(id, RefusalCode::StillAttached, "force-detach")?;
+        let level = self.state.level();
         let volume = self.volume(id)?;
-        if volume.vm && volume.awaits_verification() {
+        if (volume.vm || level >= Level(15)) && volume.awaits_verification() {
             let user = volume.user();
             volume.force_detached.extend(user);
         }

@@ -57,8 +57,12 @@ impl Step<'_> {
             V::LeavePair { host, assignment } => self.leave_pair(id, host, assignment),
             V::ForceRelease(host) => self.force_release(id, host),
             V::Reclaim {
-                host, epoch, via, ..
-            } => self.reclaim(id, host, epoch, via),
+                host,
+                epoch,
+                via,
+                held_since,
+                ..
+            } => self.reclaim(id, host, epoch, via, held_since),
             V::SectorSize(size) => self.set_sector_size(id, size),
             V::Move { from, to } => self.move_or_place_again(id, from, to.real_id()),
             V::Replication {

@@ -36,6 +36,7 @@ mod nsid_collision;
 mod offline_resilver;
 mod pool;
 mod publish;
+mod reclaim;
 mod recreate;
 mod remove;
 mod reservation;

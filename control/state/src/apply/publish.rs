@@ -9,6 +9,7 @@ use super::super::model::{Content, HostId, Snapshot};
 use super::super::refusal::Refusal;
 use super::Step;
 use crate::wording::text;
+use shardmap::level::Level;
 use shardmap::units::{Epoch, VolumeId};
 
 impl Step<'_> {
@@ -57,6 +58,9 @@ impl Step<'_> {
             } else {
                 self.clear_desired(id)?;
             }
+        }
+        if let Some(host) = host.filter(|_| force && self.state.level() >= Level(15)) {
+            self.forbid_reclaim(id, host);
         }
         Ok(Reply::Done)
     }

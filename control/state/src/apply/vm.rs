@@ -1,15 +1,14 @@
-//! Applies the requests that give a host the disk of a virtual machine: at the guest's start, for a live migration, and
-//! after a restore of metad. They exist from cluster level 14 on.
+//! Applies the requests that give a host the disk of a virtual machine: at the guest's start, and for a live migration.
+//! They exist from cluster level 14 on.
 
 use super::Step;
 use super::attach::check_grantable;
 use super::checks::not_verified;
 use crate::command::{Change, PairEvent, Reply, VmRequest};
 use crate::model::{Content, HostId, Pair, PairHost, State, Volume};
-use crate::query::shard_without;
 use crate::refusal::{Refusal, RefusalCode};
 use shardmap::device::Via;
-use shardmap::units::{Epoch, VolumeId};
+use shardmap::units::VolumeId;
 
 impl Step<'_> {
     pub(super) fn attach_for_vm(
@@ -49,7 +48,12 @@ impl Step<'_> {
     }
 
     /// Gives a host a volume that no host uses.
-    fn assign_vm(&mut self, id: VolumeId, host: HostId, via: Via) -> Result<(), Refusal> {
+    pub(super) fn assign_vm(
+        &mut self,
+        id: VolumeId,
+        host: HostId,
+        via: Via,
+    ) -> Result<(), Refusal> {
         self.set_desired(id, host)?;
         let assignment = self.desired_index();
         let volume = self.volume(id)?;
@@ -116,53 +120,6 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Takes a volume from a host by force, even if a restore of metad has lost the record of its attachment.
-    pub(super) fn force_release(&mut self, id: VolumeId, host: HostId) -> Result<Reply, Refusal> {
-        let reply = self.release(id, Some(host), true)?;
-        if self.state.hosts.contains_key(&host)
-            && let Some(volume) = self.state.volumes.get_mut(&id)
-            && volume.awaits_verification()
-        {
-            volume.force_detached.insert(host);
-        }
-        Ok(reply)
-    }
-
-    /// Records the attachment that a restore of metad has ended, under a new epoch.
-    ///
-    /// No holder writes to an unverified volume, so none has written in this lineage. The leader has checked that none
-    /// followed `epoch` in the lost lineage. The host's device therefore still matches the volume.
-    pub(super) fn reclaim(
-        &mut self,
-        id: VolumeId,
-        host: HostId,
-        epoch: Epoch,
-        via: Via,
-    ) -> Result<Reply, Refusal> {
-        let volume = self.volume(id)?;
-        if !volume.is_reclaimable_by(host) || epoch > volume.epoch {
-            return Err(Refusal::new(
-                RefusalCode::NotDesired,
-                format!(
-                    "volume {} was force-detached or deleted, or may have had another holder since {epoch}",
-                    volume.name
-                ),
-                "stop the applications that use its device, and attach the volume again",
-            ));
-        }
-        check_grantable(volume)?;
-        if volume.user() != Some(host) {
-            self.assign_vm(id, host, via)?;
-        }
-        // End an offline resilver first, because the end of its epoch must not affect the new one.
-        self.set_offline_resilver(id, None);
-        Ok(Reply::Granted(Box::new(self.begin_attachment(
-            id,
-            host,
-            Some(epoch),
-        ))))
-    }
-
     /// Invalidates the devices of a guest's disk whose last copy was reverted (rule B6). A released device has no session
     /// in which it could notice that. Each host keeps its request, and replaces its device once that is closed.
     pub(super) fn end_assignments(&mut self, id: VolumeId) {
@@ -179,22 +136,6 @@ impl Step<'_> {
             (pair.standby_assignment, pair.requested) = (assignment, false);
         }
         self.wake_holders(id);
-    }
-
-    /// Applies rule B6 to a volume that was just verified. Fences a reclaimed device if all members of a shard were
-    /// reverted since the restore of metad. Any other holder has served nothing yet, and continues.
-    pub(super) fn fence_if_reverted(&mut self, id: VolumeId) -> Option<Reply> {
-        let volume = self.state.volumes.get_mut(&id).expect("just verified");
-        let intact = volume.members_not_reverted_since_restore();
-        volume.reverted_since_restore.clear();
-        let held = volume.attachment?;
-        let is_reclaimed = volume.vm && held.since.lineage() < held.epoch.lineage();
-        if !is_reclaimed || intact == volume.isr || shard_without(&volume.map, &intact).is_none() {
-            return None;
-        }
-        self.end_assignments(id);
-        let epoch = self.state.volumes[&id].epoch;
-        Some(Reply::Fenced { epoch })
     }
 
     /// Withdraws the requests for a guest's disk after a restore of metad. The guest may have moved since the backup,

@@ -256,6 +256,9 @@ pub enum VolumeChange {
         /// The ticket of that epoch, or empty. The leader checks it, and the log does not store it.
         #[serde(skip)]
         ticket: Vec<u8>,
+        /// The first epoch of the attachment, or 0 for the disk of a virtual machine.
+        #[serde(with = "Since::<15>")]
+        held_since: Epoch,
     },
     /// Allow a held replica to be kept although other replicas have other data in some of its shards (rule B24).
     KeepHeld,

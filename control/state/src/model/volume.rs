@@ -372,11 +372,17 @@ impl Volume {
         !self.verified && !self.open_access
     }
 
-    /// Returns whether a host may get a guest's disk back after a restore of metad, now or later.
+    /// Returns whether a host may get the volume back after a restore of metad, now or later.
     pub fn is_reclaimable_by(&self, host: HostId) -> bool {
         self.awaits_verification()
             && self.phase != Phase::Deleting
             && !self.force_detached.contains(&host)
+    }
+
+    /// Returns whether an unverified volume was certainly given to its user after the restore of metad. A restore keeps
+    /// only the operator's requests without `--vm`.
+    pub const fn is_assigned_since_restore(&self) -> bool {
+        self.attachment.is_some() || self.vm || self.published.is_some()
     }
 
     /// Returns whether metad was restored and does not know yet which stores have the volume.

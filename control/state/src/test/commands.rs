@@ -471,8 +471,9 @@ pub(crate) fn any_vm_change() -> impl Strategy<Value = VolumeChange> {
             .prop_map(|(epoch, equal, stay)| VolumeChange::SwitchOver { epoch, equal, stay }),
         2 => (host(), 0u64..40).prop_map(|(host, assignment)| VolumeChange::LeavePair { host, assignment }),
         1 => host().prop_map(VolumeChange::ForceRelease),
-        1 => (host(), any_epoch(), via())
-            .prop_map(|(host, epoch, via)| VolumeChange::Reclaim { host, epoch, via, ticket: Vec::new() }),
+        1 => (host(), any_epoch(), via(), 0u64..2).prop_map(|(host, epoch, via, since)| {
+            VolumeChange::Reclaim { host, epoch, via, ticket: Vec::new(), held_since: Epoch(since) }
+        }),
     ]
 }
 

@@ -31,9 +31,13 @@ impl Host {
 
     /// Follows a refused detach. A device that no program uses is flushed and removed instead.
     pub(super) fn fence_if_force_detached(&self, volume: VolumeId, out: &mut Vec<Effect>) {
+        // An adoption ends the attachment of a reclaimed device in the same way, so metad decides about that device.
+        let may_reclaim = self
+            .disk_of(volume)
+            .is_some_and(|disk| disk.is_ordinary() && disk.may_reclaim());
         if self
             .attachment_of(volume)
-            .is_some_and(|a| a.is_force_detached && !a.failed)
+            .is_some_and(|a| a.is_force_detached && !a.failed && !may_reclaim)
         {
             out.push(Effect::Request(volume, Request::Fence));
         }

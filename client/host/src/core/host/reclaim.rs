@@ -1,9 +1,13 @@
-//! Keeps a guest's device when clientd restarts after a restore of metad, before the device has a new epoch. The reclaim
-//! only makes metad record the attachment again. An ordinary takeover follows. See `docs/internals/switchover.md`.
+//! Begins to reclaim the devices that are in use when a restore of metad ends their attachments (rule T28). See
+//! `docs/internals/reclaim.md`.
+//!
+//! A device of this process continues as a [`VmDisk`]. For the device of an earlier process, the reclaim only makes
+//! metad record the attachment again, and an ordinary takeover follows.
 
 use super::Host;
 use crate::core::event::{Effect, VolumeEvent};
 use crate::core::takeover::LastGrant;
+use crate::core::vm_disk::VmDisk;
 use crate::core::volume_state::{Stage, VolumeState};
 use control_api::VolumeHealth;
 use shardmap::units::{Moment, VolumeId};
@@ -17,27 +21,48 @@ pub(super) fn effect(volume: VolumeId, last: &LastGrant) -> Effect {
         epoch: last.epoch,
         via: last.via,
         ticket: last.ticket.clone(),
+        held_since: last.held_since,
     }
 }
 
 impl Host {
-    /// Names the grant of a leftover that is the disk of a virtual machine. Call it before the first desired state.
+    /// Follows a refused detach. Reclaims the device if a restore of metad has ended its attachment.
+    pub(super) fn reclaim_if_restored(&mut self, volume: VolumeId) {
+        let restored = self.attachment_of(volume).filter(|a| {
+            self.lineage > Some(a.epoch.lineage())
+                && self.has_ended(volume, a.epoch)
+                && !(a.failed || a.is_force_detached || a.device.read_only)
+        });
+        let disk = restored.map(|a| Box::new(VmDisk::new(&a.device, a.reactor)));
+        let Some(state) = self.volumes.get_mut(&volume) else {
+            return;
+        };
+        state.disk = state.disk.take().or(disk);
+        if let Some(disk) = &mut state.disk {
+            disk.is_found_in_use = true;
+        }
+    }
+
+    /// Names the grant of a leftover. Call it before the first desired state.
     pub fn set_last_grant(&mut self, volume: VolumeId, last: LastGrant) {
         self.last_grants.insert(volume, last);
     }
 
-    /// Reclaims a leftover in use whose attachment a restore may have ended. Returns false for any other leftover.
-    pub(super) fn begin_reclaim(&mut self, volume: VolumeId, out: &mut Vec<Effect>) -> bool {
-        let Some(last) = self.last_grants.remove(&volume) else {
-            return false;
-        };
+    /// Returns whether the volume has a leftover in use whose attachment a restore may have ended.
+    pub(super) fn may_reclaim_leftover(&self, volume: VolumeId) -> bool {
         let is_forgotten = self
             .desired
             .get(&volume)
             .is_none_or(|d| d.unverified && d.epoch.is_none());
-        if !is_forgotten || !self.in_use.contains(&volume) {
+        is_forgotten && self.in_use.contains(&volume) && self.last_grants.contains_key(&volume)
+    }
+
+    /// Reclaims such a leftover. Returns false for any other volume.
+    pub(super) fn begin_reclaim(&mut self, volume: VolumeId, out: &mut Vec<Effect>) -> bool {
+        if !self.may_reclaim_leftover(volume) {
             return false;
         }
+        let last = self.last_grants[&volume].clone();
         out.push(effect(volume, &last));
         let stage = Stage::Reclaiming {
             last,
@@ -99,6 +124,9 @@ impl Host {
                 .get(&volume)
                 .is_some_and(|d| d.epoch >= granted);
         if state.due.is_some() && (is_recorded || is_refused || !self.in_use.contains(&volume)) {
+            if !is_recorded {
+                self.last_grants.remove(&volume);
+            }
             self.volumes.remove(&volume);
             self.clear_unless_listed(volume, out);
             self.converge(now, volume, out);

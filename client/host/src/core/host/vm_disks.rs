@@ -192,14 +192,17 @@ fn advance(
         }
         return false;
     };
+    disk.is_found_in_use = false;
     let mut has_begun = false;
     if matches!(state.stage, Stage::Standby) {
         if let Some(grant) = disk.take_confirmed_grant() {
             state.stage = Stage::Attached(Attachment::new(&grant, disk.reactor));
-            out.push(Effect::Request(
-                volume,
-                Request::Resume(grant, disk.assignment),
-            ));
+            let request = if disk.is_ordinary() {
+                Request::TakeOver(grant)
+            } else {
+                Request::Resume(grant, disk.assignment)
+            };
+            out.push(Effect::Request(volume, request));
             has_begun = true;
         } else {
             out.extend(disk.next_call(desired, stays || is_in_use));
@@ -211,6 +214,11 @@ fn advance(
         }
     }
     pass_settings(disk, desired, state.stage.attachment(), out);
+    if let Some(attachment) = state.stage.attachment() {
+        state
+            .disk
+            .take_if(|disk| disk.is_reclaimed(desired, attachment.epoch));
+    }
     has_begun
 }
 

@@ -12,7 +12,8 @@ fn is_fenced(is_recorded: bool, lineage: u64, last: Option<DesiredAttachment>) -
     fixture.step(Event::Lineage(lineage));
     let first = requests(fixture.step(Event::Desired(last.into_iter().collect())));
     assert_eq!(first, [Request::Detach]);
-    fixture.requests(VolumeEvent::DetachRefused("in use".into())) == [Request::Fence]
+    let effects = fixture.on(VolumeEvent::DetachRefused("in use".into()));
+    effects.contains(&Effect::Request(VOLUME, Request::Fence))
 }
 
 #[test]

@@ -364,6 +364,7 @@ fn reclaiming_leftover() -> Fixture {
         epoch: EPOCH,
         via: Via::Nbd,
         ticket: vec![5],
+        held_since: Epoch(0),
     };
     fixture.host.set_last_grant(VOLUME, last);
     let reclaim = [Effect::Reclaim {
@@ -371,6 +372,7 @@ fn reclaiming_leftover() -> Fixture {
         epoch: EPOCH,
         via: Via::Nbd,
         ticket: vec![5],
+        held_since: Epoch(0),
     }];
     assert_eq!(fixture.step(Event::Desired(Vec::new())), reclaim);
     assert_eq!(fixture.on(VolumeEvent::NotGranted("not ready".into())), []);
@@ -457,6 +459,7 @@ fn a_released_leftover_is_reported_as_a_standby_until_it_attaches() {
             epoch: EPOCH,
             via: Via::Nbd,
             ticket: Vec::new(),
+            held_since: Epoch(0),
         };
         fixture.host.set_last_grant(VOLUME, last);
         let reclaim = fixture.step(Event::Desired(Vec::new()));

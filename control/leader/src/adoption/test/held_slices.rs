@@ -81,6 +81,7 @@ fn a_report_from_before_the_revert_is_no_answer() {
         it,
         leader,
         disks: Vec::new(),
+        now: Moment(0),
     };
     lab.send(2, |_| ());
     let store = StoreId(1);
