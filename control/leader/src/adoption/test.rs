@@ -538,6 +538,41 @@ fn a_slice_with_an_exhausted_counter_is_not_adopted() {
 
 #[test]
 fn a_parent_is_adopted_although_the_slot_of_its_lost_store_was_reused() {
+    let mut lab = with_clone_beside_reused_slot();
+    lab.it.run(Command::DeclareStoreLost { store: StoreId(1) });
+    lab.report(&[2, 3, 4, 5]);
+    assert_eq!(lab.members(VOL), Some(vec![2, 3, 4]));
+}
+
+#[test]
+fn the_old_slices_of_a_parent_and_its_clone_become_leftovers_if_their_slot_was_reused() {
+    let mut lab = with_clone_beside_reused_slot();
+    lab.put(NEW, 1, &[(1, 4, 0)]);
+    lab.put(NEW, 9, &[(4, 21, 0), (2, 5, 1), (3, 6, 2)]);
+    for (store, slice) in &mut lab.disks {
+        if slice.volume.into_bytes() == NEW.0 {
+            let (nsid, generation) = (Nsid(if *store == 4 { 20 } else { *store }), Generation(1));
+            slice.parent = Some(control_state::inventory::Parent { nsid, generation });
+        }
+    }
+    for _ in 0..3 {
+        lab.report(&ALL);
+    }
+    for id in [VOL, NEW] {
+        assert_eq!(lab.members(id), Some(vec![2, 3, 4]));
+    }
+    assert!(lab.it.state.volumes[&NEW].clone_of.is_some());
+    let leftovers = lab.view().leftovers(None).list;
+    let nsids: Vec<_> = leftovers
+        .iter()
+        .flat_map(|it| &it.slices)
+        .map(|it| it.nsid.0)
+        .collect();
+    assert_eq!(nsids, [1, 4]);
+}
+
+/// The backup has a clone. Its parent has since reused slot 0, but store 1 still has the old slice.
+fn with_clone_beside_reused_slot() -> Lab {
     let mut lab = Lab::restored_after(|it| {
         let epoch = it.attach(1).epoch;
         it.run(requests::snapshot(&[VOL], "mon"));
@@ -557,12 +592,7 @@ fn a_parent_is_adopted_although_the_slot_of_its_lost_store_was_reused() {
     lab.put(VOL, 1, &[(1, 1, 0)]);
     lab.disks[0].1.stamp.in_sync = [0, 1, 2].into();
     lab.put(VOL, 9, &[(4, 20, 0), (2, 2, 1), (3, 3, 2)]);
-    lab.report(&ALL);
-    assert_eq!(lab.members(VOL), None, "the clone needs the old slice");
-    lab.leader.on_disconnect(1);
-    lab.it.run(Command::DeclareStoreLost { store: StoreId(1) });
-    lab.report(&[2, 3, 4, 5]);
-    assert_eq!(lab.members(VOL), Some(vec![2, 3, 4]));
+    lab
 }
 
 #[test]

@@ -7,6 +7,7 @@ use crate::report::Obstacle;
 use crate::survey::Found;
 use control_state::{AdoptedSlice, Adoption, Domain, Origin, Phase, Volume};
 use shardmap::generations::VolumeGenerations;
+use shardmap::level::Level;
 use shardmap::map::{SLOTS_MAX, VolumeMap};
 use shardmap::units::{Nsid, ReplicaId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,6 +106,9 @@ fn new_alias(record: &Volume, map: &VolumeMap, store: StoreId) -> Option<Replica
 /// Keeps a recorded slice that no longer exists, if the record of a clone is beside it or a shard has no other store.
 /// Its store creates it again as an out-of-sync replica, in another slot if its own was reused. The store may also
 /// be lost, and then has sent no inventory.
+///
+/// A slice that still exists in a reused slot becomes a leftover. From level 15, its clones' records are kept beside an
+/// empty slice with a new NSID.
 fn keep_needed_slots(
     holdings: &Holdings<'_>,
     id: VolumeId,
@@ -117,7 +121,7 @@ fn keep_needed_slots(
         let mut reported = holdings.slices_of(id).iter();
         let exists =
             reported.any(|found| (found.store, found.slice.nsid) == (store.real_id(), nsid));
-        if exists || map.slot_of(store).is_some() || group.replica_set.is_s3() {
+        if map.slot_of(store).is_some() || group.replica_set.is_s3() {
             continue;
         }
         let mut clones = holdings.state.clones_of(id, None);
@@ -126,7 +130,19 @@ fn keep_needed_slots(
         let is_only = |shard| {
             map.holds(group, shard) && map.stores_of(shard).all(|other| map.is_s3_store(other))
         };
-        let is_needed = has_clone || record.map.period().chain(map.period()).any(is_only);
+        let (is_needed, nsid) = if exists {
+            let known = nsids.values().map(|nsid| nsid.0);
+            let last = known.fold(holdings.state.last_ids.nsid, u32::max);
+            (
+                has_clone && holdings.state.level() >= Level(15),
+                Nsid(last.saturating_add(1)),
+            )
+        } else {
+            (
+                has_clone || record.map.period().chain(map.period()).any(is_only),
+                nsid,
+            )
+        };
         let stride = map.shape.of_replica_set(group.replica_set).stride;
         let mut slots = [slot]
             .into_iter()
