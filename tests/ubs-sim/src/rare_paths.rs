@@ -447,6 +447,8 @@ rare! {
     ForcedFromPair = "host removed from a pair by force", true;
     ResumedAfterLoss = "standby resumed after the loss of the holder", true;
     GuestReclaimed = "guest kept its disk through a restore of metad", true;
+    DeviceReclaimed = "open device kept through a restore of metad", true;
+    ReclaimRefused = "reclaim of an open device refused", false;
 }
 
 /// The counters of one run, or the sum of many.

@@ -32,6 +32,7 @@ mod metad_restore;
 mod moves;
 mod neighbours;
 mod offline_resilver;
+mod open_device;
 mod pools;
 mod probe;
 mod rate_limits;

@@ -6,12 +6,13 @@
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::guest::{GUEST_DISK, GuestDevice};
+use crate::sim::metad::VOLUME;
 use crate::sim::task::{Party, Task};
 use host::{DeviceDescription, DeviceEvent, FrontEnd, Gate, TakeoverState};
 use reactor::{Completion, Driver};
 use shardmap::grant::AttachGrant;
 use shardmap::units::{Epoch, Incarnation, ReplicaId, VolumeId};
-use std::cell::{RefCell, RefMut};
+use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use volume::VolumeEvent;
@@ -36,6 +37,10 @@ pub(crate) struct SimFrontEnd {
     /// If the next volume to attach has a surviving device, the store incarnations that may be trusted.
     pub(crate) takeover: Option<BTreeMap<ReplicaId, Incarnation>>,
     pub(crate) guest_device: Rc<RefCell<GuestDevice>>,
+    /// An application has the device of the main volume open.
+    pub(crate) is_open: Rc<Cell<bool>>,
+    /// This front end serves that device.
+    is_serving: bool,
     events: Vec<DeviceEvent>,
 }
 
@@ -90,6 +95,7 @@ impl FrontEnd for SimFrontEnd {
         if let Some(mut device) = self.guest(volume) {
             device.serve(size_blocks);
         }
+        self.is_serving |= volume == VOLUME;
         self.events.push(DeviceEvent::Live(
             volume,
             if volume == GUEST_DISK {
@@ -111,7 +117,9 @@ impl FrontEnd for SimFrontEnd {
 
     /// Any device but the guest's stays until its volume is detached, because the application may still wait for answers.
     fn stop(&mut self, _: &mut dyn Driver, _: &mut Gate, volume: VolumeId) -> bool {
-        let event = self.guest(volume).and_then(|mut device| device.stop());
+        let is_in_use = volume == VOLUME && self.is_serving && self.is_open.get();
+        let refusal = is_in_use.then(|| DeviceEvent::StopRefused(volume, "it is open".into()));
+        let event = refusal.or_else(|| self.guest(volume)?.stop());
         let has_device = event.is_some();
         self.events.extend(event);
         has_device
@@ -123,7 +131,9 @@ impl FrontEnd for SimFrontEnd {
         }
     }
 
-    fn release(&mut self, _: VolumeId, _: bool) {}
+    fn release(&mut self, volume: VolumeId, _: bool) {
+        self.is_serving &= volume != VOLUME;
+    }
 
     fn on_event(&mut self, _: &mut dyn Driver, event: VolumeEvent) -> Option<VolumeEvent> {
         if let VolumeEvent::SaveTakeoverState {
@@ -157,18 +167,12 @@ impl Sim {
     /// Handles a volume that starts serving. Creates its device or takes over the existing one, and returns the
     /// device's era.
     pub(crate) fn on_device_serving(&mut self, index: usize) -> u32 {
-        let current = self.oracle.era();
         let host = &mut self.hosts[index];
         if let Some(device) = &mut host.device {
             let era = device.era;
             device.to_reissue = host.ops.keys().copied().collect();
             self.rare.note(Rare::DeviceTakenOver);
-            if era != current || self.offline_resilvers.superseded.contains_key(&era) {
-                self.fail(format!(
-                    "host {index}: took over a device although the volume was attached elsewhere \
-                     meanwhile"
-                ));
-            }
+            self.check_device_is_current(index);
             let boot_id = self.hosts[index].boot_id;
             self.schedule(0, Task::Reissue(Party::Host(index), boot_id));
             return era;
@@ -186,8 +190,20 @@ impl Sim {
         era
     }
 
+    /// Checks that no other holder has served the volume since a host created the device that it takes over.
+    pub(crate) fn check_device_is_current(&mut self, index: usize) {
+        let era = self.hosts[index].device.as_ref().expect("it exists").era;
+        if era != self.oracle.era() || self.offline_resilvers.superseded.contains_key(&era) {
+            self.fail(format!(
+                "host {index}: took over a device although the volume was attached elsewhere \
+                 meanwhile"
+            ));
+        }
+    }
+
     /// Removes a host's device. Its outstanding requests fail.
     pub(crate) fn remove_device(&mut self, index: usize) {
+        self.close_device(index);
         let host = &mut self.hosts[index];
         host.ops.clear();
         host.takeover_state = None;

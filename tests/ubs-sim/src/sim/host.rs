@@ -10,6 +10,7 @@ use crate::sim::guest::{GUEST_DISK, GuestDevice};
 use crate::sim::host_reactors::REACTORS_MAX;
 use crate::sim::inbox::InboxEvent;
 use crate::sim::metad::{MetadRequest, Purpose, VOLUME};
+use crate::sim::open_device::OpenDevice;
 use crate::sim::reports::Reporting;
 use crate::sim::task::{CriticalMoment, Party, Task};
 use crate::sim::workload::InFlight;
@@ -99,7 +100,7 @@ impl Client {
     ) {
         if let Request::Limits(limits) = &request {
             self.expect_limits(volume, *limits);
-        } else if matches!(request, Request::Attach(_)) {
+        } else if matches!(request, Request::Attach(_) | Request::TakeOver(_)) {
             self.expect_limits(volume, RateLimits::default());
         }
         self.attached.front_end_mut().takeover = takeover;
@@ -166,6 +167,7 @@ pub(crate) struct Host {
     pub(crate) detaching_since_ns: Option<u64>,
     /// The kernel's block device for the volume.
     pub(crate) device: Option<Device>,
+    pub(crate) open_device: OpenDevice,
     pub(crate) guest_device: Rc<RefCell<GuestDevice>>,
     /// The record that clientd keeps for its successor: which stores can be trusted, as of which attachment. `None`
     /// means that the device must not be taken over.
@@ -281,7 +283,11 @@ impl Host {
             .chain(guest.is_leftover().then_some(GUEST_DISK));
         let mut control = host::Host::new(reactors, leftovers.collect());
         control.find_released(|volume| *volume == GUEST_DISK && guest.released.is_some());
-        control.keep_in_use(guest.is_open.then_some(GUEST_DISK).into_iter().collect());
+        let open = self.open_device.is_open.get().then_some(VOLUME).into_iter();
+        control.keep_in_use(open.chain(guest.is_open.then_some(GUEST_DISK)).collect());
+        if let Some(last) = self.open_device.last_grant.clone() {
+            control.set_last_grant(VOLUME, last);
+        }
         if let Some(last) = guest.last_grant.clone().filter(|_| guest.is_open) {
             control.set_last_grant(GUEST_DISK, last);
         }
@@ -362,6 +368,8 @@ impl Sim {
             });
             let guest_device = Rc::clone(&self.hosts[index].guest_device);
             app.borrow_mut().attached.front_end_mut().guest_device = guest_device;
+            let is_open = Rc::clone(&self.hosts[index].open_device.is_open);
+            app.borrow_mut().attached.front_end_mut().is_open = is_open;
             if self.recorder.is_some() {
                 app.borrow_mut().volumes_mut().record_commands();
             }
@@ -489,6 +497,7 @@ impl Sim {
             (Purpose::Attach | Purpose::Detach(_), reply) => {
                 self.on_attachment_reply(index, &sent, reply)
             }
+            (Purpose::Reclaim, reply) => self.on_reclaim_reply(index, reply),
             (Purpose::Pair(call), reply) => self.on_pair_reply(index, call, reply),
             // The step was recorded, or this host no longer holds the volume.
             (Purpose::Snapshot, Reply::Done | Reply::Fenced { .. }) => {}
@@ -597,6 +606,9 @@ impl Sim {
                 if matches!(event, Happened::Live(_)) {
                     self.note_busy_reactors(index);
                 }
+                if volume == VOLUME {
+                    self.on_device_notice(index, &event);
+                }
                 match (&event, volume) {
                     (Happened::Live(_), VOLUME) => self.on_live(index),
                     (_, GUEST_DISK) => self.on_guest_notice(index, &event),
@@ -703,6 +715,9 @@ impl Sim {
         self.note_attachment_over(index);
         let host = &mut self.hosts[index];
         let clean = !host.failed && host.serving == Some(self.oracle.era());
+        if host.failed && host.open_device.is_releasing {
+            return;
+        }
         if host.detaching_since_ns.is_none() {
             return self.fail(format!("host {index}: detached without being asked to"));
         }

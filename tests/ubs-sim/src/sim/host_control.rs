@@ -136,7 +136,11 @@ impl Sim {
                 self.send_to_metad(party, purpose, Command::Attach { volume, host });
             }
             Effect::Reclaim {
-                epoch, via, ticket, ..
+                volume,
+                epoch,
+                via,
+                ticket,
+                held_since,
             } => {
                 let host = self.hosts[index].id?;
                 let change = VolumeChange::Reclaim {
@@ -144,8 +148,9 @@ impl Sim {
                     epoch,
                     via,
                     ticket,
+                    held_since,
                 };
-                self.send_pair_call(index, PairCall::Reclaim, change);
+                self.send_reclaim(index, volume, change);
             }
             Effect::RequestSwitchover(_, assignment) => {
                 let host = self.hosts[index].id?;
@@ -171,6 +176,7 @@ impl Sim {
             }
             Effect::Clear(volume) => {
                 if volume == VOLUME {
+                    self.on_device_lost(index);
                     self.remove_device(index);
                 } else if volume == GUEST_DISK {
                     self.clear_guest_device(index);
@@ -184,18 +190,31 @@ impl Sim {
         None
     }
 
+    fn send_reclaim(&mut self, index: usize, volume: VolumeId, change: VolumeChange) {
+        if volume == GUEST_DISK {
+            return self.send_pair_call(index, PairCall::Reclaim, change);
+        }
+        let command = Command::ChangeVolume { volume, change };
+        self.send_to_metad(Party::Host(index), Purpose::Reclaim, command);
+    }
+
     /// Carries out a request of the host's state machine for a volume.
     fn run_volume_request(&mut self, index: usize, volume: VolumeId, request: Request) {
         if let Request::Guesses(listed) = &request {
             self.note_tracked_guesses(volume, listed);
         }
+        if volume == VOLUME {
+            self.on_device_request(index, &request);
+        }
         let mut takeover = None;
         match (&request, volume) {
             (_, GUEST_DISK) => self.on_guest_request(index, &request),
+            (Request::GiveWay(_) | Request::TakeOver(_) | Request::FailStandby, VOLUME) => {}
             (
                 Request::AttachForVm(..)
                 | Request::StandBy(_)
                 | Request::Resume(..)
+                | Request::TakeOver(_)
                 | Request::KeepAssociations(_)
                 | Request::GiveWay(_)
                 | Request::FailStandby,

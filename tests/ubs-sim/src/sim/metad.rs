@@ -66,6 +66,13 @@ impl Metad {
     }
 }
 
+/// The refusals that clientd treats like an unreachable metad.
+pub(crate) const TEMPORARY: [RefusalCode; 3] = [
+    RefusalCode::NotReady,
+    RefusalCode::Limit,
+    RefusalCode::TooOld,
+];
+
 /// Tests whether a reply is a refusal with one of the expected codes.
 pub(crate) trait Refused {
     fn is_refused(&self, codes: &[RefusalCode]) -> bool;
@@ -85,6 +92,8 @@ pub(crate) enum Purpose {
     RegisterHost,
     Attach,
     Detach(Epoch),
+    /// A host's reclaim of the main volume.
+    Reclaim,
     /// A host's call for the guest's disk.
     Pair(PairCall),
     /// A change of the in-sync set, with the volume's own ID for the request.
@@ -220,6 +229,7 @@ impl Sim {
         if let Some(pools) = &mut self.pools {
             pools.observe(&self.metad.state, &command);
         }
+        self.note_forced_detach(&command);
         let (reply, changes) = self.metad.apply(now_ns, client, sequence, command);
         self.check_failure_domains(minted, &changes);
         self.check_pools(minted);

@@ -191,7 +191,7 @@ impl Sim {
     }
 
     /// Restores metad's state and begins a new lineage, in which the volume has no holder. Sometimes the operator
-    /// leaves the volume detached for a while. Otherwise the host that the backup names attaches it again.
+    /// leaves the volume detached for a while. Otherwise an application keeps its device open.
     fn restore(&mut self) {
         let backups = self.backups.as_mut().expect("metad has backups");
         let backup = backups.latest.take().expect("checked above");
@@ -214,6 +214,9 @@ impl Sim {
                 .any(Volume::awaits_inventory);
         self.rare
             .add(Rare::RestoredDuringAdoption, is_adopting.into());
+        if !detaches {
+            self.keep_devices_open();
+        }
         self.revert_metad(backup);
         self.begin_lineage();
         if detaches || self.main_volume().desired.is_none() {

@@ -142,6 +142,7 @@ impl Sim {
         if !self.metad.up {
             return;
         }
+        self.note_report_of(party);
         self.recover_revocations(party, &report);
         let name = match from {
             Reporter::Server(_) => "storaged/sim",

@@ -332,6 +332,9 @@ impl Sim {
             starved = request.is_none();
             let request = request?;
             let HostOp::Write { range, data, fua } = request.op else {
+                if client.gate_mut().is_paused(VOLUME) {
+                    return None; // a front end would not be admitted
+                }
                 return client.volumes_mut().submit(io, request).ok();
             };
             // The gate notices the overwrites of guessed blocks.

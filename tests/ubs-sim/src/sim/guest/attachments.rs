@@ -42,11 +42,7 @@ impl Sim {
             request
         {
             guest.hosts[host].assignment = Some(*assignment);
-            device.borrow_mut().last_grant = Some(LastGrant {
-                epoch: grant.epoch,
-                via: grant.via,
-                ticket: grant.ticket.clone(),
-            });
+            device.borrow_mut().last_grant = LastGrant::of(grant, true);
             if guest.holder != Some(host) && !device.borrow().lacks_record() {
                 guest.hosts[host].granted_ns = now_ns;
             }

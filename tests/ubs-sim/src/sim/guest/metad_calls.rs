@@ -4,18 +4,11 @@ use super::device::GUEST_DISK;
 use super::state::Step;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
-use crate::sim::metad::Purpose;
+use crate::sim::metad::{Purpose, TEMPORARY};
 use crate::sim::s3::s3_slices_of;
 use crate::sim::task::Party;
-use control_state::{Command, RefusalCode, Reply, VolumeChange};
+use control_state::{Command, Reply, VolumeChange};
 use host::{PairCall, VolumeEvent};
-
-/// The refusals that clientd treats like an unreachable metad.
-const TEMPORARY: [RefusalCode; 3] = [
-    RefusalCode::NotReady,
-    RefusalCode::Limit,
-    RefusalCode::TooOld,
-];
 
 const fn expects_grant(call: PairCall) -> bool {
     matches!(call, PairCall::Attach | PairCall::Reclaim)
