@@ -51,8 +51,8 @@ fn unused_slot(
     })
 }
 
-/// Prefers an active store on another server in the pool of the gateway, or else of another slice. Among those, prefers the
-/// one with the most free capacity.
+/// Prefers an active store on another server in the pool of the gateway, or else of another slice. Among those,
+/// prefers the one with the most free capacity.
 fn choose_store(
     state: &State,
     map: &VolumeMap,

@@ -26,7 +26,8 @@ pub struct InventoryPage {
 }
 
 impl InventoryPage {
-    /// The interval after which a storaged reads the next page. A holder from before the restore may still change a stamp.
+    /// The interval after which a storaged reads the next page. A holder from before the restore may still change a
+    /// stamp.
     pub const REFRESH_MS: u64 = 2_000;
 
     /// The average number of slices on a page is at most this.

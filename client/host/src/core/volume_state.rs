@@ -131,7 +131,8 @@ pub(crate) struct VolumeState {
     pub(crate) clients: Vec<ExportClient>,
     /// The device of an earlier process could not be taken over, and there is no new one yet.
     pub(crate) is_closed: bool,
-    /// Set for the disk of a virtual machine and for a device that is being reclaimed, in the stages `Attached` and `Standby`.
+    /// Set for the disk of a virtual machine and for a device that is being reclaimed, in the stages `Attached` and
+    /// `Standby`.
     pub(crate) disk: Option<Box<VmDisk>>,
 }
 

@@ -6,7 +6,7 @@ use super::creation::{Substitute, has_failed, should_start_without, substitutes}
 use super::drained::Drained;
 use super::loads::RebalanceMove;
 use super::s3_replica::{kept_replicas, would_join_both_kinds};
-use super::split::Unplaced;
+use super::split::{Unplaced, check_slots_of_pieces};
 use super::unwanted::{is_stale_and_full, replacements};
 use super::usage::UsageEstimator;
 use super::{Move, MoveReason, MoveStatus, PlanInput, is_moving, is_unwanted, misplaced};
@@ -462,6 +462,7 @@ impl<'a> Planner<'a> {
             .group_of_store(piece_of)
             .filter(|_| piece_of != FREE_SLOT)
             && let Err(refusal) = check_spare_slot(state.level(), volume, whole, shard_group)
+                .and_then(|()| check_slots_of_pieces(state, volume, whole))
         {
             return MoveStatus::Stuck(refusal);
         }

@@ -11,6 +11,7 @@ use super::clones::gathers_on;
 use crate::model::{AdminState, Domain, State, Volume};
 use crate::pool::Pool;
 use crate::query::{check_spare_slot, conflicting_stores, domain_of, next_free_slot, successor};
+use crate::refusal::Refusal;
 use shardmap::map::ShardGroup;
 use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
@@ -118,12 +119,12 @@ impl<'a> Splitter<'a> {
         });
         let is_wanted = self.unplaced.contains(&(id, shard_group))
             || pieces(volume, shard_group).any(|(_, exists)| exists);
-        let has_slot = |(piece, exists)| {
-            let leaves_spare =
-                || check_spare_slot(state.level(), volume, shard_group, piece).is_ok();
-            exists || next_free_slot(state, id, piece).is_some() && leaves_spare()
+        let has_slot = |(piece, exists)| exists || next_free_slot(state, id, piece).is_some();
+        let has_slots = || {
+            pieces(volume, shard_group).all(has_slot)
+                && check_slots_of_pieces(state, volume, shard_group).is_ok()
         };
-        all.is_subset(&taken) || is_wanted && pieces(volume, shard_group).all(has_slot)
+        all.is_subset(&taken) || is_wanted && has_slots()
     }
 
     /// Returns whether the pieces of a shard group could use failure domains that the whole group cannot.
@@ -151,6 +152,17 @@ impl<'a> Splitter<'a> {
         let needed = usize::from(volume.map.replicas()) + usize::from(has_s3);
         (taken.len() >= needed).then_some((rule, taken))
     }
+}
+
+/// Refuses a split unless each missing piece leaves a spare replica slot. A split that cannot finish must not begin,
+/// because its first pieces could take the slot that a move of the whole replica needs.
+pub(super) fn check_slots_of_pieces(
+    state: &State,
+    volume: &Volume,
+    whole: ShardGroup,
+) -> Result<(), Refusal> {
+    let mut missing = pieces(volume, whole).filter(|(_, exists)| !exists);
+    missing.try_for_each(|(piece, _)| check_spare_slot(state.level(), volume, whole, piece))
 }
 
 /// Iterates over the pieces of a shard group. Each item is a group with the position of the piece, and whether the

@@ -2,7 +2,6 @@
 
 use super::{cloned, copies, in_sync, lab, lab_of, settle, settle_for};
 use crate::placement::moves::{Move, MoveStatus, PlanInput, Usage, moves};
-use crate::query::next_free_slot;
 use crate::test::{TestCluster, VOL, server, store, stores, volume};
 use crate::{AdminState, Command, Domain, NewVolume, RefusalCode, VolumeChange};
 use shardmap::units::{ReplicaId, ServerId, StoreId};
@@ -186,18 +185,14 @@ fn a_split_leaves_a_slot_for_the_next_move_of_every_position() {
         change_admin_state(&mut it, server_at(position), AdminState::Cordoned);
     }
     change_admin_state(&mut it, server_at(21), AdminState::Draining);
-    settle(&mut it);
-    for (slot, _) in it.state.volumes[&VOL].map.slots() {
-        let group = it.state.volumes[&VOL].map.group_of_slot(slot);
-        assert!(next_free_slot(&it.state, VOL, group).is_some(), "{group:?}");
-    }
     let planned = moves(&it.state, &PlanInput::default());
-    let stuck = planned
-        .iter()
-        .find(|m| matches!(m.step, MoveStatus::Stuck(_)));
+    let is_stuck =
+        |m: &Move| matches!(&m.step, MoveStatus::Stuck(why) if why.code == RefusalCode::Limit);
+    assert!(planned.iter().all(is_stuck), "{planned:?}");
+    let piece = planned.iter().find(|m| m.shard_group.position == 20);
     let change = VolumeChange::Split {
         from: map.stores[21],
-        shard_group: stuck.expect("a piece has no slot").shard_group,
+        shard_group: piece.expect("it has a shard of the last store").shard_group,
         to: map.stores[1],
     };
     let split = Command::ChangeVolume {
