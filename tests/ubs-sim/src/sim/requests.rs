@@ -90,6 +90,9 @@ fn submit_blocks(
 ) -> Option<Result<(), HostFault>> {
     let blocks = u32::try_from(op.end - op.start).expect("small");
     let range = BlockRange::new(Lba(op.start), Blocks(blocks.max(1))).expect("in the volume");
+    if !matches!(op.kind, Kind::Write { .. }) && client.gate_mut().is_paused(volume) {
+        return None; // a front end would not be admitted
+    }
     let op = match op.kind {
         Kind::Flush => HostOp::Flush,
         Kind::Read => HostOp::Read {
