@@ -20,7 +20,6 @@ struct HostState {
   cluster @2 :Control.Uuid;
   devicesMax @3 :UInt32;
   volumes @4 :List(HeldVolume);
-  uuid @5 :Control.Uuid;   # the host's own identity; nil from release 0.4 and earlier
 }
 
 struct HeldVolume {

@@ -178,15 +178,7 @@ pub(super) async fn existing(client: &MetadClient, id: &str) -> Result<VolumeVie
     found.ok_or_else(|| Status::not_found(format!("there is no volume {id}")))
 }
 
-/// Looks up the host of a node ID, or of a name.
-pub(super) async fn host(client: &MetadClient, node: &str) -> Result<Option<HostView>, MetadError> {
-    let (name, uuid) = names::host_of(node);
-    if let Some(uuid) = uuid {
-        let found = client.hosts(named(uuid)).await?.list;
-        if let Some(host) = found.into_iter().find(|h| h.uuid == uuid) {
-            return Ok(Some(host));
-        }
-    }
+pub(super) async fn host(client: &MetadClient, name: &str) -> Result<Option<HostView>, MetadError> {
     let found = client.hosts(named(name)).await?.list;
     Ok(found.into_iter().find(|h| h.name == name))
 }

@@ -309,7 +309,6 @@ pub(super) async fn list(
     let after = after.transpose()?;
     let cluster = client.cluster().await.map_err(status)?.uuid;
     let all = client.volumes(named("")).await.map_err(status)?.list;
-    let hosts = client.hosts(named("")).await.map_err(status)?.list;
     let ours = |v: &VolumeView| !v.is_deleted() && !v.open_access && v.shows.is_empty();
     let all = all.into_iter().filter(ours);
     let page = page(
@@ -323,7 +322,7 @@ pub(super) async fn list(
     let entry = |volume: &VolumeView| list_volumes_response::Entry {
         volume: Some(to_csi_volume(volume, cluster)),
         status: Some(list_volumes_response::VolumeStatus {
-            published_node_ids: attach::published_nodes(volume, &hosts),
+            published_node_ids: attach::published(volume),
             volume_condition: Some(condition_of(volume)),
         }),
     };
@@ -352,9 +351,8 @@ pub(super) async fn show(
 ) -> Result<ControllerGetVolumeResponse, Status> {
     let cluster = client.cluster().await.map_err(status)?.uuid;
     let volume = existing(&client, &id).await?;
-    let hosts = client.hosts(named("")).await.map_err(status)?.list;
     let state = controller_get_volume_response::VolumeStatus {
-        published_node_ids: attach::published_nodes(&volume, &hosts),
+        published_node_ids: attach::published(&volume),
         volume_condition: Some(condition_of(&volume)),
     };
     Ok(ControllerGetVolumeResponse {

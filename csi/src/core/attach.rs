@@ -6,7 +6,7 @@
 //! The disk of a migrating guest can be published on a second host. Only the first host prepares its content, because
 //! that needs an epoch, which the standby lacks.
 
-use super::{Code, Next, names};
+use super::{Code, Next};
 use control_api::{HostView, Liveness, VolumeView};
 use control_state::{Command, Content, HostId, VmRequest, VolumeChange};
 
@@ -41,16 +41,6 @@ pub fn published(volume: &VolumeView) -> Vec<String> {
         None if volume.published_on.is_empty() => Vec::new(),
         None => vec![volume.published_on.clone()],
     }
-}
-
-/// Returns the node IDs of those hosts. Each has two, because a node program of release 0.4 or earlier registers only the
-/// name, and the external attacher publishes the volume again if it misses a node's ID.
-pub fn published_nodes(volume: &VolumeView, hosts: &[HostView]) -> Vec<String> {
-    let mut nodes = published(volume);
-    let with_volume = hosts.iter().filter(|host| nodes.contains(&host.name));
-    let ids = Vec::from_iter(with_volume.map(|host| names::node_id(&host.name, host.uuid)));
-    nodes.extend(ids);
-    nodes
 }
 
 /// Returns the hosts that should have the volume, and have not been asked to release it.
@@ -160,9 +150,9 @@ impl DetachFrom<'_> {
     }
 }
 
-/// Returns the host that a detach means if the node's ID matches no host. An ID without a UUID may be an earlier name,
-/// so this is the host on which the driver published the volume, or the one that is still releasing it. A volume that
-/// the operator attached has no such host.
+/// Returns the host that a detach means if no host has the node's name. The host may have been renamed, so this is the
+/// one on which the driver published the volume, or the one that is still releasing it. A volume that the operator
+/// attached has no such host.
 ///
 /// If the call is instead a late retry for a host that was removed, a pod on the returned host keeps its device:
 /// clientd does not release a device that is in use.

@@ -37,22 +37,6 @@ pub fn volume_id(text: &str) -> Option<VolumeId> {
     Some(VolumeId(id.into_bytes()))
 }
 
-/// Formats a node ID as `NAME/UUID`. Kubernetes keeps the ID when the host is renamed, and the UUID still finds the host
-/// then. The name finds a host that has replaced it. The ID is only the name if an older clientd reports no UUID.
-pub fn node_id(name: &str, uuid: Uuid) -> String {
-    match uuid.is_nil() {
-        true => name.to_owned(),
-        false => format!("{name}/{uuid}"),
-    }
-}
-
-/// Parses a node ID; the inverse of [`node_id`].
-pub fn host_of(node: &str) -> (&str, Option<Uuid>) {
-    let parts = node.rsplit_once('/');
-    let parsed = parts.and_then(|(name, uuid)| Some((name, Some(Uuid::try_parse(uuid).ok()?))));
-    parsed.unwrap_or((node, None))
-}
-
 /// Formats a snapshot ID as `VOLUME@GENERATION`. The ID stays valid even if metad is restored from a backup and loses
 /// the snapshot's name.
 pub fn snapshot_id(snapshot: Origin) -> String {
@@ -98,14 +82,6 @@ mod test {
         for wrong in ["", "@", "x@1", &id[..36], &id[..37], &format!("{id}x")] {
             assert_eq!(snapshot_of(wrong), None, "{wrong}");
         }
-    }
-
-    #[test]
-    fn a_node_id_has_a_uuid_only_if_clientd_reports_one() {
-        let uuid = Uuid::from_u128(7);
-        assert_eq!(host_of(&node_id("h1", uuid)), ("h1", Some(uuid)));
-        assert_eq!(node_id("h1", Uuid::nil()), "h1");
-        assert_eq!(["h1", "a/b"].map(host_of), [("h1", None), ("a/b", None)]);
     }
 
     #[test]

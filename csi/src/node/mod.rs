@@ -12,7 +12,6 @@ mod trim_list;
 mod write_protection;
 
 use crate::call::{Deadline, is_block, is_read_only_many, is_single_pod, requested_fs, required};
-use crate::core::names;
 use crate::core::params::{self, is_encrypted};
 use crate::core::topology::{TopologyKey, node_segment};
 use crate::identity::Driver;
@@ -126,7 +125,7 @@ impl node_server::Node for Node {
         let mut segments = self.topology_key.segments(host.cluster);
         segments.extend(self.name.as_deref().and_then(node_segment));
         Ok(Response::new(NodeGetInfoResponse {
-            node_id: names::node_id(&host.name, host.uuid),
+            node_id: host.name,
             max_volumes_per_node: host.devices_max.into(),
             accessible_topology: Some(Topology { segments }),
         }))

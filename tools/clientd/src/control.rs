@@ -325,7 +325,6 @@ impl Control {
     fn serve_local_socket(&self, cluster: Uuid) -> Result<mpsc::Receiver<VolumeId>> {
         self.published.send_modify(|published| {
             published.name.clone_from(&self.config.name);
-            published.uuid = self.identity.uuid;
             published.cluster = cluster;
             published.devices_max = self.capacity.ublk_devices;
         });

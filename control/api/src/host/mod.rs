@@ -29,8 +29,6 @@ pub struct HostState {
     pub devices_max: u32,
     /// The volumes that are attached, or should be.
     pub volumes: Vec<HeldVolume>,
-    /// The host's own identity, which a rename does not change. It is nil from release 0.4 and earlier.
-    pub uuid: Uuid,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Wire)]

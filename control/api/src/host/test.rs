@@ -40,7 +40,6 @@ fn clients_see_every_change_and_can_request_a_new_device() {
             cluster: Uuid::from_u128(5),
             devices_max: 128,
             volumes: vec![held(1), held(2)],
-            uuid: Uuid::from_u128(6),
         };
         let (tell, state) = watch::channel(first.clone());
         let (renewals, mut renewed) = mpsc::channel(1);

@@ -14,7 +14,7 @@ fn a_volume_stays_on_one_host_until_that_host_releases_it() {
             lab.publish(&volume, "h1").await.unwrap();
         }
         let state = lab.list().await.remove(0).status.unwrap();
-        assert_eq!(state.published_node_ids, lab.node_ids("h1").await);
+        assert_eq!(state.published_node_ids, ["h1"]);
         let elsewhere = lab.publish(&volume, "h2").await.unwrap_err();
         assert_eq!(elsewhere.code(), Code::FailedPrecondition);
         assert!(
@@ -30,11 +30,7 @@ fn a_volume_stays_on_one_host_until_that_host_releases_it() {
         lab.publish(&volume, "h2").await.unwrap();
         lab.unpublish(&volume, "h1").await.unwrap();
         let state = lab.list().await.remove(0).status.unwrap();
-        assert_eq!(
-            state.published_node_ids,
-            lab.node_ids("h2").await,
-            "a late repeat"
-        );
+        assert_eq!(state.published_node_ids, ["h2"], "a late repeat");
         lab.unpublish(&volume, "").await.unwrap();
         lab.delete(&volume).await.unwrap();
         lab.unpublish(&volume, "h2").await.unwrap();
@@ -49,7 +45,7 @@ fn a_volume_detached_by_an_operator_stays_published_and_can_be_attached_again() 
         let id = ubs_csi::core::names::volume_id(&volume).unwrap();
         lab.metad.request_detach(id).await.unwrap();
         let state = lab.list().await.remove(0).status.unwrap();
-        assert_eq!(state.published_node_ids, lab.node_ids("h1").await);
+        assert_eq!(state.published_node_ids, ["h1"]);
         lab.publish(&volume, "h1").await.unwrap();
         let shown = lab.metad.volumes(control_api::Filter::default()).await;
         assert_eq!(shown.unwrap().list[0].desired_on, "h1");

@@ -160,7 +160,6 @@ impl Lab {
             cluster,
             devices_max: 128,
             volumes: Vec::new(),
-            uuid: self.uuid_of(name).await,
         });
         if name == "h1" {
             let server = HostServer {
@@ -177,22 +176,6 @@ impl Lab {
         let task = mock::start_clientd(client, id, publish_state(shown, disks));
         self.hosts.insert(name.to_owned(), task);
         mock::until_host_is_online(&self.metad, name).await;
-    }
-
-    async fn uuid_of(&self, name: &str) -> uuid::Uuid {
-        let hosts = self.metad.hosts(control_api::Filter::default()).await;
-        let mut hosts = hosts.unwrap().list.into_iter();
-        hosts.find(|host| host.name == name).unwrap().uuid
-    }
-
-    /// Returns the node ID that the node program reports for a host.
-    pub(super) async fn node_id(&self, name: &str) -> String {
-        format!("{name}/{}", self.uuid_of(name).await)
-    }
-
-    /// Returns both node IDs of a host, as a listing has them.
-    pub(super) async fn node_ids(&self, name: &str) -> [String; 2] {
-        [name.to_owned(), self.node_id(name).await]
     }
 
     /// Takes a host offline without detaching its volumes.

@@ -65,39 +65,13 @@ fn a_migratable_claim_is_published_on_two_nodes_but_not_on_three() {
             .unwrap()
             .published_node_ids;
         nodes.sort();
-        assert_eq!(
-            nodes,
-            [lab.node_ids("h1").await, lab.node_ids("h2").await].concat()
-        );
+        assert_eq!(nodes, ["h1", "h2"]);
         let third = publish(lab, &volume, "h3", shared_block()).await;
         refused(third, Code::FailedPrecondition, &["h1", "h2"]);
 
         lab.unpublish(&volume.volume_id, "h1").await.unwrap();
         let state = lab.list().await.remove(0).status.unwrap();
-        assert_eq!(state.published_node_ids, lab.node_ids("h2").await);
-    });
-}
-
-/// Kubernetes keeps a node's ID until the node program restarts.
-#[test]
-fn a_host_that_is_renamed_during_a_migration_can_leave_and_return() {
-    with_lab(async |lab| {
-        let info = lab.node.node_get_info(NodeGetInfoRequest {}).await;
-        let source = info.unwrap().into_inner().node_id;
-        let volume = create(lab, request("v", true, shared_block())).await;
-        publish(lab, &volume, &source, shared_block())
-            .await
-            .unwrap();
-        lab.hold(&volume.volume_id, Content::Raw).await;
-        publish(lab, &volume, "h2", shared_block()).await.unwrap();
-        lab.lose("h1").await;
-        lab.host("h1-renamed").await;
-        lab.unpublish(&volume.volume_id, &source).await.unwrap();
-        let state = lab.list().await.remove(0).status.unwrap();
-        assert_eq!(state.published_node_ids, lab.node_ids("h2").await);
-        publish(lab, &volume, &source, shared_block())
-            .await
-            .unwrap();
+        assert_eq!(state.published_node_ids, ["h2"]);
     });
 }
 

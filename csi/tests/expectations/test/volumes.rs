@@ -64,8 +64,8 @@ fn a_claim_sets_the_labels_and_the_topology_of_its_volume() {
         let info = lab.node.node_get_info(NodeGetInfoRequest {}).await;
         let info = info.unwrap().into_inner();
         assert_eq!(
-            (info.node_id, info.max_volumes_per_node),
-            (lab.node_id("h1").await, 128)
+            (info.node_id.as_str(), info.max_volumes_per_node),
+            ("h1", 128)
         );
         let here = info.accessible_topology.unwrap();
         let requirement = |place: &Topology| {
