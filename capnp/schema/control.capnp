@@ -276,7 +276,7 @@ struct VolumeChange {
     forceRelease @99 :UInt32;          # the host
     reclaim :group {
       host @100 :UInt32; epoch @101 :UInt64; via @102 :Via; ticket @103 :List(UInt8);
-      heldSince @109 :UInt64;          # 0: the disk of a virtual machine; level 15
+      heldSince @111 :UInt64;          # 0: the disk of a virtual machine; level 15
     }
     keepHeld @104 :Void;               # level 15
     durableChecksums @105 :DurableChecksums;  # level 15

@@ -74,7 +74,7 @@ impl Sim {
         self.excuse_silence(index);
         if self.hosts[index].open_device.must_survive {
             self.log(format_args!("host {index}: its open device is lost"));
-            self.check_data_was_lost(index);
+            self.check_data_was_lost(index, VOLUME);
         }
         self.close_device(index);
     }
@@ -97,6 +97,7 @@ impl Sim {
             host.forget_attachment();
             (host.serving, host.detaching_since_ns) = (serving, detaching);
             host.isr.clone_from(&grant.isr);
+            host.origins.entry(VOLUME).or_default().is_takeover = true;
             for id in host.ops.keys() {
                 self.write_log.issued_again(*id);
             }
