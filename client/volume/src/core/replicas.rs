@@ -23,6 +23,7 @@ use super::layout::Layout;
 use super::members::{Members, Position};
 use super::missed_blocks::Missed;
 use super::purpose::{Purpose, SessionStep};
+use super::retained_writes::Resending;
 use super::step::Step;
 use super::store_history::StoreHistory;
 use super::unsettled::Unsettled;
@@ -135,7 +136,7 @@ pub(super) struct Replica {
     eviction: Option<Eviction>,
     pub(super) flushes: ReplicaFlushes,
     /// Set while the store is a member that lacks retained writes.
-    resending: Option<resend::Resending>,
+    resending: Option<Resending>,
     pub(super) missed: Missed,
     /// Set while the store is a crash peer because this client has removed it.
     pub(super) former_member: Option<FormerMember>,

@@ -8,7 +8,7 @@
 use super::{Command, Effect, FlushFor, HostOpKind, OpId, Payload, Replicator, Step, Timer};
 use crate::limits::{RETAIN_MS, RETAINED_WRITES_MAX};
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BlockRange, Generation};
+use shardmap::units::{BlockRange, Generation, Incarnation};
 use std::collections::{BTreeMap, VecDeque};
 
 /// How much of its share of the reactor's buffers a volume has used for retained writes.
@@ -73,6 +73,21 @@ pub(super) struct Resend {
     pub(super) range: BlockRange,
     /// A store must complete all resends of one round before it gets those of the next.
     pub(super) round: (Generation, bool),
+}
+
+/// What a member must be sent again. It outlives a session, and the next one starts from the beginning.
+#[derive(Debug)]
+pub(super) struct Resending {
+    pub(super) lost: BlockSet,
+    /// The incarnation that acknowledged the writes.
+    pub(super) was: Incarnation,
+    /// How many sessions have ended because the store failed a write.
+    pub(super) failures: u32,
+    /// The progress on the current session.
+    pub(super) queue: VecDeque<Resend>,
+    pub(super) round: (Generation, bool),
+    pub(super) in_flight: u32,
+    pub(super) blocks: u64,
 }
 
 #[derive(Debug, Default)]

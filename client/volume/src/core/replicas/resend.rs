@@ -7,28 +7,13 @@
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use super::{Replica, Session};
-use crate::core::retained_writes::Resend;
+use crate::core::retained_writes::Resending;
 use crate::core::{Fault, Position, Purpose, Replicator, Step, TraceEvent};
 use crate::limits::{RESEND_FAILURES_MAX, RESENDS_MAX};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{Generation, Incarnation};
 use std::collections::VecDeque;
-
-/// What a member must be sent again. It outlives a session, and the next one starts from the beginning.
-#[derive(Debug)]
-pub(super) struct Resending {
-    lost: BlockSet,
-    /// The incarnation that acknowledged the writes.
-    was: Incarnation,
-    /// How many sessions have ended because the store failed a write.
-    failures: u32,
-    /// The progress on the current session.
-    queue: VecDeque<Resend>,
-    round: (Generation, bool),
-    in_flight: u32,
-    blocks: u64,
-}
 
 impl Replica {
     /// Returns the blocks that the store may have lost in a restart. They no longer count as unflushed.
@@ -81,7 +66,7 @@ impl Replicator {
                     was: earlier.as_ref().map_or(was, |it| it.was),
                     failures: earlier.map_or(0, |it| it.failures),
                     queue: VecDeque::new(),
-                    round: Default::default(),
+                    round: (Generation::default(), false),
                     in_flight: 0,
                     blocks: 0,
                 });
@@ -160,11 +145,11 @@ impl Replicator {
     pub(in crate::core) fn on_resend_fault(&mut self, at: Position, fault: Fault, step: &mut Step) {
         let resending = self.resending_mut(at);
         resending.failures += u32::from(!matches!(fault, Fault::NoSpace | Fault::NotRestoredYet));
-        let gives_up = resending.failures >= RESEND_FAILURES_MAX;
+        let is_last_attempt = resending.failures >= RESEND_FAILURES_MAX;
         let replica = &mut self.replicas[at];
         let store = replica.store;
         step.trace(TraceEvent::ResendFailed { store, fault });
-        if gives_up && let Some(was) = replica.cancel_resend() {
+        if is_last_attempt && let Some(was) = replica.cancel_resend() {
             replica.suspect_of_loss(was, step);
         }
         self.fail_store(at, step);
