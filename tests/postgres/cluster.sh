@@ -51,7 +51,7 @@ clean_up() {
 
 # Not in the checkout, which the database user may be unable to enter.
 work=$(mktemp -d "${TMPDIR:-/var/tmp}/ublkstor-postgres.XXXXXX")
-cd "$work"
+cd "$work" || exit
 work=$PWD
 trap clean_up EXIT
 trap 'exit 130' INT TERM HUP PIPE
