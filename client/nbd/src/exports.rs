@@ -110,6 +110,8 @@ pub(crate) struct Exports {
     pub(crate) all: BTreeMap<ExportId, Export>,
     /// The buffers of all exports.
     pub(crate) held: BufferCounts,
+    /// The pieces of all exports that wait for space.
+    pub(crate) waiting: usize,
     /// Set if the server shares its exports with the servers of other reactors.
     pub(crate) peers: Option<Peers>,
 }

@@ -34,6 +34,8 @@ pub const CONNECTION_PIECES_MAX: u32 = 128;
 /// wait for space (104 MiB). The rest of the export's pieces is enough for one other connection.
 pub const CONNECTION_WAITING_PIECES_MAX: u32 =
     EXPORT_PIECES_MAX - EXPORT_SPARE_PIECES - CONNECTION_PIECES_MAX;
+/// While this many pieces of a server wait for space (256 MiB), [`CONNECTION_PIECES_MAX`] limits them too.
+pub const SERVER_WAITING_PIECES_MAX: usize = 2048;
 /// The maximum total size of the payload buffers that one connection holds.
 pub const CONNECTION_BUFFER_BYTES_MAX: u32 = 4 << 20;
 /// The maximum size of the reply headers that wait to be sent. Beyond it, the server stops reading from the connection.

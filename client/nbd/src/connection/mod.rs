@@ -283,7 +283,7 @@ impl Connection {
             }
         }
         if let Phase::Transmission(session) = &mut self.phase {
-            session.cancel_waiting(io, shared.backend);
+            session.cancel_waiting(io, shared);
         }
     }
 

@@ -11,7 +11,7 @@ use crate::budget::{self, BufferCounts};
 use crate::exports::{Exports, Transport};
 use crate::limits::{
     CONNECTION_BUFFER_BYTES_MAX, CONNECTION_PIECES_MAX, CONNECTION_WAITING_PIECES_MAX,
-    EXPORT_PIECES_MAX, EXPORT_SPARE_PIECES,
+    EXPORT_PIECES_MAX, EXPORT_SPARE_PIECES, SERVER_WAITING_PIECES_MAX,
 };
 use crate::proto::reply::Fault;
 use crate::proto::request::{Command, HEADER_BYTES, Request};
@@ -144,13 +144,17 @@ impl Session {
     }
 
     /// Returns whether a piece of this command is within the limits of the connection and the export.
-    fn may_submit(&self, command: Command, export_pieces: u32) -> bool {
+    fn may_submit(&self, command: Command, export_pieces: u32, all_waiting: usize) -> bool {
         let needs_space = matches!(
             command,
             Command::Write { .. } | Command::Zero { no_hole: true, .. }
         );
-        let may_wait = self.pieces < CONNECTION_WAITING_PIECES_MAX
-            && export_pieces < EXPORT_PIECES_MAX - EXPORT_SPARE_PIECES;
+        let own_max = match all_waiting < SERVER_WAITING_PIECES_MAX {
+            true => CONNECTION_WAITING_PIECES_MAX,
+            false => CONNECTION_PIECES_MAX,
+        };
+        let may_wait =
+            self.pieces < own_max && export_pieces < EXPORT_PIECES_MAX - EXPORT_SPARE_PIECES;
         (self.pieces as usize) < self.pieces_max()
             && export_pieces < EXPORT_PIECES_MAX
             && (may_wait || !needs_space)
@@ -164,8 +168,8 @@ impl Session {
         inbox: &mut Inbox,
         request: Request,
     ) -> Result<(), Pause> {
-        let export = shared.exports.get_mut(self.export);
-        if !self.may_submit(request.command, export.pieces) {
+        let export_pieces = shared.exports.get_mut(self.export).pieces;
+        if !self.may_submit(request.command, export_pieces, shared.exports.waiting) {
             return Err(Pause::Limit);
         }
         let (offset_bytes, len_bytes) = (request.offset_bytes, request.first_piece_bytes());
@@ -306,14 +310,14 @@ impl Session {
         result: Result<Outcome<'_>, Fault>,
     ) {
         self.pieces -= 1;
-        self.waiting.remove(&id);
+        exports.waiting -= usize::from(self.waiting.remove(&id));
         exports.get_mut(self.export).pieces -= 1;
         let freed = self.in_flight.on_piece_done(id.request_and_index(), result);
         self.release(exports, freed);
     }
 
     pub(super) fn on_waiting(&mut self, exports: &mut Exports, id: PieceId) {
-        self.waiting.insert(id);
+        exports.waiting += usize::from(self.waiting.insert(id));
         let freed = self.in_flight.on_buffer_released(id.request_and_index());
         self.release(exports, freed);
     }
@@ -322,9 +326,10 @@ impl Session {
         !self.waiting.is_empty()
     }
 
-    pub(super) fn cancel_waiting(&mut self, io: &mut dyn Driver, backend: &mut dyn Backend) {
+    pub(super) fn cancel_waiting(&mut self, io: &mut dyn Driver, shared: &mut Shared<'_>) {
+        shared.exports.waiting -= self.waiting.len();
         for id in std::mem::take(&mut self.waiting) {
-            backend.cancel(io, self.export, id);
+            shared.backend.cancel(io, self.export, id);
         }
     }
 

@@ -2,7 +2,10 @@
 
 use super::client::*;
 use super::rig::{Rig, SECOND_NS};
-use crate::limits::{CONNECTION_WAITING_PIECES_MAX, EXPORT_PIECES_MAX, EXPORT_SPARE_PIECES};
+use crate::limits::{
+    CONNECTION_WAITING_PIECES_MAX, EXPORT_PIECES_MAX, EXPORT_SPARE_PIECES,
+    SERVER_WAITING_PIECES_MAX,
+};
 use crate::{Fault, Piece};
 
 const PIECE: usize = 128 << 10;
@@ -82,6 +85,20 @@ fn a_discard_on_another_connection_passes_any_number_of_waiting_writes() {
     rig.complete(writes, Ok(()));
     rig.run();
     assert_eq!(rig.replies(socket, |_| None)[0].cookie, 2);
+    fail_pending(&mut rig);
+    rig.finish();
+}
+
+#[test]
+fn the_waiting_writes_of_all_exports_have_a_limit() {
+    let mut rig = Rig::new();
+    for name in ["disk", "other", "large"] {
+        let socket = rig.open(name, true);
+        let writes = (0..WAITING_MAX as u64).flat_map(|nth| write(nth, 0, &[1; 4096]));
+        rig.send(socket, &writes.collect::<Vec<u8>>());
+        let_writes_wait(&mut rig);
+    }
+    assert_eq!(rig.memory.pending.len(), SERVER_WAITING_PIECES_MAX);
     fail_pending(&mut rig);
     rig.finish();
 }
