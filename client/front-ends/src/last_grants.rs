@@ -32,12 +32,20 @@ impl LastGrants {
         }
     }
 
-    fn path(&self, volume: VolumeId) -> PathBuf {
-        self.dir.join(format!("{volume}.grant"))
+    /// Returns the files for the disk of a virtual machine and for another device. They differ because release 0.4
+    /// takes every grant that it finds for that of a disk.
+    fn paths(&self, volume: VolumeId) -> [PathBuf; 2] {
+        ["grant", "device-grant"].map(|extension| self.dir.join(format!("{volume}.{extension}")))
     }
 
     pub fn load(&self, volume: VolumeId) -> Option<LastGrant> {
-        let text = std::fs::read_to_string(self.path(volume));
+        let paths = self.paths(volume);
+        let grants = paths.iter().filter_map(|path| Self::read(volume, path));
+        grants.max_by_key(|grant| grant.epoch)
+    }
+
+    fn read(volume: VolumeId, path: &Path) -> Option<LastGrant> {
+        let text = std::fs::read_to_string(path);
         match text.and_then(|text| toml::from_str::<Record>(&text).map_err(io::Error::other)) {
             Ok(record) => Some(LastGrant {
                 epoch: Epoch(record.epoch),
@@ -71,7 +79,7 @@ impl LastGrants {
     }
 
     pub fn forget(&self, volume: VolumeId) {
-        if let Err(error) = delete(&self.path(volume)) {
+        if let Err(error) = self.paths(volume).iter().try_for_each(|path| delete(path)) {
             tracing::error!(%volume, %error, "cannot delete the last grant of a device");
         }
     }
@@ -83,7 +91,12 @@ impl LastGrants {
             ticket: last.ticket,
             held_since: last.held_since.0,
         };
-        if let Err(error) = replace(&self.path(volume), &record) {
+        let mut paths = self.paths(volume);
+        if record.held_since != 0 {
+            paths.reverse();
+        }
+        let [own, other] = paths;
+        if let Err(error) = replace(&own, &record).and_then(|()| delete(&other)) {
             tracing::error!(%volume, %error, "cannot save the grant; do not restart clientd during a restore of metad");
         }
     }
@@ -128,6 +141,18 @@ mod test {
         grants.forget(volume);
         grants.on_request(volume, &renewal);
         assert_eq!(grants.load(volume), None);
+    }
+
+    #[test]
+    fn release_0_4_finds_only_the_grant_of_a_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let (grants, volume) = (LastGrants::new(dir.path()), VolumeId([7; 16]));
+        for held_since in [0, 3, 0] {
+            grants.save(volume, last_grant(&[], held_since));
+            assert_eq!(grants.load(volume), Some(last_grant(&[], held_since)));
+            let path = dir.path().join(format!("{volume}.grant"));
+            assert_eq!(path.exists(), held_since == 0);
+        }
     }
 
     #[test]
