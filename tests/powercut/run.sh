@@ -29,9 +29,10 @@ host_survives() {
     done
 }
 
+# A recovery that merely gets stuck does not show that the checks of the data work.
 lying_disk() {
-    cut_power --device ignores-flush --database --cuts site --activities none --rounds 5 --timeout 30
-    [ $? = 1 ] || { echo "the test did not notice disks that ignore flushes"; return 1; }
+    cut_power --device ignores-flush --database --cuts site --activities none --rounds 5 --timeout 30 | tee "$DRILL_DIR/faults"
+    grep -Eq 'FAULT (wrong data|failed reads)' "$DRILL_DIR/faults" || { echo "the test did not notice disks that ignore flushes"; return 1; }
     echo "the test noticed disks that ignore flushes"
 }
 
