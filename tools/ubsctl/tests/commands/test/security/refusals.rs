@@ -341,6 +341,11 @@ pub(super) fn start_bucket(cluster: &DevCluster) {
 
 /// Deletes the data of the only metad except for its key, and restores it from the bucket.
 fn restore_metad(cluster: &DevCluster, config: &str) {
+    restore_data_dir(cluster, config);
+    cluster.ok("dev up --dir c");
+}
+
+fn restore_data_dir(cluster: &DevCluster, config: &str) {
     cluster.ok("dev stop metad1 --dir c");
     std::fs::rename(cluster.path("c/metad1"), cluster.path("lost")).unwrap();
     std::fs::create_dir(cluster.path("c/metad1")).unwrap();
@@ -352,7 +357,6 @@ fn restore_metad(cluster: &DevCluster, config: &str) {
         .arg(cluster.path("c/metad1.toml"));
     let output = metad.output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    cluster.ok("dev up --dir c");
 }
 
 #[test]
@@ -406,7 +410,10 @@ fn a_detach_after_a_restore_of_metad_waits_for_the_host() {
         metric(&cluster, "metad1", "ubs_metad_bucket_lag_seconds") == Some(0.0)
             && cluster.path("objects").read_dir().unwrap().next().is_some()
     });
-    restore_metad(&cluster, &format!("{BUCKET}{config}"));
+    restore_data_dir(&cluster, &format!("{BUCKET}{config}"));
+    cluster.ok("dev stop storaged1 --dir c"); // the host cannot reclaim the volume without its store
+    cluster.ok("dev start metad1 --dir c");
+    cluster.ok("volume ls");
 
     cluster.fails(
         "volume detach data --wait --timeout 3",
@@ -419,6 +426,7 @@ fn a_detach_after_a_restore_of_metad_waits_for_the_host() {
             .contains("dev may still be using it")
     );
     drop(export);
+    cluster.ok("dev up --dir c");
     cluster.ok("volume detach data --wait --timeout 90");
     assert_eq!(Export::attach(&cluster, "data").read(0), Ok([1; 4096]));
 }
