@@ -469,6 +469,7 @@ async fn replicas(client: &MetadClient, volume: VolumeId) -> Result<Option<Repli
     });
     Ok(Some(Replicas {
         shape: view.map.shape,
+        lineage: view.unverified.is_none().then(|| view.seq.lineage()),
         slices: slices.collect(),
     }))
 }

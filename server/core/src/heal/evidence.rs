@@ -138,6 +138,8 @@ pub(super) struct Waited {
 #[derive(Debug)]
 pub(super) struct Evidence {
     pub(super) local: ReplicaReport,
+    /// See [`super::Replicas::lineage`].
+    lineage: Option<u64>,
     /// The replica slot of the local slice, unless metad no longer lists it.
     position: Option<u16>,
     /// The other replicas of the shard, in the order in which they are asked.
@@ -155,13 +157,19 @@ impl Evidence {
     pub(super) const fn new(local: ReplicaReport) -> Self {
         Self {
             local,
+            lineage: None,
             position: None,
             peers: Vec::new(),
             is_inherited: false,
         }
     }
 
-    pub(super) fn set_replicas(&mut self, position: Option<u16>, mut others: Vec<Replica>) {
+    pub(super) fn set_replicas(
+        &mut self,
+        lineage: Option<u64>,
+        position: Option<u16>,
+        mut others: Vec<Replica>,
+    ) {
         others.sort_by_key(|other| (!names(self.local.stamp_isr, other.position), other.s3));
         let peer = |replica| Peer {
             replica,
@@ -170,7 +178,7 @@ impl Evidence {
             lost: BTreeSet::new(),
         };
         self.peers = others.into_iter().map(peer).collect();
-        self.position = position;
+        (self.lineage, self.position) = (lineage, position);
     }
 
     /// Starts again with the local report of a generation that inherits the bad block.
@@ -266,6 +274,8 @@ impl Evidence {
         // A slice that has missed a restore of metad has no valid bits (rule T11). A snapshot that both slices have
         // completed is the same nevertheless, and no catch-up copies it again.
         let shares_history = report.stamp_seq.lineage() == local.stamp_seq.lineage();
+        // The stamps show a restore only after the verification. Until then, metad may list a slice that was removed.
+        let is_tracked = shares_history && self.lineage == Some(local.stamp_seq.lineage());
         let is_snapshot = report.is_snapshot && report.generation == local.generation;
         // Until it completes the snapshot, the local slice may inherit a block only because it has missed a write.
         let is_snapshot = is_snapshot && (local.is_snapshot || !self.is_inherited);
@@ -277,7 +287,7 @@ impl Evidence {
         let are_complete = !local.incomplete && !report.incomplete;
         let may_have_lost_a_write = report.unchecked && theirs.is_recent;
         if (is_in_sync || shares_history || local.is_snapshot) && is_snapshot
-            || (are_members || shares_history) && are_complete && !may_differ
+            || (are_members || is_tracked) && are_complete && !may_differ
         {
             HealSource::Current
         } else if is_in_sync && !may_have_lost_a_write {

@@ -90,8 +90,9 @@ impl Repair {
             .iter()
             .filter(|r| r.shape.holds(r.position, shard));
         let (own, others): (Vec<_>, _) = slices.cloned().partition(|r| r.nsid == self.start.nsid);
+        let position = own.first().map(|own| own.position);
         self.evidence
-            .set_replicas(own.first().map(|own| own.position), others);
+            .set_replicas(replicas.lineage, position, others);
     }
 
     /// Makes later repairs ask the replicas that are offline last, because each costs a timeout.

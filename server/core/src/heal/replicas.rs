@@ -32,6 +32,8 @@ pub struct Replica {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replicas {
     pub shape: Shape,
+    /// The lineage of the volume's membership, or `None` while a restored metad has not verified it.
+    pub lineage: Option<u64>,
     /// All slices of the volume.
     pub slices: Vec<Replica>,
 }

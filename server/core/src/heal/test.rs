@@ -46,6 +46,7 @@ fn replicas() -> Replicas {
     };
     Replicas {
         shape: SHAPE,
+        lineage: Some(0),
         slices: (0..5).map(replica).collect(),
     }
 }
@@ -321,6 +322,18 @@ fn a_stale_copy_is_a_guess_unless_the_block_cannot_have_changed() {
     assert_eq!(source(|s| s[1].incomplete = true), guess);
     assert_eq!(source(|s| s[1].generation = Generation(4)), guess);
     assert_eq!(source(|s| s[0].stamp_seq = MembershipSeq(1 << 48)), guess);
+}
+
+#[test]
+fn a_removed_slice_that_a_restored_metad_lists_replaces_no_block() {
+    let run = |lineage| {
+        let mut it = Rig::new([(ChecksumLost, 10), (Proven, 20), (Lost, 0)]).degraded(0b001);
+        it.slices[0].blocks[0].is_changed = false; // no bits are kept for a removed slice
+        it.replicas.lineage = lineage;
+        it.run(0)
+    };
+    assert_eq!(run(Some(0)), Copied(1, Current));
+    assert_eq!([run(None), run(Some(1))], [Nothing, Nothing]);
 }
 
 #[test]

@@ -111,6 +111,7 @@ impl Rig {
     fn boot(&mut self, position: u16) -> Server {
         let replicas = Replicas {
             shape: SHAPE,
+            lineage: Some(0),
             slices: vec![self.replica(0), self.replica(1)],
         };
         let (id, listen, mut requests) =

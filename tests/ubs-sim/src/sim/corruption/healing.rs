@@ -82,6 +82,7 @@ impl Sim {
         });
         Some(Replicas {
             shape: volume.map.shape,
+            lineage: volume.verified.then(|| volume.seq.lineage()),
             slices: slices.collect(),
         })
     }
