@@ -81,6 +81,7 @@ pub fn is_needed(volume: &VolumeView) -> bool {
     let mut shards = unserved_shards(volume).peekable();
     volume.unverified.is_none()
         && matches!(volume.phase, Phase::Ready | Phase::RollingBack)
+        && volume.slices.iter().any(|it| it.in_sync)
         && shards.peek().is_some()
         && shards.all(has_candidate)
 }

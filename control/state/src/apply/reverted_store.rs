@@ -203,13 +203,11 @@ impl Step<'_> {
             if self.state.volumes[&id].snapshots.contains_key(&generation) {
                 self.drop_snapshot(id, generation);
             } else {
-                self.release_snapshot(
-                    Origin {
-                        volume: id,
-                        generation,
-                    },
-                    SnapshotEvent::ReleasedByResilver,
-                );
+                let origin = Origin {
+                    volume: id,
+                    generation,
+                };
+                self.drop_retained(origin, SnapshotEvent::ReleasedByResilver);
             }
         }
         self.discard_stale_s3_slices(id);
@@ -353,16 +351,25 @@ fn superseded_s3_slices(
 }
 
 fn check_no_clones(state: &State, id: VolumeId, generation: Generation) -> Result<(), Refusal> {
-    let Some(Volume { name, .. }) = state.clones_of(id, Some(generation)).next() else {
+    // The deletion of a clone may be waiting for the store that was lost.
+    let stays = |clone: &&Volume| state.level() < Level(15) || clone.phase != Phase::Deleting;
+    let Some(Volume { name, .. }) = state.clones_of(id, Some(generation)).find(stays) else {
         return Ok(());
     };
     Err(Refusal::new(
         RefusalCode::StillUsed,
         format!(
-            "volume {name} is a clone of a snapshot that the reverted replica of volume {} lacks",
+            "volume {name} is a clone of a snapshot that the remaining replica of volume {} lacks",
             state.volume_name(id)
         ),
-        format!("delete the clone (`ubsctl volume delete {name} --now --wait`), and try again"),
+        match state.level() < Level(15) {
+            true => format!(
+                "delete the clone (`ubsctl volume delete {name} --now --wait`), and try again"
+            ),
+            false => {
+                format!("delete the clone (`ubsctl volume delete {name} --now`), and try again")
+            }
+        },
     ))
 }
 

@@ -214,15 +214,18 @@ impl Step<'_> {
 
     /// Drops a retained snapshot, unless it has clones.
     pub(super) fn release_snapshot(&mut self, kept: Origin, stage: SnapshotEvent) {
-        let Origin { volume, generation } = kept;
-        if self
+        let has_clones = self
             .state
-            .clones_of(volume, Some(generation))
+            .clones_of(kept.volume, Some(kept.generation))
             .next()
-            .is_some()
-        {
-            return;
+            .is_some();
+        if !has_clones {
+            self.drop_retained(kept, stage);
         }
+    }
+
+    pub(super) fn drop_retained(&mut self, kept: Origin, stage: SnapshotEvent) {
+        let Origin { volume, generation } = kept;
         let of = self.state.volumes.get_mut(&volume);
         if let Some(kept) = of.and_then(|of| of.retained.remove(&generation)) {
             self.emit(Change::Snapshot(volume, kept.name, stage));

@@ -639,6 +639,7 @@ fn a_stamp_ends_with_its_unfinished_operation() {
     for (unfinished, bytes) in [
         (Unfinished::Import, "010000000000000000000000"),
         (Unfinished::Restore, "020000000000000000000000"),
+        (Unfinished::Resilver, "040000000000000000000000"),
         (
             Unfinished::Rollback { to, before },
             "030000000400000005000000",
@@ -654,7 +655,7 @@ fn a_stamp_ends_with_its_unfinished_operation() {
         assert_eq!(hex(&data[32..]), bytes);
         assert_eq!(read(&data), Ok(command));
         assert_eq!(read(&data[..40]), Err(Malformed::Length));
-        data[32] = 4;
+        data[32] = 5;
         assert_eq!(read(&data), Err(Malformed::Field));
     }
 }

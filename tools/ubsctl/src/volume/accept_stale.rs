@@ -9,10 +9,11 @@ use super::slice_commands::{Replica, Stores};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
-use crate::output::print_success;
+use crate::output::{Format, document, print_success};
 use control_api::VolumeView;
 use control_health::guards::stale::{self, Choice};
 use control_state::{Command, Phase, VolumeChange};
+use serde_json::json;
 use shardmap::dirty::RegionSet;
 use shardmap::unfinished::Unfinished;
 use shardmap::units::{Generation, ReplicaId};
@@ -40,7 +41,8 @@ pub(crate) struct AcceptStale {
 
 pub(super) async fn run(context: &Context, options: &AcceptStale) -> Result<(), Failure> {
     let volume = context.volume(&options.volume).await?;
-    check(context, &volume).await?;
+    let all = context.client.volumes(named("")).await?.list;
+    check(&volume, &all)?;
     let name = &volume.name;
     // metad is read before the stores, so a snapshot that completes in between does not look lost.
     let snapshots = context
@@ -49,27 +51,34 @@ pub(super) async fn run(context: &Context, options: &AcceptStale) -> Result<(), 
         .await?
         .list;
     let complete = snapshots.iter().filter(|it| !it.pending);
+    // The listing omits deleted snapshots that clones still need.
+    let origins = all.iter().filter_map(|it| it.begins_with);
+    let retained = origins
+        .filter(|it| it.volume == volume.id)
+        .map(|it| it.generation);
+    let generations = complete.map(|it| it.generation).chain(retained);
     let stores = Stores::for_reader(context).await?;
-    let (_, choice) = choose(&stores, &volume, complete.map(|it| it.generation)).await?;
+    let (_, choice) = choose(&stores, &volume, generations).await?;
     let Some(choice) = choice else {
         let has_hold = volume.slices.iter().any(|it| it.hold.is_some());
         if earlier_run(&volume).is_some() || volume.reverted && !has_hold {
             recovery_host::run(context, &volume, async |_| Ok(())).await?;
             let sentence =
                 format!("an interrupted command was finished; volume {name} can be attached");
-            print_success(context.format, &sentence);
+            print_result(context, &volume, &sentence, (&BTreeSet::new(), &[]));
             return Ok(());
         }
         let sentence =
             format!("all data of volume {name} has an in-sync replica; nothing was changed");
-        print_success(context.format, &sentence);
+        print_result(context, &volume, &sentence, (&BTreeSet::new(), &[]));
         return Ok(());
     };
     let lost = &choice.acceptance.lost_snapshots;
     let deleted = snapshots
         .iter()
         .filter(|it| it.pending || lost.contains(&it.generation));
-    let deleted = list_or_none(&Vec::from_iter(deleted.map(|it| it.name.as_str())));
+    let deleted_names = Vec::from_iter(deleted.map(|it| it.name.as_str()));
+    let deleted = list_or_none(&deleted_names);
     if volume.phase != Phase::RollingBack {
         // Finds the clones and views of those snapshots before the attachment is ended.
         let change = VolumeChange::AcceptReverted(lost.clone());
@@ -87,11 +96,31 @@ pub(super) async fn run(context: &Context, options: &AcceptStale) -> Result<(), 
         "volume {name} continues with the data on {}; attach it, and check its file system. Snapshots deleted: {deleted}",
         store_names(&volume, &choice.accepted)
     );
-    print_success(context.format, &sentence);
+    print_result(
+        context,
+        &volume,
+        &sentence,
+        (&choice.accepted, &deleted_names),
+    );
     Ok(())
 }
 
-async fn check(context: &Context, volume: &VolumeView) -> Result<(), Failure> {
+fn print_result(
+    context: &Context,
+    volume: &VolumeView,
+    sentence: &str,
+    (accepted, deleted): (&BTreeSet<ReplicaId>, &[&str]),
+) {
+    print_success(context.format, sentence);
+    if context.format == Format::Json {
+        let stores = BTreeSet::from_iter(accepted.iter().map(|it| it.real_id().0));
+        let body =
+            json!({ "volume": volume.name, "acceptedStores": stores, "deletedSnapshots": deleted });
+        document("StaleAcceptance", body);
+    }
+}
+
+fn check(volume: &VolumeView, all: &[VolumeView]) -> Result<(), Failure> {
     if volume.is_deleted() {
         return Err(Failure::error(format!(
             "volume {0} was deleted; restore it first with `ubsctl volume restore {0}`",
@@ -104,8 +133,7 @@ async fn check(context: &Context, volume: &VolumeView) -> Result<(), Failure> {
             volume.name, volume.shows
         )));
     }
-    let all = context.client.volumes(named("")).await?.list;
-    stale::check(volume, &all).map_err(Failure::Unsafe)
+    stale::check(volume, all).map_err(Failure::Unsafe)
 }
 
 async fn choose(
@@ -129,8 +157,8 @@ fn check_consent(
     let name = &volume.name;
     if !choice.partial.is_empty() && !options.partial {
         return Err(Failure::Unsafe(format!(
-            "the only remaining replica of some data of volume {name}, on {}, was being resilvered, so it mixes data of \
-             different moments or lacks some. Restore the volume from a backup, or add --partial to use that replica",
+            "the only remaining replica of some data of volume {name}, on {}, has an unfinished resilver. It mixes data \
+             of different moments, or is partly or wholly empty. Restore the volume from a backup, or add --partial to use that replica",
             store_names(volume, &choice.partial)
         )));
     }
@@ -152,6 +180,11 @@ fn check_consent(
             store_names(volume, &discarded.collect())
         ),
     ];
+    if !choice.partial.is_empty() {
+        losses.push(
+            "Its resilver is unfinished, so any or all of the volume may read as zeroes".into(),
+        );
+    }
     if choice.is_mixed || choice.accepted.len() > 1 {
         losses.push("The parts of the volume would be from different moments".into());
     }

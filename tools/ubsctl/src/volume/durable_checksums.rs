@@ -5,9 +5,11 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::print_success;
-use backup::jobs::JobError;
 use control_api::{Liveness, VolumeView};
 use control_state::{DurableChecksums, VolumeChange};
+use std::time::Duration;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Formats what a setting means for this volume.
 pub(super) fn describe(volume: &VolumeView, setting: DurableChecksums) -> String {
@@ -44,23 +46,35 @@ async fn until_applied(
     setting: DurableChecksums,
 ) -> Result<(), Failure> {
     let (id, stores) = (volume.id.to_string(), Stores::for_reader(context).await?);
-    let is_applied = async || {
+    let is_applied = async || -> Result<bool, Failure> {
         let listed = context.client.volumes(named(&id)).await?.list;
         let now = listed
             .first()
-            .ok_or_else(|| JobError::Failed(format!("volume {} was deleted", volume.name)))?;
+            .ok_or_else(|| Failure::NotFound(format!("volume {} was deleted", volume.name)))?;
         let in_sync = || now.slices.iter().filter(|it| it.in_sync);
         if in_sync().any(|it| it.liveness != Liveness::Online || !it.confirmed) {
-            return Ok(None);
+            return Ok(false);
         }
         let is_enabled = setting.is_enabled(now.map.replicas());
         let replicas = stores.read(in_sync()).await?;
         let has_setting = |it: &Replica| it.found.status.durable_checksums == is_enabled;
-        Ok(replicas.iter().all(has_setting).then_some(()))
+        Ok(replicas.iter().all(has_setting))
     };
-    let what = format!(
-        "the in-sync stores of volume {} to apply the setting",
-        volume.name
-    );
-    Ok(context.cluster().poll(&what, is_applied).await?)
+    let poll = async {
+        while !is_applied().await? {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    };
+    let timed_out = |_| {
+        Failure::StillRunning(format!(
+            "not all in-sync stores of volume {0} have applied the setting after {1} s; they do so as soon as they \
+             can, see `ubsctl volume explain {0}`",
+            volume.name,
+            context.timeout.as_secs()
+        ))
+    };
+    tokio::time::timeout(context.timeout, poll)
+        .await
+        .map_err(timed_out)?
 }

@@ -1,8 +1,9 @@
+use crate::apply::clone::test::create;
 use crate::test::{TestCluster, VOL, replicas, requests};
 use crate::{Command, HostId, RefusalCode, Reply, StaleAcceptance, VolumeChange};
 use shardmap::level::Level;
 use shardmap::unfinished::Unfinished;
-use shardmap::units::{Epoch, Generation, Nsid, StoreId};
+use shardmap::units::{Epoch, Generation, Nsid, StoreId, VolumeId};
 
 const RECOVERY_HOST: HostId = HostId(2);
 
@@ -67,6 +68,29 @@ fn the_lost_replica_is_recreated_and_an_older_one_stays() {
     );
     let reply = it.run(requests::set_isr(VOL, old_epoch, 3, replicas(&[2, 3])));
     assert!(matches!(reply, Reply::Fenced { .. }), "{reply:?}");
+}
+
+#[test]
+fn a_deleted_clone_that_waits_for_the_lost_store_is_no_obstacle() {
+    const CLONE: VolumeId = VolumeId([9; 16]);
+    for is_retained in [false, true] {
+        let (mut it, _) = on_one_store();
+        it.run(create(CLONE, "clone", VOL, 2));
+        if is_retained {
+            let (volume, generation) = (VOL, Generation(2));
+            it.run(Command::DeleteSnapshot { volume, generation });
+        }
+        let accept = change(VolumeChange::AcceptStale(begin(&mut it)));
+        assert_eq!(it.refused(accept.clone()), RefusalCode::StillUsed);
+        it.run(Command::DeleteVolume {
+            volume: CLONE,
+            with_snapshots: false,
+        });
+        assert_eq!(it.run(accept), Reply::Done);
+        assert!(it.state.volumes.contains_key(&CLONE));
+        let kept = it.state.volumes[&VOL].generations();
+        assert_eq!(Vec::from_iter(kept.complete()), [Generation(1)]);
+    }
 }
 
 #[test]

@@ -87,7 +87,11 @@ fn the_replicas_of_a_wide_volume_agree_afterwards() {
         lose_first_server(&mut it, volume, &[2]).await;
         let (_, text) = output(&it, "volume accept-stale v").await;
         assert!(text.contains("can also replace newer data"), "{text}");
-        it.ctl("volume accept-stale v --yes").await;
+        let json = it.ctl("volume accept-stale v --yes -o json").await;
+        assert!(
+            json.contains("deletedSnapshots") && json.contains("\"lost\""),
+            "{json}"
+        );
         it.start_server(1);
         settled(&it, "v").await;
         it.ctl("snapshot create v@new").await;
