@@ -207,7 +207,7 @@ impl Step<'_> {
                     volume: id,
                     generation,
                 };
-                self.drop_retained(origin, SnapshotEvent::ReleasedByResilver);
+                self.remove_retained(origin, SnapshotEvent::ReleasedByResilver);
             }
         }
         self.discard_stale_s3_slices(id);

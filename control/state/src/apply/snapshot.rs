@@ -220,11 +220,11 @@ impl Step<'_> {
             .next()
             .is_some();
         if !has_clones {
-            self.drop_retained(kept, stage);
+            self.remove_retained(kept, stage);
         }
     }
 
-    pub(super) fn drop_retained(&mut self, kept: Origin, stage: SnapshotEvent) {
+    pub(super) fn remove_retained(&mut self, kept: Origin, stage: SnapshotEvent) {
         let Origin { volume, generation } = kept;
         let of = self.state.volumes.get_mut(&volume);
         if let Some(kept) = of.and_then(|of| of.retained.remove(&generation)) {
