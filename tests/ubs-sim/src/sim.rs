@@ -785,6 +785,7 @@ impl Sim {
                     .todo
                     .push_front(Command::ForceDetach { volume });
             }
+            self.repeat_undone_detach();
             return self.schedule(SECOND_NS / 2, Task::Operate);
         }
         self.operator.refusals = 0;

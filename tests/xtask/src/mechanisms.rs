@@ -8,7 +8,10 @@ use std::path::{Path, PathBuf};
 
 /// The heading of each table, and the models whose mechanisms the table lists.
 const TABLES: [(&str, &[&str]); 17] = [
-    ("## Replication", &["ReplicatedShard", "ResilverRecovery"]),
+    (
+        "## Replication",
+        &["ReplicatedShard", "ResilverRecovery", "ResendWrites"],
+    ),
     ("## Checksums and crash recovery", &["CrashIntegrity"]),
     ("## Held slices", &["HeldSlices"]),
     ("## Full stores", &["FullStores"]),

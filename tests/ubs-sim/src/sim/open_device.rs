@@ -142,6 +142,19 @@ impl Sim {
         }
     }
 
+    /// Repeats the detach before a refused attach, if a reclaim has undone it and the device was closed meanwhile.
+    pub(crate) fn repeat_undone_detach(&mut self) {
+        let volume = self.main_volume();
+        let Some(&Command::SetDesiredAttachment { host, .. }) = self.operator.todo.front() else {
+            return;
+        };
+        let is_undone = volume.epoch.lineage() > 0 && volume.desired.is_some_and(|it| it != host);
+        if is_undone && !self.hosts.iter().any(|it| it.open_device.is_open.get()) {
+            let detach = Command::ClearDesiredAttachment { volume: VOLUME };
+            self.operator.todo.push_front(detach);
+        }
+    }
+
     pub(crate) fn on_reclaim_reply(&mut self, index: usize, reply: Reply) {
         self.log(format_args!(
             "host {index}: reclaim answered by {}",

@@ -153,6 +153,8 @@ fn plan_with_resends(seed: u64) -> Plan {
     ];
     Plan {
         resend_bytes_max: [1 << 20, 1 << 20, 64 << 10, 4 << 10][(seed / 17 % 4) as usize],
+        medium_errors: seed / 2 % 2 == 1,
+        often_full: seed % 13 < 8,
         ..plans[(seed / 5 % 7) as usize](seed)
     }
 }

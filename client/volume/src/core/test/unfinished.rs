@@ -3,7 +3,9 @@
 //! The numbered rules are in `docs/internals/replication-snapshots.md`.
 
 use super::cluster::NEW;
-use super::script::{MS, Script, any, ask, at, command_to, config, done, grant, members, sends};
+use super::script::{
+    MS, Script, any, ask, at, command_to, config, done, grant, members, sends, write,
+};
 use crate::core::{
     Answer, AttachFault, Command, Config, Effect, Event, Grant, HostOpKind, Intent, RequestId,
     SliceStatus, Verdict,
@@ -138,7 +140,8 @@ fn a_store_gets_no_newer_data_before_it_has_recorded_its_resilver() {
     for has_snapshot in [false, true] {
         let mut it = super::live_images::cluster();
         it.disconnect(&[1]);
-        it.write(3, NEW);
+        it.submit(write(3, true), NEW);
+        it.pass_ms(10_000);
         if has_snapshot {
             it.snapshot();
         }
@@ -148,7 +151,7 @@ fn a_store_gets_no_newer_data_before_it_has_recorded_its_resilver() {
         let sent = it.sent_to(1).count();
         it.start(&[1]);
         it.pass_ms(500);
-        it.write(4, NEW);
+        it.submit(write(4, true), NEW);
         let is_write = |what: &Command| matches!(what, Command::Write { .. });
         assert!(!it.sent_to(1).skip(sent).any(is_write), "{has_snapshot}");
         it.release();
