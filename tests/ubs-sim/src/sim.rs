@@ -777,8 +777,10 @@ impl Sim {
             self.log(format_args!("operator: {refusal}"));
             self.operator.refusals += 1;
             let holder = self.main_volume().attachment.map(|held| held.host);
-            let is_dead = |host: &Host| holder.is_some() && host.id == holder && !host.is_up();
-            if self.operator.refusals > 30 && self.hosts.iter().any(is_dead) {
+            let is_dead = |(index, host): (usize, &Host)| {
+                holder.is_some() && host.id == holder && (!host.is_up() || self.host_is_lost(index))
+            };
+            if self.operator.refusals > 30 && self.hosts.iter().enumerate().any(is_dead) {
                 self.operator.refusals = 0;
                 let volume = VOLUME;
                 self.operator

@@ -199,13 +199,12 @@ impl Volumes {
         } = &what
         {
             let (slba, blocks, tag) = (range.start().0, range.blocks().0, generation.0);
-            let data = entry.write_data(from, *range);
             Request::Write {
                 nsid,
                 slba,
                 blocks,
                 fua: *fua,
-                data,
+                data: entry.write_data(from, *range),
                 tag,
             }
         } else {

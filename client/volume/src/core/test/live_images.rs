@@ -29,7 +29,7 @@ pub(super) fn cluster() -> Cluster {
 }
 
 /// Advances the open IDs of all stores, and lets the client learn them. Returns the new ID.
-fn advance(it: &mut Cluster) -> OpenId {
+pub(super) fn advance(it: &mut Cluster) -> OpenId {
     let mut newest = OpenId(0);
     for history in it.stores.iter_mut().filter_map(|s| s.history.as_mut()) {
         newest = OpenId(history.current.open_id.0 + (1 << 32));

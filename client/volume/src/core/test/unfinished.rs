@@ -155,6 +155,8 @@ fn a_store_gets_no_newer_data_before_it_has_recorded_its_resilver() {
         let is_write = |what: &Command| matches!(what, Command::Write { .. });
         assert!(!it.sent_to(1).skip(sent).any(is_write), "{has_snapshot}");
         it.release();
+        it.pass_ms(5_000);
+        super::live_images::advance(&mut it);
         it.assert_recovers(3, NEW);
         let last = it.sent_to(1).filter_map(|what| match what {
             Command::Stamp(stamp) => Some(stamp.unfinished),
