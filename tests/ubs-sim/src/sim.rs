@@ -351,9 +351,9 @@ impl Sim {
         let (disk_layout, pools) = disk_layout_of(seed, &mut plan, losses.as_mut(), s3.as_ref());
         let neighbours = neighbours_of(seed, &mut plan);
         let [control_prng, load_prng, fault_prng] = std::array::from_fn(|_| world.fork_prng());
-        let servers = servers_of(&mut world, &disk_layout);
         let scripts = Scripts::draw(Prng::new(seed ^ SCRIPT_SALT));
         Self {
+            servers: servers_of(&mut world, &disk_layout),
             hosts: hosts_of(&mut world, &plan, seed),
             growths: Growths::draw(seed, &mut world),
             clones: Clones::draw(seed, &mut world),
@@ -374,7 +374,6 @@ impl Sim {
             disk_layout,
             metad: Metad::new(),
             leader: Leadership::draw(seed),
-            servers,
             operator: Operator::default(),
             requests: BTreeMap::new(),
             sequences: BTreeMap::new(),
@@ -771,16 +770,21 @@ impl Sim {
         }
     }
 
+    fn is_holder_dead(&self) -> bool {
+        let held = self.main_volume().attachment;
+        let holder = held.and_then(|held| self.metad.state.hosts.get(&held.host));
+        self.hosts.iter().enumerate().any(|(index, host)| {
+            holder.is_some_and(|it| it.uuid == host.uuid)
+                && (!host.is_up() || self.host_is_lost(index))
+        })
+    }
+
     pub(crate) fn on_operator_reply(&mut self, reply: &Reply) {
         self.operator.busy = false;
         if let Reply::Refused(refusal) = reply {
             self.log(format_args!("operator: {refusal}"));
             self.operator.refusals += 1;
-            let holder = self.main_volume().attachment.map(|held| held.host);
-            let is_dead = |(index, host): (usize, &Host)| {
-                holder.is_some() && host.id == holder && (!host.is_up() || self.host_is_lost(index))
-            };
-            if self.operator.refusals > 30 && self.hosts.iter().enumerate().any(is_dead) {
+            if self.operator.refusals > 30 && self.is_holder_dead() {
                 self.operator.refusals = 0;
                 let volume = VOLUME;
                 self.operator

@@ -135,24 +135,7 @@ pub(crate) fn registry(reactors: &[ReactorMetrics], tls: reactor_tls::Counters) 
     let statuses: BTreeMap<_, _> = reactors.iter().flat_map(|r| &r.statuses).collect();
     for (id, status) in statuses {
         let volume = id.to_string();
-        let c = status.counters;
-        for (kind, value) in [
-            ("reads", c.reads),
-            ("writes", c.writes),
-            ("zeroes", c.zeroes),
-            ("flushes", c.flushes),
-            ("faults", c.faults),
-            ("read_bytes", c.read_bytes),
-            ("written_bytes", c.written_bytes),
-            ("read_failovers", c.read_failovers),
-            ("reads_repeated", c.reads_repeated),
-            ("degrades", c.degrades),
-            ("resilvered_bytes", c.resilvered_bytes),
-            ("resends", c.resends),
-            ("resent_bytes", c.resent_bytes),
-            ("metad_requests", c.metad_requests),
-            ("admin_commands", c.admin_commands),
-        ] {
+        for (kind, value) in events_of(status) {
             let label = VolumeKind {
                 volume: volume.clone(),
                 kind,
@@ -195,6 +178,27 @@ pub(crate) fn registry(reactors: &[ReactorMetrics], tls: reactor_tls::Counters) 
     register_security(&mut registry, reactors);
     daemon::metrics::register_tls(&mut registry, tls);
     registry
+}
+
+fn events_of(status: &VolumeStatus) -> [(&'static str, u64); 15] {
+    let c = status.counters;
+    [
+        ("reads", c.reads),
+        ("writes", c.writes),
+        ("zeroes", c.zeroes),
+        ("flushes", c.flushes),
+        ("faults", c.faults),
+        ("read_bytes", c.read_bytes),
+        ("written_bytes", c.written_bytes),
+        ("read_failovers", c.read_failovers),
+        ("reads_repeated", c.reads_repeated),
+        ("degrades", c.degrades),
+        ("resilvered_bytes", c.resilvered_bytes),
+        ("resends", c.resends),
+        ("resent_bytes", c.resent_bytes),
+        ("metad_requests", c.metad_requests),
+        ("admin_commands", c.admin_commands),
+    ]
 }
 
 fn register_waiting_writes(registry: &mut Registry, reactors: &[ReactorMetrics]) {

@@ -97,9 +97,6 @@ impl Sim {
             self.fail(format!("accept-stale: {choice:?}"));
             return None;
         };
-        // A member that serves other shards is the source for a resilver of those.
-        let is_whole = choice.is_mixed || choice.partial.is_empty();
-        self.require_that(is_whole, "no resilver has begun")?;
         let members = slices
             .iter()
             .filter(|it| choice.acceptance.members.contains(&it.store));

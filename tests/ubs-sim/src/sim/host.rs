@@ -781,14 +781,13 @@ impl Sim {
 
     /// Updates what the simulator knows about the host's volume, and counts rare paths.
     fn track_transition(&mut self, index: usize, what: TraceEvent) {
-        let up = self.metad.up;
         let stores = self.main_volume().map.stores.clone();
         let host = &mut self.hosts[index];
         let rare = &mut self.rare;
         match what {
             TraceEvent::Propose { .. } => {
                 rare.note(Rare::Degraded);
-                if !up {
+                if !self.metad.up {
                     rare.note(Rare::DegradedWithoutMetad);
                 }
                 if host.resilvering.is_some() {
