@@ -24,6 +24,7 @@ mod host;
 mod host_control;
 mod host_reactors;
 mod host_stop;
+mod in_flight;
 mod inbox;
 mod leader;
 mod log_cost;

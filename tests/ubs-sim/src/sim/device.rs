@@ -6,8 +6,8 @@
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::guest::{GUEST_DISK, GuestDevice};
+use crate::sim::in_flight::Target;
 use crate::sim::metad::VOLUME;
-use crate::sim::requests::Target;
 use crate::sim::task::{Party, Task};
 use host::{DeviceDescription, DeviceEvent, FrontEnd, Gate, TakeoverState};
 use reactor::{Completion, Driver};

@@ -2,8 +2,8 @@
 //! their scripts share. A step returns `None` if the script cannot continue.
 
 use crate::sim::Sim;
+use crate::sim::in_flight::Kind;
 use crate::sim::metad::VOLUME;
-use crate::sim::requests::Kind;
 use control_state::Command;
 use reactor::sim::Prng;
 use shardmap::units::Generation;

@@ -8,12 +8,12 @@ use crate::sim::admission::Admission;
 use crate::sim::device::{Device, SimFrontEnd};
 use crate::sim::guest::{GUEST_DISK, GuestDevice};
 use crate::sim::host_reactors::REACTORS_MAX;
+use crate::sim::in_flight::InFlight;
 use crate::sim::inbox::InboxEvent;
 use crate::sim::lost_data::DeviceOrigin;
 use crate::sim::metad::{MetadRequest, Purpose, VOLUME};
 use crate::sim::open_device::OpenDevice;
 use crate::sim::reports::Reporting;
-use crate::sim::requests::InFlight;
 use crate::sim::task::{CriticalMoment, Party, Task};
 use control_state::{
     CLIENTD_NQN_PREFIX, Command, DesiredAttachment, HostId, NewHost, RefusalCode, Reply,

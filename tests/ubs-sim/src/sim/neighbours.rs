@@ -17,7 +17,7 @@ use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::host_control::SOON_NS;
-use crate::sim::requests::{Kind, Target};
+use crate::sim::in_flight::{Kind, Target};
 use crate::sim::sector_requests::SECTORS;
 use crate::sim::task::Task;
 use crate::sim::workload::runs_of;

@@ -2,8 +2,8 @@
 
 use crate::sim::Sim;
 use crate::sim::guest::GUEST_DISK;
+use crate::sim::in_flight::{InFlight, Issuer, Kind, Target};
 use crate::sim::metad::{VOLUME, replicas_of};
-use crate::sim::requests::{InFlight, Issuer, Kind, Target};
 use crate::stamp::HEAD;
 use shardmap::units::{MembershipSeq, Nsid, ReplicaId, VolumeId};
 use slice::StoreSpace;

@@ -6,6 +6,7 @@ use crate::sim::Sim;
 use crate::sim::corruption::Guesses;
 use crate::sim::guest::GUEST_DISK;
 use crate::sim::host::Client;
+use crate::sim::in_flight::{InFlight, Issuer, Kind, Target};
 use crate::sim::metad::VOLUME;
 use crate::sim::sector_requests::{self, SECTORS};
 use crate::sim::workload::runs_of;
@@ -15,70 +16,6 @@ use reactor::Driver;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba, VolumeId};
 use ubs_verify::Oracle;
 use volume::{HostBuffer, HostFault, HostOp, HostRequest};
-
-/// The machine whose application issues a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Issuer {
-    Host(usize),
-    /// The host of the clones.
-    Visitor,
-}
-
-/// A volume as one machine has attached it.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Target {
-    pub(crate) volume: VolumeId,
-    pub(crate) issuer: Issuer,
-}
-
-impl Target {
-    pub(crate) const fn on_host(volume: VolumeId, host: usize) -> Self {
-        let issuer = Issuer::Host(host);
-        Self { volume, issuer }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Read,
-    Write { fua: bool },
-    Zero { fua: bool },
-    Discard,
-    Flush,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct InFlight {
-    pub(crate) kind: Kind,
-    /// The request covers `[start, end)`, in the units of the volume's oracle.
-    pub(crate) start: u64,
-    pub(crate) end: u64,
-    pub(crate) issued: u64,
-    /// The virtual time of the issue. `issued` is on the oracle's clock.
-    pub(crate) issued_ns: u64,
-    pub(crate) era: u32,
-    /// The earliest generation that a write can belong to.
-    pub(crate) earliest: Generation,
-    /// For a zeroing, whether the space stays allocated.
-    pub(crate) no_unmap: bool,
-    /// For a read of sectors, whether it only asks which blocks are allocated.
-    pub(crate) asks_for_holes: bool,
-}
-
-impl InFlight {
-    pub(crate) const fn zeroes(&self) -> bool {
-        matches!(self.kind, Kind::Zero { .. } | Kind::Discard)
-    }
-
-    /// Returns the value that the request writes: its ID, or zero for a zeroing. Returns `None` for a read or a flush.
-    pub(crate) const fn written_value(&self, id: u64) -> Option<u64> {
-        match self.kind {
-            Kind::Write { .. } => Some(id),
-            Kind::Zero { .. } | Kind::Discard => Some(0),
-            Kind::Read | Kind::Flush => None,
-        }
-    }
-}
 
 /// Submits a request for whole blocks. Returns `None` if the arena has no free buffer.
 fn submit_blocks(

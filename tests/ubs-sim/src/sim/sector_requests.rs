@@ -1,7 +1,7 @@
 //! Builds the requests to a volume whose oracle tracks 512-byte sectors, and checks the data that they read.
 
 use crate::sim::corruption::Guesses;
-use crate::sim::requests::{InFlight, Kind};
+use crate::sim::in_flight::{InFlight, Kind};
 use host::DeviceOp;
 use reactor::Driver;
 use shardmap::units::{Lba, REGION_BLOCKS, RegionIndex};

@@ -3,8 +3,8 @@
 use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
+use crate::sim::in_flight::{InFlight, Kind, Target};
 use crate::sim::metad::VOLUME;
-use crate::sim::requests::{InFlight, Kind, Target};
 use crate::sim::task::{CriticalMoment, Party, Task};
 use crate::stamp;
 use shardmap::units::EXTENT_BLOCKS;

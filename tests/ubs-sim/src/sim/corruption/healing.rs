@@ -3,8 +3,8 @@
 
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
+use crate::sim::in_flight::Kind;
 use crate::sim::metad::{VOLUME, replicas_of};
-use crate::sim::requests::Kind;
 use crate::sim::task::{Party, Task};
 use crate::stamp::HEAD;
 use control_state::Volume;

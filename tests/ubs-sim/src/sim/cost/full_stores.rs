@@ -5,8 +5,8 @@ use super::load::{MS, WRITE};
 use crate::cost_plan::FillFault;
 use crate::plan::index;
 use crate::sim::Sim;
+use crate::sim::in_flight::Kind;
 use crate::sim::metad::{VOLUME, replicas_of};
-use crate::sim::requests::Kind;
 use control_health::assessment::Health;
 use shardmap::units::{EXTENT_BLOCKS, Generation};
 

@@ -2,7 +2,7 @@
 
 use crate::plan::index;
 use crate::sim::Sim;
-use crate::sim::requests::Kind;
+use crate::sim::in_flight::Kind;
 use crate::sim::workload::runs_of;
 use shardmap::units::EXTENT_BLOCKS;
 use std::collections::BTreeMap;

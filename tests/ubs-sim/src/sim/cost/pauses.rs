@@ -3,7 +3,7 @@
 
 use super::load::{Load, WRITE};
 use crate::sim::Sim;
-use crate::sim::requests::Kind;
+use crate::sim::in_flight::Kind;
 
 const WRITE_PAUSE_US_MAX: u64 = 50_000;
 const READ_PAUSE_US_MAX: u64 = 200_000;

@@ -4,7 +4,7 @@ use super::load::{Load, MS, WRITE};
 use crate::cost_plan::Attachment;
 use crate::sim::Sim;
 use crate::sim::host::OWNER_VOLUMES;
-use crate::sim::requests::Kind;
+use crate::sim::in_flight::Kind;
 use reactor::sim::DiskCounters;
 use shardmap::units::BLOCK_BYTES;
 use storaged_shell::OWNER_TARGET;
@@ -109,11 +109,13 @@ impl Sim {
         let written_bytes = self.largest_increase(&before, |it| it.written_bytes);
         self.require_at_most("bytes written per replica", written_bytes, limit)?;
         let syncs = self.largest_increase(&before, |it| it.syncs);
+        // The host flushes its retained writes after every few MiB, and at least every other second.
+        let background = 3 * u64::from(self.plan.options.resend_bytes_max > 0);
         // Each second, the open ID advances in three copies. A Settle takes two more, and the write-intent bits the rest.
         self.require_at_most(
             "flushes and durable writes per replica",
             syncs,
-            (3 + 3) * LOAD_S,
+            (3 + 3 + background) * LOAD_S,
         )?;
         self.check_idle_volume_sleeps()
     }

@@ -6,7 +6,7 @@ use super::load::{Load, MS, Samples, WRITE};
 use crate::cost_plan::WORKING_SET_BLOCKS;
 use crate::sim::Sim;
 use crate::sim::bay::Bay;
-use crate::sim::requests::Kind;
+use crate::sim::in_flight::Kind;
 use shardmap::units::BLOCK_BYTES;
 use std::ops::Range;
 

@@ -3,7 +3,7 @@
 use super::load::{Load, MS, WRITE};
 use crate::sim::Sim;
 use crate::sim::bay::Bay;
-use crate::sim::requests::Kind;
+use crate::sim::in_flight::Kind;
 use control_leader::Page;
 use control_state::{Command, NewSpaceLimits, Reply};
 

@@ -3,7 +3,7 @@
 use super::state::Step;
 use crate::plan::index;
 use crate::sim::Sim;
-use crate::sim::requests::Kind;
+use crate::sim::in_flight::Kind;
 use crate::sim::task::{FaultEnd, GuestFault, Party, Task};
 
 const STEPS: [Step; 9] = [

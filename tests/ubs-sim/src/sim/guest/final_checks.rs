@@ -2,7 +2,7 @@
 
 use super::device::GUEST_DISK;
 use crate::sim::Sim;
-use crate::sim::requests::Kind;
+use crate::sim::in_flight::Kind;
 use crate::sim::sector_requests::SECTORS;
 use crate::sim::workload::runs_of;
 use crate::stamp::HEAD;

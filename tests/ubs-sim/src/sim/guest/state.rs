@@ -3,7 +3,7 @@
 use super::device::GUEST_DISK;
 use crate::plan::is_pair_seed;
 use crate::sim::Sim;
-use crate::sim::requests::InFlight;
+use crate::sim::in_flight::InFlight;
 use crate::sim::sector_requests::SECTORS;
 use crate::sim::task::GuestFault;
 use control_state::Volume;

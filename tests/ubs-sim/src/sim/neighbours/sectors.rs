@@ -6,8 +6,8 @@
 
 use super::state::Served;
 use crate::sim::Sim;
+use crate::sim::in_flight::Kind;
 use crate::sim::metad::replicas_of;
-use crate::sim::requests::Kind;
 use crate::sim::sector_requests::{SECTOR_BYTES, SECTORS, write_of};
 use control_state::Volume;
 use shardmap::units::{Generation, VolumeId};

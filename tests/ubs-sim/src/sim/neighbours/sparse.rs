@@ -5,7 +5,7 @@ use super::Neighbours;
 use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
-use crate::sim::requests::{InFlight, Kind};
+use crate::sim::in_flight::{InFlight, Kind};
 use control_state::NewVolume;
 use reactor::sim::Prng;
 use shardmap::units::VolumeId;

@@ -1,7 +1,7 @@
 //! Holds the simulator's state for one *neighbour*, an additional volume beside the main one: the expected contents of
 //! its blocks, its size, the host that serves it, and its requests in flight.
 
-use crate::sim::requests::InFlight;
+use crate::sim::in_flight::InFlight;
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
 use ubs_verify::Oracle;

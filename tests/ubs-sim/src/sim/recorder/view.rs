@@ -2,7 +2,7 @@
 //! to that block, and the writes that a store may not have flushed yet.
 
 use super::trace::Trace;
-use crate::sim::requests::{InFlight, Kind};
+use crate::sim::in_flight::{InFlight, Kind};
 use crate::stamp;
 use std::collections::VecDeque;
 use volume::HostBuffer;
