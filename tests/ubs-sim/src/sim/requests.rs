@@ -13,7 +13,7 @@ use crate::sim::workload::runs_of;
 use crate::stamp;
 use host::DeviceOp;
 use reactor::Driver;
-use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba, VolumeId};
+use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba, VolumeId};
 use ubs_verify::Oracle;
 use volume::{HostBuffer, HostFault, HostOp, HostRequest};
 
