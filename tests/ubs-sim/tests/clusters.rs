@@ -43,7 +43,7 @@ fn the_same_seed_gives_the_same_run_with_s3_replicas() {
 
 #[test]
 fn the_same_seed_gives_the_same_run_with_pools_and_limits() {
-    let run = repeated_summary(&["4", "--pools"]);
+    let run = repeated_summary(&["1", "--pools"]);
     assert!(count(&run, "replica placed during a change of pool") > 0);
     assert!(count(&run, "request delayed by a rate limit") > 0);
 }
