@@ -366,7 +366,8 @@ impl Replicator {
         replica.lag.restart();
         replica.unsettled.on_session_ended();
         replica.history.on_session_ended();
-        if let Some(probation) = &mut replica.probation {
+        // Each offload ends the session of an S3 slice, and may come sooner than a series of probes can finish.
+        if let Some(probation) = replica.probation.as_mut().filter(|_| !replica.is_s3) {
             probation.fast_since = None;
         }
         step.wake_waiting = true;
