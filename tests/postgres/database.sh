@@ -52,8 +52,8 @@ stop_postgres() { # stop_postgres SIGNAL: INT writes a checkpoint, and QUIT writ
 
 acknowledged() { sed -n 's/^committed //p' pgbench.out; }
 has_commits() { [ "$(acknowledged | wc -l)" -ge "$1" ]; }
-wait_for_commits() {
-    wait_for "$limit_s" "commits $1" has_commits $(($(acknowledged | wc -l) + 100))
+wait_for_commits() { # wait_for_commits WHEN [COUNT]
+    wait_for "$limit_s" "commits $1" has_commits $(($(acknowledged | wc -l) + ${2:-100}))
     # pgbench continues as long as one of its clients is left.
     [ ! -s pgbench.log ] || fail "pgbench reported an error $1"
     echo "pgbench commits $1: $(acknowledged | wc -l) so far"

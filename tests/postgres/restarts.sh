@@ -17,7 +17,7 @@ attach_device db
 say "Create ext4 and a database with data checksums on $device: $(postgres --version)"
 create_database
 start_pgbench 200
-wait_for_commits "before the first kill"
+wait_for_commits "before the first kill" 10
 
 for round in 1 2 3 4 5 6 7 8 9 10; do
     say "Kill every storaged, round $round"
@@ -25,7 +25,7 @@ for round in 1 2 3 4 5 6 7 8 9 10; do
     dd if=/dev/urandom of=mnt/unflushed bs=64k count=16 oflag=direct conv=notrunc 2> dd.log || fail "a write failed"
     for number in 1 2 3; do dev kill storaged$number; done
     for number in 1 2 3; do dev start storaged$number; done
-    wait_for_commits "after kill $round"
+    wait_for_commits "after kill $round" 10
 done
 
 say "Crash PostgreSQL under load, and verify the volume"
