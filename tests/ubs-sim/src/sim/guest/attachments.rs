@@ -291,6 +291,7 @@ impl Sim {
 
     pub(super) fn remove_guest_device(&mut self, host: usize) {
         *self.hosts[host].guest_device.borrow_mut() = GuestDevice::default();
+        self.note_guest_takeover(host, false);
         let guest = self.guest_mut();
         guest.hosts[host].process = None;
         guest.end_hold(host);
@@ -311,6 +312,10 @@ impl Sim {
         }
         if let Some(process) = &mut guest.hosts[host].process {
             process.unsent = process.ops.keys().map(|id| (*id, false)).collect();
+        }
+        drop(device);
+        if guest.holder == Some(host) {
+            self.note_guest_takeover(host, true); // even if the guest closes the device before that
         }
     }
 }
