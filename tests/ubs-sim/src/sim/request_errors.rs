@@ -68,7 +68,7 @@ impl Sim {
             | (_, Kind::Flush)
             | (HostFault::NoSpace, Kind::Read) => false,
             (HostFault::NoSpace, _) => {
-                self.any_replica(volume, op, |slice| self.may_be_full(slice))
+                op.found_full_store || self.any_replica(volume, op, |slice| self.may_be_full(slice))
             }
             (HostFault::Medium, Kind::Write { .. } | Kind::Zero { .. } | Kind::Discard)
                 if self.any_replica(volume, op, |(store, _)| {
@@ -127,6 +127,16 @@ impl Sim {
         let shards = blocks.start / shard_blocks..blocks.end.div_ceil(shard_blocks);
         let mut replicas = shards.flat_map(|shard| replicas_of(volume, shard * shard_blocks));
         replicas.any(matches)
+    }
+
+    /// Returns whether a running store lacks space for a request. It may have some again when the error arrives.
+    pub(super) fn has_full_store(&self, volume: VolumeId, op: &InFlight) -> bool {
+        self.any_replica(volume, op, |(store, nsid)| {
+            let slice = self.with_store(store.real_id(), |it| it.slice(nsid));
+            slice
+                .flatten()
+                .is_some_and(|it| it.space != StoreSpace::Ample)
+        })
     }
 
     fn may_be_full(&self, (store, nsid): (ReplicaId, Nsid)) -> bool {

@@ -117,7 +117,7 @@ impl Sim {
     ) -> (u64, InFlight) {
         let id = self.next_op;
         self.next_op += 1;
-        let op = InFlight {
+        let mut op = InFlight {
             kind,
             start,
             end,
@@ -127,7 +127,9 @@ impl Sim {
             earliest: stamp::HEAD,
             no_unmap: id.is_multiple_of(2),
             asks_for_holes: false,
+            found_full_store: false,
         };
+        op.found_full_store = op.written_value(id).is_some() && self.has_full_store(volume, &op);
         (id, op)
     }
 
