@@ -327,6 +327,16 @@ impl Core {
         }
     }
 
+    /// Returns whether a backward merge has read a block that [may be abandoned](Self::may_be_abandoned), or whose
+    /// snapshot was dropped meanwhile. No client has repaired such a block after a crash, and no read reaches it.
+    fn copies_abandoned(&self, nsid: u32, block: u64) -> bool {
+        let lba = self.merge.backward.as_ref().and_then(|it| it.lba_of(block));
+        lba.is_some_and(|lba| {
+            self.location_of_block(nsid, lba, block).is_none()
+                || self.may_be_abandoned(nsid, lba, block)
+        })
+    }
+
     /// Continues a merge or a flatten whose source blocks were compared with their checksums.
     pub(super) fn on_copy_verified(
         &mut self,
@@ -338,7 +348,7 @@ impl Core {
         let nsid = self.copying_slice();
         self.note_verified(nsid, blocks);
         for (block, copy) in blocks.iter().zip(to.numbers()) {
-            if block.state == BlockState::Corrupt {
+            if block.state == BlockState::Corrupt && !self.copies_abandoned(nsid, block.number) {
                 self.note_corrupt(nsid, block.number, block.read);
             }
             // Copying a block proves nothing about its content.

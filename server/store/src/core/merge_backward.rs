@@ -23,6 +23,7 @@ use super::merge::blocks_to_copy;
 use super::{Core, Phase};
 use crate::limits::MERGE_BACKWARD_RUNS_MAX;
 use shardmap::canary::{Mechanism, enabled};
+use shardmap::units::{EXTENT_BLOCKS, Lba};
 
 /// One extent that is merged backward.
 #[derive(Clone, Copy, Debug)]
@@ -103,6 +104,16 @@ pub(super) struct BackwardBatch {
 }
 
 impl BackwardBatch {
+    /// Returns the address in the volume of a physical block that the batch copies.
+    pub(super) fn lba_of(&self, block: u64) -> Option<Lba> {
+        let per_extent = u64::from(EXTENT_BLOCKS);
+        let (extent, nth) = (block / per_extent, block % per_extent);
+        let is_source =
+            |it: &&BackwardCopy| u64::from(it.newer) == extent && it.mask >> nth & 1 == 1;
+        let copy = self.copies.iter().find(is_source)?;
+        Some(Lba(copy.extent * per_extent + nth))
+    }
+
     /// Iterates over the batch's extents in a slice, by their number in the volume.
     pub(super) fn extents(&self, nsid: u32) -> impl Iterator<Item = u64> + '_ {
         let copies = if self.nsid == nsid {
