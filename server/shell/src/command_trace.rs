@@ -21,6 +21,8 @@ pub enum StoreAction {
     /// All previously acknowledged writes are durable.
     Flushed,
     Stamped,
+    /// An out-of-sync slice has added the start of its resilver to its old stamp, which changes no membership.
+    RecordedResilver,
     Completed,
     /// The write-intent bits of idle regions were cleared.
     Stable,
@@ -43,8 +45,11 @@ impl StoreAction {
             Some(Self::Opened(*epoch))
         } else if let StoreOp::Flush = op {
             Some(Self::Flushed)
-        } else if let StoreOp::Stamp(_) = op {
-            Some(Self::Stamped)
+        } else if let StoreOp::Stamp(stamp) = op {
+            match stamp.unfinished == shardmap::unfinished::Unfinished::Resilver {
+                true => Some(Self::RecordedResilver),
+                false => Some(Self::Stamped),
+            }
         } else if let StoreOp::CompleteSlice(_) = op {
             Some(Self::Completed)
         } else if let StoreOp::ClearMarks { .. } = op {

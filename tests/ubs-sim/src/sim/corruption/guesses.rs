@@ -59,6 +59,7 @@ impl Sim {
             StoreAction::Wrote(_)
             | StoreAction::Flushed
             | StoreAction::Stamped
+            | StoreAction::RecordedResilver
             | StoreAction::Completed
             | StoreAction::Stable => {}
         }

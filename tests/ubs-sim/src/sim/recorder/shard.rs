@@ -381,6 +381,7 @@ impl Sim {
             }
             StoreAction::Wrote(_)
             | StoreAction::Settled
+            | StoreAction::RecordedResilver
             | StoreAction::Accepted(_)
             | StoreAction::MovedBadBlock(_)
             | StoreAction::FailedRead(..)
