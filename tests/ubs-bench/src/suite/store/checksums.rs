@@ -14,10 +14,10 @@ use anyhow::{Result, bail};
 use std::path::Path;
 use std::time::Duration;
 
-/// The aim and the floor for a client's throughput with checksums, relative to that without (docs/internals/adr/0019).
+/// The aim and the floor for a client's throughput with checksums, relative to that without (ADR 0019).
 const BOUNDS: (f64, f64) = (0.95, 0.85);
 
-/// The aim and the floor for the store's extra CPU time per 4 KiB request, in microseconds (docs/internals/adr/0019).
+/// The aim and the floor for the store's extra CPU time per 4 KiB request, in microseconds (ADR 0019).
 const BOUNDS_US: (f64, f64) = (0.5, 1.0);
 
 pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
