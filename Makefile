@@ -14,14 +14,14 @@ LIST = sed -n 's/^\([a-z0-9-]*\):.* $(1) /\1\t/p' $(MAKEFILE_LIST) | while IFS=$
 .PHONY: help
 help:
 	@$(call LIST,##)
-	@echo '`make help-all` also lists the targets for single tests, benchmarks and generated files.'
+	@echo '`make help-all` also lists the targets for the full check, single tests, benchmarks and generated files.'
 
 .PHONY: help-all
 help-all:
 	@$(call LIST,##*)
 
 .PHONY: deps
-deps: ## Install the Debian packages that are missing (root or sudo)
+deps: # Install the Debian packages that are missing (root or sudo)
 	@tests/ci/deps.sh
 
 .PHONY: build
@@ -44,7 +44,7 @@ test: ## Test the core crates, and whole clusters in the simulator
 	@tests/ci/test.sh core
 
 .PHONY: verify
-verify: deps ## Run `make test`, the tests of the other crates and of the programs, and the linters (AFTER_TEST=1 omits the first)
+verify: deps # Run `make test`, the tests of the other crates and of the programs, and the linters (AFTER_TEST=1 omits the first)
 	@tests/ci/test.sh $(if $(filter 1,$(AFTER_TEST)),,core) system lint
 
 .PHONY: test-deep
@@ -79,7 +79,7 @@ test-proxmox: deps # Test the storage plugin with Proxmox's own library, from th
 	@PROFILE=$(PROFILE) tests/proxmox/run.sh
 
 .PHONY: lint
-lint: # Check the sources: rustfmt, clippy, shellcheck, ruff, mypy, perlcritic, manifests, documentation
+lint: ## Check the sources: rustfmt, clippy, shellcheck, ruff, mypy, perlcritic, manifests, documentation
 	@tests/ci/deps.sh --for lint
 	@tests/ci/test.sh lint
 
@@ -108,7 +108,7 @@ vm-long: deps # Run the scripts of tests/vm/long in sequence, at full length (ho
 SEEDS ?= 2000
 FIRST ?= 1
 .PHONY: sim
-sim: ## Simulate SEEDS= clusters under faults, from seed FIRST=
+sim: # Simulate SEEDS= clusters under faults, from seed FIRST=
 	@tests/ci/deps.sh --for test
 	$(CARGO) build --profile sim -p ubs-sim
 	@$(TARGET)/sim/ubs-sim run --seeds $(SEEDS) --first $(FIRST) \
