@@ -15,7 +15,6 @@ from .records import RESULTS
 TESTED_PAGES = (
     "docs/install.md",
     "docs/operating/*",
-    "docs/internals/mechanisms.md",
     "docs/internals/protocol.md",
     "docs/internals/replication-*",
     "docs/reference/commands/*",

@@ -1,37 +1,30 @@
-//! Keeps `docs/internals/mechanisms.md`, which lists the safety mechanisms of the protocols, consistent with the code.
-//! Every name in its tables must exist, and every mechanism that a TLA+ model or the simulator disables must have a
-//! row.
+//! Keeps `tests/mechanisms.txt`, which lists the safety mechanisms of the protocols, consistent with the code. Every
+//! name in it must exist, and every mechanism that a TLA+ model or the simulator disables must be listed.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The heading of each table, and the models whose mechanisms the table lists.
-const TABLES: [(&str, &[&str]); 17] = [
-    (
-        "## Replication",
-        &["ReplicatedShard", "ResilverRecovery", "ResendWrites"],
-    ),
-    ("## Checksums and crash recovery", &["CrashIntegrity"]),
-    ("## Held slices", &["HeldSlices"]),
-    ("## Full stores", &["FullStores"]),
-    ("## Volumes that move", &["MetadShardDispatcher"]),
-    ("## The leader and its log", &[]),
-    ("## Adoption after a restore of metad", &["Adoption"]),
-    ("## Members of metad", &["MetadRaftRecover"]),
-    ("## Backups of an S3 replica", &[]),
-    ("## The ublk device", &["UblkDrv"]),
-    ("## Generations in a store", &["MergeForward"]),
-    ("## Images of a running server", &["LiveImage"]),
-    ("## Durable checksums", &["ChecksumIntents"]),
-    ("## Data in the journal", &["JournaledData"]),
-    ("## Packed cells", &["Packing"]),
-    ("## S3 slices", &["OffloadedSlice", "ResilverRecovery"]),
-    ("## Access control", &[]),
-];
-const COLUMNS: usize = 5;
-const MODEL: usize = 2;
-const CANARY: usize = 3;
+const FILE: &str = "tests/mechanisms.txt";
+/// The values of `test:` for a mechanism that has no test of its own.
+const WITHOUT_TEST: [&str; 3] = ["seeded tests", "simulator", "none"];
+
+/// The mechanisms of one subject, and the TLA+ modules that model them.
+#[derive(Debug, Default)]
+struct Section<'a> {
+    models: Vec<&'a str>,
+    mechanisms: Vec<Mechanism<'a>>,
+}
+
+/// One entry of the file. A field is empty if its line is omitted.
+#[derive(Debug, Default)]
+struct Mechanism<'a> {
+    line: usize,
+    hazard: &'a str,
+    model: &'a str,
+    canary: &'a str,
+    test: &'a str,
+}
 
 pub(super) fn read(path: &str) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
@@ -40,25 +33,62 @@ pub(super) fn read(path: &str) -> String {
 }
 
 /// Returns the texts between backticks.
-fn quoted(cell: &str) -> impl Iterator<Item = &str> {
-    cell.split('`').skip(1).step_by(2)
+fn quoted(value: &str) -> impl Iterator<Item = &str> {
+    value.split('`').skip(1).step_by(2)
 }
 
-/// The cells of each row of the first table after a heading.
-fn rows<'a>(text: &'a str, heading: &str) -> Vec<Vec<&'a str>> {
-    let (_, rest) = text.split_once(heading).expect("the heading exists");
-    let lines = rest.lines().skip_while(|l| !l.starts_with('|'));
-    let table = lines.take_while(|l| l.starts_with('|'));
-    table
-        .skip(2)
-        .map(|line| line.trim_matches('|').split('|').map(str::trim).collect())
-        .collect()
+fn parse(text: &str) -> Result<Vec<Section<'_>>, String> {
+    let mut sections = Vec::new();
+    for (content, line) in text.lines().zip(1..) {
+        if !content.is_empty() && !content.starts_with('#') {
+            parse_line(&mut sections, content, line).map_err(|e| format!("{FILE}:{line}: {e}"))?;
+        }
+    }
+    Ok(sections)
 }
 
-/// Whether some row has the name in that column.
-fn is_named(rows: &[Vec<&str>], column: usize, name: &str) -> bool {
-    let mut cells = rows.iter().map(|row| row[column]);
-    cells.any(|cell| quoted(cell).any(|quoted| quoted == name))
+fn parse_line<'a>(
+    sections: &mut Vec<Section<'a>>,
+    content: &'a str,
+    line: usize,
+) -> Result<(), &'static str> {
+    let (key, value) = content.split_once(": ").ok_or("write KEY: VALUE")?;
+    let value = value.trim();
+    if value.matches('`').count() % 2 == 1 {
+        return Err("a backtick is not closed");
+    }
+    if key == "section" {
+        sections.push(Section::default());
+        return Ok(());
+    }
+    let section = sections.last_mut().ok_or("begin with `section:`")?;
+    match key {
+        "models" => section.models.extend(value.split_whitespace()),
+        "mechanism" => section.mechanisms.push(Mechanism {
+            line,
+            ..Mechanism::default()
+        }),
+        _ => {
+            let mechanism = section.mechanisms.last_mut();
+            let mechanism = mechanism.ok_or("begin the entry with `mechanism:`")?;
+            let field = match key {
+                "hazard" => &mut mechanism.hazard,
+                "model" => &mut mechanism.model,
+                "canary" => &mut mechanism.canary,
+                "test" => &mut mechanism.test,
+                _ => return Err("unknown key; use mechanism, hazard, model, canary or test"),
+            };
+            if !field.is_empty() {
+                return Err("the entry already has this key");
+            }
+            *field = value;
+        }
+    }
+    Ok(())
+}
+
+fn sections(text: &str) -> Vec<Section<'_>> {
+    parse(text).unwrap_or_else(|e| panic!("{e}"))
 }
 
 /// All files of the tree.
@@ -166,81 +196,75 @@ fn constants(models: &[&str]) -> String {
 }
 
 #[test]
-fn every_row_of_the_tables_of_mechanisms_names_what_exists() {
-    let text = read("docs/internals/mechanisms.md");
+fn every_mechanism_is_complete_and_names_what_exists() {
+    let text = read(FILE);
     let (checks, listed) = (read("tla/checks.txt"), read("shardmap/src/canary.rs"));
     let (checks, canaries, tests) = (configurations(&checks), canaries(&listed), tests());
     let mut wrong = Vec::new();
-    for (heading, models) in TABLES {
-        let constants = constants(models);
+    for Section { models, mechanisms } in sections(&text) {
+        let constants = constants(&models);
         let modules = models.iter().map(|m| read(&format!("tla/{m}.tla")));
         let modules: String = modules.collect();
         let is_in_models = |name: &str| {
+            if is_constant(name) {
+                return constants.contains(&format!(" {name} = "));
+            }
             let part = name.split('.').next().unwrap_or(name);
             let mut checks = checks.iter().filter(|c| models.contains(&c.module));
             checks.any(|c| c.name == name) || modules.contains(part)
         };
-        let rows = rows(&text, heading);
-        assert!(rows.len() > 5, "{heading}: {} rows", rows.len());
-        for row in &rows {
-            let [what, _, model, canary, test] = row[..] else {
-                panic!("{} columns instead of {COLUMNS}: {row:?}", row.len());
-            };
-            for name in quoted(model) {
-                let exists = if is_constant(name) {
-                    constants.contains(&format!(" {name} = "))
-                } else {
-                    is_in_models(name)
-                };
-                if !exists {
-                    wrong.push(format!("{what}: no configuration or constant {name}"));
-                }
+        for entry in mechanisms {
+            let mut report = |text: &str| wrong.push(format!("{FILE}:{}: {text}", entry.line));
+            for name in quoted(entry.model).filter(|name| !is_in_models(name)) {
+                report(&format!("no configuration or constant {name}"));
             }
-            let unknown = quoted(canary).filter(|name| !canaries.contains(name));
-            wrong.extend(unknown.map(|name| format!("{what}: no canary {name}")));
-            let unknown = quoted(test).filter(|name| !tests.contains(*name));
-            wrong.extend(unknown.map(|name| format!("{what}: no test {name}")));
-            if quoted(test).next().is_none() && test != "–" && !test.contains("worlds") {
-                wrong.push(format!("{what}: no test named; write – if none is known"));
+            for name in quoted(entry.canary).filter(|name| !canaries.contains(name)) {
+                report(&format!("no canary {name}"));
+            }
+            for name in quoted(entry.test).filter(|name| !tests.contains(*name)) {
+                report(&format!("no test {name}"));
+            }
+            if entry.hazard.is_empty() {
+                report("no hazard; say what goes wrong without the mechanism");
+            }
+            if quoted(entry.test).next().is_none() && !WITHOUT_TEST.contains(&entry.test) {
+                report("no test between backticks; write `test: none` if none is known");
             }
         }
     }
-    assert!(wrong.is_empty(), "docs/internals/mechanisms.md: {wrong:#?}");
+    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[test]
-fn every_mechanism_that_can_be_switched_off_has_a_row() {
-    let text = read("docs/internals/mechanisms.md");
+fn every_mechanism_that_can_be_disabled_is_listed() {
+    let text = read(FILE);
+    let sections = sections(&text);
     let (checks, listed) = (read("tla/checks.txt"), read("shardmap/src/canary.rs"));
-    let tables = TABLES.map(|(heading, models)| (models, rows(&text, heading)));
     let mut missing = Vec::new();
     let (checks, canaries) = (configurations(&checks), canaries(&listed));
     let without: Vec<_> = checks.iter().filter(|c| c.disables_a_mechanism()).collect();
     assert!(without.len() > 20 && canaries.len() > 20);
     for check in without {
-        let mut tables = tables.iter().filter(|(m, _)| m.contains(&check.module));
-        if !tables.any(|(_, rows)| is_named(rows, MODEL, check.name)) {
+        let sections = sections.iter().filter(|s| s.models.contains(&check.module));
+        let mut entries = sections.flat_map(|s| &s.mechanisms);
+        if !entries.any(|entry| quoted(entry.model).any(|name| name == check.name)) {
             missing.push(format!("{} of {}", check.name, check.module));
         }
     }
     for canary in canaries {
-        if !tables
-            .iter()
-            .any(|(_, rows)| is_named(rows, CANARY, canary))
-        {
+        let mut entries = sections.iter().flat_map(|s| &s.mechanisms);
+        if !entries.any(|entry| quoted(entry.canary).any(|name| name == canary)) {
             missing.push(format!("canary {canary}"));
         }
     }
-    assert!(
-        missing.is_empty(),
-        "docs/internals/mechanisms.md has no row for {missing:#?}"
-    );
+    assert!(missing.is_empty(), "{FILE} has no entry for {missing:#?}");
 }
 
 #[test]
 fn canaries_name_constants_that_exist() {
     let canaries = read("shardmap/src/canary.rs").replace("\n    ///", "");
-    let models = TABLES.map(|(_, models)| models).concat();
+    let text = read(FILE);
+    let models: Vec<_> = sections(&text).into_iter().flat_map(|s| s.models).collect();
     let constants = constants(&models);
     let named = canaries.split("Model: `").skip(1);
     let named: Vec<_> = named.filter_map(|rest| rest.split('`').next()).collect();
@@ -252,12 +276,29 @@ fn canaries_name_constants_that_exist() {
 }
 
 #[test]
-fn tables_and_test_names_are_parsed() {
-    let text = "## It\n\ntext\n\n| a | b |\n|---|---|\n| `x` and `y` | z |\n\n| no |\n";
-    let rows = rows(text, "## It");
-    assert_eq!(rows, [["`x` and `y`", "z"]]);
-    assert_eq!(quoted(rows[0][0]).collect::<Vec<_>>(), ["x", "y"]);
-    assert!(is_named(&rows, 0, "y") && !is_named(&rows, 1, "y") && !is_named(&rows, 1, "z"));
+fn malformed_lines_are_reported_with_their_number() {
+    let entry = "section: s\nmechanism: m\ntest: none\n";
+    for (text, expected) in [
+        ("mechanism: m".to_owned(), "1: begin with"),
+        ("section: s\nhazard: h".to_owned(), "2: begin the entry"),
+        (format!("{entry}continued"), "4: write KEY"),
+        (format!("{entry}tests: `t`"), "4: unknown key"),
+        (format!("{entry}test: `t`"), "4: the entry already"),
+        (format!("{entry}canary: `c"), "4: a backtick"),
+    ] {
+        let error = parse(&text).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn entries_and_test_names_are_parsed() {
+    let text = "# a\nsection: s\nmodels: A B\n\nmechanism: m\nmodel: built in: `x`, `y`\n";
+    let sections = sections(text);
+    assert_eq!(sections[0].models, ["A", "B"]);
+    let entry = &sections[0].mechanisms[0];
+    assert_eq!((entry.line, entry.canary), (5, ""));
+    assert_eq!(quoted(entry.model).collect::<Vec<_>>(), ["x", "y"]);
     assert!(is_constant("FMark") && !is_constant("Fair") && !is_constant("no_mark"));
     assert_eq!(
         tests_of("#[test]\n#[ignore]\nfn a() {}\nfn b() {}\n"),

@@ -2,6 +2,8 @@
 //! project has replaced with a standard one.
 //!
 //! `retired-words.txt` lists the words with their replacements, and `allowed-words.txt` lists the exceptions.
+//!
+//! Parts of identifiers count as words, and `tests/mechanisms.txt` is checked too. An unused exception is an error.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +13,7 @@ use crate::finding::Finding;
 
 pub(crate) const RETIRED_FILE: &str = "tests/xtask/retired-words.txt";
 pub(crate) const ALLOWED_FILE: &str = "tests/xtask/allowed-words.txt";
-const CHECKED_EXTENSIONS: &[&str] = &[".rs", ".md", ".sh"];
+const CHECKED_ENDINGS: &[&str] = &[".rs", ".md", ".sh", "/mechanisms.txt"];
 
 /// A retired word or phrase.
 struct Retired<'a> {
@@ -64,7 +66,7 @@ impl<'a> WordCheck<'a> {
 
     /// Reports the retired words in a file's path and text. `text` is `None` for a binary file.
     pub(crate) fn check(&mut self, file: &str, text: Option<&str>) -> Vec<Finding> {
-        let text = text.filter(|_| CHECKED_EXTENSIONS.iter().any(|e| file.ends_with(e)));
+        let text = text.filter(|_| CHECKED_ENDINGS.iter().any(|e| file.ends_with(e)));
         let lines = text.into_iter().flat_map(str::lines);
         let mut findings = Vec::new();
         for (content, line) in std::iter::once(file).chain(lines).zip(0..) {
