@@ -1,4 +1,8 @@
 //! Lists the keys and value types of JSON output, for the compatibility check.
+//!
+//! The files `documents*.txt` have one line for each key: the command, the path of the key, and the type of its value.
+//! A key keeps its path and its type. The type `?` means that the value was `null`: such a key may get a type later,
+//! but must not disappear. The keys below `labels` and `volumes` are data, and are not listed.
 
 use crate::Lines;
 use serde_json::Value;

@@ -6,6 +6,8 @@
 //! There is one exception. A child module with an inherent `impl` block for an ancestor's type continues the
 //! definition of that type, so naming that type is not a dependency. Every other item that the child takes from the
 //! ancestor counts, because such an item can move to a file that both import.
+//!
+//! The check does not see method calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
