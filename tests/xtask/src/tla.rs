@@ -3,6 +3,16 @@
 //! A configuration is a line of `tla/checks.txt`, which overrides some lines of the module's `.cfg` file. It passes if
 //! TLC finds what the line expects: either no error, or a violation of exactly the named invariant. A configuration
 //! that expects a violation fails if TLC finds none.
+//!
+//! The runner checks two configurations at a time if the cores and the memory allow it, and divides the cores among
+//! them. These runs get a fixed number of workers:
+//!
+//! - An expected violation gets one, because several workers could find another violation first.
+//! - A liveness check gets one, because results with several workers have been compared only for invariants.
+//! - Trace validation gets one, because workers do not share the registers that hold the progress of a trace.
+//! - A resumed run keeps its number, because the checkpoint has a file for each worker.
+//!
+//! All models terminate, so the runner passes `-deadlock`. TLC 2.15 has no `CHECK_DEADLOCK` or `POSTCONDITION`.
 
 mod checker;
 mod checkpoint;
