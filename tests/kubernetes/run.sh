@@ -4,7 +4,7 @@
 #   tests/kubernetes/run.sh --list           the names of all scenarios
 # UBS_PROGRAMS: a directory with the programs; otherwise they are built.
 # UBS_CSI_SIDECARS: a directory with the real CSI sidecars; otherwise stand-ins are used.
-# Exit code 77: this machine cannot run the test. See docs/internals/kubernetes-tests.md.
+# Exit code 77: this machine cannot run the test. See tests/kubernetes/README.md.
 set -euo pipefail
 tests=$(dirname "$0")
 python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||

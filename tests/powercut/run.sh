@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Cuts the power of real daemons on emulated disks (docs/internals/power-cut-tests.md). Needs root.
+# Cuts the power of real daemons on emulated disks (tests/powercut/README.md). Needs root.
 #   tests/powercut/run.sh [SCENARIO...]      [default: all]
 # POWERCUT_ROUNDS and POWERCUT_SEED default to 40 and 1. Exit code 77: this machine cannot run the test.
 set -uo pipefail

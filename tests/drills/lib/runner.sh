@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Selects drills, runs them side by side, and reports their outcomes. docs/internals/testing.md lists the variables.
+# Selects drills, runs them side by side, and reports their outcomes. tests/drills/README.md lists the variables.
 . tests/ci/steps.sh
 
 select_drills() { # select_drills DIRECTORY [DRILL...]: sets $drills

@@ -1,1 +1,1 @@
-"""Block devices for the volumes of one node, in place of ublk. See docs/internals/kubernetes-tests.md."""
+"""Block devices for the volumes of one node, in place of ublk. See tests/kubernetes/README.md."""

@@ -1,6 +1,10 @@
 //! Random jobs against a faulty bucket, while the volume is written, grows, moves and is rolled back.
 //!
 //! `UBS_SEEDS=N` runs more seeds, and `UBS_SEED=N` runs one.
+//!
+//! Objects vanish, are truncated or are archived, listings have empty pages, GETs report false 404s, quotas fill, and
+//! jobs die. After every job, the oracle checks that each backup reads back and that nothing else was deleted. Each
+//! mechanism in `backup/src/mechanism.rs` has a canary.
 
 use super::model::{Model, PAGE};
 use super::oracle::{Oracle, Request};

@@ -1,5 +1,8 @@
 //! Randomized tests that run many small simulations, one per seed. A failing seed prints the command that reproduces
 //! it.
+//!
+//! With 300 or more seeds, the test also fails unless it has seen a degrade, a suspect store, a resilver, a dropped
+//! resilver, a reconciliation, a clearing of write-intent bits and a failed device.
 
 use super::world::{Coverage, Plan, World};
 

@@ -2,6 +2,15 @@
 //!
 //! A cut link blocks the Raft messages and probes of one member to another. A member that no other member can connect
 //! to is also unreachable for daemons.
+//!
+//! The members have the default timers, and each has a client that reports and watches as storaged does. A link is cut
+//! either silently or with an immediate error. The test waits for a stable leader that commits a command, delivers it
+//! to every watch, and has a new report from every client. It checks the same again after the links are restored.
+//!
+//! A *pattern* is a set of cut links that leaves some majority connected in both directions. Patterns that differ only
+//! in the numbers of the followers count as one, so three members have 20 and five have 6404. `make verify` tests five
+//! chosen patterns. The deep part `metad-cuts` tests all of three members and about 200 of five. With
+//! `UBS_CUTS_MAX=6404` it tests all of both, which takes about 12 hours.
 
 mod cluster;
 mod patterns;

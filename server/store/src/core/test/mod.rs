@@ -1,5 +1,12 @@
 //! Tests of the store's core, run against a device that loses unflushed writes and checked with a simple reference
 //! model.
+//!
+//! The device is in memory, and completes operations in random order. A process crash keeps all completed writes, and a
+//! power cut keeps any subset of the unflushed blocks. Half of the crash tests' cases also lose one superblock. After
+//! reopening, every block must hold its last flushed value or a later one.
+//!
+//! The tests call `Core::verify` after every step of a small store, and less often for a large one. Every build with
+//! debug assertions, including the simulator, also calls it periodically.
 
 mod bad_sectors;
 mod cell_histories;
