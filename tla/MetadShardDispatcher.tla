@@ -21,7 +21,7 @@
 (*   here                 code                                             *)
 (*   Place, Tell          control/state/src/placement/moves.rs (when),     *)
 (*                        apply/move_replica.rs  Step::move_slice          *)
-(*                        (whether)                                        *)
+(*                        (whether), apply/destination.rs                  *)
 (*   Ended                apply/move_replica.rs  Step::end_moves           *)
 (*   PlaceAgain,          apply/creation.rs                                *)
 (*   StartWithout, Ready                                                   *)
@@ -110,12 +110,6 @@ Ended(S, v, I, L) ==
 -----------------------------------------------------------------------------
 (* The leader *)
 
-\* A clone is moving from the store of n to a draining store on which it is not in sync. Clone and
-\* parent both move to a third store, even if the store of n is no longer draining.
-Deserted(v, n) ==
-  \E c \in ClonesOn(sl, v, sl[n].s) :
-    c \in lv["c"] /\ \E h \in Heirs("c", c) \ isr["c"] : sl[h].s \in want
-
 \* The volume is being copied to a store, as far as the leader can tell.
 HasSlot(v) ==
   /\ FProgress => v \notin Stalled
@@ -123,18 +117,19 @@ HasSlot(v) ==
 
 \* A store is assigned to replace n. An earlier target that is no longer usable is dropped, together
 \* with the clones that followed it. If those have no other replica, it stays until they have moved
-\* on.
+\* on. A member of a family may also get a third store while it is in sync on two, and a clone
+\* follows its parent for any reason.
 Place(v, n, t) ==
   LET heirs == Heirs(v, n)
       last  == {h \in heirs : \A o \in heirs : o <= h}
       with  == UNION {ClonesOn(sl, v, sl[h].s) : h \in last}
-      gone  == IF \A c \in with : c \notin isr["c"] /\ Heirs("c", c) # {} THEN last \cup with ELSE {} IN
+      third == heirs \cap isr[v] # {}
+      gone  == IF ~third /\ \A c \in with : c \notin isr["c"] /\ Heirs("c", c) # {} THEN last \cup with ELSE {} IN
   /\ t \notin want /\ HasSeat(v, n) /\ n \notin lv[v]
-  /\ sl[n].s \in want \/ Deserted(v, n)
+  /\ sl[n].s \in want \/ v = "c" \/ "c" \in Vols /\ heirs # {}
   /\ \A m \in Seats(sl, v) \ lv[v] : sl[m].s # t
-  /\ heirs \cap isr[v] = {}
   /\ ~b.new /\ Cardinality({o \in Vols \ {v} : HasSlot(o)}) < Slots
-  /\ \A h \in last : sl[h].s \in want
+  /\ "c" \in Vols \/ ~third /\ \A h \in last : sl[h].s \in want
   /\ v = "c" /\ FFamily => \E m \in isr["v"] \ lv["v"] : sl[m].s = t /\ sl[m].p = sl[n].p
   /\ Len(sl) < MaxSlices
   /\ sl' = Append(Drop(sl, gone), [v |-> v, s |-> t, p |-> sl[n].p, st |-> "seat"])
@@ -146,7 +141,7 @@ Place(v, n, t) ==
 Tell(v, n) ==
   LET heirs == IF FNeeded THEN Heirs(v, n) \cap isr[v] ELSE Heirs(v, n) IN
   /\ HasSeat(v, n) /\ n \notin lv[v] /\ heirs # {}
-  /\ sl[n].s \in want \/ \E h \in heirs : sl[h].s \notin want
+  /\ sl[n].s \in want \/ "c" \in Vols \/ \E h \in heirs : sl[h].s \notin want
   /\ FFamily => ClonesOn(sl, v, sl[n].s) = {}
   /\ Ended(sl, v, isr[v], lv[v] \cup {n})
   /\ UNCHANGED <<want, md, rq, b, hold>>
@@ -290,7 +285,7 @@ GoesOn ==
        \/ \E n \in Seats(sl, v) :
             \/ n \notin hold[v] /\ (Fill(v, n) \/ Ask(v, hold[v] \cup {n}))
             \/ Tell(v, n)
-            \/ Len(sl) < MaxSlices /\ want # {} /\ \E t \in Stores : Place(v, n, t)
+            \/ Len(sl) < MaxSlices /\ (want # {} \/ "c" \in Vols) /\ \E t \in Stores : Place(v, n, t)
        \/ rq[v] = {} /\ \E n \in hold[v] : Ask(v, hold[v] \ {n})
        \/ rq[v] # {} /\ (Commit(v) \/ GiveUp(v))
   \/ \E n \in DOMAIN sl : Make(n) \/ Gone(n)
@@ -318,5 +313,5 @@ Created == <>(~b.new)
 
 \* Reachability checks: TLC must find these violated.
 NeverMoved    == \E v \in Vols : \A n \in isr[v] : n <= R * Cardinality(Vols)
-NeverDeserted == \A n \in Seats(sl, "v") : sl[n].s \in want \/ \A t \in Stores : ~ENABLED Place("v", n, t)
+NeverThird    == \A v \in Vols : Cardinality(isr[v]) < R + 2
 =============================================================================

@@ -150,6 +150,7 @@ struct VolumeMap {
   layers @3 :List(UInt8);    # the replica set of each slot; 0 for slots past the end
   wanted @4 :UInt8;          # the requested number of replicas; 0: as in the shape
   widened @5 :UInt8;         # the requested stride, as a multiple of the shape's; 0: unchanged
+  stridesApart @6 :Bool;     # replicas of different strides are in different failure domains too; level 15
 }
 
 struct Domain {
@@ -165,6 +166,7 @@ struct Reservation {         # the space that is kept for each replica of a volu
     none @0 :Void;
     bytes @1 :UInt64;
     full @2 :Void;           # the size of the volume
+    guaranteed @3 :Void;     # the size of the volume, besides the space of its snapshots; level 15
   }
 }
 
@@ -185,6 +187,7 @@ struct SliceAddress {
   layer @8 :UInt8;
   replicas @9 :UInt8;        # the volume's requested number of replicas; 0: as in its shape
   minInSync @10 :UInt8;      # the volume's current setting; 0: as in the grant
+  stridesApart @11 :Bool;    # as in the volume's current map; level 15
 }
 
 struct VolumeGenerations {
@@ -283,7 +286,23 @@ struct VolumeChange {
     guessesOverwritten :group { epoch @107 :UInt64; remaining @108 :Faults.HeadGuesses; }  # level 15
     attachForRecovery @109 :UInt32;    # level 15; the host
     acceptStale @110 :StaleAcceptance;  # level 15
+    autoStride @112 :Void;             # level 15
+    setDestination @113 :Destination;  # level 15; sent by the leader
+    widen @114 :Widening;              # level 15; sent by the leader
   }
+}
+
+struct Destination {         # the store that should hold a shard group of a volume and of its clones; level 15
+  layer @0 :UInt8;
+  position @1 :UInt16;
+  store @2 :UInt32;
+}
+
+struct Widening {            # level 15
+  stride @0 :UInt16;
+  stridesApart @1 :Bool;
+  destinations @2 :List(Destination);
+  goal @3 :List(Destination);
 }
 
 # Level 15. `members` and `older` are replicas, and `lostSnapshots` are generations.
@@ -585,6 +604,7 @@ struct DesiredSlice {
   guessesClearedIndex @22 :UInt64; # when the volume's guesses were last cleared, counted like a desired index; 0: never
   held @23 :Bool;            # metad awaits `decideHeldSlice`, even if the slice is missing
   durableChecksums @24 :Bool;
+  reservationExcludesSnapshots @25 :Bool;
 }
 
 struct DesiredAttachment {
@@ -635,6 +655,7 @@ struct DesiredMaintenance {
   rollbackBefore @5 :UInt32;
   unverified @6 :Bool;       # `generations` come from a metadata backup
   epoch @7 :UInt64; ticket @8 :List(UInt8);  # while the server holds the volume and security is on
+  fewestInSync @9 :UInt8;    # the lowest number of in-sync replicas of a shard
 }
 
 # ---- questions and answers ---------------------------------------------------------------------

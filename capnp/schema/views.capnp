@@ -233,6 +233,7 @@ struct VolumeView @0xa8eff2e62e038c3d {
   isPaired @58 :Bool;
   pair @59 :PairView;
   durableChecksums @60 :DurableChecksums;
+  autoStride @61 :Bool;      # metad widens the stride when the data needs it
 }
 
 struct PairView {            # the two hosts of a live migration, by name

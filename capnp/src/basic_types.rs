@@ -292,6 +292,7 @@ foreign! {
         desired_replicas: _,
         #[wire(name = widened)]
         desired_stride_factor: _,
+        strides_apart: _,
     }
 
     #[wire(check = VolumeGenerations::is_valid)]
@@ -315,6 +316,7 @@ foreign! {
         replica_set: _,
         replicas: _,
         min_in_sync: _,
+        strides_apart: _,
     }
 
     struct ResumePoint {

@@ -41,6 +41,9 @@ pub struct SliceAddress {
     /// IO of the volume is held while it has fewer in-sync replicas than this. Zero means the value in the grant.
     #[serde(with = "Since::<12>")]
     pub min_in_sync: u8,
+    /// See [`VolumeMap::strides_apart`].
+    #[serde(with = "Since::<15>")]
+    pub strides_apart: bool,
 }
 
 /// Everything that is needed to serve a volume without contacting metad. metad sends it with an attachment, either to a

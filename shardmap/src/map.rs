@@ -151,6 +151,10 @@ pub struct VolumeMap {
     #[serde(with = "Since::<12>")]
     #[serde(rename = "widened")]
     pub desired_stride_factor: u8,
+    /// Replicas of different strides are in different failure domains too, so they count together. The old replicas can
+    /// then leave one at a time while the stride changes (rule V25).
+    #[serde(with = "Since::<15>")]
+    pub strides_apart: bool,
 }
 
 impl VolumeMap {
@@ -244,17 +248,26 @@ impl VolumeMap {
         shards.any(|shard| self.holds(one, shard) && self.holds(other, shard))
     }
 
+    /// Returns a number that is equal for the sets of full replicas that are kept in different failure domains, and
+    /// therefore count together. Replicas of another stride are replacements, which may share a domain with the
+    /// replicas that they replace.
+    pub const fn counting_class(&self, replica_set: ReplicaSet) -> u8 {
+        match self.strides_apart {
+            true => 0,
+            false => replica_set.stride_factor(),
+        }
+    }
+
     /// Returns whether the stores of two shard groups must be in different failure domains. They must be if the groups
-    /// share a shard and have the same stride. Replicas with a different stride are replacements, so they may share a
-    /// domain with the replicas that they replace. An S3 replica stays apart from full replicas of every stride.
+    /// share a shard and [count together](Self::counting_class). An S3 replica stays apart from all full replicas.
     pub fn need_distinct_domains(&self, one: ShardGroup, other: ShardGroup) -> bool {
         let (a, b) = (one.replica_set, other.replica_set);
-        (a.stride_factor() == b.stride_factor() || a.is_s3() || b.is_s3())
+        (self.counting_class(a) == self.counting_class(b) || a.is_s3() || b.is_s3())
             && self.overlap(one, other)
     }
 
     /// Counts the full replicas of a shard that are guaranteed to be in different failure domains, among the shard
-    /// groups that `counts` accepts. This is the largest number of them that have the same stride.
+    /// groups that `counts` accepts. This is the largest number of them that count together.
     pub fn replicas_in_distinct_domains(
         &self,
         shard: ShardIndex,
@@ -266,7 +279,7 @@ impl VolumeMap {
             .filter(|group| !group.replica_set.is_s3());
         for group in full.filter(|group| counts(*group)) {
             *by_stride
-                .entry(group.replica_set.stride_factor())
+                .entry(self.counting_class(group.replica_set))
                 .or_default() += 1;
         }
         by_stride.into_values().max().unwrap_or_default()
@@ -443,6 +456,7 @@ mod test {
             replica_sets: Vec::new(),
             desired_replicas: 0,
             desired_stride_factor: 0,
+            strides_apart: false,
         };
         let of = |map: &VolumeMap, shard| map.stores_of(ShardIndex(shard)).collect::<Vec<_>>();
         assert_eq!(of(&map, 0), [1, 2, 4].map(ReplicaId));
@@ -470,6 +484,7 @@ mod test {
             replica_sets: Vec::new(),
             desired_replicas: 3,
             desired_stride_factor: 0,
+            strides_apart: false,
         };
         let alias = |store| StoreId(store).replica_ids().nth(1).unwrap();
         let lacks = [(3, alias(3)), (4, alias(1)), (5, alias(2))];

@@ -288,7 +288,7 @@ fn volume_record(view: &VolumeView) -> Volume {
         sector_size: view.sector_size,
         options: VolumeOptions {
             domain: Some(view.domain.clone()),
-            stride: Some(shape.stride),
+            stride: (!view.auto_stride).then_some(shape.stride),
             min_in_sync: Some(view.min_in_sync),
             layout: Some(shape.layout),
             labels: view.labels.clone(),

@@ -80,7 +80,7 @@ pub async fn plan(
     let create = Command::CreateVolume(volume.clone());
     client.check_level(&create).await?;
     let placement = plan_placement(client, &volume, overrides, observer).await?;
-    volume.stride = Some(placement.shape.stride);
+    let requested_stride = volume.stride.replace(placement.shape.stride);
     if stored.options.domain.is_none() && overrides.domain.is_none() {
         observer.warning(&format!(
             "this backup does not record the failure domain, the minimum of in-sync replicas or the labels of its \
@@ -94,6 +94,9 @@ pub async fn plan(
         footprint: None,
     };
     check_space(client, reader, &mut plan, mode).await?;
+    if requested_stride.is_none_or(|stride| stride == 0) {
+        plan.volume.stride = None; // metad repeats its choice, and the stride stays automatic
+    }
     Ok(plan)
 }
 

@@ -690,6 +690,8 @@ pub struct VolumeView {
     pub flatten: Option<FlattenView>,
     /// Whether the volume keeps a replica that is much slower than the others, such as a distant one.
     pub keep_slow_replicas: bool,
+    /// Whether metad widens the stride when the data needs that.
+    pub auto_stride: bool,
     /// The unfinished operation that was found on the stores after metad was restored or rebuilt.
     pub unfinished: Unfinished,
     /// The stores that its host reports as slow, whether they are still in sync or not.

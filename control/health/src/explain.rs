@@ -9,8 +9,8 @@ use crate::guards::discard::{depends_on, must_wait_for};
 use crate::guards::{stale, stop};
 use crate::listings::ClusterContext;
 use crate::operations::{
-    flatten_progress, guessed_blocks, is_import_host, is_restore_host, pending_reservation,
-    stalled_flatten, unfinished_operation,
+    chosen_stride, flatten_progress, guessed_blocks, is_import_host, is_restore_host,
+    pending_reservation, stalled_flatten, unfinished_operation, used_up_reservation,
 };
 use crate::problem::Problem;
 use crate::recovery::{how_to_delete, verification_problems};
@@ -65,6 +65,7 @@ pub fn lines(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<String> {
     }
     lines.extend(s3_replica::summary(v));
     lines.extend(pending_reservation(v));
+    lines.extend(used_up_reservation(v).map(|m| format!("{}; {}", m.description, m.remedy)));
     lines.extend(pools::summary(v));
     lines.extend(io_limits::summary(v));
     lines.extend(vm::summary(v));
@@ -89,6 +90,7 @@ pub fn lines(v: &VolumeView, cluster: ClusterContext<'_>) -> Vec<String> {
     }
     let problems = problems(v, cluster).into_iter().chain(guessed_blocks(v));
     lines.extend(problems.map(|m| format!("{}; {}", m.description, m.remedy)));
+    lines.extend(chosen_stride(v));
     lines.extend(how_to_unblock_rollback(v, cluster));
     lines.extend(gateway_limit_of_rollback(v, cluster));
     if let Some(note) = v.report.as_ref().map(|r| &r.note).filter(|n| !n.is_empty()) {

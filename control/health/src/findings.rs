@@ -29,6 +29,7 @@ pub fn of_cluster(replies: &[MemberReply], listings: &Listings) -> Vec<Finding> 
     found.extend(cluster::check_listings(listings));
     found.extend(clocks::finding(replies, listings));
     found.extend(pools::findings(listings));
+    found.extend(space::of_volumes(&listings.volumes));
     found.extend(migrations::finding(
         &listings.volumes,
         listings.schedules.leader_unix_ms,

@@ -74,6 +74,7 @@ pub fn volume(in_sync: [bool; 3]) -> VolumeView {
             replica_sets: Vec::new(),
             desired_replicas: 0,
             desired_stride_factor: 0,
+            strides_apart: false,
         },
         set: 1,
         min_in_sync: 1,

@@ -13,6 +13,7 @@
 
 pub mod admission;
 pub mod assessment;
+pub mod capacity;
 mod colocated_replicas;
 pub mod copies;
 pub mod explain;

@@ -1,8 +1,10 @@
 //! Describes what a flatten, a reservation, a crash recovery or an interrupted operation has left open in a volume.
 
+use crate::free_space::blocks_writes;
 use crate::problem::Problem;
 use crate::text::{size, time};
 use control_api::{FlattenView, VolumeView};
+use control_state::Reservation;
 use control_state::unfinished_remedy;
 use shardmap::unfinished::Unfinished;
 use uuid::Uuid;
@@ -66,6 +68,29 @@ pub fn unfinished_operation(volume: &VolumeView) -> Option<Problem> {
     };
     let description = format!("its {operation} is unfinished, so it cannot be attached");
     Some(Problem::new(description, remedy))
+}
+
+/// Describes a `full` reservation that no longer covers an overwrite of the volume, because its snapshots count too.
+pub fn used_up_reservation(v: &VolumeView) -> Option<Problem> {
+    (v.reservation == Reservation::Full && v.snapshots > 0 && !v.is_deleted()).then(|| {
+        Problem::new(
+            "its snapshots count towards its `full` reservation, which therefore no longer covers an overwrite",
+            format!("run `ubsctl volume set {} --reserve guaranteed`, or reserve more than its size", v.name),
+        )
+    })
+}
+
+/// Advises an automatic stride for a volume whose writes wait for space.
+pub fn chosen_stride(v: &VolumeView) -> Option<String> {
+    let is_full = v.slices.iter().any(|s| blocks_writes(v, s));
+    (is_full && !v.auto_stride && !v.open_access && v.s3_replica.is_none()).then(|| {
+        let name = v.clone_of.split_once('@').map_or(v.name.as_str(), |(parent, _)| parent);
+        format!(
+            "its stride of {} is fixed; after `ubsctl volume set {name} --stride auto`, metad spreads it over more stores \
+             if the pool has any",
+            v.map.stride()
+        )
+    })
 }
 
 /// Names the stores that do not hold their share of the reservation yet, if there are any.

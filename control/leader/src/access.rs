@@ -392,6 +392,9 @@ impl<'a> Rules<'a> {
             | VolumeChange::AcceptReverted(_)
             | VolumeChange::EndRevert
             | VolumeChange::KeepHeld
+            | VolumeChange::AutoStride
+            | VolumeChange::SetDestination(_)
+            | VolumeChange::Widen(_)
             | VolumeChange::AttachForRecovery(_)
             | VolumeChange::AcceptStale(_)
             | VolumeChange::KeepSlowReplicas(_)

@@ -60,6 +60,9 @@ impl Leader {
             self.schedule.count_trash_soon(now);
         }
         self.expiry_guard.admit(state, now, command)?;
+        let health = &self.health;
+        self.recent_snapshots
+            .admit(LeaderView { state, health, now }, command)?;
         let view = self.view(state, now);
         view.check(command)?;
         if let Command::Recovery(change) = command {

@@ -32,6 +32,7 @@ mod expiry_witnesses;
 mod fixtures;
 mod flatten_progress;
 mod full_stores;
+mod guaranteed_snapshots;
 mod health_reports;
 mod held_slices;
 mod host_capacity;
@@ -79,6 +80,7 @@ use events::Event;
 use expiry_guard::ExpiryGuard;
 use expiry_witnesses::ExpiryWitnesses;
 use full_stores::FullStores;
+use guaranteed_snapshots::RecentSnapshots;
 use health_reports::HealthReports;
 use members::Members;
 use periodic_duties::DutySchedule;
@@ -137,6 +139,7 @@ pub struct Leader {
     expiry_witnesses: ExpiryWitnesses,
     crash_checks: CrashChecks,
     full_stores: FullStores,
+    recent_snapshots: RecentSnapshots,
     /// The driver takes these after every call, so they do not accumulate.
     events: Vec<Event>,
 }
@@ -163,6 +166,7 @@ impl Leader {
             expiry_witnesses: ExpiryWitnesses::default(),
             crash_checks: CrashChecks::default(),
             full_stores: FullStores::default(),
+            recent_snapshots: RecentSnapshots::default(),
             members,
             expiry_guard: ExpiryGuard::default(),
             retention_timers: RetentionTimers::new(now),

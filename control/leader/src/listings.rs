@@ -310,6 +310,7 @@ impl LeaderView<'_> {
             clone_depth: u8::try_from(self.state.clone_depth(volume)).unwrap_or(u8::MAX),
             flatten: self.flatten_progress(volume),
             keep_slow_replicas: volume.keep_slow_replicas,
+            auto_stride: volume.stride_mode.is_auto(),
             unfinished: volume.unfinished,
             slow_stores: self.slow_stores_of(id, volume),
             guesses: GuessesView::summary(&volume.guesses),

@@ -2,16 +2,19 @@
 
 use crate::LeaderView;
 use crate::health_reports::HealthReports;
-use control_api::{Liveness, MoveStage, MoveView, Reporter, ResilverReport, StoreReport};
+use control_api::{
+    HeldSlice, Liveness, MoveStage, MoveView, Reporter, ResilverReport, StoreReport,
+};
 use control_health::guards::discard::removal_objection;
 use control_state::limits::HELD_SLICES_MAX;
 use control_state::placement::moves::{
-    Move, MoveStatus, PlanInput, Usage, is_moving, joining_replicas_on, moves,
+    Move, MoveStatus, PEAK_MARGIN_PERCENT, PlanInput, Usage, is_moving, joining_replicas_on, moves,
+    next_widening,
 };
 use control_state::placement::replication;
 use control_state::{
     Command, HostId, NewSpaceLimits, Phase, Pool, Refusal, Replication, State, Subject, Volume,
-    preview_pool_change,
+    VolumeChange, preview_pool_change, preview_widening,
 };
 use shardmap::level::Level;
 use shardmap::map::FREE_SLOT;
@@ -19,7 +22,7 @@ use shardmap::units::{Moment, ReplicaId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of moves that one round starts or finishes.
-const CHANGES_PER_ROUND: usize = 64;
+const CHANGES_PER_ROUND: usize = 256;
 /// A move whose target has been offline for this long restarts on another store. A reboot or a hung disk takes less
 /// time, and waiting preserves what was copied.
 const TARGET_TIMEOUT_NS: u64 = 15 * 60 * 1_000_000_000;
@@ -30,7 +33,15 @@ pub(crate) fn track_moves(health: &mut HealthReports, state: &State, now: Moment
     let too_large = joining_replicas_on(state, &LeaderView { state, health, now }.full_stores());
     health.record_too_small(now, too_large);
     let moving = state.volumes.iter().filter(|(_, v)| is_moving(v));
-    health.record_moving(now, moving.map(|(id, _)| *id).collect());
+    let view = LeaderView { state, health, now };
+    let old_slices = state
+        .slices
+        .values()
+        .filter(|it| it.dropped && view.is_available(it.store));
+    let moving = moving
+        .map(|(id, _)| *id)
+        .chain(old_slices.map(|it| it.volume));
+    health.record_moving(now, moving.collect());
     let running: Vec<ResilverReport> = health.running_resilvers().copied().collect();
     health.move_progress.observe(state, now, &running);
 }
@@ -48,9 +59,15 @@ fn end_rebalance() -> Vec<Command> {
 }
 
 impl LeaderView<'_> {
-    /// Starts and finishes the moves that are ready for it, or ends a rebalance that has nothing left to do.
+    /// Starts and finishes the moves that are ready for it, widens a stride if no move advances, or ends a rebalance that
+    /// has nothing left to do.
     pub(crate) fn advance_moves(&self) -> Vec<Command> {
-        let all = moves(self.state, &self.plan_input());
+        let input = self.plan_input();
+        let all = moves(self.state, &input);
+        if let Some((volume, widening)) = next_widening(self.state, &input, &all) {
+            let change = VolumeChange::Widen(widening);
+            return vec![Command::ChangeVolume { volume, change }];
+        }
         if all.is_empty() && self.is_rebalance_done() {
             return end_rebalance();
         }
@@ -86,7 +103,7 @@ impl LeaderView<'_> {
     /// Returns whether a rebalance is in progress and need not wait for any store that could still give or take a
     /// replica.
     fn is_rebalance_done(&self) -> bool {
-        if !self.state.space_limits().even_out {
+        if !self.state.space_limits().even_out || self.health.has_just_moved(self.now) {
             return false;
         }
         let replaced = self.stores_to_replace();
@@ -121,6 +138,21 @@ impl LeaderView<'_> {
             ..seen
         };
         let all = moves(self.state, &seen);
+        if seen.replication.is_none()
+            && let Some((volume, widening)) = next_widening(self.state, &seen, &all)
+        {
+            let state = preview_widening(self.state, volume, widening)?;
+            let view = LeaderView {
+                state: &state,
+                health: self.health,
+                now: self.now,
+            };
+            return Ok(view.views_of(moves(&state, &seen), &seen));
+        }
+        Ok(self.views_of(all, &seen))
+    }
+
+    fn views_of(&self, all: Vec<Move>, seen: &PlanInput) -> Vec<MoveView> {
         let views = self.with_objections(all).map(|(m, objection)| {
             let view = self.move_view(&m, &seen.full);
             match objection {
@@ -132,7 +164,7 @@ impl LeaderView<'_> {
                 None => view,
             }
         });
-        Ok(views.collect())
+        views.collect()
     }
 
     /// Like [`Self::moves`]. With `pool`, it plans as if the volume of `copies` had first been assigned to that pool.
@@ -155,7 +187,8 @@ impl LeaderView<'_> {
         view.moves(empty, even, copies)
     }
 
-    pub(crate) fn plan_input(&self) -> PlanInput {
+    /// Returns what the planner needs to know about the stores and the hosts.
+    pub fn plan_input(&self) -> PlanInput {
         let reports = self.health.stores();
         let held = |r: &StoreReport| {
             let slices = r.held.iter().take(HELD_SLICES_MAX);
@@ -164,10 +197,24 @@ impl LeaderView<'_> {
             held
         };
         let (limits, taken) = (self.state.space_limits(), self.taken_bytes());
-        let high_water = u64::from(limits.high_water_percent);
+        let is_unknown = |slice: &&HeldSlice| !self.state.slices.contains_key(&slice.nsid);
         let fill = |r: &StoreReport| Usage {
             used: r.used_bytes,
-            free: (r.size_bytes / 100 * high_water).saturating_sub(taken[&r.store]),
+            free: self
+                .state
+                .high_water_bytes(r.size_bytes)
+                .saturating_sub(taken[&r.store]),
+            free_at_peak: (r.size_bytes / 100 * (100 - PEAK_MARGIN_PERCENT))
+                .saturating_sub(taken[&r.store]),
+            leftovers: match r.unknown_slices {
+                0 => 0, // a slice without a record has just been deleted
+                _ => r
+                    .held
+                    .iter()
+                    .filter(is_unknown)
+                    .map(|slice| slice.bytes)
+                    .sum(),
+            },
             held: held(r),
         };
         let stores = self.state.stores.keys();
@@ -509,6 +556,32 @@ mod test {
         }));
         assert_eq!(relief(&it, StoreHealth::Online), []);
         assert_eq!(relief(&filling(Level(13)), StoreHealth::Online), []);
+    }
+
+    #[test]
+    fn a_rebalance_waits_until_the_stores_have_reported_the_space_that_it_freed() {
+        let mut it = TestCluster::with_servers(3);
+        it.run(Command::SetSpaceLimits(NewSpaceLimits {
+            even_out: Some(true),
+            ..NewSpaceLimits::default()
+        }));
+        let mut health = HealthReports::new(10_000, 30_000);
+        (1..=3).for_each(|id| {
+            _ = health.on_report(
+                Moment(0),
+                1,
+                server_report(
+                    id,
+                    vec![StoreReport {
+                        store: StoreId(id),
+                        ..StoreReport::default()
+                    }],
+                ),
+            )
+        });
+        health.record_moving(Moment(0), vec![VOL]);
+        let is_done = |ms| crate::fixtures::view(&it.state, &health, ms).is_rebalance_done();
+        assert_eq!([is_done(6_000), is_done(7_000)], [false, true]);
     }
 
     #[test]

@@ -17,7 +17,7 @@ const ADOPTION_DELAY_MS: u64 = 200;
 /// A deletion is usually committed within this time. If it is not, the next round counts its volume.
 const TRASH_DELAY_MS: u64 = 200;
 /// If planning the moves takes longer than this, it is not repeated before the next full round.
-const QUICK_PLAN_NS: u64 = 20_000_000;
+const QUICK_PLAN_NS: u64 = 200_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Duty {

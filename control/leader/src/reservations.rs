@@ -101,11 +101,23 @@ impl LeaderView<'_> {
         let shares = volume
             .shares_of(reservation, size_blocks)
             .zip(volume.shares());
+        let renews = reservation == Reservation::Guaranteed
+            && volume.reservation != reservation
+            && volume.has_snapshots();
         let added = shares.map(|(new, old)| {
             let bytes = self
                 .unreported_bytes(new)
                 .saturating_sub(self.unreported_bytes(old));
-            (new.store, bytes)
+            // Its snapshots may have all that it has allocated, and stop counting towards the reservation.
+            let held = self
+                .report_of(new.store)
+                .map_or(0, |r| bytes_of(&r.held, new.nsid));
+            let renewed = if renews {
+                held.max(old.bytes).min(new.bytes)
+            } else {
+                0
+            };
+            (new.store, new.bytes.min(bytes + renewed))
         });
         self.state
             .check_reservable(&volume.name, &by_store(added), &self.taken_bytes())

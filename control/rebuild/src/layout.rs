@@ -77,6 +77,7 @@ fn empty_map(shape: Shape) -> VolumeMap {
         replica_sets: Vec::new(),
         desired_replicas: 0,
         desired_stride_factor: 0,
+        strides_apart: false,
     }
 }
 

@@ -17,6 +17,7 @@ use super::security::SecurityMode;
 use super::wire;
 use crate::guesses::{Guesses, HeadGuesses};
 use crate::query::{joining_replicas, successor};
+use crate::reservation::Reservation;
 use serde::{Deserialize, Serialize};
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::VolumeGenerations;
@@ -95,6 +96,8 @@ pub struct DesiredSlice {
     pub access: SliceAccess,
     /// The slice's share of the volume's reservation, in bytes.
     pub reserved_bytes: u64,
+    /// The space of its snapshots does not count towards `reserved_bytes`.
+    pub reservation_excludes_snapshots: bool,
     /// The store must make a block's new checksum durable before it overwrites the block (rule J5).
     pub durable_checksums: bool,
     /// The slice must not be created if it is missing, because the volume may have left the store (rule T18).
@@ -299,6 +302,7 @@ fn removal(
             .map(|record| state.slice_access(volume, record))
             .unwrap_or_default(),
         reserved_bytes: 0,
+        reservation_excludes_snapshots: false,
         awaits_inventory: false,
         awaited_stamp: MembershipSeq(0),
         durable_checksums: false,
@@ -378,6 +382,7 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
         guesses_cleared_index: volume.guesses.cleared_index,
         held: !slice.dropped && volume.is_held(slice.store),
         durable_checksums: volume.durable_checksums.is_enabled(volume.map.replicas()),
+        reservation_excludes_snapshots: volume.reservation == Reservation::Guaranteed,
         reserved_bytes: match slice.dropped {
             true => 0,
             false => volume.share_at(volume.reservation, volume.target_blocks(), slice.position),
@@ -439,6 +444,8 @@ pub struct DesiredOfflineResilver {
     pub epoch: Option<Epoch>,
     /// The ticket for `epoch`, or empty. The leader adds it for a server that has proved its identity.
     pub ticket: Vec<u8>,
+    /// The lowest number of in-sync replicas of a shard. The volume with the fewest goes first.
+    pub fewest_in_sync: u8,
 }
 
 /// Returns the host NQNs that a storaged admits: the hosts in order of ID, then the storageds, then the snapshot
@@ -470,6 +477,7 @@ pub fn offline_resilvers_of_server(state: &State, server: ServerId) -> Vec<Desir
             unverified: !volume.verified,
             rollback: volume.rollback,
             epoch: offline_resilver.epoch.filter(|_| is_secured),
+            fewest_in_sync: volume.fewest_in_sync(|_| true),
             ticket: Vec::new(),
         })
     });
@@ -501,7 +509,8 @@ pub fn attachments_of_host(state: &State, host: HostId) -> Vec<DesiredAttachment
                 generations: volume.generations_for_holder(),
                 unverified: !volume.verified,
                 ticket: Vec::new(),
-                keep_slow_replicas: volume.keep_slow_replicas,
+                // The replicas in a slower pool must not be measured against those that they replace.
+                keep_slow_replicas: volume.keep_slow_replicas || volume.changing_pool,
                 iops_max: volume.iops_max,
                 bytes_per_s_max: volume.bytes_per_s_max,
                 vm: volume.vm.then(|| VmAttachment::of(volume, host)),
@@ -553,6 +562,7 @@ pub fn slice_addresses(state: &State, volume: &Volume) -> Vec<SliceAddress> {
                 joining: joining.contains(&slice.store),
                 replica_set: volume.map.group_of_slot(slice.position).replica_set,
                 replicas: volume.map.desired_replicas,
+                strides_apart: volume.map.strides_apart,
                 min_in_sync: match state.level() < Level(12) {
                     true => 0,
                     false => volume.min_in_sync,

@@ -2,6 +2,7 @@
 //!
 //! This module is always compiled: a cargo feature would make `cargo test` build every dependent crate a second time.
 
+pub mod move_targets;
 pub mod requests;
 pub mod s3_replica;
 

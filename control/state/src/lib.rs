@@ -34,6 +34,7 @@ mod schedule;
 mod security;
 mod sequence;
 mod slice_reports;
+mod stride;
 pub mod table;
 mod wire;
 mod wording;
@@ -41,8 +42,8 @@ mod wording;
 pub use adoption::{AdoptedBackups, AdoptedSlice, Adoption, LeftoverSlice, RecoveryChange};
 pub use apply::{
     Woken, apply, apply_and_wake, apply_restore, check_adoption, check_io_limits, check_labels_of,
-    check_name, check_slice_replacement, list_names, preview_pool_change, recreation_obstacle,
-    unfinished_remedy,
+    check_name, check_slice_replacement, list_names, preview_pool_change, preview_widening,
+    recreation_obstacle, unfinished_remedy,
 };
 pub use command::{
     AttachGrant, Change, ClientId, Command, Envelope, EventRecord, NewHost, NewServer,
@@ -62,7 +63,7 @@ pub use held::{FoundMembers, HOLDS_SINCE, HeldImage, HeldReport, HoldState, Slic
 pub use indexes::{SliceKey, VolumeKey};
 pub use model::{
     AdminState, Approval, Attachment, Backups, CLIENTD_NQN_PREFIX, Cluster, Content,
-    DISCOVERED_SNAPSHOT_PREFIX, DesiredMember, Domain, Host, HostId, InstantRestore,
+    DISCOVERED_SNAPSHOT_PREFIX, DesiredMember, Destination, Domain, Host, HostId, InstantRestore,
     InventoryCheck, OfflineResilver, Origin, Pair, PairHost, Phase, READER_HOST_NQN_PREFIX,
     Rollback, STORAGED_HOST_NQN_PREFIX, Server, SetId, Slice, Snapshot, SpaceLimits, State, Store,
     StrideSet, Trash, Volume, reader_host_nqn, storaged_host_nqn,
@@ -81,6 +82,7 @@ pub use security::{
 };
 pub use sequence::Sequence;
 pub use slice_reports::{CorruptSlice, SliceCounters};
+pub use stride::{StrideMode, Widening, WideningEffect};
 
 // `test/commands.rs` is shared with the tests of the other control crates, so it uses this name.
 #[cfg(test)]

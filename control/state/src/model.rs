@@ -13,8 +13,8 @@ pub use ids::{HostId, SetId};
 pub use pair::{Pair, PairHost};
 pub use recovery::{Approval, InventoryCheck, Recovery};
 pub use volume::{
-    Attachment, Backups, Content, DISCOVERED_SNAPSHOT_PREFIX, GroupPart, GroupStep, InstantRestore,
-    OfflineResilver, Origin, Phase, Snapshot, Trash, Volume,
+    Attachment, Backups, Content, DISCOVERED_SNAPSHOT_PREFIX, Destination, GroupPart, GroupStep,
+    InstantRestore, OfflineResilver, Origin, Phase, Snapshot, Trash, Volume,
 };
 
 use super::indexes::{SliceKey, VolumeKey};
@@ -545,6 +545,11 @@ impl State {
     /// Returns the cluster's space limits.
     pub fn space_limits(&self) -> SpaceLimits {
         self.cluster.as_ref().map(|c| c.space).unwrap_or_default()
+    }
+
+    /// Returns the usage in bytes at which a store of this size reaches the high-water mark.
+    pub fn high_water_bytes(&self, size_bytes: u64) -> u64 {
+        size_bytes / 100 * u64::from(self.space_limits().high_water_percent)
     }
 
     /// Returns how many bytes may be provisioned on a store of this size.

@@ -6,6 +6,7 @@ use crate::guesses::Guesses;
 use crate::model::{Content, InventoryCheck, Phase, SetId, Volume};
 use crate::pool::Pool;
 use crate::reservation::Reservation;
+use crate::stride::StrideMode;
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::map::VolumeMap;
@@ -79,6 +80,8 @@ impl Volume {
             holds: BTreeMap::new(),
             equal: None,
             pair: None,
+            stride_mode: StrideMode::Chosen,
+            destinations: Vec::new(),
         }
     }
 }

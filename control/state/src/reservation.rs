@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 use shardmap::units::EXTENT_BYTES;
 use ubs_capnp::Wire;
 
-/// The space that is kept for each full replica of a volume. The volume's snapshots count towards it.
+/// The space that is kept for each full replica of a volume. The volume's snapshots count towards it, unless it is
+/// [`Self::Guaranteed`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub enum Reservation {
     #[default]
@@ -13,6 +14,8 @@ pub enum Reservation {
     Bytes(u64),
     /// The size of the volume, also after it has grown.
     Full,
+    /// Like [`Self::Full`], besides the space of the volume's snapshots. Available from level 15.
+    Guaranteed,
 }
 
 impl Reservation {
@@ -21,7 +24,7 @@ impl Reservation {
         match self {
             Self::None => 0,
             Self::Bytes(bytes) => bytes,
-            Self::Full => size_bytes,
+            Self::Full | Self::Guaranteed => size_bytes,
         }
     }
 

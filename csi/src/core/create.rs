@@ -129,7 +129,7 @@ fn finish(claim: &Claim, seen: &Observed, made: &VolumeView) -> Next<Command, Vo
     if size_bytes < claim.min_bytes {
         return grow(made, claim.min_bytes);
     }
-    if let Some(next) = reserve(made).filter(|_| claim.class.reserve) {
+    if let Some(next) = reserve(made, claim.class.reserve) {
         return next;
     }
     if let (Some(Source::Volume(_)), Some(snapshot)) = (claim.source, &seen.snapshot) {
@@ -202,9 +202,12 @@ fn waits_for_replicas(claim: &Claim, made: &VolumeView) -> Option<String> {
 }
 
 /// Returns the next step to reserve the size of a volume. A clone starts without a reservation.
-fn reserve(volume: &VolumeView) -> Option<Next<Command, VolumeView>> {
+fn reserve(volume: &VolumeView, wanted: Reservation) -> Option<Next<Command, VolumeView>> {
+    if wanted == Reservation::None {
+        return None;
+    }
     if volume.reservation == Reservation::None {
-        let (volume, change) = (volume.id, VolumeChange::Reserve(Reservation::Full));
+        let (volume, change) = (volume.id, VolumeChange::Reserve(wanted));
         return Some(Next::Do(Command::ChangeVolume { volume, change }));
     }
     let awaited = volume.slice_awaiting_reservation()?;

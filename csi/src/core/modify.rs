@@ -16,9 +16,9 @@ pub fn copies(volume: &VolumeView, wanted: &Attributes) -> Option<Replication> {
         replicas: wanted.replicas.unwrap_or(replicas),
         volume: volume.id,
         domain: domain(&volume.domain),
-        stride: wanted.stride.map_or(stride, Into::into),
+        stride: wanted.stride.map_or(0, Into::into), // a number would end an automatic stride
     };
-    ((copies.replicas, copies.stride) != (replicas, stride)).then_some(copies)
+    (copies.replicas != replicas || ![0, stride].contains(&copies.stride)).then_some(copies)
 }
 
 /// Returns the pool to which the volume must move, or `None` if it already has the requested one.
@@ -31,7 +31,16 @@ pub fn change_to_plan(
     volume: &VolumeView,
     wanted: &Attributes,
 ) -> Option<(Replication, Option<Pool>)> {
-    let (copies, pool) = (copies(volume, wanted)?, new_pool(volume, wanted));
+    let pool = new_pool(volume, wanted);
+    let Some(copies) = copies(volume, wanted) else {
+        let unchanged = Replication {
+            replicas: volume.map.replicas(),
+            volume: volume.id,
+            domain: domain(&volume.domain),
+            stride: 0,
+        };
+        return pool.map(|pool| (unchanged, Some(pool)));
+    };
     // metad plans the change of pool first, and could refuse it for replicas that the class removes.
     let adds_replicas = copies.replicas > volume.map.replicas();
     (adds_replicas || pool.is_none()).then_some((copies, pool))
@@ -73,6 +82,15 @@ pub fn check(volume: &VolumeView, wanted: &Attributes, planned: &[MoveView]) -> 
         return Err(format!(
             "volume {name} would have {replicas} replicas, and hold its IO while fewer than {min_in_sync} are in sync; \
              use a class whose minInSync is at most {replicas}"
+        ));
+    }
+    let is_stuck = |m: &&MoveView| {
+        m.volume == volume.id && m.from != FREE_SLOT.real_id() && m.stage == MoveStage::Stuck
+    };
+    if let Some((pool, stuck)) = new_pool(volume, wanted).zip(planned.iter().find(is_stuck)) {
+        return Err(format!(
+            "volume {name} cannot move to pool {pool}: {}",
+            stuck.note
         ));
     }
     let mut missing = planned.iter().filter(|m| adds_replica(volume, m));
@@ -154,6 +172,34 @@ mod test {
         volume.durable_checksums = on;
         assert_eq!(requests(&volume, &wanted), []);
         assert!(read("yes").unwrap_err().contains("use on, off or auto"));
+    }
+
+    #[test]
+    fn a_change_of_only_the_pool_is_refused_if_a_move_has_no_target() {
+        let volume = VolumeView::default();
+        let wanted = Attributes {
+            pool: Some("hdd".parse().unwrap()),
+            min_in_sync: Some(0),
+            ..Attributes::default()
+        };
+        assert!(change_to_plan(&volume, &wanted).is_some());
+        let planned = |stage| MoveView {
+            volume: volume.id,
+            volume_name: String::new(),
+            from: shardmap::units::StoreId(1),
+            from_name: String::new(),
+            to: None,
+            to_name: String::new(),
+            bytes: 0,
+            stage,
+            note: "store 4 is full".into(),
+            copied_bytes: 0,
+            total_bytes: 0,
+            bytes_per_s: 0,
+        };
+        assert_eq!(check(&volume, &wanted, &[planned(MoveStage::Next)]), Ok(()));
+        let refusal = check(&volume, &wanted, &[planned(MoveStage::Stuck)]).unwrap_err();
+        assert!(refusal.ends_with("cannot move to pool hdd: store 4 is full"));
     }
 
     #[test]

@@ -49,8 +49,7 @@ pub struct Class {
     /// The failure domain, which must differ between a volume's stores.
     pub domain: Option<Domain>,
     pub sector_size: Option<SectorSize>,
-    /// Whether the stores reserve the size of the claim.
-    pub reserve: bool,
+    pub reserve: Reservation,
     /// Whether the nodes encrypt the volume with LUKS.
     pub encrypted: bool,
     /// Whether a claim is bound only with all its replicas in sync (`allowDegraded: "false"`).
@@ -130,6 +129,7 @@ impl Class {
                 self.s3_replica = Some(value.to_owned());
             }
             "minInSync" => self.min_in_sync = Some(number(key, value)?),
+            "stride" if value == "auto" => self.stride = None,
             "stride" if value == "max" => self.stride = Some(limits::STRIDE_WIDEST),
             "stride" => self.stride = Some(number::<u8>(key, value)?.into()),
             "pool" => self.pool = Some(value.parse()?),
@@ -159,7 +159,15 @@ impl Class {
                     || format!("{key}: {value:?} is not supported; use \"512\" or \"4096\"");
                 self.sector_size = Some(size.ok_or_else(unsupported)?);
             }
-            "reserve" => self.reserve = boolean(key, value)?,
+            "reserve" if value == "guaranteed" => self.reserve = Reservation::Guaranteed,
+            "reserve" => {
+                let is_full = boolean(key, value).map_err(|error| error + ", or guaranteed")?;
+                self.reserve = if is_full {
+                    Reservation::Full
+                } else {
+                    Reservation::None
+                };
+            }
             "allowDegraded" => self.needs_all_replicas = !boolean(key, value)?,
             "trash" => self.bypasses_trash = !boolean(key, value)?,
             MIGRATABLE => self.migratable = boolean(key, value)?,
@@ -193,11 +201,7 @@ impl Class {
                 None if self.migratable => SectorSize::Bytes512,
                 size => size.unwrap_or_default(),
             },
-            reservation: if self.reserve {
-                Reservation::Full
-            } else {
-                Reservation::None
-            },
+            reservation: self.reserve,
             durable_checksums: self.durable_checksums.unwrap_or_default(),
             ..NewVolume::new(id, name, size_bytes)
         }

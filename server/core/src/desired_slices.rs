@@ -55,8 +55,8 @@ pub(crate) struct DesiredSlices {
     /// Existing slices whose instant restore must be started.
     restores: Vec<SliceRestore>,
     inventory: Inventory,
-    /// The reserved bytes of each slice that has any, by the index of its store.
-    reservations: BTreeMap<(usize, Nsid), u64>,
+    /// The reserved bytes of each slice that has any, by the index of its store, and whether they exclude its snapshots.
+    reservations: BTreeMap<(usize, Nsid), (u64, bool)>,
     pub(crate) flattens: Flattens,
     pub(crate) guesses: GuessReports,
     pub(crate) stamps: StampReports,
@@ -96,17 +96,26 @@ impl DesiredSlices {
         self.reservations
             .retain(|(index, _), _| *index != store_index);
         for slice in slices {
-            self.record_reservation((store_index, slice.spec.nsid), slice.reserved_bytes);
+            self.record_reservation(
+                (store_index, slice.spec.nsid),
+                (slice.reserved_bytes, false),
+            );
         }
         let slices = slices.iter().map(|s| (s.spec.nsid, s.spec.volume));
         self.inventory.reset(store_index, slices.collect());
     }
 
-    fn record_reservation(&mut self, slice: (usize, Nsid), bytes: u64) {
-        match bytes {
-            0 => self.reservations.remove(&slice),
-            _ => self.reservations.insert(slice, bytes),
+    fn record_reservation(&mut self, slice: (usize, Nsid), reservation: (u64, bool)) {
+        match reservation {
+            (0, _) => self.reservations.remove(&slice),
+            _ => self.reservations.insert(slice, reservation),
         };
+    }
+
+    fn has_reservation(&self, store_index: usize, slice: &DesiredSlice) -> bool {
+        let wanted = (slice.reserved_bytes, slice.reservation_excludes_snapshots);
+        let held = self.reservations.get(&(store_index, slice.nsid));
+        held.map_or(slice.reserved_bytes == 0, |held| *held == wanted)
     }
 
     /// Lists the slices on this store that have a reservation, each with its reserved bytes.
@@ -114,7 +123,7 @@ impl DesiredSlices {
         let here = self
             .reservations
             .range((store_index, Nsid(0))..(store_index + 1, Nsid(0)));
-        here.map(|((_, nsid), bytes)| (*nsid, *bytes))
+        here.map(|((_, nsid), (bytes, _))| (*nsid, *bytes))
     }
 
     /// Returns the volume of each slice on this store that metad has no record of.
@@ -509,13 +518,12 @@ impl DesiredSlices {
                 spec,
                 confirmed: slice.confirmed,
             }
-        } else if self.reservations.get(&(store_index, nsid)).unwrap_or(&0) != &slice.reserved_bytes
-        {
-            let bytes = slice.reserved_bytes;
+        } else if !self.has_reservation(store_index, &slice) {
             Request::Reserve {
                 store_index,
                 nsid,
-                bytes,
+                bytes: slice.reserved_bytes,
+                excludes_snapshots: slice.reservation_excludes_snapshots,
             }
         } else {
             self.refused.remove(&nsid); // a refused reservation may no longer be wanted
@@ -570,7 +578,11 @@ impl DesiredSlices {
                 self.inventory.insert(store_index, nsid, volume);
                 self.flattens.observe(nsid, *has_parent, *lost_bytes);
             }
-            SliceOutcome::Reserved(bytes) => self.record_reservation((store_index, nsid), *bytes),
+            SliceOutcome::Reserved(bytes) => {
+                let requested = self.request_in_flight(nsid);
+                let excludes = requested.is_some_and(|(_, it)| it.reservation_excludes_snapshots);
+                self.record_reservation((store_index, nsid), (*bytes, excludes));
+            }
             SliceOutcome::Removed => self.forget_slice((store_index, nsid)),
             SliceOutcome::Refused(_) => {}
         }
@@ -580,7 +592,7 @@ impl DesiredSlices {
         self.inventory.remove(store_index, nsid);
         self.stamps.on_removed(store_index, nsid);
         self.guesses.set_retained((store_index, nsid), None);
-        self.record_reservation((store_index, nsid), 0);
+        self.reservations.remove(&(store_index, nsid));
         self.flattens.observe(nsid, false, 0);
         self.held.on_removed((store_index, nsid));
     }

@@ -286,6 +286,7 @@ pub enum Request {
         store_index: usize,
         nsid: Nsid,
         bytes: u64,
+        excludes_snapshots: bool,
     },
     /// Remove a slice. Completed by [`SliceUpdate::Done`].
     Remove {

@@ -1,9 +1,9 @@
 //! Schedules the offline resilvers of this server (ADR 0006): decides which detached volumes it attaches next. This
 //! module performs no IO.
 //!
-//! Only one volume is resilvered at a time. Snapshots and rollbacks have slots of their own, because they are quick or
-//! a user is waiting for them. The volume that has waited longest goes first, and failures are retried with exponential
-//! backoff.
+//! Only one large volume is resilvered at a time. Small volumes, snapshots and rollbacks have slots of their own, because
+//! they are quick or a user is waiting for them. The volume with the fewest in-sync replicas goes first, and then the one
+//! that has waited longest. Failures are retried with exponential backoff.
 //!
 //! Each volume passes through these stages:
 //!
@@ -33,6 +33,13 @@ const OFFLINE_TIMEOUT_MS: u64 = 10_000;
 /// replicas are in sync. It also applies to a volume that has changed and copies nothing, because it may have a new
 /// target.
 const LEAVE_TIMEOUT_MS: u64 = 5_000;
+/// The timeout for a volume that has changed, and waits only for stores that it could not open. Usually metad has
+/// already removed them.
+const REPLACED_TIMEOUT_MS: u64 = 250;
+/// A volume is small until a store is found to have missed more than this many blocks, which are 256 MiB.
+const SMALL_BLOCKS_MAX: u64 = 65_536;
+/// The maximum number of small volumes that are resilvered at once, besides the one of any size.
+pub const SMALL_AT_A_TIME: usize = 4;
 /// After this many consecutive failed attempts to resilver a store, the volume yields its slot to another volume. The
 /// store does not accept the missing data, for example because it is full.
 const FAILED_ATTEMPTS_MAX: u32 = 3;
@@ -75,8 +82,10 @@ pub enum AttachmentEnd {
 enum Job {
     /// Resilvering replicas, at a limited rate.
     Resilver,
+    /// Resilvering a volume that has not turned out to be large, while another one has the slot of [`Self::Resilver`].
+    Small,
     /// Periodically retrying the resilver of a store that has refused data. When the store accepts data again, the
-    /// volume needs the slot of [`Self::Resilver`], because the rate limit applies to one volume.
+    /// volume needs the slot of [`Self::Resilver`], like any large volume.
     Retry,
     /// Completing a snapshot.
     Snapshot,
@@ -89,6 +98,7 @@ impl Job {
     const fn slots(self) -> usize {
         match self {
             Self::Resilver | Self::Rollback => 1,
+            Self::Small => SMALL_AT_A_TIME,
             Self::Retry => RETRIED_AT_A_TIME,
             Self::Snapshot => SNAPSHOTS_AT_A_TIME,
         }
@@ -105,6 +115,9 @@ struct Assigned {
     /// The epoch that metad records for this server, and the ticket for it.
     ticket: Option<(Epoch, Vec<u8>)>,
     due_index: u64,
+    fewest_in_sync: u8,
+    /// It has not finished in a slot of [`Job::Small`], and is not tried there again until it changes.
+    is_large: bool,
     not_before: Moment,
     backoff_ms: u64,
     /// A snapshot that metad has recorded as complete for this volume. It may still be pending, if it waits for other
@@ -187,6 +200,14 @@ impl Work {
         self.job == Job::Retry && self.is_changed(assigned)
     }
 
+    fn resilvers(&self) -> bool {
+        matches!(self.job, Job::Resilver | Job::Small)
+    }
+
+    fn poll_soon(&mut self, now: Moment) {
+        self.poll_at = self.poll_at.min(now.plus_ms(REPLACED_TIMEOUT_MS));
+    }
+
     fn start_detach(&mut self, now: Moment, release_reason: ReleaseReason) {
         (self.stage, self.progressed_at) = (Stage::Detaching, now);
         self.release_reason = release_reason;
@@ -229,6 +250,12 @@ fn is_in_sync(status: &VolumeStatus) -> bool {
 fn is_resilvering(status: &VolumeStatus) -> bool {
     let mut stores = status.stores.values();
     stores.any(|s| s.state == StoreState::Resilvering)
+}
+
+/// Returns whether a store that is being resilvered has missed too much for a slot of [`Job::Small`].
+fn is_large(status: &VolumeStatus) -> bool {
+    let mut stores = status.stores.values();
+    stores.any(|s| s.state == StoreState::Resilvering && s.dirty_blocks > SMALL_BLOCKS_MAX)
 }
 
 /// Returns whether there are out-of-sync stores and none of them could be opened.
@@ -289,6 +316,8 @@ impl ResilverScheduler {
                 rollback: None,
                 ticket: None,
                 due_index: d.due_index,
+                fewest_in_sync: 0,
+                is_large: false,
                 not_before: now,
                 backoff_ms: BACKOFF_MS.0,
                 recorded,
@@ -300,16 +329,30 @@ impl ResilverScheduler {
                 assigned.note.clear(); // the rollback's progress is obsolete
             }
             (assigned.generations, assigned.unverified) = (d.generations, d.unverified);
-            assigned.rollback = d.rollback;
+            (assigned.rollback, assigned.fewest_in_sync) = (d.rollback, d.fewest_in_sync);
             assigned.ticket = d
                 .epoch
                 .zip(Some(d.ticket).filter(|ticket| !ticket.is_empty()));
             self.assigned.insert(d.volume, assigned);
         }
         let mut steps = self.detach_unassigned(now);
+        self.poll_changed_soon(now);
         steps.extend(self.next(now));
         steps.extend(self.poll_snapshots());
         steps
+    }
+
+    /// Brings forward the next poll of the volumes that have changed, because their attachment may have nothing left to do.
+    fn poll_changed_soon(&mut self, now: Moment) {
+        for (volume, work) in &mut self.work {
+            if self
+                .assigned
+                .get(volume)
+                .is_some_and(|it| work.is_changed(it))
+            {
+                work.poll_soon(now);
+            }
+        }
     }
 
     /// Releases the volumes that are no longer assigned. Also releases, to attach them again, those whose rollback has
@@ -468,6 +511,16 @@ impl ResilverScheduler {
         if progress != work.progress {
             (work.progress, work.progressed_at) = (progress, now);
         }
+        let is_changed = self
+            .assigned
+            .get(&volume)
+            .is_some_and(|it| work.is_changed(it));
+        if is_changed && lacks_targets(status) {
+            work.poll_soon(now);
+        }
+        if work.job == Job::Small && is_large(status) {
+            return self.leave_small_slot(now, volume);
+        }
         if self.yield_slot(volume, status) {
             return self.next(now);
         }
@@ -479,12 +532,24 @@ impl ResilverScheduler {
         vec![Step::Detach(volume)]
     }
 
+    /// Gives the resilver slot to a volume that has turned out to be large, or releases it if that slot is taken.
+    fn leave_small_slot(&mut self, now: Moment, volume: VolumeId) -> Vec<Step> {
+        if self.take_resilver_slot(volume) {
+            return self.next(now);
+        }
+        if let Some(assigned) = self.assigned.get_mut(&volume) {
+            assigned.is_large = true;
+        }
+        let work = self.at(volume, Stage::Attached).expect("just seen");
+        work.start_detach(now, ReleaseReason::Done);
+        vec![Step::Detach(volume)]
+    }
+
     /// Moves a volume whose store refuses data to a retry slot, so that it stays attached while another volume is
     /// resilvered. Returns whether it did.
     fn yield_slot(&mut self, volume: VolumeId, status: &VolumeStatus) -> bool {
         let (work, assigned) = (&self.work[&volume], self.assigned.get(&volume));
-        let stays = work.job == Job::Resilver
-            && !assigned.is_some_and(|assigned| work.is_changed(assigned));
+        let stays = work.resilvers() && !assigned.is_some_and(|assigned| work.is_changed(assigned));
         if !stays || !store_refuses_data(status) || !self.has_free_slot(Job::Retry) {
             return false;
         }
@@ -517,10 +582,12 @@ impl ResilverScheduler {
         let is_changed = assigned.is_some_and(|assigned| work.is_changed(assigned));
         let waits = !is_resilvering(status)
             && (store_refuses_data(status) || stalled_for(LEAVE_TIMEOUT_MS));
-        if work.job == Job::Resilver && is_changed && waits {
+        let is_replaced =
+            is_reconciled && lacks_targets(status) && stalled_for(REPLACED_TIMEOUT_MS);
+        if work.resilvers() && is_changed && (waits || is_replaced) {
             return Some(ReleaseReason::Done);
         }
-        if work.job == Job::Resilver && store_refuses_data(status) {
+        if work.resilvers() && store_refuses_data(status) {
             return Some(ReleaseReason::StoreRefuses);
         }
         if work.job == Job::Retry && !unrecorded && store_accepts_data(status) {
@@ -672,24 +739,33 @@ impl ResilverScheduler {
         same.count() < job.slots()
     }
 
+    /// Returns the job under which a volume can be attached now, if one has a free slot.
+    fn free_job(&self, assigned: &Assigned) -> Option<Job> {
+        let job = assigned.job();
+        let small = (job == Job::Resilver && !assigned.is_large).then_some(Job::Small);
+        let mut jobs = std::iter::once(job).chain(small);
+        jobs.find(|job| self.has_free_slot(*job))
+    }
+
     /// Lists the volumes that have a free slot, whether or not their backoff has expired.
     fn waiting(&self) -> impl Iterator<Item = (&VolumeId, &Assigned)> {
         let idle = |id: &VolumeId| !self.work.contains_key(id);
         let assigned = self.assigned.iter();
-        assigned.filter(move |(id, assigned)| idle(id) && self.has_free_slot(assigned.job()))
+        assigned.filter(move |(id, assigned)| idle(id) && self.free_job(assigned).is_some())
     }
 
-    /// Requests the volumes that have waited longest, until the slots are full.
+    /// Requests the most urgent volumes, until the slots are full.
     fn next(&mut self, now: Moment) -> Vec<Step> {
         let mut steps = Vec::new();
         loop {
             let ready = self.waiting().filter(|(_, w)| w.not_before <= now);
-            let Some((volume, assigned)) = ready.min_by_key(|(id, w)| (w.not_before, **id)) else {
+            let first = ready.min_by_key(|(id, w)| (w.fewest_in_sync, w.not_before, **id));
+            let Some((volume, assigned)) = first else {
                 return steps;
             };
             let volume = *volume;
             let work = Work {
-                job: assigned.job(),
+                job: self.free_job(assigned).expect("it has a free slot"),
                 due_index: assigned.due_index,
                 stage: Stage::Requesting,
                 epoch: Epoch(0),

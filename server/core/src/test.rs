@@ -628,6 +628,7 @@ fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
         held: false,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
+        reservation_excludes_snapshots: false,
     };
     let wanted = fixture.step(Event::Desired {
         index: 9,

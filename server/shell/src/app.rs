@@ -249,7 +249,10 @@ impl Storaged {
                 store_index,
                 nsid,
                 bytes,
-            } => self.slices.reserve(io, store_index, nsid, bytes),
+                excludes_snapshots,
+            } => self
+                .slices
+                .reserve(io, store_index, nsid, bytes, excludes_snapshots),
             Request::Remove { store_index, nsid } => self.slices.remove(io, store_index, nsid),
             Request::KeepGenerations {
                 nsid, generations, ..

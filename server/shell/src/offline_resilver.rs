@@ -14,7 +14,9 @@ use shardmap::level::Level;
 use shardmap::units::{Epoch, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use storaged_core::access::AccessUpdate;
-use storaged_core::offline_resilver::{AttachmentEnd, RETRIED_AT_A_TIME, SNAPSHOTS_AT_A_TIME};
+use storaged_core::offline_resilver::{
+    AttachmentEnd, RETRIED_AT_A_TIME, SMALL_AT_A_TIME, SNAPSHOTS_AT_A_TIME,
+};
 use storaged_core::rollback::RollbackProgress;
 use uuid::Uuid;
 use volume::PathPolicy;
@@ -26,8 +28,8 @@ use volume::{
 
 /// The large arena slots that copies for these volumes may hold. They are added to the arena so that hosts lack none.
 pub const COPY_SLOTS: usize = (COPY_WINDOW_BYTES_MAX / (128 << 10)) as usize
-    + (1 + RETRIED_AT_A_TIME) * S3_COPIES_MAX as usize
-    + (2 + SNAPSHOTS_AT_A_TIME) * RECONCILE_COPIES_MAX
+    + (1 + SMALL_AT_A_TIME + RETRIED_AT_A_TIME) * S3_COPIES_MAX as usize
+    + (2 + SMALL_AT_A_TIME + SNAPSHOTS_AT_A_TIME) * RECONCILE_COPIES_MAX
     + rollback::SLOTS;
 
 /// How long a storaged waits for the members of a volume when it opens it, in milliseconds.

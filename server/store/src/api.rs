@@ -41,8 +41,12 @@ pub enum LocalOp {
     Remove,
     /// Durably sets the space that the store guarantees to the slice, for all its generations. Zero removes the
     /// reservation. The store accepts one that it cannot cover at present. Until it has the checksum journal, it keeps
-    /// reservations only in memory.
-    Reserve { bytes: u64 },
+    /// reservations only in memory. With `excludes_snapshots`, the space is guaranteed to the head alone, until the store
+    /// is opened again.
+    Reserve {
+        bytes: u64,
+        excludes_snapshots: bool,
+    },
     /// Reports that the association has closed, which ends its sessions on all slices. Commands that were already
     /// admitted still run and get a reply.
     AssociationGone,

@@ -55,6 +55,9 @@ macro_rules! rare {
 rare! {
     @WithoutS3Replicas
     Moved = "replica moved to another store", true;
+    StoreFilled = "store filled during moves and faults", false;
+    Widened = "stride widened automatically", false;
+    WidenedInTurns = "stride widened without a second copy", false;
     Drained = "replica moved off a draining store", true;
     /// The leader replaced an offline store, or moved a clone after its parent.
     MovedByLeader = "moved by the leader without a drain", true;

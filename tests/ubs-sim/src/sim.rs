@@ -5,7 +5,9 @@ mod accept_reverted;
 mod accept_stale;
 mod addresses;
 mod admission;
+mod ballast;
 mod bay;
+mod blocked_moves;
 mod clocks;
 mod clones;
 mod corruption;
@@ -60,6 +62,7 @@ mod visitor;
 mod workload;
 
 use self::addresses::Addresses;
+use self::ballast::Ballast;
 use self::clocks::ClockJumps;
 use self::clones::Clones;
 use self::corruption::{Corruption, Guesses};
@@ -258,6 +261,7 @@ pub(crate) struct Sim {
     /// Present in runs that grow stores.
     pub(crate) growths: Option<Growths>,
     pub(crate) moves: Option<Moves>,
+    pub(crate) ballast: Option<Ballast>,
     /// Present in runs with two pools.
     pub(crate) pools: Option<Pools>,
     /// Present in runs with rate limits.
@@ -388,6 +392,7 @@ impl Sim {
             neighbours,
             guest: None,
             moves: Moves::draw(seed, pools.is_some()),
+            ballast: Ballast::draw(seed),
             pools,
             limited: LimitedLoad::draw(seed),
             rollbacks: Rollbacks::draw(seed),

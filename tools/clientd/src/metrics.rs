@@ -359,6 +359,7 @@ mod test {
                 replica_sets: Vec::new(),
                 desired_replicas: 0,
                 desired_stride_factor: 0,
+                strides_apart: false,
             },
             epoch: Epoch(1),
             seq: MembershipSeq(1),

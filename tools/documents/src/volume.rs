@@ -6,6 +6,7 @@ use control_api::{ExportClient, SliceView, VolumeHealth, VolumeRates, VolumeView
 pub use control_health::assessment::state;
 use control_health::assessment::{Health, assess};
 use control_health::copies::is_usable;
+use control_state::Reservation;
 use serde_json::{Value, json};
 use shardmap::units::BLOCK_BYTES;
 
@@ -133,7 +134,10 @@ pub fn to_json(v: &VolumeView) -> Value {
     document["durableChecksums"] = v.has_durable_checksums().into();
     document["durableChecksumsSetting"] = v.durable_checksums.to_string().into();
     document["reservedBytes"] = v.reserved_bytes().into();
-    document["reservesFullSize"] = (v.reservation == control_state::Reservation::Full).into();
+    document["reservesFullSize"] =
+        matches!(v.reservation, Reservation::Full | Reservation::Guaranteed).into();
+    document["reservationExcludesSnapshots"] = (v.reservation == Reservation::Guaranteed).into();
+    document["autoStride"] = v.auto_stride.into();
     document["unreservedStores"] = v.unreserved_stores.iter().map(|store| store.0).collect();
     document["pool"] = v.pool.name().into();
     document["changingPool"] = v.changing_pool.into();

@@ -9,11 +9,12 @@ use crate::resilver::rate_and_eta;
 use crate::security;
 use control_api::{Liveness, PoolView};
 use control_health::assessment::{Health, assess};
+use control_health::capacity::PoolCapacity;
 use control_health::findings;
 use control_health::findings::{Finding, health, needing_attention};
 use control_health::listings::Listings;
 use control_health::members::{MemberReply, Quorum, current_members};
-use control_state::{AdminState, DataPathPolicy};
+use control_state::{AdminState, DataPathPolicy, Pool};
 use documents::{pool, s3_replica, volume};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -171,17 +172,30 @@ fn print_capacity(s: &Listings) {
         size(total),
         size(promised)
     ));
+    let free = |pool: &Pool| {
+        let capacity = PoolCapacity::of(pool, &s.stores, s.cluster.space.high_water_percent);
+        let replicas = usize::try_from(capacity.replicas()).expect("a few");
+        format!(
+            "{} more data fits with {}",
+            size(capacity.free_data_bytes()),
+            count_of(replicas, "replica")
+        )
+    };
     if s.stores.iter().all(|s| s.pool.is_default()) {
+        if let Some(store) = s.stores.first() {
+            print_line(&format!("space     {}", free(&store.pool)));
+        }
         return;
     }
-    for p in PoolView::list(&s.stores) {
+    for p in &PoolView::list(&s.stores) {
         print_line(&format!(
-            "pool      {} ({}): {} used of {}, {} provisioned",
+            "pool      {} ({}): {} used of {}, {} provisioned; {}",
             p.pool,
             count_of(p.stores as usize, "store"),
             size(p.used_bytes),
             size(p.size_bytes),
-            size(p.provisioned_bytes)
+            size(p.provisioned_bytes),
+            free(&p.pool)
         ));
     }
 }
@@ -247,6 +261,14 @@ fn print(summary: &Summary) {
 fn to_json(summary: &Summary) -> Value {
     let s = &summary.listings;
     let not_active = [AdminState::Cordoned, AdminState::Draining].map(|s| servers(summary, s));
+    let pools = PoolView::list(&s.stores);
+    let capacity =
+        |p: &PoolView| PoolCapacity::of(&p.pool, &s.stores, s.cluster.space.high_water_percent);
+    let pool_json = |p: &PoolView| {
+        let mut document = pool::to_json(p, &s.volumes);
+        document["freeDataBytes"] = capacity(p).free_data_bytes().into();
+        document
+    };
     json!({
         "cluster": { "name": s.cluster.name, "uuid": s.cluster.uuid },
         "health": health(&summary.findings),
@@ -266,7 +288,8 @@ fn to_json(summary: &Summary) -> Value {
         "sizeBytes": s.stores.iter().map(|s| s.size_bytes).sum::<u64>(),
         "usedBytes": s.stores.iter().flat_map(|s| &s.report).map(|r| r.used_bytes).sum::<u64>(),
         "promisedBytes": s.stores.iter().map(|s| s.provisioned_bytes).sum::<u64>(),
-        "pools": Value::from_iter(PoolView::list(&s.stores).iter().map(|p| pool::to_json(p, &s.volumes))),
+        "freeDataBytes": pools.iter().map(|p| capacity(p).free_data_bytes()).sum::<u64>(),
+        "pools": Value::from_iter(pools.iter().map(pool_json)),
         "volumes": states(summary),
         "volumeHealth": BTreeMap::from(Health::ALL.map(|health| (health.name(), volumes_with(summary, health)))),
         "s3Replicas": s3_replica_states(summary),

@@ -65,6 +65,7 @@ fn granted() -> AttachGrant {
             replica_sets: Vec::new(),
             desired_replicas: 0,
             desired_stride_factor: 0,
+            strides_apart: false,
         },
         epoch: EPOCH,
         seq: MembershipSeq(1),
@@ -98,6 +99,7 @@ fn slice(port: u16) -> SliceAddress {
         replica_set: ReplicaSet::FIRST,
         replicas: 0,
         min_in_sync: 0,
+        strides_apart: false,
     }
 }
 

@@ -11,13 +11,20 @@ use super::{
 };
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::{BlockSet, RegionSet};
-use shardmap::units::Incarnation;
+use shardmap::units::{Incarnation, Moment};
 use std::collections::BTreeMap;
+
+/// How long an attach waits for members that metad has declared lost. One that answers in this time stays in sync.
+const LOST_WAIT_MS: u64 = 250;
 
 #[derive(Debug, Default)]
 pub(super) struct Attach {
     /// The timeout for members to answer has expired.
     due: bool,
+    /// The end of that timeout.
+    due_at: Moment,
+    /// The shorter timeout for members that were declared lost has expired.
+    is_due_for_lost: bool,
     /// See [`Grant::takeover`].
     is_takeover: bool,
     takeover_state: BTreeMap<Position, Incarnation>,
@@ -36,11 +43,6 @@ impl Attach {
     pub(super) fn is_due(&self) -> bool {
         self.due
     }
-
-    pub(super) fn on_timer(&mut self, step: &mut Step) {
-        self.due = true;
-        step.wake_waiting = true;
-    }
 }
 
 impl Replicator {
@@ -49,7 +51,37 @@ impl Replicator {
         self.phase = Phase::Attaching;
         let all = self.layout.occupied().iter();
         all.for_each(|at| step.push(Effect::Connect(at)));
-        step.arm(Timer::Attach, step.now.plus_ms(self.config.attach_wait_ms));
+        self.attach.due_at = step.now.plus_ms(self.config.attach_wait_ms);
+        let is_lost = |at| self.membership.is_declared_lost(at);
+        let has_lost = self.membership.is_verified() && self.membership.isr().iter().any(is_lost);
+        let first = match has_lost {
+            true => self.attach.due_at.min(step.now.plus_ms(LOST_WAIT_MS)),
+            false => self.attach.due_at,
+        };
+        step.arm(Timer::Attach, first);
+    }
+
+    pub(super) fn on_attach_timer(&mut self, step: &mut Step) {
+        if step.now < self.attach.due_at {
+            self.attach.is_due_for_lost = true;
+            step.arm(Timer::Attach, self.attach.due_at);
+        } else {
+            self.attach.due = true;
+        }
+        step.wake_waiting = true;
+    }
+
+    /// Ends the timeout early if only members that were declared lost have not answered.
+    fn stop_waiting_for_lost(&mut self, step: &mut Step) {
+        let isr = self.membership.isr();
+        let mut awaited = isr.minus(self.replicas.usable(isr)).iter();
+        if self.attach.is_due_for_lost
+            && !self.attach.due
+            && awaited.all(|at| self.membership.is_declared_lost(at))
+        {
+            self.attach.due = true;
+            step.wake_waiting = true;
+        }
     }
 
     /// Starts to serve IO once every in-sync member is either removed, or open under this epoch and stamped with the
@@ -74,6 +106,7 @@ impl Replicator {
         if self.membership.pending().is_some() {
             return;
         }
+        self.stop_waiting_for_lost(step);
         let usable = self.replicas.usable(isr);
         if self.attach.due
             && let Some(reason) = self.missing_members_fault(usable)

@@ -20,7 +20,7 @@ pub(super) struct Layout {
     occupied: Members,
     /// The occupied replica slots of the S3 replica.
     s3: Members,
-    /// The occupied slots of the full replicas, grouped by the stride of their replica set.
+    /// The occupied slots of the full replicas, grouped by [`VolumeMap::counting_class`].
     by_stride: Vec<Members>,
     /// The replicas of each shard in one period of the placement pattern, which repeats for the later shards.
     of_shards: Vec<Members>,
@@ -55,7 +55,7 @@ impl Layout {
         let mut by_stride = BTreeMap::new();
         for at in self.occupied.minus(self.s3).iter() {
             let layer = self.map.group_of_slot(slot_of(at)).replica_set;
-            let same = by_stride.entry(layer.stride_factor());
+            let same = by_stride.entry(self.map.counting_class(layer));
             same.or_insert(Members::EMPTY).insert(at);
         }
         self.by_stride = by_stride.into_values().collect();
@@ -85,9 +85,13 @@ impl Layout {
         self.recompute();
     }
 
-    /// Sets the desired number of replicas per shard. Zero means the number that the volume was created with.
-    pub(super) fn set_replica_count(&mut self, replicas: u8) {
-        self.map.desired_replicas = replicas;
+    /// Takes the desired number of replicas per shard from metad's map, and the way in which they are counted.
+    pub(super) fn set_replication(&mut self, desired: &VolumeMap) {
+        self.map.desired_replicas = desired.desired_replicas;
+        if self.map.strides_apart != desired.strides_apart {
+            self.map.strides_apart = desired.strides_apart;
+            self.recompute();
+        }
     }
 
     /// Returns the occupied replica slots.
@@ -168,8 +172,8 @@ impl Layout {
         self.replica_sets().find(|set| set.and(of).is_empty())
     }
 
-    /// Counts the replicas of a shard that are known to be in different failure domains. Only replicas of the same
-    /// stride count together. An S3 slice counts only if there is no full replica (rule X4).
+    /// Counts the replicas of a shard that are known to be in different failure domains. An S3
+    /// slice counts only if there is no full replica (rule X4).
     pub(super) fn count_independent(&self, replicas: Members) -> u32 {
         let of_one = self.by_stride.iter();
         let counts = of_one.map(|same| replicas.and(*same).count());

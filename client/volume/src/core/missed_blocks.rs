@@ -94,7 +94,7 @@ impl Todo {
 pub(super) struct Missed {
     /// The blocks of the head that the store needs (the fine-grained dirty bitmap).
     pub(super) todo: Todo,
-    /// The part of `todo` about which the resilver is asking the stores. Blocks that neither holds are dropped.
+    /// The missed blocks about which the resilver has yet to hear from the stores. Blocks that neither holds are dropped.
     pub(super) undecided: Todo,
     /// The host's writes for which the store had no space during the running resilver. They return to `todo` when that
     /// attempt ends, which it does without a join (rule Y6).

@@ -125,7 +125,7 @@ impl Replicator {
                 min_in_sync,
             } => {
                 self.membership.set_min_in_sync(min_in_sync);
-                self.layout.set_replica_count(map.desired_replicas);
+                self.layout.set_replication(&map);
                 self.replica_slots.set_desired(map, leaving);
                 step.wake_waiting = true;
             }
@@ -147,7 +147,7 @@ impl Replicator {
 
     fn on_timer(&mut self, timer: Timer, step: &mut Step) {
         match timer {
-            Timer::Attach => self.attach.on_timer(step),
+            Timer::Attach => self.on_attach_timer(step),
             Timer::Grace(at) => self.on_grace(at, step),
             Timer::Reopen(_)
             | Timer::Resilver
@@ -546,7 +546,7 @@ impl Replicator {
     /// number of its outstanding commands.
     pub fn store_status(&self, at: Position) -> (Option<Incarnation>, u64, u32) {
         let replica = &self.replicas[at];
-        let missed = replica.missed.todo.len_blocks();
+        let missed = replica.missed.todo.len_blocks() + replica.missed.undecided.len_blocks();
         (replica.incarnation(), missed, replica.outstanding())
     }
 

@@ -23,8 +23,10 @@ impl Volumes {
             return false;
         };
         let (mut paths, mut parts) = (Vec::new(), Vec::new());
-        let of_volume = slices.first().map(|s| (s.replicas, s.min_in_sync));
-        let (replicas, min_in_sync) = of_volume.unwrap_or_default();
+        let of_volume = slices
+            .first()
+            .map(|s| (s.replicas, s.min_in_sync, s.strides_apart));
+        let (replicas, min_in_sync, strides_apart) = of_volume.unwrap_or_default();
         for slice in slices {
             let (replica_slot, layer, leaving) = (slice.position, slice.replica_set, slice.leaving);
             let to = self.path_of(slice.store, &SlicePath::from(slice), &paths);
@@ -56,6 +58,7 @@ impl Volumes {
         let entry = self.slots[slot as usize].entry.as_mut();
         let entry = entry.expect("listed in by_id");
         (entry.map.desired_replicas, entry.min_in_sync) = (replicas, min_in_sync);
+        entry.map.strides_apart = strides_apart;
         let replica_slots = entry.assign_slots(parts);
         self.step(io, slot, replica_slots);
         true

@@ -46,6 +46,7 @@ fn volume(stores: &[Liveness]) -> VolumeView {
             replica_sets: Vec::new(),
             desired_replicas: 0,
             desired_stride_factor: 0,
+            strides_apart: false,
         },
         min_in_sync: 1,
         phase: Phase::Ready,

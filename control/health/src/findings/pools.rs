@@ -1,6 +1,7 @@
-//! Reports pools that fill up or mix kinds of disks, and volumes with replicas outside their pool.
+//! Reports pools that fill up, could not repair the loss of a server or mix kinds of disks, and volumes with replicas outside their pool.
 
 use super::finding::{Finding, Level};
+use crate::capacity::PoolCapacity;
 use crate::listings::Listings;
 use crate::pools::{OnlineSpace, outside_pool_remedy};
 use crate::text::{count_of, size, some_names};
@@ -20,7 +21,42 @@ pub(super) fn findings(listings: &Listings) -> Vec<Finding> {
     if pools.len() > 1 {
         found.extend(pools.iter().filter_map(|pool| filling(pool, listings)));
     }
+    found.extend(
+        pools
+            .iter()
+            .filter_map(|pool| cannot_repair(pool, listings)),
+    );
     found
+}
+
+/// A pool that has no more servers than replicas cannot repair such a loss whatever its space.
+fn cannot_repair(view: &PoolView, listings: &Listings) -> Option<Finding> {
+    let (pool, mark) = (&view.pool, listings.cluster.space.high_water_percent);
+    let capacity = PoolCapacity::of(pool, &listings.stores, mark);
+    let volumes = listings
+        .volumes
+        .iter()
+        .filter(|v| v.pool == *pool && !v.is_deleted());
+    let replicas = volumes.map(|v| usize::from(v.map.replicas()));
+    let fewest = replicas.filter(|count| *count > 1).min()?;
+    let (server, lacks) = capacity
+        .irreplaceable_server()
+        .filter(|_| capacity.servers() > fewest)?;
+    let within = if pool.is_default() {
+        String::new()
+    } else {
+        format!(" in pool {pool}")
+    };
+    Some(Finding::new(
+        Level::Warning,
+        CHECK,
+        format!(
+            "the loss of server {server} could not be repaired: the other servers{within} lack {} below the high-water \
+             mark of {mark} % for its replicas",
+            size(lacks)
+        ),
+        "add a server or a store, or delete snapshots or volumes",
+    ))
 }
 
 fn mixed(view: &PoolView) -> Finding {
@@ -99,6 +135,21 @@ mod test {
         assert_eq!(warnings(&all), "");
         all.stores[2].liveness = Liveness::Offline;
         assert!(warnings(&all).starts_with("pool hdd is 90 % full"));
+    }
+
+    #[test]
+    fn a_server_whose_data_fits_on_no_others_is_a_warning() {
+        let found = |servers, used_percent| {
+            let mut all = cluster(&vec![("default", used_percent); servers]);
+            for (number, store) in (1..).zip(&mut all.stores) {
+                store.server_name = format!("s{number}");
+            }
+            all.volumes.push(volume([true; 3]));
+            warnings(&all)
+        };
+        assert_eq!(found(4, 60), "");
+        assert!(found(4, 70).contains("could not be repaired"));
+        assert_eq!(found(3, 70), "", "more space would not help");
     }
 
     #[test]

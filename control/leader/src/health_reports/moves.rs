@@ -9,6 +9,8 @@ const TOO_SMALL_MS: u64 = 24 * 3_600_000;
 
 /// Every store reports its usage, and that of its slices, within this time.
 const MOVED_MS: u64 = 30_000;
+/// A store has reported the space of a deleted slice after this long.
+const FREED_MS: u64 = 7_000;
 
 impl HealthReports {
     pub(crate) fn record_moving(&mut self, now: Moment, moving: Vec<VolumeId>) {
@@ -19,6 +21,11 @@ impl HealthReports {
     /// Returns the volumes that moved so recently that the stores' usage reports may not include the move.
     pub(crate) fn moved(&self) -> BTreeSet<VolumeId> {
         self.moved.keys().copied().collect()
+    }
+
+    /// Returns whether a store may not have reported the space that a move has just freed.
+    pub(crate) fn has_just_moved(&self, now: Moment) -> bool {
+        self.moved.values().any(|at| now < at.plus_ms(FREED_MS))
     }
 
     pub(crate) fn record_too_small(&mut self, now: Moment, found: Vec<(VolumeId, StoreId)>) {

@@ -17,8 +17,10 @@ use super::checks::check_new_name;
 use super::checks::until_verified;
 use super::view::complete_snapshot;
 use super::{Step, check_limit};
+use crate::placement::auto_stride::possible_stride;
 use crate::placement::replication;
 use crate::query::{bytes_at, shard_without};
+use crate::stride::StrideMode;
 use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::map::VolumeMap;
@@ -40,19 +42,20 @@ impl Step<'_> {
         check_verified(self.state, parent)?;
         let map = VolumeMap {
             size_blocks: parent.snapshot_blocks(origin.generation),
-            ..map_for_clone(parent)
+            ..map_for_clone(self.state, origin.volume)
         };
         check_not_leaving(parent, &map)?;
         let isr = in_sync_for_clone(parent, &map, avoid)?;
         let content = parent.snapshots[&origin.generation].content;
         let bucket = parent.wanted_s3_replica().map(|s3| s3.bucket.clone());
-        for (slot, store) in map.slots() {
-            self.check_overcommit(
-                store.real_id(),
-                0,
-                bytes_at(self.state.level(), &map, map.size_blocks, slot),
-            )
-            .map_err(|refusal| suggest_wider_stride(self.state, origin.volume, refusal))?;
+        let fits = map.slots().try_for_each(|(slot, store)| {
+            let bytes = bytes_at(self.state.level(), &map, map.size_blocks, slot);
+            self.check_overcommit(store.real_id(), 0, bytes)
+        });
+        if let Err(refusal) = fits
+            && !self.widening_makes_room(origin.volume, 0, map.size_blocks)
+        {
+            return Err(suggest_wider_stride(self.state, origin.volume, refusal));
         }
         let volume = Volume {
             min_in_sync: parent.min_in_sync,
@@ -60,6 +63,7 @@ impl Step<'_> {
             durable_checksums: parent.durable_checksums.or_default_at(self.state.level()),
             pool: parent.pool.clone(),
             changing_pool: parent.changing_pool,
+            stride_mode: parent.stride_mode,
             iops_max: parent.iops_max,
             bytes_per_s_max: parent.bytes_per_s_max,
             isr,
@@ -77,6 +81,7 @@ impl Step<'_> {
         self.update_stride_set(id);
         self.emit(Change::CloneCreated(id));
         self.apply_s3_replica(id, bucket.unwrap_or_default());
+        self.review_stride(id);
         Ok(Reply::Volume(id))
     }
 
@@ -124,9 +129,21 @@ fn can_widen(state: &State, id: VolumeId) -> bool {
         && replication::check(state, &request).is_ok()
 }
 
-/// Extends the refusal of a clone that does not fit on its parent's stores, if the parent can use more of them.
-fn suggest_wider_stride(state: &State, parent: VolumeId, mut refusal: Refusal) -> Refusal {
-    let first = state.first_parent(parent);
+/// Extends the refusal of a clone or a growth that does not fit on the stores of its family, if that can use more of them.
+pub(super) fn suggest_wider_stride(state: &State, id: VolumeId, mut refusal: Refusal) -> Refusal {
+    let first = state.first_parent(id);
+    if state.level() >= StrideMode::AUTO_SINCE {
+        let volume = &state.volumes[&first];
+        if volume.stride_mode.is_auto() {
+            refusal.remedy = format!("add stores and run `ubsctl rebalance`, {}", refusal.remedy);
+        } else if possible_stride(state, first).is_some() {
+            refusal.remedy = format!(
+                "let metad spread {0} over more stores (`ubsctl volume set {0} --stride auto`), {1}",
+                volume.name, refusal.remedy
+            );
+        }
+        return refusal;
+    }
     if state.level() >= Level(14) && can_widen(state, first) {
         let name = &state.volumes[&first].name;
         refusal.remedy = format!(
@@ -140,9 +157,24 @@ fn suggest_wider_stride(state: &State, parent: VolumeId, mut refusal: Refusal) -
 
 /// Returns the volume map of a new clone: the parent's stores, without those that are receiving missing replicas. Such
 /// replicas may never complete, so the clone gets its own after the parent does. Its S3 slices are placed once it
-/// has a backup of its own.
-fn map_for_clone(parent: &Volume) -> VolumeMap {
+/// has a backup of its own. It starts on the destination of a move if the parent has arrived there, so that new clones
+/// cannot prolong the move forever.
+fn map_for_clone(state: &State, id: VolumeId) -> VolumeMap {
+    let parent = &state.volumes[&id];
     let mut map = parent.settled_slots();
+    for it in &state.volumes[&state.first_parent(id)].destinations {
+        let arrived = parent.staying_on(it.shard_group, it.store);
+        let Some(arrived) = arrived.filter(|it| parent.isr.contains(it)) else {
+            continue;
+        };
+        for (slot, store) in parent.map.slots() {
+            if store == arrived {
+                map.assign_slot(slot, store, it.shard_group.replica_set);
+            } else if parent.map.group_of_slot(slot) == it.shard_group {
+                map.free_slot(slot);
+            }
+        }
+    }
     let left_out = parent.joining.iter().copied().chain(parent.map.s3_stores());
     let left_out = left_out.filter_map(|store| parent.map.slot_of(store));
     left_out.for_each(|slot| map.free_slot(slot));

@@ -13,7 +13,9 @@ use super::super::command::{Change, Reply, VolumeEvent};
 use super::super::model::{Phase, Volume};
 use super::super::refusal::Refusal;
 use super::Step;
-use crate::query::{may_place_again, may_start_without, may_take, next_free_slot, no_free_slot};
+use crate::query::{
+    may_place_again, may_start_without, may_take, next_free_slot, no_free_slot, replica_bytes,
+};
 use shardmap::level::Level;
 use shardmap::map::ShardGroup;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
@@ -47,6 +49,11 @@ impl Step<'_> {
             // The new slice takes over the space of the old one.
             next_free_slot(self.state, id, shard_group).ok_or_else(|| no_free_slot(volume))?
         } else {
+            self.check_overcommit(
+                to,
+                0,
+                replica_bytes(self.state.level(), volume, shard_group),
+            )?;
             self.slot_for(id, shard_group, to)?
         };
         self.replace_empty_slice(id, from, slot, shard_group, to);

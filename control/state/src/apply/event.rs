@@ -355,6 +355,8 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
         VolumeEvent::DurableChecksums(setting) => durable_checksums(*setting),
         VolumeEvent::Unfinished(operation) => unfinished(operation),
         VolumeEvent::UnfinishedAccepted(operation) => unfinished_accepted(operation),
+        VolumeEvent::AutoStride => ("VolumeStride", "now gets its stride automatically".into()),
+        VolumeEvent::Widened(effect) => ("VolumeWidened", effect.to_string()),
         VolumeEvent::BlocksGuessed => blocks_guessed(&state.volume_name(id)),
         VolumeEvent::GuessesCleared => ("GuessesCleared", "had its list of guesses cleared".into()),
     };
@@ -414,6 +416,9 @@ fn reserved(reservation: Reservation) -> (&'static str, String) {
         Reservation::None => "no longer reserves space".to_owned(),
         Reservation::Bytes(bytes) => format!("now reserves {bytes} bytes for each replica"),
         Reservation::Full => "now reserves its whole size for each replica".to_owned(),
+        Reservation::Guaranteed => {
+            "now reserves its whole size for each replica, besides its snapshots".to_owned()
+        }
     };
     ("VolumeReservation", what)
 }

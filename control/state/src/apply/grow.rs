@@ -14,9 +14,11 @@ use super::super::indexes::SliceKey;
 use super::super::model::Phase;
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
+use super::clone::suggest_wider_stride;
 use super::reservation::check_new_shares;
 use super::volume::check_size;
 use crate::query::{bytes_at, check_not_view, not_ready, shard_without};
+use crate::stride::StrideMode;
 use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::map::VolumeMap;
@@ -55,9 +57,16 @@ impl Step<'_> {
             )
         };
         let slices: Vec<(Nsid, u64)> = volume.slices.iter().map(of_slot).collect();
-        for (nsid, bytes) in &slices {
+        let fits = slices.iter().try_for_each(|(nsid, bytes)| {
             let slice = &self.state.slices[nsid];
-            self.check_overcommit(slice.store.real_id(), slice.provisioned_bytes, *bytes)?;
+            self.check_overcommit(slice.store.real_id(), slice.provisioned_bytes, *bytes)
+        });
+        match fits {
+            Err(refusal) if self.state.level() < StrideMode::AUTO_SINCE => return Err(refusal),
+            Err(refusal) if !self.widening_makes_room(id, now, size_blocks) => {
+                return Err(suggest_wider_stride(self.state, id, refusal));
+            }
+            Ok(()) | Err(_) => {}
         }
         check_new_shares(self.state, volume, volume.reservation, size_blocks)?;
         for (nsid, bytes) in slices {
@@ -67,6 +76,7 @@ impl Step<'_> {
         let volume = self.volume(id)?;
         volume.growing_to = Some(size_blocks);
         self.emit(Change::VolumeGrowing(id, size_bytes));
+        self.review_stride(id);
         self.wake_stores(id);
         Ok(Reply::Done)
     }

@@ -5,6 +5,7 @@
 
 mod adoption;
 mod attach;
+mod auto_stride;
 mod backups;
 mod change_volume;
 mod checks;
@@ -13,6 +14,7 @@ mod cluster;
 mod countdowns;
 mod creation;
 mod data_path;
+mod destination;
 mod device;
 mod divergent;
 mod durable_checksums;
@@ -57,6 +59,7 @@ mod vm;
 mod volume;
 
 pub use adoption::check_adoption;
+pub use auto_stride::preview_widening;
 pub use cluster::check_labels_of;
 pub use divergent::recreation_obstacle;
 pub use io_limits::check_io_limits;

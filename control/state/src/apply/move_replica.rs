@@ -21,7 +21,7 @@
 
 use super::super::command::{Change, Replication, Reply, VolumeEvent};
 use super::super::indexes::VolumeKey;
-use super::super::model::{Domain, Phase, SetId, StrideSet};
+use super::super::model::{Destination, Domain, Phase, SetId, StrideSet};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use super::s3_replica::check_not_needed_for_s3;
@@ -30,6 +30,7 @@ use crate::query::{
     check_no_clones_on, check_spare_slot, clones_joining, has_clones_on, is_replaced, is_rotation,
     joining_replacement, may_take, movable, next_free_slot, no_free_slot, replica_bytes, successor,
 };
+use crate::stride::StrideMode;
 use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::map::{FREE_SLOT, ShardGroup, VolumeMap};
@@ -94,6 +95,13 @@ impl Step<'_> {
                 self.free_slot_of(id, successor);
             }
             let to = self.assign_slot(id, slot, shard_group, to);
+            self.record_destination(
+                id,
+                Destination {
+                    shard_group,
+                    store: to.real_id(),
+                },
+            );
             self.emit(Change::VolumeChanged(id, VolumeEvent::Moving(from, to)));
         }
         self.wake_holders(id);
@@ -103,9 +111,18 @@ impl Step<'_> {
 
     /// Sets the requested number of replicas, failure domain and stride.
     pub(super) fn set_replication(&mut self, replication: Replication) -> Result<Reply, Refusal> {
+        let (id, requested) = (replication.volume, replication.stride);
         let replication = replication.resolved(self.state);
         replication::check(self.state, &replication)?;
-        self.apply_replication(replication)
+        let reply = self.apply_replication(replication)?;
+        if requested != 0 && self.state.volumes[&id].clone_of.is_none() {
+            self.set_stride_mode(
+                id,
+                StrideMode::of_request(self.state.level(), Some(requested)),
+            );
+            self.review_stride(id);
+        }
+        Ok(reply)
     }
 
     /// Records a request that has passed [`replication::check`], unless it conflicts with the volume's `min_in_sync`.
@@ -268,7 +285,8 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Returns a free replica slot in the shard group, after checking that the store has the capacity.
+    /// Returns a free replica slot in the shard group. From level 15 only the leader checks the overcommit limit, because
+    /// it knows whether the move is a repair, and what will leave the store.
     pub(super) fn slot_for(
         &self,
         id: VolumeId,
@@ -276,11 +294,10 @@ impl Step<'_> {
         to: StoreId,
     ) -> Result<u16, Refusal> {
         let volume = &self.state.volumes[&id];
-        self.check_overcommit(
-            to,
-            0,
-            replica_bytes(self.state.level(), volume, shard_group),
-        )?;
+        if self.state.level() < Level(15) {
+            let bytes = replica_bytes(self.state.level(), volume, shard_group);
+            self.check_overcommit(to, 0, bytes)?;
+        }
         next_free_slot(self.state, id, shard_group).ok_or_else(|| no_free_slot(volume))
     }
 
@@ -307,6 +324,7 @@ impl Step<'_> {
         volume.last_alias.insert(store.real_id(), store);
         let before = volume.map.slots().filter(|(other, _)| *other < slot);
         volume.slices.insert(before.count(), nsid);
+        volume.forget_reached_destination(shard_group);
         self.on_access_changed(id);
         self.wake_store(store.real_id());
         self.update_views(id);
@@ -417,8 +435,10 @@ impl Step<'_> {
             .slices
             .remove(part.expect("the store has a replica slot"));
         let slot = volume.map.slot_of(store).expect("just seen");
+        let shard_group = volume.map.group_of_slot(slot);
         volume.map.free_slot(slot);
         volume.map.trim();
+        volume.forget_reached_destination(shard_group);
         let slice = self.state.slices.get_mut(&nsid);
         slice.expect("a volume's slice").dropped = true;
         if let Some(origin) = self.state.volumes[&id].clone_of {

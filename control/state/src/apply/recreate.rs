@@ -416,23 +416,26 @@ mod test {
         it.state.volumes.get_mut(&VOL).unwrap().divergent = replicas(&[3]);
         let planned = moves(&it.state, &PlanInput::default()).into_iter();
         let planned: Vec<_> = planned.map(|m| (m.volume, m.from, m.step)).collect();
-        assert_eq!(planned, [(CLONE, from, MoveStatus::Next(to))]);
+        assert_eq!(
+            planned,
+            [
+                (VOL, from, MoveStatus::Waits),
+                (CLONE, from, MoveStatus::Next(to))
+            ]
+        );
 
-        // The parent cannot return, so the clone also follows it to a draining store, and does not turn back.
+        // The parent cannot return, so the family moves on if the new store is drained too.
+        it.run(crate::test::server(5));
+        it.run(crate::test::store(5, 5));
         let input = PlanInput {
             to_drain: [StoreId(4)].into(),
             ..PlanInput::default()
         };
-        let step_of_clone = |it: &TestCluster, store: ReplicaId| {
-            let mut planned = moves(&it.state, &input).into_iter();
-            planned
-                .find(|m| m.volume == CLONE && m.from == store)
-                .map(|m| m.step)
-        };
-        assert_eq!(step_of_clone(&it, from), Some(MoveStatus::Next(to)));
-        let (volume, change) = (CLONE, VolumeChange::Move { from, to });
-        it.run(Command::ChangeVolume { volume, change });
-        assert_eq!(step_of_clone(&it, to), Some(MoveStatus::Waits));
+        let next = moves(&it.state, &input)
+            .into_iter()
+            .filter(|m| m.change().is_some());
+        let next: Vec<_> = next.map(|m| (m.volume, m.from, m.step)).collect();
+        assert_eq!(next, [(VOL, to, MoveStatus::Next(ReplicaId(5)))]);
     }
 
     #[test]

@@ -28,7 +28,9 @@ pub(super) fn check_reservation(name: &str, reservation: Reservation) -> Result<
                 ),
             ))
         }
-        Reservation::None | Reservation::Bytes(_) | Reservation::Full => Ok(()),
+        Reservation::None | Reservation::Bytes(_) | Reservation::Full | Reservation::Guaranteed => {
+            Ok(())
+        }
     }
 }
 

@@ -17,9 +17,11 @@ use super::reservation::{check_reservation, check_store_sizes};
 use super::view::check_no_views;
 use super::{Step, check_limit, s3_replica};
 use crate::placement::degraded::{self, unavailable_stores};
+use crate::placement::initial_stride;
 use crate::placement::replication::s3_replica::check_slots;
 use crate::query::reservations::shares_of_new;
 use crate::query::{bytes_at, domain_of, last_shard_at, no_such_label};
+use crate::stride::StrideMode;
 use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::map::VolumeMap;
@@ -36,6 +38,18 @@ pub fn plan_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
 
 /// Like `plan_volume`, for a volume that has no name yet.
 pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
+    place(state, new).map(|(choice, _)| choice)
+}
+
+fn stride_mode(state: &State, new: &NewVolume) -> StrideMode {
+    match new.open_access {
+        true => StrideMode::Chosen,
+        false => StrideMode::of_request(state.level(), new.stride),
+    }
+}
+
+/// Chooses the stores of a volume. If it is too large for the usual placement, also returns that one.
+fn place(state: &State, new: &NewVolume) -> Result<(Choice, Option<Choice>), Refusal> {
     check_numbers(new)?;
     check_server(state, new)?;
     state.check_pool(&new.pool)?;
@@ -67,8 +81,13 @@ pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
         true => choose_widest(request, candidates, &catalogue),
         false => placement::choose(request, candidates, &catalogue),
     };
-    let choice = choose(&available).or_else(|error| {
+    let preferred = match stride_mode(state, new).is_auto() && !is_widest {
+        true => initial_stride::choose(state, request, &available, &catalogue),
+        false => choose(&available).map(|choice| (choice, None)),
+    };
+    let (choice, usual) = preferred.or_else(|error| {
         let found = degraded::place(new, available, unavailable, |all| choose(all).ok());
+        let found = found.map(|choice| (choice, None));
         found.ok_or_else(|| {
             let mut refusal = placement_refusal(state, new, &error);
             // Stores above the high-water mark are avoided, which can leave too few.
@@ -82,7 +101,7 @@ pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
     if !new.s3_replica.is_empty() {
         check_slots(&new.name, choice.shape.stride, 1)?;
     }
-    Ok(choice)
+    Ok((choice, usual))
 }
 
 /// Places a volume with the widest stride that works. The error is that of the narrowest stride.
@@ -298,6 +317,18 @@ fn placement_refusal(state: &State, new: &NewVolume, error: &PlacementError) -> 
                 format!("use --stride {largest}, or add stores{later}"),
             )
         }
+        PlacementError::NoCapacity { .. }
+            if !stride_mode(state, new).is_auto()
+                && !new.open_access
+                && state.level() >= StrideMode::AUTO_SINCE =>
+        {
+            Refusal::new(
+                RefusalCode::NoRoom,
+                sentence,
+                "leave out --stride so that metad can use more stores, add stores, delete volumes, make the volume \
+                 smaller, or raise the overcommit limit (`ubsctl cluster limits`)",
+            )
+        }
         PlacementError::NoCapacity { .. } => Refusal::new(
             RefusalCode::NoRoom,
             sentence,
@@ -367,7 +398,9 @@ fn candidates(state: &State, new: &NewVolume) -> (Vec<Candidate>, Vec<Candidate>
 
 impl Step<'_> {
     pub(super) fn create_volume(&mut self, new: NewVolume) -> Result<Reply, Refusal> {
-        let choice = plan_volume(self.state, &new)?;
+        check_new_name(self.state, new.id, &new.name)?;
+        let (choice, usual) = place(self.state, &new)?;
+        let stride_mode = stride_mode(self.state, &new);
         let shares = shares_of_new(new.reservation, new.size_bytes, &choice);
         check_store_sizes(self.state, &new.name, &shares)?;
         let unavailable = unavailable_stores(self.state, &new);
@@ -379,6 +412,7 @@ impl Step<'_> {
             replica_sets: Vec::new(),
             desired_replicas: 0,
             desired_stride_factor: 0,
+            strides_apart: false,
         };
         let slices = self.add_slices(new.id, &map);
         let content = if self.state.level() >= Level(12) && !new.open_access {
@@ -398,12 +432,16 @@ impl Step<'_> {
             open_access: new.open_access,
             content,
             sector_size: new.sector_size,
+            stride_mode,
             ..Volume::new(new.name, map, set)
         };
         self.state.volumes.insert(new.id, volume);
         self.apply_schedules(new.id, false);
         self.wake_stores(new.id);
         self.emit(Change::VolumeCreated(new.id));
+        if let Some(usual) = usual {
+            self.report_wide_creation(new.id, &usual);
+        }
         self.apply_s3_replica(new.id, new.s3_replica);
         for store in choice
             .stores

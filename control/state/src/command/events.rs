@@ -5,6 +5,7 @@ use crate::model::{AdminState, Domain, HostId, SpaceLimits, Subject};
 use crate::pool::Pool;
 use crate::reservation::Reservation;
 use crate::schedule::SnapshotOwner;
+use crate::stride::WideningEffect;
 use shardmap::device::SectorSize;
 use shardmap::level::Level;
 use shardmap::units::{Epoch, MembershipSeq, ReplicaId, ServerId, StoreId, VolumeId};
@@ -180,6 +181,10 @@ pub enum VolumeEvent {
     PoolReached(Pool),
     /// The volume now has these limits on operations and on bytes per second. 0 means no limit.
     Limits(u64, u64),
+    /// metad may widen the stride from now on.
+    AutoStride,
+    /// metad has chosen a wider stride.
+    Widened(WideningEffect),
 }
 
 /// A stage of a rollback.

@@ -3,6 +3,7 @@
 use super::{Command, VolumeChange};
 use crate::limits::STRIDE_WIDEST;
 use crate::model::AdminState;
+use crate::reservation::Reservation;
 use serde::Serialize;
 use shardmap::level::{self, Level};
 
@@ -71,9 +72,26 @@ impl Command {
         let mut earlier = (Level::FIRST.0..Level::NEWEST.0).map(Level);
         let found = earlier.find(|level| self.is_known_at(*level));
         let level = found.unwrap_or(Level::NEWEST);
+        if self.requested_reservation() == Some(Reservation::Guaranteed) {
+            return level.max(Level(15));
+        }
         match self.requested_stride() {
             Some(STRIDE_WIDEST) => level.max(Level(14)), // earlier levels decode it as an invalid stride
             _ => level,
+        }
+    }
+
+    const fn requested_reservation(&self) -> Option<Reservation> {
+        if let Self::CreateVolume(new) | Self::RestoreVolume { new, .. } = self {
+            Some(new.reservation)
+        } else if let Self::ChangeVolume {
+            change: VolumeChange::Reserve(reservation),
+            ..
+        } = self
+        {
+            Some(*reservation)
+        } else {
+            None
         }
     }
 

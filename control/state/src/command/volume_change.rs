@@ -2,11 +2,12 @@
 
 use crate::durable_checksums::DurableChecksums;
 use crate::guesses::{GuessedRange, HeadGuesses};
-use crate::model::{Content, Domain, HostId, Rollback};
+use crate::model::{Content, Destination, Domain, HostId, Rollback};
 use crate::pool::Pool;
 use crate::reservation::Reservation;
 use crate::s3_replica::{S3Backup, S3Check};
 use crate::schedule::{RunOutcome, SnapshotOwner};
+use crate::stride::Widening;
 use serde::{Deserialize, Serialize};
 use shardmap::device::{SectorSize, Via};
 use shardmap::grant::Equal;
@@ -275,6 +276,13 @@ pub enum VolumeChange {
     /// Continue with out-of-sync replicas, because the last in-sync replica of some data is lost (rule D14). The volume
     /// counts as reverted until [`Self::EndRevert`].
     AcceptStale(StaleAcceptance),
+    /// Let metad widen the stride of the volume and of its clones when their data needs that.
+    AutoStride,
+    /// Give the volume a replica of a shard group on a store unless it has one there, and keep its other replicas. For
+    /// the first volume of a family, also record that all members move there (rule V8). The leader proposes this.
+    SetDestination(Destination),
+    /// Widen an automatic stride (rule V24). The leader proposes this.
+    Widen(Widening),
 }
 
 /// The arguments of [`VolumeChange::AcceptStale`].

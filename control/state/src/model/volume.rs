@@ -12,6 +12,7 @@ use crate::pool::Pool;
 use crate::reservation::Reservation;
 use crate::s3_replica::S3Replica;
 use crate::schedule::{RunRecord, SnapshotOwner};
+use crate::stride::StrideMode;
 use serde::{Deserialize, Serialize};
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::Rollback;
@@ -326,6 +327,21 @@ pub struct Volume {
     /// The live migration that is in progress.
     #[serde(with = "Since::<14>")]
     pub pair: Option<Pair>,
+    /// Who chooses the stride. The mode of the first volume of a family applies to all members.
+    #[serde(with = "Since::<15>")]
+    pub stride_mode: StrideMode,
+    /// The stored plan of the moves that the volume and its clones have begun. Only the first volume of a family has one.
+    /// It lists the shard groups that have several stores, and those that a widening has yet to place.
+    #[serde(with = "Since::<15>")]
+    pub destinations: Vec<Destination>,
+}
+
+/// The store that should hold a shard group of a volume and of its clones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
+pub struct Destination {
+    #[wire(flat(replica_set = layer, position))]
+    pub shard_group: ShardGroup,
+    pub store: StoreId,
 }
 
 /// The schedule and the latest backup of a volume in one bucket.
@@ -473,6 +489,11 @@ impl Volume {
         generations
     }
 
+    /// Returns whether the stores keep a snapshot, even one that was deleted and is retained.
+    pub fn has_snapshots(&self) -> bool {
+        !self.snapshots.is_empty() || !self.retained.is_empty()
+    }
+
     /// Returns the snapshot that is not complete yet. Only the newest one can be pending.
     pub fn pending_snapshot(&self) -> Option<(Generation, &Snapshot)> {
         let newest = self.snapshots.last_key_value();
@@ -556,6 +577,30 @@ impl Volume {
         }
         map.trim();
         map
+    }
+
+    /// Returns the store that the stored plan names for a shard group.
+    pub fn destination(&self, shard_group: ShardGroup) -> Option<StoreId> {
+        let mut all = self.destinations.iter();
+        all.find_map(|it| (it.shard_group == shard_group).then_some(it.store))
+    }
+
+    /// Returns the replica of a shard group on a store, unless it is leaving.
+    pub fn staying_on(&self, shard_group: ShardGroup, store: StoreId) -> Option<ReplicaId> {
+        let mut replicas = self.map.stores_of_group(shard_group);
+        replicas.find(|it| it.real_id() == store && !self.leaving.contains(it))
+    }
+
+    /// Returns the lowest number of in-sync full replicas of any shard, among those that `counts` accepts.
+    pub fn fewest_in_sync(&self, counts: impl Fn(ReplicaId) -> bool) -> u8 {
+        let has_replica = |group| {
+            let mut replicas = self.map.stores_of_group(group);
+            replicas.any(|it| self.isr.contains(&it) && counts(it))
+        };
+        let shards = self.map.existing_period();
+        let replicas =
+            shards.map(|shard| self.map.replicas_in_distinct_domains(shard, has_replica));
+        u8::try_from(replicas.min().unwrap_or(0)).expect("at most one in each replica slot")
     }
 
     /// Returns whether all stores of a shard group are leaving.

@@ -1,39 +1,47 @@
 //! Plans the moves of replicas: draining and replacing stores, relieving those that fill up, rebalancing, and adding or
 //! removing replicas after the requested replication or the pool has changed.
 //!
-//! The plan is not stored. The current leader derives it each time from the requested and the actual placement.
+//! The leader derives the moves each time from the requested and the actual placement. Only the destinations of moves that
+//! have begun are stored.
 
 mod balance;
 mod capacity;
-mod clones;
+mod conversion;
 mod creation;
 mod drained;
+mod family;
+mod leave;
 mod loads;
 mod planner;
 mod relief;
 mod s3_replica;
 mod split;
 mod surplus;
+mod target;
+mod traffic;
 mod types;
 mod unwanted;
 mod usage;
+mod widening;
 
 use crate::model::{Phase, State, Volume};
-use crate::query::{has_clones_on, joining_replacement, joining_replicas, successor};
-use clones::{CloneMoves, left_for_lost_target, replaced_divergent};
+use crate::query::joining_replicas;
 use drained::Drained;
+use family::{Course, Courses};
 use loads::{Loads, RebalanceMove};
 use planner::Planner;
 use s3_replica::S3Plan;
 use shardmap::map::FREE_SLOT;
-use shardmap::units::{Nsid, ReplicaId, StoreId, VolumeId};
+use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use split::Unplaced;
 use std::collections::{BTreeMap, BTreeSet};
 use surplus::Surplus;
 use types::MoveReason;
-pub use types::{Move, MoveStatus, PlanInput, Usage};
+pub use types::{Move, MoveStatus, PEAK_MARGIN_PERCENT, PlanInput, Usage};
 pub use unwanted::is_moving;
-use unwanted::{is_unwanted, misplaced, replacements};
+use unwanted::{is_unwanted, misplaced};
+use usage::UsageEstimator;
+pub use widening::next_widening;
 
 /// The number of times that a plan is repeated with more replicas split. Their pieces can take the space that another
 /// replica needed, so one repetition is not always enough.
@@ -66,20 +74,14 @@ fn plan(
     drains: &Drained,
     unplaced: &Unplaced,
 ) -> (Vec<Move>, Unplaced) {
-    let even = input.is_rebalancing(state);
-    let gone = &input.lost | &input.full;
     let (mut all, mut yielding) = (Vec::new(), BTreeMap::new());
     let mut spare = Surplus::new(state, input, &drains.for_all, unplaced);
-    let mut awaited = CloneMoves {
-        state,
-        input,
-        drained: &drains.for_all,
-        found: BTreeMap::new(),
-    };
+    let usage = UsageEstimator::new(state, input, state.provisioned_bytes());
+    let courses = Courses::new(state, input, drains, &usage);
     let volumes = state.volumes.iter();
     for (id, volume) in volumes.filter(|(_, v)| v.origin.is_none() && v.phase != Phase::Deleting) {
         let drained = drains.of(volume);
-        (spare.drained, spare.pieces.drained, awaited.drained) = (drained, drained, drained);
+        (spare.drained, spare.pieces.drained) = (drained, drained);
         let blocking = creation::blocking_stores(state, input, drained, volume);
         if !blocking.is_empty() {
             all.extend(
@@ -89,9 +91,8 @@ fn plan(
             );
             continue;
         }
-        let s3 = S3Plan::new(&mut spare, *id, &input.as_requested(*id, volume));
-        let mut parts =
-            || replicas_to_move(&mut spare, &mut awaited, *id, volume, &s3, even, &gone);
+        let s3 = S3Plan::new(&mut spare, &courses, *id, &input.as_requested(*id, volume));
+        let mut parts = || replicas_to_move(&mut spare, &courses, *id, volume, &s3);
         if s3.is_empty() && needs_no_move(state, input, drained, *id, volume) {
             debug_assert!(parts().is_empty(), "volume {} moves", volume.name);
             continue;
@@ -104,17 +105,13 @@ fn plan(
         return (Vec::new(), Unplaced::new());
     }
     sort_by_urgency(state, input, &mut all);
-    let mut planner = Planner::new(state, input, drains, yielding);
+    let mut planner = Planner::new(state, input, drains, &usage, &courses, yielding);
     let each = |(volume, part)| planner.part(volume, part);
     let mut moves: Vec<Move> = all.into_iter().map(each).collect();
     for rebalance_move in rebalance_moves {
         moves.extend(planner.rebalance_move(rebalance_move));
     }
-    let back: Vec<Move> = moves
-        .iter()
-        .filter_map(|m| planner.cancel_if_full(m))
-        .collect();
-    moves.extend(back);
+    widening::let_pieces_wait(state, input, &mut moves);
     let mut to_split = planner.unplaced;
     to_split.retain(|(id, group)| {
         let volume = input.as_requested(*id, &state.volumes[id]);
@@ -139,19 +136,23 @@ fn moves_for_space(state: &State, input: &PlanInput) -> Vec<RebalanceMove> {
     loads.planned
 }
 
-/// Stalled volumes go last. Of the others, those that have lost a replica go first, and then small ones, which finish
-/// soon.
+/// Stalled volumes go last. Of the others, repairs go first: the volumes with the fewest replicas, then those in use, and
+/// then small ones, which finish soon.
 fn sort_by_urgency(state: &State, input: &PlanInput, all: &mut [(VolumeId, MoveReason)]) {
+    let mut replicas_left = BTreeMap::new();
     all.sort_by_cached_key(|(id, part)| {
         let volume = &state.volumes[id];
-        let is_copied = part.from() != FREE_SLOT && !matches!(part, MoveReason::Surplus(_));
-        // If the volume is detached, no holder has removed the lost store from the in-sync set.
-        let is_gone =
-            !volume.isr.contains(&part.from()) || input.lost.contains(&part.from().real_id());
-        let is_lost = is_copied && is_gone;
+        let risk = part.is_repair(input, volume).then(|| {
+            let is_there = |store: ReplicaId| !input.lost.contains(&store.real_id());
+            let left = replicas_left
+                .entry(*id)
+                .or_insert_with(|| volume.fewest_in_sync(is_there));
+            (*left, volume.user().is_none())
+        });
         (
             input.stalled.contains(id),
-            !is_lost,
+            risk.is_none(),
+            risk,
             volume.map.size_blocks,
             *id,
         )
@@ -179,16 +180,13 @@ fn needs_no_move(
         && parent.is_none_or(|(id, parent)| needs_no_move(state, input, drained, id, parent))
 }
 
-/// Returns the replicas of a volume that need a move. `even` enables rebalancing, and `gone` holds the stores that are
-/// lost or full.
+/// Returns the replicas of a volume that need a move.
 fn replicas_to_move(
     spare: &mut Surplus<'_>,
-    awaited: &mut CloneMoves<'_>,
+    courses: &Courses<'_>,
     id: VolumeId,
     volume: &Volume,
     s3: &S3Plan,
-    even: bool,
-    gone: &BTreeSet<StoreId>,
 ) -> Vec<MoveReason> {
     let (state, input, drained) = (spare.state, spare.input, spare.drained);
     let mut misplaced = misplaced(state, input, id, volume);
@@ -202,37 +200,26 @@ fn replicas_to_move(
         is_unwanted,
     );
     parts.extend(&s3.parts);
-    let mut awaited = awaited.stores_of(volume);
-    awaited.extend(left_for_lost_target(state, id, volume, drained));
     let is_planned = |store: &ReplicaId| parts.iter().any(|part| part.from() == *store);
-    let is_left = |store| is_unwanted(store) || awaited.contains(&store);
-    let surplus = surplus(state, id, volume, is_left, gone);
-    let stores = volume.map.slots().map(|(_, store)| store);
-    // A move that has begun continues, even if it is no longer requested.
-    let gets_replacement = |store: &ReplicaId| {
-        // A rebalance continues only towards a newer replica.
-        let goes_on = |replacement: ReplicaId| {
-            even && !input.full.contains(&replacement.real_id())
-                && replacements(volume).any(|pair| pair == (*store, replacement))
+    let leaves = |(slot, store): (u16, ReplicaId)| {
+        let shard_group = volume.map.group_of_slot(slot);
+        let course = match shard_group.replica_set.is_s3() {
+            true => courses.decide(id, shard_group, &s3.misplaced),
+            false => courses.of(id, shard_group),
         };
-        let comes = |replacement: ReplicaId| {
-            goes_on(replacement) || input.can_still_join(replacement.real_id(), drained)
+        let must_go = match course {
+            Course::Stay => false,
+            Course::Gather(gathering) => gathering.store != store.real_id(),
+            Course::MoveOn(_) => true,
         };
-        joining_replacement(volume, *store)
-            .filter(|to| replaced_divergent(volume).all(|old| old != *to))
-            .is_some_and(comes)
+        (must_go || volume.leaving.contains(&store)).then_some(MoveReason::Leaves(store, course))
     };
-    let leaves = |store: &ReplicaId| {
-        drained.contains(&store.real_id())
-            || volume.leaving.contains(store)
-            || surplus == Some(*store)
-            || misplaced.contains(store)
-            || gets_replacement(store)
-            || awaited.contains(store)
-    };
-    let stores = stores.filter(|s| !volume.joining.contains(s) && !is_planned(s));
-    let leaving = stores.filter(leaves).map(MoveReason::Leaves);
-    leaving.chain(parts.iter().copied()).collect()
+    let slots = volume.map.slots();
+    let slots = slots.filter(|(_, store)| !volume.joining.contains(store) && !is_planned(store));
+    slots
+        .filter_map(leaves)
+        .chain(parts.iter().copied())
+        .collect()
 }
 
 /// Returns the joining replicas on these stores.
@@ -283,11 +270,17 @@ fn changed(
         .and_then(|origin| spare.state.volumes.get(&origin.volume));
     let left = spare.groups_parent_leaves(volume);
     let can_be_taken = |shard_group| spare.pieces.can_be_taken(id, volume, shard_group);
-    let lacks = volume.missing_groups(
+    let mut lacks = volume.missing_groups(
         parent.map(|parent| (parent, &left)),
         &splitting,
         can_be_taken,
     );
+    lacks.sort_by_key(|group| {
+        volume
+            .destinations
+            .iter()
+            .position(|it| it.shard_group == *group)
+    });
     splitting.retain(|store| !spared.contains(store));
     let whole = |shard_group| {
         let mut splitting = splitting.iter().copied();
@@ -317,31 +310,6 @@ fn changed(
     splitting.retain(|store| parts.iter().all(|part| part.from() != *store));
     parts.extend(splitting.into_iter().map(MoveReason::Stays));
     parts
-}
-
-/// Returns a store to remove from a shard group that has two: one that is in sync or lost, while the other is in sync
-/// and may stay.
-fn surplus(
-    state: &State,
-    id: VolumeId,
-    volume: &Volume,
-    is_unwanted: impl Fn(ReplicaId) -> bool,
-    lost: &BTreeSet<StoreId>,
-) -> Option<ReplicaId> {
-    if volume.map.has_one_store_per_group() || !volume.leaving.is_empty() {
-        return None;
-    }
-    let both = |(_, store, _): &(u16, ReplicaId, Nsid)| {
-        let other = successor(volume, *store);
-        (volume.isr.contains(store) || lost.contains(&store.real_id()))
-            && other.is_some_and(|other| volume.isr.contains(&other) && !is_unwanted(other))
-    };
-    let spare = volume.slices_by_slot().filter(both);
-    let spare = spare.filter(|(_, store, _)| !has_clones_on(state, id, *store));
-    // The newer store stays.
-    spare
-        .min_by_key(|(.., nsid)| *nsid)
-        .map(|(_, store, _)| store)
 }
 
 #[cfg(test)]

@@ -18,10 +18,16 @@ use std::collections::BTreeSet;
 pub(crate) mod s3_replica;
 mod stride;
 
+pub(crate) use stride::has_enough_slots;
+
 impl Volume {
     /// Sets the stride: the number of stores that each replica set should be spread over.
     pub(crate) fn set_stride(&mut self, stride: u16) {
         if self.map.stride() != stride {
+            // A change that is reversed may already depend on counting both strides together.
+            self.map.strides_apart &= self.is_changing_stride();
+            self.destinations
+                .retain(|it| self.map.stores_of_group(it.shard_group).next().is_some());
             self.map.desired_replicas = self.map.replicas();
             let stride_factor = u8::try_from(stride / self.map.shape.stride).expect("checked");
             self.map.desired_stride_factor = if stride_factor == 1 { 0 } else { stride_factor };
@@ -38,7 +44,7 @@ impl Volume {
     }
 
     /// Returns whether a shard group belongs to a set of full replicas with the requested stride.
-    pub(super) fn is_wide_enough(&self, shard_group: ShardGroup) -> bool {
+    pub(crate) fn is_wide_enough(&self, shard_group: ShardGroup) -> bool {
         let replica_set = shard_group.replica_set;
         !replica_set.is_s3() && replica_set.stride_factor() == self.map.stride_factor()
     }
@@ -215,7 +221,8 @@ impl Volume {
     }
 
     /// Returns whether a store's shards have enough other full replicas, for a given set of leaving stores. Only
-    /// replicas with the requested stride count, because the others may share a failure domain with them.
+    /// replicas with the requested stride count, because the others may share a failure domain with them. If the strides
+    /// are kept apart, an old replica also counts in place of another old one.
     pub(super) fn is_surplus_without(
         &self,
         leaving: &BTreeSet<ReplicaId>,
@@ -229,7 +236,11 @@ impl Volume {
                 && !self.reverted_stores.contains(store)
                 && !leaving.contains(store)
         };
-        let counts = |other: &ShardGroup| *other != shard_group && self.is_wide_enough(*other);
+        let is_old = |group: ShardGroup| !self.is_wide_enough(group) && !group.replica_set.is_s3();
+        let counts = |other: &ShardGroup| {
+            let counts_as_old = self.map.strides_apart && is_old(shard_group) && is_old(*other);
+            *other != shard_group && (self.is_wide_enough(*other) || counts_as_old)
+        };
         let mut shards = self.shards_at(shard_group);
         shards.all(|shard| {
             let others = self.map.groups_of_shard(shard).filter(counts);

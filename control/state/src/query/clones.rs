@@ -66,11 +66,7 @@ pub(crate) fn has_clones_on(state: &State, id: VolumeId, store: ReplicaId) -> bo
     clones_on(state, id, store).next().is_some()
 }
 
-pub(crate) fn clones_on(
-    state: &State,
-    id: VolumeId,
-    store: ReplicaId,
-) -> impl Iterator<Item = &Volume> {
+fn clones_on(state: &State, id: VolumeId, store: ReplicaId) -> impl Iterator<Item = &Volume> {
     let volume = &state.volumes[&id];
     let clones = state.clones_of(id, None);
     clones.filter(move |clone| {

@@ -14,7 +14,7 @@ mod s3_replica;
 mod security;
 mod trash;
 
-pub(crate) use clones::{check_no_clones_on, clones_joining, clones_on, family, has_clones_on};
+pub(crate) use clones::{check_no_clones_on, clones_joining, family, has_clones_on};
 pub use data_path::{policy_of_host, policy_of_server};
 pub(crate) use move_checks::{
     check_not_view, domain_of, domains, may_move, may_place_again, may_start_without, may_take,

@@ -113,6 +113,7 @@ fn any_adoption() -> impl Strategy<Value = Adoption> {
             replica_sets: Vec::new(),
             desired_replicas: 0,
             desired_stride_factor: 0,
+            strides_apart: false,
         },
         slices,
         clone_of: None,

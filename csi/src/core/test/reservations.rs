@@ -77,3 +77,9 @@ fn a_volume_whose_writes_wait_for_space_is_abnormal() {
     let (is_abnormal, message) = condition(&volume);
     assert!(is_abnormal && message.contains("is full"), "{message}");
 }
+
+#[test]
+fn a_class_can_ask_for_a_guaranteed_reservation() {
+    let class = Class::read(&[("reserve".to_owned(), "guaranteed".to_owned())].into()).unwrap();
+    assert_eq!(class.reserve, control_state::Reservation::Guaranteed);
+}

@@ -47,6 +47,7 @@ fn desired(nsid: u32, confirmed: bool) -> DesiredSlice {
         held: false,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
+        reservation_excludes_snapshots: false,
     }
 }
 
@@ -430,6 +431,7 @@ const fn reserve(bytes: u64) -> [Request; 1] {
         store_index: 1,
         nsid: Nsid(5),
         bytes,
+        excludes_snapshots: false,
     }]
 }
 

@@ -24,6 +24,7 @@ fn desired(volumes: &[(u8, u64)]) -> Vec<DesiredOfflineResilver> {
         rollback: None,
         epoch: None,
         ticket: Vec::new(),
+        fewest_in_sync: 1,
     };
     volumes.iter().map(one).collect()
 }
@@ -57,9 +58,19 @@ fn status(state: StoreState, moves: u64) -> VolumeStatus {
     }
 }
 
+/// Returns a scheduler whose slots for small volumes are taken, so that it resilvers one volume at a time.
+fn scheduler() -> ResilverScheduler {
+    let mut it = ResilverScheduler::default();
+    let others = Vec::from_iter((200..).take(1 + SMALL_AT_A_TIME).map(|n| (n, 1)));
+    it.on_desired(ms(0), desired(&others));
+    it.work.retain(|_, work| work.job == Job::Small);
+    it.assigned.clear();
+    it
+}
+
 /// Returns a scheduler that attached volume 1 at 0 ms, while volume 2 waits.
 fn working() -> ResilverScheduler {
-    let mut it = ResilverScheduler::default();
+    let mut it = scheduler();
     let step = it.on_desired(ms(0), desired(&[(1, 7), (2, 7)]));
     assert_eq!(step, [Step::Request(id(1))]);
     assert_eq!(it.on_desired(ms(0), desired(&[(1, 7), (2, 7)])), []);
@@ -89,7 +100,7 @@ fn the_reactor_learns_of_a_snapshot_deleted_while_the_grant_was_in_flight() {
         all[0].generations = VolumeGenerations::of(4, snapshots);
         all
     };
-    let mut it = ResilverScheduler::default();
+    let mut it = scheduler();
     it.on_desired(ms(0), with(&[2, 3]));
     it.on_desired(ms(1), with(&[3]));
     assert_eq!(it.generations().next(), None);
@@ -103,7 +114,7 @@ fn the_reactor_learns_of_a_snapshot_deleted_while_the_grant_was_in_flight() {
 fn snapshots_of_a_lost_history_are_not_made() {
     let lineage = |n| Epoch::new(n, 1).expect("small");
     for (due_index, is_known) in [(7, false), (1 << 48, true)] {
-        let mut it = ResilverScheduler::default();
+        let mut it = scheduler();
         it.on_desired(ms(0), desired(&[(1, due_index)]));
         it.on_granted(ms(1), id(1), (lineage(2), None));
         assert_eq!(it.generations().next().is_some(), is_known);
@@ -147,7 +158,7 @@ fn a_volume_whose_store_cannot_be_opened_is_released_early() {
         (desired(&[(1, 7)]), OFFLINE_TIMEOUT_MS),
         (pending, STALL_TIMEOUT_MS),
     ] {
-        let mut it = ResilverScheduler::default();
+        let mut it = scheduler();
         it.on_desired(ms(0), wanted);
         it.on_granted(ms(0), id(1), (Epoch(5), None));
         assert_eq!(it.on_status(ms(5_000), id(1), Some(&alone)), []);
@@ -170,7 +181,7 @@ fn a_volume_that_makes_progress_never_times_out() {
 
 #[test]
 fn the_backoff_doubles_and_a_change_resets_it() {
-    let mut it = ResilverScheduler::default();
+    let mut it = scheduler();
     it.on_desired(ms(0), desired(&[(1, 7)]));
     let mut now = 0;
     for pause in [1_000, 2_000, 4_000, 8_000, 16_000, 30_000, 30_000] {
@@ -314,7 +325,7 @@ fn a_volume_is_reattached_for_a_rollback_and_stays_until_metad_records_it() {
 
 #[test]
 fn the_grant_decides_about_a_rollback_and_not_the_desired_state() {
-    let mut it = ResilverScheduler::default();
+    let mut it = scheduler();
     let mut wanted = desired(&[(1, 7)]);
     wanted[0].rollback = Some(Rollback {
         to: Generation(1),
@@ -330,7 +341,7 @@ fn the_grant_decides_about_a_rollback_and_not_the_desired_state() {
 
 #[test]
 fn the_progress_note_is_cleared_when_a_rollback_finishes() {
-    let mut it = ResilverScheduler::default();
+    let mut it = scheduler();
     let mut wanted = desired(&[(1, 7)]);
     let rollback = Rollback {
         to: Generation(1),
@@ -428,7 +439,7 @@ fn a_snapshot_does_not_wait_for_copies_of_another_volume() {
 
 #[test]
 fn a_volume_is_released_once_its_part_of_a_group_snapshot_is_recorded() {
-    let mut it = ResilverScheduler::default();
+    let mut it = scheduler();
     let wanted = || vec![with_snapshot((1, 7), SnapshotState::Pending)];
     assert_eq!(it.on_desired(ms(0), wanted()), [Step::Request(id(1))]);
     it.on_granted(ms(0), id(1), (Epoch(5), None));
@@ -454,11 +465,7 @@ fn a_volume_is_released_once_its_part_of_a_group_snapshot_is_recorded() {
 fn a_volume_attached_for_a_snapshot_stays_to_resilver_if_the_slot_is_free() {
     let out = status(StoreState::Resilvering, 0);
     for other_copies in [false, true] {
-        let mut it = if other_copies {
-            working()
-        } else {
-            ResilverScheduler::default()
-        };
+        let mut it = if other_copies { working() } else { scheduler() };
         let mut wanted = desired(&[(1, 7)]);
         wanted.retain(|_| other_copies);
         wanted.push(with_snapshot((3, 7), SnapshotState::Pending));
@@ -533,7 +540,7 @@ fn one_volume_is_copied_at_a_time_when_full_stores_accept_data_again() {
 
 #[test]
 fn volumes_with_refusing_stores_are_released_when_the_retry_slots_are_full() {
-    let mut it = ResilverScheduler::default();
+    let mut it = scheduler();
     let all: Vec<_> = (1..=10).map(|n| (n, 7)).collect();
     let mut steps = it.on_desired(ms(0), desired(&all));
     let mut refused = status(StoreState::Out, 3);
@@ -555,7 +562,7 @@ fn one_volume_is_rolled_back_at_a_time() {
         to: Generation(1),
         before: Generation(4),
     });
-    let mut it = ResilverScheduler::default();
+    let mut it = scheduler();
     let mut wanted = desired(&[(1, 7), (2, 7), (3, 7)]);
     (wanted[0].rollback, wanted[1].rollback) = (rollback, rollback);
     let asked = it.on_desired(ms(0), wanted);
@@ -589,4 +596,45 @@ fn a_volume_with_a_new_target_store_is_reattached() {
         let soon = ms(9_000 + BACKOFF_MS.0);
         assert_eq!(it.on_time(soon), [Step::Request(id(1))]);
     }
+}
+
+#[test]
+fn small_volumes_are_resilvered_beside_a_large_one_and_the_least_redundant_go_first() {
+    let mut all = desired(&Vec::from_iter((1..=8).map(|n| (n, 7))));
+    all[0].fewest_in_sync = 2;
+    let mut it = ResilverScheduler::default();
+    assert_eq!(
+        it.on_desired(ms(0), all),
+        [2, 3, 4, 5, 6].map(|n| Step::Request(id(n)))
+    );
+    let mut large = status(StoreState::Resilvering, 1);
+    large.stores.get_mut(&ReplicaId(2)).unwrap().dirty_blocks = SMALL_BLOCKS_MAX + 1;
+    for (n, steps) in [(2, vec![]), (3, vec![Step::Detach(id(3))])] {
+        it.on_granted(ms(1), id(n), (Epoch(5), None));
+        assert_eq!(it.on_status(ms(2), id(n), Some(&large)), steps);
+    }
+    it.on_ended(ms(3), id(3), &AttachmentEnd::Detached);
+    assert_eq!(it.on_detach_recorded(ms(4), id(3)), [Step::Request(id(7))]);
+    let later = ms(4 + BACKOFF_MS.0);
+    assert_eq!(it.on_refused(later, id(4), ""), [Step::Request(id(8))]);
+    assert_eq!(
+        it.on_refused(later, id(5), ""),
+        [Step::Request(id(1))],
+        "3 waits for the slot of 2"
+    );
+}
+
+#[test]
+fn a_changed_volume_does_not_wait_for_a_store_that_it_could_not_open() {
+    let mut it = working();
+    let mut replaced = status(StoreState::Out, 0);
+    replaced.stores.get_mut(&ReplicaId(2)).unwrap().incarnation = None;
+    assert_eq!(it.on_status(ms(10), id(1), Some(&replaced)), []);
+    it.on_desired(ms(20), desired(&[(1, 8), (2, 7)]));
+    let due = ms(20 + REPLACED_TIMEOUT_MS);
+    assert_eq!(it.on_time(due), [Step::Poll(id(1))]);
+    assert_eq!(
+        it.on_status(due, id(1), Some(&replaced)),
+        [Step::Detach(id(1))]
+    );
 }

@@ -56,6 +56,7 @@ fn desired(generation: u32, snapshots: &[u32]) -> DesiredSlice {
         }),
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
+        reservation_excludes_snapshots: false,
     }
 }
 

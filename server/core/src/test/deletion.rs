@@ -29,6 +29,7 @@ pub(crate) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
         held: false,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
+        reservation_excludes_snapshots: false,
     }
 }
 

@@ -41,9 +41,25 @@ impl Slices {
         self.submit_local(io, index, id, spec.nsid, create);
     }
 
-    pub(crate) fn reserve(&mut self, io: &mut dyn Driver, index: usize, nsid: Nsid, bytes: u64) {
+    pub(crate) fn reserve(
+        &mut self,
+        io: &mut dyn Driver,
+        index: usize,
+        nsid: Nsid,
+        bytes: u64,
+        excludes_snapshots: bool,
+    ) {
         let id = RESERVE_BIT | u64::from(nsid.0);
-        self.submit_local(io, index, id, nsid, LocalOp::Reserve { bytes });
+        self.submit_local(
+            io,
+            index,
+            id,
+            nsid,
+            LocalOp::Reserve {
+                bytes,
+                excludes_snapshots,
+            },
+        );
     }
 
     pub(super) fn on_reserve_reply(

@@ -172,7 +172,10 @@ impl Core {
             Local::Create { spec, incomplete } => self.create_slice(id, spec, incomplete, out),
             Local::Remove => self.remove_slice(id, nsid, out),
             Local::Release { keep } => self.release_slice(id, nsid, keep, out),
-            Local::Reserve { bytes } => self.reserve(id, nsid, bytes, out),
+            Local::Reserve {
+                bytes,
+                excludes_snapshots,
+            } => self.reserve(id, nsid, bytes, excludes_snapshots, out),
             Local::AssociationGone => self.association_gone(id, association, out),
             Local::DropGeneration(generation) => {
                 self.change_generations(id, nsid, Change::Drop(generation.0), out)

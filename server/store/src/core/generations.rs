@@ -501,6 +501,7 @@ impl Core {
         let was_packable = *slice.packable().end();
         slice.generations.apply(&change);
         slice.respond_to_change(&change, id, out);
+        self.recount_excluded_extents(nsid);
         self.schedule_packing(nsid, .., was_packable + 1);
         match change {
             Change::Drop(generation) => self.inherit(nsid, generation),

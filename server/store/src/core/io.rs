@@ -35,6 +35,7 @@ pub enum Local {
     Remove,
     Reserve {
         bytes: u64,
+        excludes_snapshots: bool,
     },
     AssociationGone,
     DropGeneration(Generation),

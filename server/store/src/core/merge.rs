@@ -340,6 +340,7 @@ impl Core {
         }
         if self.slices[&nsid].merging.is_done() {
             self.merge.slices.remove(&nsid);
+            self.recount_excluded_extents(nsid);
         }
     }
 

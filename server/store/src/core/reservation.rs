@@ -2,6 +2,10 @@
 //!
 //! A reservation counts the extents of all generations. The part that the slice has not allocated is its *claim*, which
 //! no other slice may use (see `free_space`). Space that the slice frees returns to its claim.
+//!
+//! A reservation that excludes snapshots counts only the extents of the head, so each snapshot renews the claim. The
+//! extents of the snapshots are counted again whenever the generations change or a merge ends. Those that are freed in
+//! between make the claim larger than necessary.
 
 use super::errors::StoreFault;
 use super::format::entry::Entry;
@@ -27,7 +31,10 @@ impl Slice {
         // No store has more extents, and the limit keeps the total from overflowing.
         let reserved = reserved_bytes.div_ceil(EXTENT_BYTES.into());
         let reserved = reserved.min(u32::MAX.into());
-        let extents = reserved.saturating_sub(self.allocated);
+        let extents = reserved.saturating_sub(
+            self.allocated
+                .saturating_sub(self.excluded_extents.unwrap_or(0)),
+        );
         if extents == 0 {
             return Claim::default();
         }
@@ -35,6 +42,15 @@ impl Slice {
         let pages_max = 2 * self.leaves_max() + reserved / (PAGE_CELLS as u64 / 2);
         let pages = extents.min(pages_max);
         Claim { extents, pages }
+    }
+
+    /// Counts the extents that a write to the head cannot reuse.
+    fn extents_outside_head(&self) -> u64 {
+        let head = self.generations.head();
+        let leaves = self.leaves.values();
+        let counts = leaves.flat_map(|leaf| leaf.generation_counts_in(&(head..=head)));
+        let in_head: u64 = counts.map(|counts| u64::from(counts.allocated)).sum();
+        self.allocated.saturating_sub(in_head)
     }
 
     /// Returns an upper bound on the number of leaves in the shards of this slice.
@@ -52,12 +68,15 @@ impl Core {
         id: CommandId,
         nsid: Nsid,
         bytes: u64,
+        excludes_snapshots: bool,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         self.check_reservation(nsid, bytes)?;
         let slice = self.slices.get_mut(&nsid.0).expect("just checked");
-        if std::mem::replace(&mut slice.reserved_bytes, bytes) != bytes {
-            self.claimed.update(slice);
+        slice.excluded_extents = excludes_snapshots.then(|| slice.extents_outside_head());
+        let has_changed = std::mem::replace(&mut slice.reserved_bytes, bytes) != bytes;
+        self.claimed.update(slice);
+        if has_changed {
             self.journal_reservation(nsid.0);
         }
         // The entry of an earlier, equal request may not be durable yet.
@@ -67,6 +86,15 @@ impl Core {
         }
         self.retry_parked(out);
         Ok(())
+    }
+
+    /// Counts the extents of a slice's snapshots again, if its reservation excludes them.
+    pub(super) fn recount_excluded_extents(&mut self, nsid: u32) {
+        let slice = self.slices.get_mut(&nsid);
+        if let Some(slice) = slice.filter(|slice| slice.excluded_extents.is_some()) {
+            slice.excluded_extents = Some(slice.extents_outside_head());
+            self.claimed.update(slice);
+        }
     }
 
     /// Refuses to raise a reservation into space that is used, or that other slices have reserved.

@@ -67,6 +67,8 @@ pub(super) struct Slice {
     /// The number of physical extents in all leaves.
     pub(super) allocated: u64,
     pub(super) reserved_bytes: u64,
+    /// The extents of its snapshots at their last count, if the reservation excludes them.
+    pub(super) excluded_extents: Option<u64>,
     /// The part of the reservation that is not allocated.
     pub(super) claim: Claim,
     pub(super) marks: RoaringBitmap,
@@ -116,6 +118,7 @@ impl Slice {
             leaves: BTreeMap::new(),
             allocated: 0,
             reserved_bytes: 0,
+            excluded_extents: None,
             claim: Claim::default(),
             marks: RoaringBitmap::new(),
             marking: BTreeMap::new(),

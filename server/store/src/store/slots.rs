@@ -81,7 +81,13 @@ pub(super) fn split(
         LocalOp::Create { spec, incomplete } => Local::Create { spec, incomplete },
         LocalOp::Remove => Local::Remove,
         LocalOp::AssociationGone => Local::AssociationGone,
-        LocalOp::Reserve { bytes } => Local::Reserve { bytes },
+        LocalOp::Reserve {
+            bytes,
+            excludes_snapshots,
+        } => Local::Reserve {
+            bytes,
+            excludes_snapshots,
+        },
         LocalOp::DropGeneration(generation) => Local::DropGeneration(generation),
         LocalOp::Grow => Local::Grow {
             device_bytes: device_bytes(),

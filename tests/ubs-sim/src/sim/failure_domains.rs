@@ -33,7 +33,7 @@ fn violation(state: &State, rule: &Domain, volume: &Volume, slice: &Slice) -> Op
                 (_, theirs) if theirs.is_s3() => volume.wanted_s3_replica().is_none(),
                 (ours, _) if ours.is_s3() => is_surplus(volume, shard, at, other),
                 // A change of stride replaces all replicas of the other stride.
-                (ours, theirs) => ours.stride_factor() != theirs.stride_factor(),
+                (ours, theirs) => map.counting_class(ours) != map.counting_class(theirs),
             };
             let conflicts = |other: &ReplicaId| {
                 domain_of(state, rule, *other).as_ref() == Some(&ours)

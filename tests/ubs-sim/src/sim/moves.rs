@@ -8,8 +8,13 @@ use crate::sim::Sim;
 use crate::sim::metad::VOLUME;
 use crate::sim::task::Task;
 use control_api::{MoveStage, MoveView};
-use control_state::{AdminState, Command, Domain, NewSpaceLimits, Reply, VolumeChange};
+use control_state::limits::WIDEST_STRIDE_MAX;
+use control_state::{
+    AdminState, Command, Destination, Domain, NewSpaceLimits, Reply, VolumeChange, Widening,
+};
 use reactor::sim::Prng;
+use shardmap::map::ShardGroup;
+use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{Nsid, ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 use store::Store;
@@ -17,6 +22,9 @@ use store::Store;
 /// Salts that give moves and drains random streams of their own.
 const MOVE_SALT: u64 = 0x6d6f_7665_7300_0000;
 const DRAIN_SALT: u64 = 0x6472_6169_6e00_0000;
+const WIDENING_SALT: u64 = 0x7769_6465_6e00_0000;
+/// One in this many of the operators who request moves also widens the stride.
+const WIDENS_ONE_IN: u64 = 3;
 /// One seed in this many has such an operator.
 const ONE_IN: u64 = 4;
 const PAUSE_NS: (u64, u64) = (500_000_000, 40_000_000_000);
@@ -33,6 +41,8 @@ const WAITS_MAX: u32 = 60;
 /// The operator who requests the moves.
 pub(crate) struct Moves {
     prng: Prng,
+    /// The stream of an operator who widens the stride as the leader does.
+    widenings: Option<Prng>,
     /// The stores that are draining, if this operator drains.
     drained: Option<BTreeSet<StoreId>>,
 }
@@ -42,8 +52,10 @@ impl Moves {
     pub(crate) fn draw(seed: u64, has_pools: bool) -> Option<Self> {
         let mut prng = Prng::new(seed ^ MOVE_SALT);
         let drains = Prng::new(seed ^ DRAIN_SALT).chance(1, DRAINS_ONE_IN);
+        let mut widenings = Prng::new(seed ^ WIDENING_SALT);
         (prng.chance(1, ONE_IN) || has_pools).then_some(Self {
             prng,
+            widenings: widenings.chance(1, WIDENS_ONE_IN).then_some(widenings),
             drained: drains.then(BTreeSet::new),
         })
     }
@@ -75,11 +87,15 @@ impl Sim {
     }
 
     pub(crate) fn on_move(&mut self) {
-        match self.drained() {
-            _ if self.faults_ended => return, // the last request continues
-            Some(_) => self.drain(),
-            None => self.change_volume(),
+        if self.faults_ended {
+            return; // the last request continues
         }
+        if self.drained().is_some() {
+            self.drain();
+        } else if !self.widen() {
+            self.change_volume();
+        }
+        self.change_ballast();
         self.schedule_move();
     }
 
@@ -116,6 +132,66 @@ impl Sim {
         };
         self.log_fault(format_args!("the operator sets {store} to {admin_state:?}"));
         self.execute(Command::SetStoreAdminState { store, admin_state });
+    }
+
+    /// Sometimes makes the stride automatic, and widens it with a random plan, because the volume is too small for the
+    /// leader to do so. The leader replaces the stores that do not suit. Returns whether a widening has begun.
+    fn widen(&mut self) -> bool {
+        let stores: Vec<StoreId> = self.metad.state.stores.keys().copied().collect();
+        let (first, replicas) = (
+            self.main_volume().map.shape.stride,
+            self.main_volume().map.replicas(),
+        );
+        let prng = self
+            .moves
+            .as_mut()
+            .and_then(|moves| moves.widenings.as_mut());
+        let Some(prng) = prng.filter(|_| self.metad.up) else {
+            return false;
+        };
+        let factor = u8::try_from(WIDEST_STRIDE_MAX / first).expect("small");
+        if factor < 2 || prng.chance(1, 2) {
+            return false;
+        }
+        let stride = first * u16::from(factor);
+        let sets = ReplicaSet::with_stride_factor(factor).take(replicas.into());
+        let groups = sets.flat_map(|replica_set| {
+            (0..stride).map(move |position| ShardGroup {
+                replica_set,
+                position,
+            })
+        });
+        let to_any_store = |shard_group| Destination {
+            shard_group,
+            store: stores[index(prng, stores.len())],
+        };
+        let destinations = groups.map(to_any_store).collect();
+        let strides_apart = prng.chance(2, 3);
+        let widening = Widening {
+            stride,
+            strides_apart,
+            destinations,
+            goal: Vec::new(),
+        };
+        let has_begun = [VolumeChange::AutoStride, VolumeChange::Widen(widening)]
+            .into_iter()
+            .all(|change| {
+                self.execute(Command::ChangeVolume {
+                    volume: VOLUME,
+                    change,
+                }) == Reply::Done
+            });
+        if has_begun {
+            self.log_fault(format_args!(
+                "the stride is widened to {stride}; strides apart: {strides_apart}"
+            ));
+            self.rare.note(if strides_apart {
+                Rare::WidenedInTurns
+            } else {
+                Rare::Widened
+            });
+        }
+        has_begun
     }
 
     /// Requests a random move, or a different number of replicas and stride. metad refuses what is not allowed.
@@ -188,6 +264,7 @@ impl Sim {
             let plan = self.plan_of_moves();
             self.fail(format!("the moves do not finish: {plan:?}"));
         }
+        self.check_blocked_moves_have_no_target();
         self.check_pools_at_end();
         self.cordon_after_moves();
         was_pending

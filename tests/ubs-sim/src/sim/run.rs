@@ -291,6 +291,7 @@ impl Sim {
         }
         self.end_all_faults();
         self.run_for(DETECTION_S);
+        self.delete_ballast();
         self.check_throttling_ends();
         self.check_guest_stops();
         self.check_ended_attachments_detach();

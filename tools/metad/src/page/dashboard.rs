@@ -8,6 +8,7 @@ use control_api::{
     SchedulesView, SnapshotView, StoreView, VolumeRates, VolumeView,
 };
 use control_health::assessment::{SUMMARY_VOLUMES_MAX, backup_is_late, run_is_late, summarize};
+use control_health::capacity::PoolCapacity;
 use control_health::copies::has_problem;
 use control_health::findings::{Finding, health};
 use control_health::listings::Listings;
@@ -72,7 +73,7 @@ pub(crate) fn overview(
             "worst": list(&volumes.worst, volume_row),
         },
         "protection": protection,
-        "pools": pools(&all.stores),
+        "pools": pools(&all.stores, view.space.high_water_percent),
         "io": io,
         "moves": list(all.moves.iter().take(COPIES_MAX), moves::to_json),
         "movesTotal": all.moves.len(),
@@ -81,15 +82,18 @@ pub(crate) fn overview(
     })
 }
 
-fn pools(stores: &[StoreView]) -> Value {
+fn pools(stores: &[StoreView], high_water_percent: u32) -> Value {
     let row = |view: &PoolView| {
         let online = OnlineSpace::of(&view.pool, stores);
+        let capacity = PoolCapacity::of(&view.pool, stores, high_water_percent);
         json!({
             "name": view.pool.name(),
             "stores": view.stores,
             "servers": view.servers,
             "onlineBytes": online.size_bytes,
             "takenBytes": online.taken_bytes,
+            "freeDataBytes": capacity.free_data_bytes(),
+            "freeDataReplicas": capacity.replicas(),
             "provisionedBytes": view.provisioned_bytes,
         })
     };

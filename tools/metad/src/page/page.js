@@ -202,9 +202,10 @@ const poolCard = ({ cluster, pools }) => pools.length > 1 && card("Pools", pools
     return [bar(onlineBytes, [takenBytes, fillTone(fill, cluster)]), note(`${size(takenBytes)} of ${size(onlineBytes)} (${fill} %)`)];
   }, "meter"],
   ["Provisioned", (p) => size(p.provisionedBytes), "number"],
+  ["More data that fits", (p) => [size(p.freeDataBytes), note(`replicas: ${p.freeDataReplicas}`)], "number"],
 ], pools));
 
-const tiles = ({ cluster, servers, stores, volumes, members }) => {
+const tiles = ({ cluster, servers, stores, pools, volumes, members }) => {
   const serversThatAre = (liveness) => servers.filter((s) => s.liveness === liveness).length;
   const [online, offline] = [serversThatAre("online"), serversThatAre("offline")];
   const serving = stores.filter((s) => s.state.startsWith("online"));
@@ -220,7 +221,7 @@ const tiles = ({ cluster, servers, stores, volumes, members }) => {
       `${volumes.degraded} degraded, ${volumes.unavailable} unavailable`),
     tile("Capacity of online stores", size(used), `of ${size(capacity)} used`,
       bar(capacity, [used, fillTone(percent(used, capacity), cluster)]),
-      `${size(sum(serving, (s) => s.promisedBytes))} provisioned, including replicas`),
+      `${size(sum(serving, (s) => s.promisedBytes))} provisioned, including replicas; ${size(sum(pools, (p) => p.freeDataBytes))} more data fits`),
     tile("metad", answering, `of ${members.length} members answer`,
       bar(members.length, [answering, "good"], [members.length - answering, "bad"]),
       state.failure ? "the leader is unknown" : `member ${cluster.leader} is the leader`));

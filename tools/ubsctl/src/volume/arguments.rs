@@ -9,13 +9,17 @@ pub(super) fn parse_sector_size(text: &str) -> Result<SectorSize, String> {
     size.ok_or_else(|| format!("{text:?} is not a supported sector size; use 512 or 4096"))
 }
 
-/// Parses the value of `--stride`: a number of stores, or `max`.
+/// The value of `--stride auto`. In a request to create a volume, it leaves the stride to metad.
+pub(super) const STRIDE_AUTO: u16 = 0;
+
+/// Parses the value of `--stride`: a number of stores, `max` or `auto`.
 pub(super) fn parse_stride(text: &str) -> Result<u16, String> {
     match text.parse::<u16>() {
         Ok(stride) if (1..STRIDE_WIDEST).contains(&stride) => Ok(stride),
         _ if text == "max" => Ok(STRIDE_WIDEST),
+        _ if text == "auto" => Ok(STRIDE_AUTO),
         _ => Err(format!(
-            "{text:?} is not a valid stride; use a number of stores, such as 6, or `max`"
+            "{text:?} is not a valid stride; use a number of stores, such as 6, `max` or `auto`"
         )),
     }
 }

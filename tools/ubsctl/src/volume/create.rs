@@ -46,7 +46,8 @@ pub(crate) struct Create {
     #[arg(long, value_name = "ACTION", value_enum)]
     slow_replicas: Option<SlowReplicas>,
     /// Reserve this much space for each replica, snapshots included, so that no other volume can take it. `full`
-    /// reserves the size of the volume, also after it has grown.
+    /// reserves the size of the volume, also after it has grown. `guaranteed` reserves that size besides the snapshots,
+    /// and refuses a snapshot that leaves too little.
     #[arg(long, value_name = "SIZE", value_parser = reservation::parse)]
     reserve: Option<Reservation>,
     /// Make a block's new checksum durable before each overwrite, so that a power cut leaves no guessed blocks: on, off
@@ -91,8 +92,8 @@ pub(crate) struct Options {
     #[arg(long, value_name = "PATTERN", value_enum)]
     layout: Option<LayoutArg>,
     /// Spread the volume over this many stores. More stores give it the speed and capacity of more disks. `max` chooses
-    /// the widest valid stride in the pool, up to 12, which suits a template for clones [default: up to twice the
-    /// number of replicas]
+    /// the widest valid stride in the pool, up to 12. With `auto`, metad starts with up to twice the number of replicas,
+    /// and widens the stride when the data needs that [default: auto]
     #[arg(long, value_name = "N", value_parser = parse_initial_stride)]
     stride: Option<u16>,
     /// Place the volume on the stores of this pool [default: default]

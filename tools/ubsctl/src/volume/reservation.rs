@@ -9,16 +9,20 @@ use control_api::VolumeView;
 use control_state::{Reservation, VolumeChange};
 use shardmap::units::VolumeId;
 
-/// Parses the value of `--reserve`: a size, `full`, or 0 for no reservation.
+/// Parses the value of `--reserve`: a size, `full`, `guaranteed`, or 0 for no reservation.
 pub(super) fn parse(text: &str) -> Result<Reservation, String> {
     if text == "full" {
         return Ok(Reservation::Full);
+    }
+    if text == "guaranteed" {
+        return Ok(Reservation::Guaranteed);
     }
     match input::size::parse(text) {
         Ok(0) => Ok(Reservation::None),
         Ok(bytes) => Ok(Reservation::Bytes(bytes)),
         Err(reason) => Err(format!(
-            "{reason}; `full` reserves the size of the volume, and 0 nothing"
+            "{reason}; `full` reserves the size of the volume, `guaranteed` that size besides its snapshots, and 0 \
+             nothing"
         )),
     }
 }
@@ -30,6 +34,9 @@ pub(super) fn describe(v: &VolumeView) -> String {
         Reservation::None => "-".into(),
         Reservation::Bytes(_) => format!("{bytes} for each replica"),
         Reservation::Full => format!("full ({bytes} for each replica)"),
+        Reservation::Guaranteed => {
+            format!("guaranteed ({bytes} for each replica, besides snapshots)")
+        }
     }
 }
 
@@ -51,6 +58,9 @@ pub(super) async fn set(
         Reservation::None => "no space".to_owned(),
         Reservation::Bytes(bytes) => format!("{} for each replica", size(bytes)),
         Reservation::Full => "its whole size for each replica".to_owned(),
+        Reservation::Guaranteed => {
+            "its whole size for each replica, besides its snapshots".to_owned()
+        }
     };
     print_success(
         context.format,

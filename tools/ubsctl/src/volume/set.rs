@@ -2,6 +2,7 @@
 //! that it is spread over), minimum of in-sync replicas, sector size, reservation, pool, IO limits or treatment of slow
 //! replicas.
 
+use super::arguments::STRIDE_AUTO;
 use super::create::{SlowReplicas, domain};
 use super::{durable_checksums, io_limits, pool, reservation};
 use crate::complete;
@@ -50,7 +51,8 @@ struct Changes {
     #[arg(long, value_name = "KIND")]
     domain: Option<String>,
     /// Spread the volume over this many stores. The number must be a multiple of the stride that the volume was created
-    /// with. `max` chooses the widest valid stride in the pool, up to 12.
+    /// with. `max` chooses the widest valid stride in the pool, up to 12. After `auto` or `max`, metad widens it when the
+    /// data needs that.
     #[arg(long, value_name = "N", value_parser = super::parse_stride)]
     stride: Option<u16>,
     /// Pause IO to any part of the volume that has fewer than this many in-sync replicas.
@@ -67,7 +69,8 @@ struct Changes {
             "partly", "sector_size"])]
     slow_replicas: Option<SlowReplicas>,
     /// Reserve this much space for each replica, snapshots included, so that no other volume can take it. `full`
-    /// reserves the size of the volume, also after it has grown, and 0 ends the reservation. --wait waits until the
+    /// reserves the size of the volume, also after it has grown. `guaranteed` reserves that size besides the
+    /// snapshots, and refuses a snapshot that leaves too little. 0 ends the reservation. --wait waits until the
     /// in-sync stores hold it.
     #[arg(long, value_name = "SIZE", value_parser = reservation::parse,
         conflicts_with_all = ["replicas", "s3_replica", "no_s3_replica", "domain", "stride", "min_in_sync", "dry_run",
@@ -137,7 +140,46 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
         )
         .await;
     }
+    if set.what.stride == Some(STRIDE_AUTO) {
+        return set_auto_stride(context, &volume, set).await;
+    }
     set_replicas(context, volume, set).await
+}
+
+async fn set_auto_stride(context: &Context, volume: &VolumeView, set: &Set) -> Result<(), Failure> {
+    let (what, name) = (&set.what, &volume.name);
+    if what.replicas.or(what.min_in_sync).is_some() || what.domain.is_some() {
+        return Err(Failure::usage(
+            "--stride auto cannot be combined with another change; run two commands".to_owned(),
+        ));
+    }
+    let command = Command::ChangeVolume {
+        volume: volume.id,
+        change: VolumeChange::AutoStride,
+    };
+    context.client.check_level(&command).await?;
+    if set.how.dry_run {
+        context.dry_run(vec![command]).await?;
+        print_success(
+            context.format,
+            &format!("volume {name} would get its stride automatically"),
+        );
+        return Ok(());
+    }
+    context.client.run::<()>(command).await?;
+    if set.how.wait {
+        let is_ours = |m: &MoveView| m.volume == volume.id;
+        let moved = moves::wait(context, is_ours, set.how.partly, async |is_idle| {
+            Ok(is_idle)
+        })
+        .await?;
+        moved.check_readable(context).await?;
+    }
+    let sentence = format!(
+        "volume {name} gets its stride automatically; `ubsctl moves` shows when metad widens it"
+    );
+    print_success(context.format, &sentence);
+    Ok(())
 }
 
 /// Changes the replicas of a volume, or their minimum.

@@ -142,6 +142,13 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
             "layout",
             format!("{layout:?} over {stride} stores (set-{})", v.set),
         ),
+        (
+            "stride",
+            format!(
+                "{stride} ({})",
+                if v.auto_stride { "automatic" } else { "fixed" }
+            ),
+        ),
         ("failure domain", or_dash(&v.domain)),
     ]);
     pairs.extend(attachment(v));

@@ -216,7 +216,7 @@ impl Replicator {
         self.digest_check.next_number += 1;
         self.digest_check.running.insert(number, comparison);
         let charged = range.len_bytes() / COMPARED_SHARE;
-        self.transfer.throttle.charge(step.now, charged);
+        self.charge_transfer(charged);
         self.replicas
             .ask(stores, Purpose::DigestCheck(number), what, step);
         true

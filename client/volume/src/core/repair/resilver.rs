@@ -26,6 +26,8 @@ use slice::StoreSpace;
 
 /// The interval at which a target is asked whether it has dropped the snapshots that it did not receive.
 const DROP_POLL_MS: u64 = 250;
+/// More discarded blocks than this are not replayed without asking the target whether it has them.
+const REPLAYED_DISCARDS_MAX: u64 = (64 << 20) / BLOCK_BYTES as u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ResilverPhase {
@@ -308,9 +310,18 @@ impl Replicator {
         // The stores' records do not say which of the changed blocks were discarded.
         let needs_discards =
             target.missed.is_from_bits && target.status().space != StoreSpace::Ample;
-        let is_exact = !blank && !needs_discards && target.missed.todo.to_compare.is_empty();
+        let todo = &target.missed.todo;
+        let is_exact = !blank
+            && !needs_discards
+            && todo.to_compare.is_empty()
+            && todo.discarded.len_blocks() <= REPLAYED_DISCARDS_MAX;
         if is_exact && self.snapshots.newest_complete() == Generation(0) {
             return self.planned(step);
+        }
+        if !blank {
+            // Blocks that are added to the missed set from now on stay in it, whatever the answers say.
+            let missed = &mut self.replicas[rs.target].missed;
+            missed.undecided.merge(&std::mem::take(&mut missed.todo));
         }
         rs.phase = ResilverPhase::Presence;
         self.ask_presence(step);
@@ -326,25 +337,25 @@ impl Replicator {
         let blank = self.replicas[rs.target].is_blank(now);
         while let Some(window) = self.layout.window(rs.presence_next) {
             let replicas = self.layout.replica_set(window.range);
-            let missed = &self.replicas[rs.target].missed;
-            let concerned =
-                blank || missed.todo.intersects(window.range) || !missed.undecided.is_empty();
-            if !replicas.has(rs.target) || !concerned {
+            let undecided = &mut self.replicas[rs.target].missed.undecided;
+            if !replicas.has(rs.target) || !blank && !undecided.intersects(window.range) {
                 rs.presence_next = window.next();
                 continue;
             }
             let sources = self.membership.read_set();
-            // Skip only for a blank target. For any other, an empty answer is needed to remove blocks from its missed
-            // set.
-            if blank {
-                let sets = self.layout.sets_to_compare(rs.target, sources);
-                let Some(next) = rs.empty.skip(window.from.0.into(), sets) else {
-                    break;
-                };
-                if next > window.from {
+            let sets = self.layout.sets_to_compare(rs.target, sources);
+            match rs.empty.skip(window.from.0.into(), sets) {
+                None if blank => break,
+                Some(next) if blank && next > window.from => {
                     rs.presence_next = next;
                     continue;
                 }
+                next if !blank && next.is_none_or(|next| next >= window.next()) => {
+                    undecided.remove(window.range); // neither side has a block here
+                    rs.presence_next = window.next();
+                    continue;
+                }
+                None | Some(_) => {}
             }
             let readable = replicas.and(sources);
             let rotation = self.transfer.meter.started.0;
@@ -354,11 +365,6 @@ impl Replicator {
             let Some(source) = source else {
                 return;
             };
-            if !blank {
-                // Blocks that are added to the missed set from now on stay in it, whatever the answers say.
-                let missed = &mut self.replicas[rs.target].missed;
-                missed.undecided.merge(&missed.todo.take(window.range));
-            }
             rs.present.clear();
             rs.awaiting = Members::one(source).with(rs.target);
             let purpose = Purpose::Resilver(ResilverStep::Presence(window.from));
@@ -371,6 +377,8 @@ impl Replicator {
             return;
         }
         let target = &mut self.replicas[rs.target];
+        let unasked = std::mem::take(&mut target.missed.undecided);
+        target.missed.todo.merge(&unasked);
         target.missed.planned_for = target.incarnation();
         target.missed.todo.optimize();
         self.planned(step);
@@ -413,7 +421,8 @@ impl Replicator {
         let resume_from = self.resume_from(target, None);
         let (target, now) = (&mut self.replicas[target], self.membership.seq());
         let mut planned = if !target.is_blank(now) {
-            std::mem::take(&mut target.missed.undecided).restricted_to(present, &held)
+            let asked = target.missed.undecided.take(window.range);
+            asked.restricted_to(present, &held)
         } else if target.predates_restore(now) {
             target.missed.unmarked.merge(&window.regions_with(&present));
             Todo::of_blank(present, &[])

@@ -7,7 +7,7 @@ use super::progress::Meter;
 use super::throttle::{Activity, Throttle};
 use super::unreadable_blocks::UnreadableBlocks;
 use crate::core::missed_blocks::Todo;
-use crate::core::{CopyFor, CopyId, Members, Position, Replicator, Step, Timer};
+use crate::core::{CopyFor, CopyId, Intent, Members, Position, Replicator, Step, Timer};
 use crate::limits::{LAST_COPY_SHARE_PERCENT, S3_COPIES_BUSY_MAX, S3_COPIES_MAX};
 use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Lba, Moment, REGION_BLOCKS};
 
@@ -188,8 +188,17 @@ impl Replicator {
         } else {
             run.len_bytes()
         };
-        self.transfer.throttle.charge(self.now, bytes);
+        self.charge_transfer(bytes);
         Some(run)
+    }
+
+    /// Charges bytes against the speed limit. The volumes that a storaged resilvers share one limit.
+    pub(super) fn charge_transfer(&mut self, bytes: u64) {
+        let sharing = match self.config.intent {
+            Intent::Repair => self.resilvers as u64,
+            Intent::Use | Intent::Rewrite(_) => 1,
+        };
+        self.transfer.throttle.charge(self.now, bytes * sharing);
     }
 
     /// Returns the share of the time that a transfer to this store may use, in percent. If an S3 slice is the only source

@@ -72,8 +72,10 @@ impl Replicator {
         for at in stores.and(self.layout.occupied()).iter() {
             let replica = &self.replicas[at];
             blocks.merge(&replica.flushes.unflushed());
-            blocks.merge(&replica.missed.todo.blocks);
-            blocks.merge(&replica.missed.todo.to_compare);
+            for todo in [&replica.missed.todo, &replica.missed.undecided] {
+                blocks.merge(&todo.blocks);
+                blocks.merge(&todo.to_compare);
+            }
             blocks.merge(&replica.missed.refused);
         }
         blocks

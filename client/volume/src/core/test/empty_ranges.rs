@@ -1,6 +1,6 @@
 //! Tests that the number of requests of a resilver or a reconciliation depends on the volume's data, not on its size.
 
-use super::script::{Script, ask, config, grant, members, range};
+use super::script::{Script, ask, config, discard, grant, members, range};
 use crate::core::{Command, Event, Grant};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::MembershipSeq;
@@ -97,4 +97,25 @@ fn a_reconciliation_of_every_region_votes_only_where_some_member_has_blocks() {
     regions.dedup();
     assert_eq!(regions, [3, 400]);
     assert_eq!(script.machine.regions_to_reconcile(), 0);
+}
+
+#[test]
+fn discards_of_space_that_no_store_has_allocated_are_not_replayed() {
+    const DISCARDED: u64 = 512;
+    let mut script = Script::sized(2, DISCARDED).attach();
+    script.lose(1, (0, 2), &[0]);
+    for region in 0..DISCARDED {
+        script.run(region, discard(region * 1024, 1024));
+    }
+    script.stores[1].present = vec![range(300 * 1024, 1)];
+    script.sent.clear();
+    script.now += 60_000_000_000;
+    let opened = script.open(1);
+    assert_eq!(script.serve(opened), [ask(1, 2, &[0, 1])]);
+    let zeroed = script.sent.iter().filter_map(|(_, what)| match what {
+        Command::Zero { range, .. } => Some(range.start().0 / 1024),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(zeroed), [300]);
+    assert!(script.sent.len() < 32, "{} commands", script.sent.len());
 }

@@ -157,6 +157,29 @@ fn a_member_that_was_declared_lost_is_removed_if_it_does_not_answer() {
     assert!(due.contains(&Effect::AttachFailed(offline)), "{due:?}");
 }
 
+#[test]
+fn a_member_that_was_declared_lost_is_awaited_only_briefly() {
+    let grant = Grant {
+        seq: MembershipSeq(5),
+        declared_lost: members(&[1]),
+        ..grant(3, 1)
+    };
+    let mut script = Script::with(offline_config(), grant);
+    for scripted in &mut script.stores {
+        scripted.stamp = (5, members(&[0, 1, 2]));
+    }
+    script.step(Event::Start);
+    script.open(0);
+    script.now += 250 * MS;
+    assert_eq!(
+        script.timer(Timer::Attach),
+        [],
+        "another member has the full timeout"
+    );
+    let opened = script.open(2);
+    assert_eq!(script.answer_pings(opened), [ask(0, 5, &[0, 2])]);
+}
+
 const COMPLETE: Effect = Effect::Snapshot(Generation(1), SnapshotStep::Complete { held: false });
 
 fn pending_snapshot() -> VolumeGenerations {

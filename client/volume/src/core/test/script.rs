@@ -190,6 +190,7 @@ pub(super) fn grant(stores: u16, shards: u64) -> Grant {
         replica_sets: Vec::new(),
         desired_replicas: 0,
         desired_stride_factor: 0,
+        strides_apart: false,
     };
     Grant {
         map,

@@ -44,6 +44,7 @@ impl Script {
             replica_sets: Vec::new(),
             desired_replicas: 0,
             desired_stride_factor: 0,
+            strides_apart: false,
         };
         let mut script = Self {
             view: View::new(map, SNAPSHOT, ATTACH_WAIT_MS),

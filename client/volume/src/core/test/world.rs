@@ -347,6 +347,7 @@ impl World {
                 replica_sets: Vec::new(),
                 desired_replicas: 0,
                 desired_stride_factor: 0,
+                strides_apart: false,
             },
             left_offline: None,
             slow_store: None,

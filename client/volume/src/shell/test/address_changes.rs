@@ -38,6 +38,7 @@ impl Cluster {
                 replica_set: ReplicaSet::FIRST,
                 replicas: 0,
                 min_in_sync: 0,
+                strides_apart: false,
             }
         };
         (0..3).map(slice).collect()

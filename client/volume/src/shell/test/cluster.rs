@@ -504,6 +504,7 @@ impl Cluster {
                 replica_sets: Vec::new(),
                 desired_replicas: 0,
                 desired_stride_factor: 0,
+                strides_apart: false,
             },
             epoch: Epoch(1),
             seq: MembershipSeq(self.seqs.get(&volume).copied().unwrap_or(1)),

@@ -283,8 +283,15 @@ fn a_volume_follows_its_clone_into_the_trash_and_leaves_it_first() {
 
 #[test]
 fn a_wider_stride_is_suggested_only_if_metad_would_accept_it() {
-    for (stride, bucket, is_suggested) in [(1, "", true), (1, "site", false), (2, "", false)] {
-        let mut it = TestCluster::with_servers(3);
+    let (old, new) = (shardmap::level::Level(14), shardmap::level::Level::NEWEST);
+    for (level, stride, bucket, suggestion) in [
+        (old, 1, "", Some("max")),
+        (old, 1, "site", None),
+        (old, 2, "", None),
+        (new, 2, "", Some("auto")),
+        (new, 1, "site", None),
+    ] {
+        let mut it = TestCluster::at_level(level, 3);
         let new = NewVolume {
             replicas: 1,
             stride: Some(stride),
@@ -296,8 +303,10 @@ fn a_wider_stride_is_suggested_only_if_metad_would_accept_it() {
         let refusal = Refusal::new(RefusalCode::NoRoom, "the store is full", "add stores");
         let remedy = super::suggest_wider_stride(&it.state, VOL, refusal).remedy;
         assert_eq!(
-            remedy.contains("--stride max"),
-            is_suggested,
+            ["max", "auto"]
+                .into_iter()
+                .find(|it| remedy.contains(&format!("--stride {it}"))),
+            suggestion,
             "{stride}, {bucket:?}"
         );
     }

@@ -480,23 +480,23 @@ fn a_clone_does_not_follow_to_a_cordoned_or_draining_store() {
         };
         let mut planned = moves(&it.state, &seen).into_iter();
         let ours = planned.find(|m| (m.volume, m.from) == (clone, ReplicaId(2)));
-        ours.expect("it leaves").step
+        ours.map(|m| m.step)
     };
     let stands = |it: &mut TestCluster, admin_state| {
         let store = StoreId(4);
         it.run(Command::SetStoreAdminState { store, admin_state });
     };
-    assert_eq!(step(&it, &[2, 4]), MoveStatus::Waits);
+    assert_eq!(step(&it, &[2, 4]), None, "its parent returns first");
     stands(&mut it, AdminState::Cordoned);
-    assert!(matches!(step(&it, &[2]), MoveStatus::Stuck(_)));
+    assert!(matches!(step(&it, &[2]), Some(MoveStatus::Stuck(_))));
     stands(&mut it, AdminState::Active);
     let next = step(&it, &[2]);
-    assert_eq!(next, MoveStatus::Next(ReplicaId(4)));
+    assert_eq!(next, Some(MoveStatus::Next(ReplicaId(4))));
     let (from, to) = (ReplicaId(2), ReplicaId(4));
     let change = VolumeChange::Move { from, to };
     let volume = clone;
     it.run(Command::ChangeVolume { volume, change });
-    assert_eq!(step(&it, &[2, 4]), MoveStatus::Running(ReplicaId(4)));
+    assert_eq!(step(&it, &[2]), Some(MoveStatus::Running(ReplicaId(4))));
 }
 
 /// The first store is lost, and then its replacement, while the clone is still moving there.

@@ -95,11 +95,10 @@ impl Loads<'_> {
         let (source, target) = (&self.stores[&from], &self.stores[&to]);
         let used_range = self.used_range(pool);
         self.find(&source.parts, to, |part| {
+            // A volume that was widened has more slices than stores.
+            let volume = &self.state.volumes[&part.volume];
             is_improvement(measure, (source, target), part, used_range)
-                && self.state.volumes[&part.volume]
-                    .aliases_on(to)
-                    .next()
-                    .is_none()
+                && (volume.map.stride_factor() > 1 || volume.aliases_on(to).next().is_none())
         })
     }
 

@@ -1,12 +1,14 @@
 //! Tracks the free capacity of target stores during planning, and explains why a replica does not fit.
 
 use super::PlanInput;
+use super::traffic::Traffic;
 use crate::model::{State, Store, Volume};
 use crate::refusal::{Refusal, RefusalCode};
 use shardmap::units::{ReplicaId, StoreId, VolumeId, format_bytes};
 use std::iter::Sum;
 use std::ops::Add;
 
+const SPACE_REMEDY: &str = "add a server or a store, uncordon one, or delete snapshots or volumes";
 const REMEDY: &str = "add a server or a store, uncordon one, or raise the overcommit limit (`ubsctl cluster limits`) \
                       if there is enough free space";
 /// The remedy when no store is in a suitable failure domain, so that more capacity would not help.
@@ -37,6 +39,22 @@ impl Sum for Need {
     }
 }
 
+/// The limits that apply to a new replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Limits {
+    /// The overcommit limit governs new provisioning. It does not stop a repair, or a family that has begun to move.
+    pub(super) overcommit: bool,
+    /// A widening may exceed the high-water mark, because it frees more than it takes.
+    pub(super) high_water: bool,
+}
+
+impl Limits {
+    pub(super) const ALL: Self = Self {
+        overcommit: true,
+        high_water: true,
+    };
+}
+
 /// The free capacity of a store that can be the target of a move.
 #[derive(Debug)]
 pub(super) struct Capacity {
@@ -44,12 +62,15 @@ pub(super) struct Capacity {
     size_bytes: u64,
     /// The provisioned and the used space that the store can still accept.
     left: Need,
+    /// The used space that it can accept if the high-water mark does not apply.
+    left_at_peak: u64,
+    /// It has reached the high-water mark, and accepts only the replicas to which that does not apply.
+    is_filling: bool,
     /// The part of `left` that running and planned moves need.
     taken: Need,
     /// The capacity reserved for clones that will follow their parent. It may exceed what is left.
     reserved: Need,
-    /// The number of moves that the store is receiving.
-    pub(super) receiving: usize,
+    pub(super) receiving: Traffic,
 }
 
 impl Capacity {
@@ -68,9 +89,14 @@ impl Capacity {
                 provisioned: provisionable.saturating_sub(provisioned),
                 space: input.usage.get(&id).map_or(u64::MAX, |fill| fill.free),
             },
+            left_at_peak: input
+                .usage
+                .get(&id)
+                .map_or(u64::MAX, |fill| fill.free.max(fill.free_at_peak)),
+            is_filling: input.filling.contains(&id),
             taken: Need::default(),
             reserved: Need::default(),
-            receiving: 0,
+            receiving: Traffic::default(),
         }
     }
 
@@ -84,8 +110,13 @@ impl Capacity {
 
     /// Takes capacity for a clone and releases its reservation `kept`. A clone that fits may move even if not all
     /// clones do.
-    pub(super) fn take_for_clone(&mut self, need: Need, kept: Need) -> Result<(), Shortfall> {
-        let lacks = self.shortfall_after(self.taken, need);
+    pub(super) fn take_for_clone(
+        &mut self,
+        need: Need,
+        kept: Need,
+        limits: Limits,
+    ) -> Result<(), Shortfall> {
+        let lacks = self.shortfall_after(self.taken, need, limits);
         if !lacks.is_nothing() {
             return Err(lacks);
         }
@@ -95,13 +126,22 @@ impl Capacity {
         Ok(())
     }
 
-    pub(super) fn shortfall(&self, need: Need) -> Shortfall {
-        self.shortfall_after(self.taken + self.reserved, need)
+    pub(super) fn shortfall(&self, need: Need, limits: Limits) -> Shortfall {
+        self.shortfall_after(self.taken + self.reserved, need, limits)
     }
 
-    fn shortfall_after(&self, others: Need, need: Need) -> Shortfall {
+    fn shortfall_after(&self, others: Need, need: Need, limits: Limits) -> Shortfall {
         let all = others + need;
-        let Need { provisioned, space } = self.left;
+        let provisioned = if limits.overcommit {
+            self.left.provisioned
+        } else {
+            u64::MAX
+        };
+        let space = if limits.high_water {
+            self.left.space
+        } else {
+            self.left_at_peak
+        };
         Shortfall {
             store: self.store,
             provisioned: all
@@ -112,8 +152,13 @@ impl Capacity {
         }
     }
 
-    pub(super) fn has(&self, need: Need) -> bool {
-        self.shortfall(need).is_nothing()
+    /// Returns whether the store accepts any new replica under these limits.
+    pub(super) const fn is_open(&self, limits: Limits) -> bool {
+        !self.is_filling || !limits.high_water
+    }
+
+    pub(super) fn has(&self, need: Need, limits: Limits) -> bool {
+        self.is_open(limits) && self.shortfall(need, limits).is_nothing()
     }
 
     /// Returns the space that can still be provisioned, in hundredths of a percent of the store's size.
@@ -161,8 +206,13 @@ pub(super) fn no_capacity_for_clone(state: &State, clone: &Volume, lacks: &Short
             state.pool_clause(&clone.pool),
             lacks.describe(state)
         ),
-        "delete volumes or snapshots there, or raise the overcommit limit (`ubsctl cluster limits`) if there is \
-         enough free space",
+        match lacks.provisioned {
+            0 => "delete volumes or snapshots there",
+            _ => {
+                "delete volumes or snapshots there, or raise the overcommit limit (`ubsctl cluster limits`) if there \
+                  is enough free space"
+            }
+        },
     )
 }
 
@@ -201,6 +251,10 @@ pub(super) fn no_target(
             format_bytes(all.space),
             format_bytes(all.provisioned),
         ),
-        if full.is_empty() { NO_DOMAIN } else { REMEDY },
+        match full {
+            [] => NO_DOMAIN,
+            _ if full.iter().all(|store| store.provisioned == 0) => SPACE_REMEDY,
+            _ => REMEDY,
+        },
     )
 }

@@ -3,7 +3,7 @@
 //!
 //! A clone reads from its parent's slice, so a volume and its clones (its *family*) leave a store together.
 
-use super::clones::clones_at;
+use super::family::clones_at;
 use super::unwanted::is_stale_and_full;
 use super::usage::UsageEstimator;
 use super::{PlanInput, is_moving};
@@ -51,11 +51,11 @@ pub(super) struct Load {
     /// The sum over its slices. Unlike the store's own figure, it does not lag behind moves.
     pub(super) used_bytes: u64,
     /// The limit on its provisioned space, and the space that is left below the high-water mark.
-    available_bytes: u64,
+    pub(super) available_bytes: u64,
     free_bytes: u64,
     pub(super) parts: Vec<Candidate>,
     /// It has just received the only replica of some data, whose size no other store reports.
-    is_uncertain: bool,
+    pub(super) is_uncertain: bool,
 }
 
 impl Load {
@@ -76,7 +76,7 @@ impl Load {
 pub(super) struct Loads<'a> {
     pub(super) state: &'a State,
     pub(super) input: &'a PlanInput,
-    held: UsageEstimator<'a>,
+    pub(super) held: UsageEstimator<'a>,
     pub(super) stores: BTreeMap<StoreId, Load>,
     pub(super) planned: Vec<RebalanceMove>,
     /// Volumes with a planned move. Their other slices are considered after that move has finished.
@@ -88,10 +88,7 @@ pub(super) struct Loads<'a> {
 
 impl<'a> Loads<'a> {
     pub(super) fn new(state: &'a State, input: &'a PlanInput) -> Self {
-        let takes_part = |id: &StoreId| {
-            (!input.avoid.contains(id) || input.filling.contains(id))
-                && !input.to_drain.contains(id)
-        };
+        let takes_part = |id: &StoreId| input.works(*id) && !input.to_drain.contains(id);
         let stores = state.stores.iter();
         let active = stores.filter(|(id, s)| {
             takes_part(id) && state.admin_state_of(s) == AdminState::Active && s.size_bytes > 0
@@ -101,7 +98,7 @@ impl<'a> Loads<'a> {
             let load = Load {
                 size_bytes: store.size_bytes,
                 provisioned_bytes: 0,
-                used_bytes: 0,
+                used_bytes: fill.map_or(0, |fill| fill.leftovers),
                 is_uncertain: false,
                 available_bytes: state.provisionable_bytes(store.size_bytes),
                 free_bytes: fill.map_or(u64::MAX, |fill| fill.free),
@@ -141,6 +138,9 @@ impl<'a> Loads<'a> {
     fn add_family(&mut self, id: VolumeId, volume: &Volume) {
         let (state, family) = (self.state, family(self.state, id));
         let stays = staying_stores(volume);
+        if !volume.destinations.is_empty() && volume.is_changing_stride() {
+            return self.add_widening(&family, volume);
+        }
         let mut sizes = BTreeMap::<ShardGroup, (u64, u64)>::new();
         for member in &family {
             for (shard_group, own) in staying_stores(&state.volumes[member]) {
@@ -180,6 +180,26 @@ impl<'a> Loads<'a> {
         }
     }
 
+    /// Adds the slices that a family has when its widening has finished.
+    fn add_widening(&mut self, family: &[VolumeId], first: &Volume) {
+        let placed = staying_stores(first)
+            .into_iter()
+            .filter(|(it, _)| first.is_wide_enough(*it));
+        let mut stores: BTreeMap<ShardGroup, StoreId> =
+            placed.map(|(it, store)| (it, store.real_id())).collect();
+        stores.extend(
+            first
+                .destinations
+                .iter()
+                .map(|it| (it.shard_group, it.store)),
+        );
+        for (shard_group, store) in stores {
+            for member in family {
+                self.add_slice(*member, shard_group, store);
+            }
+        }
+    }
+
     /// Adds a slice to the load of a store, if the store takes part. Returns its provisioned and its used bytes.
     fn add_slice(
         &mut self,
@@ -206,6 +226,7 @@ impl<'a> Loads<'a> {
         let volume = &self.state.volumes[&id];
         volume.map.has_one_store_per_group()
             && !volume.changing_pool
+            && !volume.is_changing_stride()
             && volume.leaving.is_empty()
             && volume.joining.is_empty()
             && volume

@@ -25,7 +25,7 @@ const PLANNED_MAX: usize = 64;
 /// Checks cheaply whether some store should be relieved, and another one has space.
 pub(super) fn is_possible(state: &State, input: &PlanInput) -> bool {
     let has_space = |(id, size_bytes)| {
-        let margin = mark_bytes(state, size_bytes) / URGENT_MARGIN_DIVISOR;
+        let margin = state.high_water_bytes(size_bytes) / URGENT_MARGIN_DIVISOR;
         !input.avoid.contains(id) && input.usage.get(id).is_some_and(|usage| usage.free > margin)
     };
     let mut sizes = state
@@ -33,11 +33,6 @@ pub(super) fn is_possible(state: &State, input: &PlanInput) -> bool {
         .iter()
         .map(|(id, store)| (id, store.size_bytes));
     input.relieve && !input.filling.is_empty() && sizes.any(has_space)
-}
-
-/// Returns the usage in bytes at which a store of this size reaches the high-water mark.
-fn mark_bytes(state: &State, size_bytes: u64) -> u64 {
-    size_bytes / 100 * u64::from(state.space_limits().high_water_percent)
 }
 
 impl Loads<'_> {
@@ -60,17 +55,17 @@ impl Loads<'_> {
         }
     }
 
+    /// Returns how much must leave a store, unless the moves that have begun are enough.
+    pub(super) fn excess_bytes(&self, store: StoreId) -> Option<u64> {
+        let (load, limits) = (&self.stores[&store], self.state.space_limits());
+        let goal_percent = limits.high_water_percent.min(GOAL_PERCENT_MAX);
+        load.used_bytes
+            .checked_sub(load.size_bytes / 100 * u64::from(goal_percent))
+    }
+
     /// Returns a slice that should leave a store, and the emptiest store that can take one.
     fn relieve(&self, from: StoreId) -> Option<(Candidate, StoreId)> {
-        let source = &self.stores[&from];
-        let goal_percent = self
-            .state
-            .space_limits()
-            .high_water_percent
-            .min(GOAL_PERCENT_MAX);
-        let excess_bytes = source
-            .used_bytes
-            .checked_sub(source.size_bytes / 100 * u64::from(goal_percent))?;
+        let (source, excess_bytes) = (&self.stores[&from], self.excess_bytes(from)?);
         let mut parts = source.parts.clone();
         parts.retain(|part| part.used_bytes > 0);
         // Missing replicas go first, then the smallest slice that is enough, and otherwise the largest.
@@ -88,7 +83,7 @@ impl Loads<'_> {
         };
         self.targets(&parts).into_iter().find_map(|to| {
             let target = &self.stores[&to];
-            let mark_bytes = mark_bytes(self.state, target.size_bytes);
+            let mark_bytes = self.state.high_water_bytes(target.size_bytes);
             let part = self.find(&parts, to, |part| {
                 let needed_bytes = part.used_bytes + mark_bytes / divisor;
                 target.used_bytes + needed_bytes <= mark_bytes

@@ -3,16 +3,13 @@
 //! An S3 slice leaves a draining or lost store like any replica. It has no parent, so it never follows or blocks a
 //! clone. The numbered rules are in `docs/internals/replication-moves.md`.
 
-use super::clones::target_of_clones;
+use super::family::{Course, Courses};
 use super::surplus::Surplus;
-use super::{MoveReason, PlanInput, is_unwanted, misplaced};
+use super::{MoveReason, is_unwanted};
 use crate::model::{State, Volume};
-use crate::query::{
-    domain_of, has_clones_on, is_beside_s3_slice, is_replaced, shares_domain, successor,
-};
+use crate::query::{domain_of, is_beside_s3_slice, is_replaced, shares_domain};
 use shardmap::map::FREE_SLOT;
-use shardmap::units::{ReplicaId, StoreId, VolumeId};
-use std::collections::BTreeSet;
+use shardmap::units::{ReplicaId, VolumeId};
 
 #[derive(Default)]
 pub(super) struct S3Plan {
@@ -27,11 +24,16 @@ pub(super) struct S3Plan {
 }
 
 impl S3Plan {
-    pub(super) fn new(spare: &mut Surplus<'_>, id: VolumeId, volume: &Volume) -> Self {
+    pub(super) fn new(
+        spare: &mut Surplus<'_>,
+        courses: &Courses<'_>,
+        id: VolumeId,
+        volume: &Volume,
+    ) -> Self {
         match &volume.s3_replica {
             None => Self::default(),
             Some(s3) if s3.removing => Self::for_removal(spare, volume),
-            Some(_) => Self::for_wanted(spare, id, volume),
+            Some(_) => Self::for_wanted(spare, courses, id, volume),
         }
     }
 
@@ -59,7 +61,12 @@ impl S3Plan {
         }
     }
 
-    fn for_wanted(spare: &mut Surplus<'_>, id: VolumeId, volume: &Volume) -> Self {
+    fn for_wanted(
+        spare: &mut Surplus<'_>,
+        courses: &Courses<'_>,
+        id: VolumeId,
+        volume: &Volume,
+    ) -> Self {
         let (state, input) = (spare.state, spare.input);
         let yielding = spare.stores(id, volume);
         let answers = |store: ReplicaId| !input.unreachable.contains(&store.real_id());
@@ -70,7 +77,7 @@ impl S3Plan {
                 .filter(|store| !volume.leaving.contains(store))
         };
         let is_readable = |store: &ReplicaId| volume.isr.contains(store) && answers(*store);
-        let kept = kept_replicas(state, input, spare.drained, id, volume);
+        let kept = kept_replicas(courses, id, volume);
         let misplaced = slices().filter(|s3| is_misplaced(state, volume, *s3, &yielding, &kept));
         let mut misplaced: Vec<ReplicaId> = misplaced.collect();
         let is_apart = misplaced.is_empty();
@@ -117,32 +124,27 @@ impl S3Plan {
     }
 }
 
-/// Returns the full replicas that stay although a newer one is in sync, because that one must leave its store, or
-/// because their clones have no reason to follow.
+/// Returns the full replicas that stay although a newer one is in sync, because their family returns to them.
 pub(super) fn kept_replicas(
-    state: &State,
-    input: &PlanInput,
-    drained: &BTreeSet<StoreId>,
+    courses: &Courses<'_>,
     id: VolumeId,
     volume: &Volume,
 ) -> Vec<ReplicaId> {
     if volume.wanted_s3_replica().is_none() || volume.map.has_one_store_per_group() {
         return Vec::new();
     }
-    let misplaced = misplaced(state, input, id, volume);
-    let is_unwanted = |store| is_unwanted(input, drained, &misplaced, store);
-    let keeps_clones = |store| {
-        has_clones_on(state, id, store)
-            && target_of_clones(state, id, volume, store, is_unwanted).is_none()
-    };
-    let is_kept = |store: &ReplicaId| {
+    let is_kept = |(slot, store): &(u16, ReplicaId)| {
+        let course = courses.of(id, volume.map.group_of_slot(*slot));
         is_replaced(volume, *store)
             && !volume.leaving.contains(store)
-            && !is_unwanted(*store)
-            && (successor(volume, *store).is_some_and(is_unwanted) || keeps_clones(*store))
+            && matches!(course, Course::Gather(to) if to.store == store.real_id())
     };
-    let full = volume.map.full_slots().map(|(_, store)| store);
-    full.filter(is_kept).collect()
+    volume
+        .map
+        .full_slots()
+        .filter(is_kept)
+        .map(|(_, store)| store)
+        .collect()
 }
 
 /// Returns whether finishing a move would leave a full replica and an S3 slice in one failure domain, as happens when a

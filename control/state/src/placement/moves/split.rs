@@ -7,7 +7,6 @@
 //! The numbered rules are in `docs/internals/replication-moves.md`.
 
 use super::PlanInput;
-use super::clones::gathers_on;
 use crate::model::{AdminState, Domain, State, Volume};
 use crate::pool::Pool;
 use crate::query::{check_spare_slot, conflicting_stores, domain_of, next_free_slot, successor};
@@ -56,18 +55,9 @@ impl<'a> Splitter<'a> {
                 && (volume.clone_of.is_none() || !volume.isr.contains(from))
                 && successor(volume, *from).is_none_or(|other| self.must_leave(volume, other))
                 && !self.can_be_taken(id, volume, volume.map.group_of_slot(*slot))
-                && !self.can_gather(id, volume, *from)
         };
         let splitting = volume.map.full_slots().filter(must_split);
         splitting.map(|(_, store)| store).collect()
-    }
-
-    /// Returns whether a clone moves from this store to the draining store on which its family gathers.
-    fn can_gather(&self, id: VolumeId, volume: &Volume, from: ReplicaId) -> bool {
-        let (state, input, drained) = (self.state, self.input, self.drained);
-        let parent = volume.clone_of.and_then(|of| state.volumes.get(&of.volume));
-        let to = parent.and_then(|parent| successor(parent, volume.alias_in(from, parent)?));
-        to.is_some_and(|to| gathers_on(state, input, drained, id, from, to.real_id()))
     }
 
     /// Returns whether a store is draining, or was to replace a draining store and is lost or full. A move from an

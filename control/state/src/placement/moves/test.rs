@@ -1,10 +1,10 @@
 //! Tests that the planner runs few moves at a time, respects capacity, and terminates.
 
-use super::planner::CONCURRENT_MOVES_MAX;
+use super::traffic::CONCURRENT_MOVES_MAX;
 use super::*;
 use crate::test::{TestCluster, VOL, server, store, stores, volume};
 use crate::{AdminState, Command, Domain, NewVolume, RefusalCode, VolumeChange};
-use shardmap::units::ServerId;
+use shardmap::units::{Nsid, ServerId};
 
 fn drain(it: &mut TestCluster, server: u32) {
     it.run(Command::SetServerAdminState {
@@ -105,6 +105,7 @@ fn a_store_without_space_gets_nothing() {
         used: 16 << 30,
         free,
         held: Vec::new(),
+        ..Usage::default()
     };
     let input = |free| PlanInput {
         rebalance: true,
@@ -304,6 +305,7 @@ fn rebalancing(it: &TestCluster, written: &BTreeSet<VolumeId>) -> PlanInput {
                 used,
                 free: (54u64 << 30).saturating_sub(used),
                 held,
+                ..Usage::default()
             },
         )
     };
@@ -389,6 +391,13 @@ fn a_lost_target_is_replaced_or_the_move_is_reported_as_stuck() {
         "no move is requested"
     );
     drain(&mut it, 2);
+    assert_eq!(
+        step(&it, &lost),
+        MoveStatus::Next(from),
+        "the lost target goes first"
+    );
+    let change = VolumeChange::Move { from: to, to: from };
+    it.run(Command::ChangeVolume { volume, change });
     assert_eq!(step(&it, &lost), MoveStatus::Next(ReplicaId(5)));
     let lost = BTreeSet::from([to.real_id(), StoreId(5)]);
     let MoveStatus::Stuck(reason) = step(&it, &lost) else {
@@ -445,22 +454,21 @@ fn a_volume_that_fills_its_target_moves_to_another_store_and_not_back() {
     let second = StoreId(5);
     assert_eq!(
         step(&it, &full, &[first]),
+        [(first.first_replica(), MoveStatus::Next(from))]
+    );
+    go(&mut it, first.first_replica(), from);
+    assert_eq!(
+        step(&it, &full, &[first]),
         [(from, MoveStatus::Next(second.first_replica()))]
     );
     go(&mut it, from, second.first_replica());
     let full = BTreeSet::from([second]);
     let back = (second.first_replica(), MoveStatus::Next(from));
-    let [(_, MoveStatus::Stuck(_)), goes_back] = &step(&it, &full, &[first, second])[..] else {
+    assert_eq!(step(&it, &full, &[first, second]), [back]);
+    go(&mut it, second.first_replica(), from);
+    let [(_, MoveStatus::Stuck(_))] = &step(&it, &full, &[first, second])[..] else {
         panic!("it has been everywhere")
     };
-    assert_eq!(*goes_back, back);
-
-    // The drain is cancelled.
-    it.run(Command::SetServerAdminState {
-        server: ServerId(2),
-        admin_state: AdminState::Active,
-    });
-    assert_eq!(step(&it, &full, &[first, second]), [back]);
 }
 
 #[test]
@@ -488,6 +496,7 @@ fn the_estimated_usage_of_moves_does_not_overfill_a_store() {
         used,
         free,
         held: Vec::new(),
+        ..Usage::default()
     };
     let input = PlanInput {
         usage: BTreeMap::from([
@@ -518,6 +527,7 @@ fn the_usage_of_a_volume_decides_where_it_fits() {
                     used: 5 << 30,
                     free: 0,
                     held: slices.map(|(nsid, s)| (*nsid, held(s.volume))).collect(),
+                    ..Usage::default()
                 },
             ),
             (
@@ -561,19 +571,22 @@ fn a_move_to_a_draining_store_needs_another_target() {
         ..PlanInput::default()
     };
     let planned = moves(&it.state, &input);
-    assert_eq!(count(&planned, |s| matches!(s, MoveStatus::Stuck(_))), 8);
+    assert_eq!(count(&planned, |s| matches!(s, MoveStatus::Stuck(_))), 7);
+    let back = planned
+        .iter()
+        .find(|m| m.volume == volume)
+        .and_then(Move::change);
+    assert_eq!(back, Some(VolumeChange::Move { from: to, to: from }));
+    it.run(Command::ChangeVolume {
+        volume,
+        change: back.unwrap(),
+    });
     it.run(server(5));
     it.run(store(5, 5));
     let planned = moves(&it.state, &input);
     let ours = planned.iter().filter(|m| m.volume == volume);
     let ours: Vec<_> = ours.map(|m| (m.from, m.step.clone())).collect();
-    assert_eq!(
-        ours,
-        [
-            (to, MoveStatus::Waits),
-            (from, MoveStatus::Next(ReplicaId(5)))
-        ]
-    );
+    assert_eq!(ours, [(from, MoveStatus::Next(ReplicaId(5)))]);
 }
 
 #[test]
@@ -593,4 +606,78 @@ fn a_dry_run_of_a_drain_changes_nothing() {
     let next = matches!(asked[0].step, MoveStatus::Next(to) if !stores.contains(&to));
     assert!(next, "{asked:?}");
     assert_eq!(it.state, before);
+}
+
+/// Three servers are provisioned to 250 %, and a fourth to 240 %.
+#[test]
+fn the_overcommit_limit_stops_a_drain_but_not_a_repair() {
+    let mut it = TestCluster::with_servers(3);
+    it.run(Command::CreateVolume(NewVolume {
+        size_bytes: 160 << 30,
+        stride: Some(3),
+        ..volume("v")
+    }));
+    it.run(server(4));
+    it.run(store(4, 4));
+    let other = NewVolume {
+        id: VolumeId([8; 16]),
+        size_bytes: 150 << 30,
+        replicas: 1,
+        ..volume("w")
+    };
+    it.run(Command::CreateVolume(other));
+    it.confirm_all();
+    let to_drain = BTreeSet::from([StoreId(2)]);
+    let drain = PlanInput {
+        to_drain: to_drain.clone(),
+        ..PlanInput::default()
+    };
+    assert!(matches!(
+        moves(&it.state, &drain)[0].step,
+        MoveStatus::Stuck(_)
+    ));
+    let repair = moves(
+        &it.state,
+        &PlanInput {
+            lost: to_drain,
+            ..drain
+        },
+    )
+    .remove(0);
+    let (volume, change) = (repair.volume, repair.change().unwrap());
+    assert_eq!(
+        it.run(Command::ChangeVolume { volume, change }),
+        crate::Reply::Done
+    );
+}
+
+#[test]
+fn repairs_go_by_the_replicas_that_are_left_and_then_by_use_and_small_ones_start_together() {
+    let mut it = lab();
+    let id = |n| VolumeId([n; 16]);
+    it.attach_volume(id(5), 1);
+    let epoch = it.attach_volume(id(7), 1).epoch;
+    it.run(crate::test::requests::set_isr(
+        id(7),
+        epoch,
+        1,
+        crate::test::replicas(&[2, 3]),
+    ));
+    it.run(Command::ForceDetach { volume: id(7) });
+    let mut seen = input(&BTreeSet::from([StoreId(2)]));
+    let starting = |seen: &PlanInput| {
+        let planned = moves(&it.state, seen)
+            .into_iter()
+            .filter(|m| m.change().is_some());
+        Vec::from_iter(planned.map(|m| m.volume))
+    };
+    assert_eq!(starting(&seen), [id(7), id(5)]);
+    let empty = Usage {
+        free: 50 << 30,
+        ..Usage::default()
+    };
+    seen.usage = (1..=4)
+        .map(|store| (StoreId(store), empty.clone()))
+        .collect();
+    assert_eq!(starting(&seen).len(), 8);
 }

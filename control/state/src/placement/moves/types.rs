@@ -1,8 +1,9 @@
 //! Defines the input and output of the planner that moves replicas between stores: the leader's view of store health
 //! and usage (`PlanInput`), and the planned moves with their status (`Move`).
 
+use super::family::Course;
 use crate::command::{Replication, VolumeChange};
-use crate::model::{AdminState, Domain, State, Store, Volume};
+use crate::model::{AdminState, Destination, Domain, State, Store, Volume};
 use crate::query::successor;
 use crate::refusal::Refusal;
 use shardmap::map::{FREE_SLOT, ShardGroup};
@@ -34,6 +35,8 @@ pub struct Move {
     pub shard_group: ShardGroup,
     /// Whether the move covers only some of the source's shards.
     pub is_piece: bool,
+    /// The next step only changes the destination of the family, and the volume keeps its other replicas.
+    pub sets_destination: bool,
     /// The provisioned size, in bytes.
     pub bytes: u64,
     pub step: MoveStatus,
@@ -47,8 +50,13 @@ impl Move {
             return false;
         };
         let volume = &state.volumes[&self.volume];
-        let is_whole = self.from != FREE_SLOT && !self.is_piece;
+        let is_whole = self.from != FREE_SLOT && !self.is_piece && !self.sets_destination;
         is_whole && volume.isr.contains(&to) && successor(volume, self.from) == Some(to)
+    }
+
+    /// Returns whether the move is running, or can take its next step.
+    pub const fn advances(&self) -> bool {
+        matches!(self.step, MoveStatus::Running(_) | MoveStatus::Next(_))
     }
 
     /// Returns the change that begins or advances the move, if it can proceed now.
@@ -60,6 +68,10 @@ impl Move {
         Some(match (from, to) {
             (FREE_SLOT, _) => VolumeChange::AddReplica { shard_group, to },
             (_, FREE_SLOT) => VolumeChange::RemoveReplica(from),
+            _ if self.sets_destination => VolumeChange::SetDestination(Destination {
+                shard_group,
+                store: to.real_id(),
+            }),
             _ if self.is_piece => VolumeChange::Split {
                 from,
                 shard_group,
@@ -73,8 +85,8 @@ impl Move {
 /// The reason why a replica is in the plan.
 #[derive(Clone, Copy)]
 pub(super) enum MoveReason {
-    /// The replica moves from this store to another one.
-    Leaves(ReplicaId),
+    /// The replica moves from this store to another one, or is leaving.
+    Leaves(ReplicaId, Course),
     /// The replica on this store is surplus.
     Surplus(ReplicaId),
     /// The store `to` is receiving a missing replica, or some of the shards of `piece_of`.
@@ -91,10 +103,19 @@ pub(super) enum MoveReason {
 }
 
 impl MoveReason {
+    /// Returns whether the move replaces a replica that is out of sync or lost. If the volume is detached, no holder has
+    /// removed a lost store from the in-sync set.
+    pub(super) fn is_repair(self, input: &PlanInput, volume: &Volume) -> bool {
+        let from = self.from();
+        from != FREE_SLOT
+            && !matches!(self, Self::Surplus(_))
+            && (!volume.isr.contains(&from) || input.lost.contains(&from.real_id()))
+    }
+
     /// Returns the store that the replica leaves, or [`FREE_SLOT`].
     pub(super) const fn from(self) -> ReplicaId {
         match self {
-            Self::Leaves(from)
+            Self::Leaves(from, _)
             | Self::Surplus(from)
             | Self::Stays(from)
             | Self::BlocksCreation(from) => from,
@@ -154,14 +175,14 @@ impl PlanInput {
         }
     }
 
+    /// Returns whether a store could take replicas if it had the space.
+    pub fn works(&self, store: StoreId) -> bool {
+        !self.avoid.contains(&store) || self.filling.contains(&store)
+    }
+
     /// Returns whether a rebalance is in progress, or is part of the dry run.
     pub(super) fn is_rebalancing(&self, state: &State) -> bool {
         self.rebalance || state.space_limits().even_out
-    }
-
-    /// Returns whether replicas should leave this store because it is running out of space.
-    pub(super) fn is_relieving(&self, state: &State, store: StoreId) -> bool {
-        self.filling.contains(&store) && (self.relieve || self.is_rebalancing(state))
     }
 
     /// Returns the failure domain to enforce for a volume, if its replication was changed after its creation.
@@ -192,12 +213,19 @@ impl PlanInput {
     }
 }
 
+/// The share of a store that a widening leaves free while both strides exist. A resilver stops at half of it.
+pub const PEAK_MARGIN_PERCENT: u64 = 5;
+
 /// The usage of a store, in bytes.
 #[derive(Clone, Debug, Default)]
 pub struct Usage {
     pub used: u64,
     /// The space that is left below the high-water mark, and is not reserved.
     pub free: u64,
+    /// The space that a widening may take for a while, if that is more. It leaves the last [`PEAK_MARGIN_PERCENT`].
+    pub free_at_peak: u64,
+    /// The space of the slices that metad has no record of. They cannot move, but they fill the store.
+    pub leftovers: u64,
     /// The usage of individual slices, ordered by NSID. The average is assumed for slices that are not listed.
     pub held: Vec<(Nsid, u64)>,
 }

@@ -1,14 +1,13 @@
-//! Decides which replicas must move because their store is draining, lost or in the wrong failure domain, or because a
-//! rebalance moves their parent. Also determines whether a volume already has a move in progress.
+//! Decides which replicas must move because their store is draining, lost or in the wrong failure domain. Also
+//! determines whether a volume already has a move in progress.
 
 use super::types::PlanInput;
-use crate::model::{AdminState, State, Volume};
+use crate::model::{State, Volume};
 use crate::query::successor;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
-/// Returns the stores that a volume must leave because of their failure domain, a rebalance or a lack of space. A
-/// clone follows its parent.
+/// Returns the stores that a volume must leave because of their failure domain. A clone follows its parent.
 pub(super) fn misplaced(
     state: &State,
     input: &PlanInput,
@@ -25,38 +24,7 @@ pub(super) fn misplaced(
             .collect();
     }
     let domain = input.domain_of(state, id, volume);
-    let misplaced = domain.map_or_else(Vec::new, |domain| volume.misplaced(state, &domain));
-    match misplaced.is_empty() {
-        true => left_for_space(state, input, id, volume),
-        false => misplaced,
-    }
-}
-
-/// Returns the stores that a volume has begun to leave to even out or free space, if its record alone does not keep that
-/// move going.
-///
-/// A volume with clones leaves as long as the replacement can take the clones. Without this reason to follow, the clones
-/// would stay and the new replica would be surplus.
-fn left_for_space(
-    state: &State,
-    input: &PlanInput,
-    id: VolumeId,
-    volume: &Volume,
-) -> Vec<ReplicaId> {
-    if volume.map.has_one_store_per_group() {
-        return Vec::new();
-    }
-    let has_clones = state.clones_of(id, None).next().is_some();
-    let accepts_clones = |to: StoreId| {
-        state.admin_state_of(&state.stores[&to]) == AdminState::Active
-            && input.can_still_join(to, &input.to_drain)
-    };
-    let left = replacements(volume).filter(|(from, to)| {
-        let is_wanted = input.is_rebalancing(state) || input.is_relieving(state, from.real_id());
-        is_stale_and_full(input, volume, *from)
-            || has_clones && is_wanted && accepts_clones(to.real_id())
-    });
-    left.map(|(from, _)| from).collect()
+    domain.map_or_else(Vec::new, |domain| volume.misplaced(state, &domain))
 }
 
 /// Iterates over the replicas that have a newer one in their shard group, each with that replacement.

@@ -1,8 +1,11 @@
 //! Estimates how much space a replica uses on its store.
 
 use super::PlanInput;
+use super::capacity::Need;
+use super::traffic::MoveSize;
 use crate::model::{State, Volume};
 use crate::query::replica_bytes;
+use crate::reservation::Reservation;
 use shardmap::map::ShardGroup;
 use shardmap::units::{Nsid, ReplicaId, StoreId};
 use std::cell::RefCell;
@@ -50,12 +53,31 @@ impl<'a> UsageEstimator<'a> {
 
     /// Estimates the space that a new replica of a shard group, with `bytes` provisioned, allocates or reserves.
     pub(super) fn estimate(&self, volume: &Volume, shard_group: ShardGroup, bytes: u64) -> u64 {
-        let allocated = self.allocated(volume, shard_group, bytes);
-        allocated.max(volume.reserved_bytes(shard_group, bytes))
+        let allocated = self.allocated(volume, shard_group, bytes).unwrap_or(0);
+        let reserved = volume.reserved_bytes(shard_group, bytes);
+        // The snapshots may have all of the allocated space.
+        match volume.reservation == Reservation::Guaranteed && volume.has_snapshots() {
+            true => allocated.saturating_add(reserved),
+            false => allocated.max(reserved),
+        }
     }
 
-    /// Estimates the usage of a new replica from that of the existing replicas.
-    fn allocated(&self, volume: &Volume, shard_group: ShardGroup, bytes: u64) -> u64 {
+    /// Returns the capacity that a new replica of a shard group needs.
+    pub(super) fn need(&self, volume: &Volume, shard_group: ShardGroup) -> Need {
+        let provisioned = replica_bytes(self.state.level(), volume, shard_group);
+        Need {
+            provisioned,
+            space: self.estimate(volume, shard_group, provisioned),
+        }
+    }
+
+    pub(super) fn size_of_move(&self, volume: &Volume, shard_group: ShardGroup) -> MoveSize {
+        let bytes = replica_bytes(self.state.level(), volume, shard_group);
+        MoveSize::of(self.allocated(volume, shard_group, bytes))
+    }
+
+    /// Estimates the usage of a new replica from that of the existing replicas, if one of their stores has reported.
+    fn allocated(&self, volume: &Volume, shard_group: ShardGroup, bytes: u64) -> Option<u64> {
         let map = &volume.map;
         let same = |slot| {
             map.is_s3_slot(slot) == shard_group.replica_set.is_s3()
@@ -66,8 +88,7 @@ impl<'a> UsageEstimator<'a> {
         let reported = in_sync.filter_map(|(_, store, nsid)| self.reported(store, nsid));
         let average = || parts().filter_map(|(_, store, _)| self.rest(store));
         let most = reported.map(|part| part.scale(bytes)).max();
-        let most = most.or_else(|| average().map(|part| part.scale(bytes)).max());
-        most.unwrap_or(0)
+        most.or_else(|| average().map(|part| part.scale(bytes)).max())
     }
 
     /// Estimates the bytes that a slice will still receive, or has received since its store last reported, beyond its

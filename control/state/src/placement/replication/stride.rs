@@ -27,6 +27,12 @@ impl Volume {
             .map(|replica_set| self.map.shape.of_replica_set(replica_set).stride)
             .collect()
     }
+
+    /// Returns whether the volume has a full replica whose stride is not the requested one.
+    pub fn is_changing_stride(&self) -> bool {
+        let mut slots = self.map.full_slots();
+        slots.any(|(slot, _)| !self.is_wide_enough(self.map.group_of_slot(slot)))
+    }
 }
 
 impl Replication {
@@ -173,7 +179,7 @@ fn short_of_slots<'s>(
 
 /// Returns whether the volume has enough replica slots. Each replica set needs a slot at every position, replicas of
 /// another stride keep their slots until the end, and one slot must stay free for a replacement.
-fn has_enough_slots(volume: &Volume, replicas: u8, stride: u16) -> bool {
+pub(crate) fn has_enough_slots(volume: &Volume, replicas: u8, stride: u16) -> bool {
     let map = &volume.map;
     let replica_sets = match stride == map.shape.stride {
         true => 1 + replicas.saturating_sub(map.shape.replicas),

@@ -324,9 +324,11 @@ mod model;
 mod pools;
 mod random_runs;
 mod rebalance;
+mod space;
 mod split;
 mod stride;
 mod unusable_targets;
+mod widening;
 
 #[test]
 fn invalid_replica_counts_are_refused() {
@@ -653,14 +655,13 @@ fn a_wide_volume_keeps_a_slot_free_for_a_replacement() {
 
 /// The new store has enough capacity for the parent, but not for the clone.
 #[test]
-fn a_clone_that_cannot_follow_its_parent_reports_the_missing_capacity() {
-    let mut it = lab_of(
-        3,
-        NewVolume {
-            size_bytes: 40 << 30,
-            ..volume("v")
-        },
-    );
+fn below_level_15_a_clone_that_cannot_follow_its_parent_reports_the_missing_capacity() {
+    let mut it = TestCluster::at_level(Level(14), 3);
+    it.run(Command::CreateVolume(NewVolume {
+        size_bytes: 40 << 30,
+        ..volume("v")
+    }));
+    it.confirm_all();
     let clone = cloned(&mut it);
     it.run(server(4));
     it.run(store(4, 4));

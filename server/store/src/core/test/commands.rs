@@ -28,6 +28,14 @@ pub(super) fn create(spec: SliceSpec) -> Command {
 pub(super) const fn reserve(extents: u64) -> Command {
     Command::Local(Local::Reserve {
         bytes: extents << 16,
+        excludes_snapshots: false,
+    })
+}
+
+pub(super) const fn guarantee(extents: u64) -> Command {
+    Command::Local(Local::Reserve {
+        bytes: extents << 16,
+        excludes_snapshots: true,
     })
 }
 

@@ -1,6 +1,6 @@
 //! Tests of reservations, and of the store's report of whether a slice can allocate.
 
-use super::commands::{offload, reserve, s3_spec};
+use super::commands::{guarantee, offload, reserve, s3_spec};
 use super::crash::stop_and_start;
 use super::world::{World, clone_of, create, write, zero};
 use crate::core::Core;
@@ -139,4 +139,35 @@ fn resilvers_s3_slices_flattens_and_rollbacks_leave_reserved_space() {
     world.ok(2, Command::SetIncomplete);
     assert_eq!(fill(&mut world, 2), 15 - all / 40);
     assert_eq!(space(&world.core, 2), StoreSpace::Low);
+}
+
+#[test]
+fn a_reservation_that_excludes_snapshots_covers_an_overwrite_after_each_snapshot() {
+    let mut world = World::new(32 << 20, BLOCKS);
+    world.ok(1, guarantee(40));
+    let overwrite = |world: &mut World| {
+        (0..40).for_each(|extent| _ = world.ok(1, write(extent * 16, 16, true)))
+    };
+    for snapshot in 1..=2 {
+        overwrite(&mut world);
+        assert_eq!(claimed(&world), 0);
+        world.ok(1, Command::BeginGeneration(Generation(snapshot + 1)));
+        world.ok(1, Command::CompleteGeneration(Generation(snapshot)));
+        assert_eq!(claimed(&world), 40);
+    }
+    assert_eq!(fill(&mut world, 2), capacity(&world) - 120);
+    overwrite(&mut world);
+}
+
+#[test]
+fn a_deleted_snapshot_returns_the_claim_that_it_had_renewed() {
+    let mut world = World::new(32 << 20, BLOCKS);
+    world.ok(1, guarantee(40));
+    world.ok(1, write(0, 32, true));
+    world.ok(1, Command::BeginGeneration(Generation(2)));
+    world.ok(1, Command::CompleteGeneration(Generation(1)));
+    assert_eq!(claimed(&world), 40);
+    world.ok(1, Command::Local(Local::DropGeneration(Generation(1))));
+    world.settle();
+    assert_eq!(claimed(&world), 38);
 }

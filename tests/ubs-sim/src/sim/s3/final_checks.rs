@@ -41,7 +41,9 @@ impl Sim {
         };
         // The operator may have drained or cordoned all other stores.
         if view.state == S3ReplicaState::Unplaced && self.has_moves() {
-            return self.leaves_too_few_stores() || self.stride_leaves_no_server(volume);
+            let may_be_blocked =
+                self.leaves_too_few_stores() || self.stride_leaves_no_server(volume);
+            return may_be_blocked && self.blocked_move_with_target().is_none();
         }
         let is_offloaded = !view.changed && s3.runner.is_idle();
         view.state == S3ReplicaState::InSync

@@ -700,7 +700,9 @@ impl Replicator {
         for at in self.layout.replica_set(vote.range).minus(members).iter() {
             let missed = &mut self.replicas[at].missed;
             for chunk in &plan.chunks {
-                if chunk.source.is_none() && !missed.todo.blocks.intersects(chunk.range) {
+                let has_missed = missed.todo.blocks.intersects(chunk.range)
+                    || missed.undecided.blocks.intersects(chunk.range);
+                if chunk.source.is_none() && !has_missed {
                     missed.maybe_kept.insert(chunk.range); // it may have the last good copy
                 }
                 missed.todo.blocks.insert(chunk.range);

@@ -3,7 +3,7 @@
 
 use super::super::super::clone::test::create;
 use crate::desired_state::{DesiredSlice, slice_addresses, slices_of_server};
-use crate::placement::moves::{PlanInput, moves};
+use crate::placement::moves::{MoveStatus, PlanInput, moves};
 use crate::test::{TestCluster, VOL, requests, server, store, volume};
 use crate::*;
 use shardmap::units::{Nsid, ReplicaId, ServerId, StoreId, VolumeId};
@@ -160,18 +160,17 @@ impl World {
             ..PlanInput::default()
         };
         let planned = moves(&self.it.state, &seen);
-        let next = planned.iter().filter_map(|m| Some((m.volume, m.change()?)));
-        let Some((volume, change)) = pick(next.collect(), which) else {
+        let next = planned.iter().filter_map(|m| Some((m, m.change()?)));
+        let Some((m, change)) = pick(next.collect(), which) else {
             return false;
         };
-        let VolumeChange::Move { from, to } = change else {
+        let (volume, from, MoveStatus::Next(to)) = (m.volume, m.from, m.step.clone()) else {
             panic!("unexpected change: {change:?}")
         };
         let slices = self.slices(volume).into_iter();
         let leaves = slices.filter(|(store, _)| *store == from);
         let leaves = numbers(leaves.map(|(_, nsid)| nsid));
         let (last_ids, before) = (self.it.state.last_ids.nsid, self.volume(volume).clone());
-        let change = VolumeChange::Move { from, to };
         let reply = self.it.run(Command::ChangeVolume { volume, change });
         let has_begun = reply == Reply::Done && *self.volume(volume) != before;
         assert!(
@@ -181,6 +180,7 @@ impl World {
         );
         let what = format!("v |-> \"{}\", x |-> {leaves}, ", name_of(volume));
         match self.it.state.last_ids.nsid == last_ids {
+            true if m.sets_destination => {} // the model has no stored plan
             true => self.note("tell", &what),
             false => self.note("place", &format!("{what}t |-> {}, ", to.real_id().0)),
         }

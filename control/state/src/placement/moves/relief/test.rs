@@ -1,7 +1,7 @@
 //! Tests that replicas leave filling stores, only for stores that stay clearly below the mark, and that this ends.
 
 use crate::fixtures::{TestCluster, VOL, requests, server, store, volume};
-use crate::placement::moves::planner::CONCURRENT_MOVES_MAX;
+use crate::placement::moves::traffic::CONCURRENT_MOVES_MAX;
 use crate::placement::moves::{Move, MoveStatus, PlanInput, Usage, moves};
 use crate::{
     AdminState, Command, NewStore, NewVolume, Origin, Reply, Reservation, SliceKey, VolumeChange,
@@ -64,7 +64,15 @@ impl Lab {
                 .sum::<u64>()
                 .min(store.size_bytes);
             let free = (store.size_bytes / 100 * 85).saturating_sub(used);
-            input.usage.insert(*id, Usage { used, free, held });
+            input.usage.insert(
+                *id,
+                Usage {
+                    used,
+                    free,
+                    held,
+                    ..Usage::default()
+                },
+            );
             input.filling.extend((free == 0).then_some(*id));
             input.full.extend((used == store.size_bytes).then_some(*id));
         }
@@ -314,4 +322,19 @@ proptest! {
         prop_assert_eq!(kept, copied as usize);
         prop_assert!(lab.input().filling.is_subset(&filling) && lab.is_in_sync());
     }
+}
+
+#[test]
+fn a_store_that_leftovers_fill_is_relieved() {
+    let lab = Lab::new(&[100; 4], &[10]);
+    let mut input = lab.input();
+    let usage = input.usage.get_mut(&StoreId(1)).unwrap();
+    (usage.used, usage.free, usage.leftovers) = (90 << 30, 0, 80 << 30);
+    input.filling.insert(StoreId(1));
+    input.avoid.insert(StoreId(1));
+    let planned = moves(&lab.it.state, &input);
+    assert_eq!(
+        Vec::from_iter(planned.iter().map(|it| it.from)),
+        [ReplicaId(1)]
+    );
 }

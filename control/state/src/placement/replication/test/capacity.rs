@@ -222,7 +222,12 @@ fn recently_used_capacity_is_not_assigned_again() {
     let slices = it.state.slices.iter();
     let on_first = slices.filter(|(_, slice)| slice.store == ReplicaId(1));
     let held: Vec<_> = on_first.map(|(nsid, _)| (*nsid, 1 << 30)).collect();
-    let fill = |used, free, held| Usage { used, free, held };
+    let fill = |used, free, held| Usage {
+        used,
+        free,
+        held,
+        ..Usage::default()
+    };
     let input = |moved: &[VolumeId]| PlanInput {
         usage: [
             (StoreId(1), fill(2 << 30, 0, held.clone())),
@@ -262,11 +267,16 @@ fn clones_that_fit_follow_their_volume_although_not_all_do() {
     it.run(Command::ChangeVolume { volume, change });
     it.confirm_all();
     it.run_offline_resilver(VOL, |isr| isr.insert(to));
-    it.run(Command::SetSpaceLimits(NewSpaceLimits {
-        overcommit_percent: Some(75),
-        ..NewSpaceLimits::default()
-    }));
-    let planned = moves(&it.state, &PlanInput::default());
+    let usage = |free| Usage {
+        used: 60 << 30,
+        free,
+        ..Usage::default()
+    };
+    let mut input = PlanInput::default();
+    input
+        .usage
+        .extend([(from.real_id(), usage(0)), (to.real_id(), usage(25 << 30))]);
+    let planned = moves(&it.state, &input);
     let step = |id| {
         &planned
             .iter()

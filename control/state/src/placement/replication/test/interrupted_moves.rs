@@ -2,7 +2,7 @@
 
 use super::cloned_as;
 use super::model::{Model, Operation, rebalancing, with_family};
-use crate::placement::moves::Move;
+use crate::placement::moves::{Move, MoveStatus};
 use crate::test::{TestCluster, VOL, volume};
 use crate::{AdminState, Command, NewVolume, Reply, Volume, VolumeChange};
 use shardmap::level::Level;
@@ -35,8 +35,7 @@ fn with_split_clones(level: Level) -> Model {
     [VOL, clones[0], clones[0]]
         .into_iter()
         .for_each(&mut run_move);
-    let lost = BTreeSet::new();
-    let mut model = Model { it, lost };
+    let mut model = Model::of(it);
     for store in [from, to] {
         model.change_admin_state(store.real_id(), AdminState::Draining);
     }
@@ -45,10 +44,12 @@ fn with_split_clones(level: Level) -> Model {
 
 #[test]
 fn a_drain_finishes_although_clones_are_split_between_two_draining_stores() {
-    let mut model = with_split_clones(Level(13));
-    model.rest();
-    assert!(model.plan().is_empty(), "{model}");
-    model.end();
+    for level in [Level(13), Level::NEWEST] {
+        let mut model = with_split_clones(level);
+        model.rest();
+        assert!(model.plan().is_empty(), "{model}");
+        model.end();
+    }
 }
 
 #[test]
@@ -61,20 +62,95 @@ fn clones_gather_although_every_store_is_draining() {
     assert_eq!(model.it.state.volumes[&VOL].isr.len(), 1, "{model}");
 }
 
+/// A volume with a clone and a clone of that has arrived on the second of four stores, and its first store drains.
+fn arrived_before_its_clones() -> Model {
+    let mut model = with_family(4, 1, &[0, 1]);
+    model.change_admin_state(StoreId(1), AdminState::Draining);
+    model.perform(&Operation::Work(vec![0; 2]));
+    assert_eq!(model.it.state.volumes[&VOL].isr.len(), 2, "{model}");
+    model
+}
+
+fn stores_of_family(model: &Model) -> BTreeSet<StoreId> {
+    let slots = model
+        .it
+        .state
+        .volumes
+        .values()
+        .flat_map(|it| it.map.slots());
+    slots.map(|(_, store)| store.real_id()).collect()
+}
+
 #[test]
-fn split_clones_of_a_clone_gather_although_the_first_volume_has_a_third_replica() {
-    let mut model = with_family(4, 1, &[0, 1, 1, 1]);
-    let history = [
-        Operation::SetAdminState(0, AdminState::Draining),
-        Operation::Work(vec![0; 7]),
-        Operation::Outage(4, 3),
-        Operation::SetAdminState(3, AdminState::Draining),
-        Operation::Work(vec![5, 20, 18, 5, 8]),
-    ];
-    history.iter().for_each(|step| model.perform(step));
-    let replicas = model.it.state.volumes[&VOL].map.slots().count();
-    assert_eq!(replicas, 3, "{model}");
-    model.end();
+fn no_member_leaves_the_source_before_all_are_in_sync_on_the_target() {
+    let mut model = arrived_before_its_clones();
+    assert_eq!(model.it.state.volumes[&VOL].destinations.len(), 1);
+    while model.work(0) {
+        let volumes = || model.it.state.volumes.values();
+        let has_left = volumes().any(|it| !it.stays_in_sync(ReplicaId(1)));
+        assert!(
+            !has_left || volumes().all(|it| it.isr.iter().any(|s| s.real_id() != StoreId(1))),
+            "{model}"
+        );
+    }
+    assert_eq!(model.it.state.volumes[&VOL].destinations, []);
+}
+
+#[test]
+fn a_family_chooses_again_if_its_target_fills_up_before_the_clones_have_arrived() {
+    for steps in 0..3 {
+        let mut model = arrived_before_its_clones();
+        let target = model.it.state.volumes[&VOL].destinations[0].store;
+        model.perform(&Operation::Work(vec![0; steps]));
+        model.space.others_percent.insert(target, 100);
+        model.rest();
+        let stores = stores_of_family(&model);
+        assert!(
+            stores.len() == 1 && !stores.contains(&target) && !stores.contains(&StoreId(1)),
+            "{model}"
+        );
+    }
+}
+
+#[test]
+fn a_split_family_leaves_two_full_stores_for_a_third() {
+    let mut model = with_split_clones(Level::NEWEST);
+    let full = stores_of_family(&model);
+    model
+        .space
+        .others_percent
+        .extend(full.iter().map(|store| (*store, 100)));
+    model.rest();
+    assert!(stores_of_family(&model).is_disjoint(&full), "{model}");
+}
+
+#[test]
+fn clones_return_to_the_store_that_their_attached_parent_is_leaving_if_the_target_is_lost() {
+    let mut model = with_family(2, 1, &[0]);
+    model.change_admin_state(StoreId(1), AdminState::Draining);
+    while model.it.state.volumes[&VOL].leaving.is_empty() {
+        assert!(model.work(0), "{model}");
+    }
+    let epoch = model.it.attach(1).epoch;
+    let seq = model.it.state.volumes[&VOL].seq;
+    model.it.run(crate::test::requests::set_isr(
+        VOL,
+        epoch,
+        seq.0,
+        crate::test::replicas(&[1]),
+    ));
+    model.change_admin_state(StoreId(1), AdminState::Active);
+    model.change_admin_state(StoreId(2), AdminState::Draining);
+    let next = model
+        .plan()
+        .into_iter()
+        .find(|m| m.volume == VOL && m.change().is_some());
+    let to = next.map(|m| m.step);
+    assert_eq!(
+        to,
+        Some(MoveStatus::Next(ReplicaId(1))),
+        "it gets a new replica there{model}"
+    );
 }
 
 #[test]
@@ -101,7 +177,7 @@ fn a_clone_whose_target_was_lost_gathers_on_a_draining_store() {
 fn at_level_12_split_clones_are_reported() {
     let mut model = with_split_clones(Level(12));
     model.rest();
-    assert!(model.to_string().contains("are split between"), "{model}");
+    assert!(model.to_string().contains("uncordon it"), "{model}");
 }
 
 #[test]
@@ -141,7 +217,15 @@ fn a_leaving_replica_does_not_stay_on_a_server_that_has_got_another_one() {
     let mut model = rebalancing(3);
     model.lose(StoreId(1));
     model.change_admin_state(StoreId(4), AdminState::Cordoned);
-    model.perform(&Operation::Work(vec![0, 0]));
+    model.work(0);
+    let change = VolumeChange::Move {
+        from: ReplicaId(4),
+        to: ReplicaId(3),
+    };
+    model.it.run(Command::ChangeVolume {
+        volume: VOL,
+        change,
+    });
     model.lose(StoreId(3));
     assert!(model.to_string().contains("@4-leaves"), "{model}");
     model.end();

@@ -1,25 +1,27 @@
 //! A small cluster whose moves advance one step at a time. Whenever no move can proceed the plan must give a reason, and
 //! with enough servers every volume must reach its requested placement.
 
+use super::space::Space;
 use super::{change, cloned_as, lab, lab_of, remove_dropped_slices};
+use crate::fixtures::move_targets::{Blocked, Facts};
 use crate::fixtures::s3_replica::BUCKET;
-use crate::placement::moves::{Move, MoveStatus, PlanInput, moves};
+use crate::placement::moves::{Move, MoveStatus, PlanInput, moves, next_widening};
 use crate::query::{is_beside_s3_slice, successor};
 use crate::test::{TestCluster, VOL, requests, server, store, volume};
 use crate::{
     AdminState, Command, Domain, NewSpaceLimits, NewStore, NewVolume, Origin, Reply, Volume,
     VolumeChange,
 };
-use shardmap::map::ShardGroup;
+use shardmap::map::{FREE_SLOT, ShardGroup};
 use shardmap::units::{Generation, ReplicaId, ServerId, ShardIndex, StoreId, VolumeId};
 use std::collections::BTreeSet;
 use std::fmt;
 
-const CLONES_MAX: usize = 2;
+const CLONES_MAX: usize = 4;
 pub(super) const REPLICAS_MAX: u8 = 3;
 const SERVERS_ADDED_MAX: u8 = 2 * REPLICAS_MAX;
 /// More steps than it takes to move everything.
-const STEPS_MAX: usize = 400;
+const STEPS_MAX: usize = 4_000;
 
 /// One step of a history. Each index selects one of the existing objects, modulo their number.
 #[derive(Clone, Debug)]
@@ -40,6 +42,10 @@ pub(super) enum Operation {
     S3Replica(usize, u8, bool),
     /// Start or stop a rebalance.
     Rebalance(bool),
+    /// Other volumes use this percentage of a store.
+    Fill(usize, u64),
+    /// This percentage of a volume has data.
+    Write(usize, u64),
 }
 
 /// An action that the leader or a holder can take next.
@@ -57,14 +63,22 @@ enum Work {
 pub(super) struct Model {
     pub(super) it: TestCluster,
     pub(super) lost: BTreeSet<StoreId>,
+    pub(super) space: Space,
 }
 
 impl Model {
     pub(super) fn new(servers: u32, replicas: u8) -> Self {
         let mut it = lab(servers, replicas);
         cloned_as(&mut it, &[]);
-        let lost = BTreeSet::new();
-        Self { it, lost }
+        Self::of(it)
+    }
+
+    pub(super) fn of(it: TestCluster) -> Self {
+        Self {
+            it,
+            lost: BTreeSet::new(),
+            space: Space::default(),
+        }
     }
 
     pub(super) fn perform(&mut self, operation: &Operation) {
@@ -79,6 +93,15 @@ impl Model {
                 self.remove_from_isr(self.volume_at(volume), self.store_at(store));
             }
             Operation::Add => self.add(),
+            Operation::Fill(at, percent) => {
+                _ = self.space.others_percent.insert(self.store_at(at), percent)
+            }
+            Operation::Write(at, percent) => {
+                _ = self
+                    .space
+                    .written_percent
+                    .insert(self.volume_at(at), percent)
+            }
             Operation::Rebalance(is_on) => {
                 self.it.run(Command::SetSpaceLimits(NewSpaceLimits {
                     even_out: Some(is_on),
@@ -197,14 +220,84 @@ impl Model {
         self.moves(true)
     }
 
-    fn moves(&self, thorough: bool) -> Vec<Move> {
-        let input = PlanInput {
+    fn input(&self, thorough: bool) -> PlanInput {
+        PlanInput {
             thorough,
-            avoid: self.lost.clone(),
-            lost: self.lost.clone(),
-            ..PlanInput::default()
+            ..self.space.plan_input(&self.it.state, &self.lost)
+        }
+    }
+
+    fn moves(&self, thorough: bool) -> Vec<Move> {
+        moves(&self.it.state, &self.input(thorough))
+    }
+
+    /// Widens a stride if the leader would.
+    fn widen(&mut self) -> bool {
+        let next = next_widening(&self.it.state, &self.input(false), &self.moves(false));
+        next.is_some_and(|(volume, widening)| {
+            let change = VolumeChange::Widen(widening);
+            assert_eq!(
+                self.it.run(Command::ChangeVolume { volume, change }),
+                Reply::Done,
+                "{self}"
+            );
+            true
+        })
+    }
+
+    /// Asserts that no store could take a replica whose move is blocked, or waits for a store that is full.
+    fn check_no_target_is_missed(&self, plan: &[Move]) {
+        let (state, input) = (&self.it.state, self.input(true));
+        let works = |store: &StoreId| {
+            !input.avoid.contains(store) && input.too_small.iter().all(|(_, it)| it != store)
         };
-        moves(&self.it.state, &input)
+        let facts = Facts {
+            state,
+            free_bytes: state
+                .stores
+                .keys()
+                .filter(|it| works(it))
+                .map(|it| (*it, input.usage.get(it).map_or(u64::MAX, |it| it.free)))
+                .collect(),
+            bytes_at: &|id, stride| self.space.bytes_at(state, id, stride),
+        };
+        for m in plan.iter().filter(|m| m.step != MoveStatus::Waits) {
+            let volume = &state.volumes[&m.volume];
+            if matches!(m.step, MoveStatus::Running(to) if to == FREE_SLOT || volume.isr.contains(&to) || !input.full.contains(&to.real_id()))
+            {
+                continue;
+            }
+            let from = Some(m.from).filter(|it| *it != FREE_SLOT);
+            let is_repair = from.is_some_and(|it| self.lost.contains(&it.real_id()));
+            let targets = facts.targets(Blocked {
+                volume: m.volume,
+                from,
+                shard_group: m.shard_group,
+                is_repair,
+            });
+            assert_eq!(targets, [], "{m:?} could move{self}");
+        }
+    }
+
+    /// Asserts that the first volume of a family has a slice on each store of its clones, and that the stored plan
+    /// names only such stores.
+    fn check_families(&self) {
+        let state = &self.it.state;
+        for (id, volume) in state.volumes.iter() {
+            let first = &state.volumes[&state.first_parent(*id)];
+            let mut stores = volume.map.full_slots();
+            assert!(
+                stores.all(|(_, it)| volume.alias_in(it, first).is_some()),
+                "a clone is alone{self}"
+            );
+            for it in &volume.destinations {
+                let count = volume.map.stores_of_group(it.shard_group).count();
+                assert!(
+                    count != 1 && volume.clone_of.is_none(),
+                    "{it:?} is outdated{self}"
+                );
+            }
+        }
     }
 
     fn can_go_on(&self) -> Vec<Work> {
@@ -222,6 +315,7 @@ impl Model {
                     below.is_some_and(|below| parent.isr.contains(&below))
                 };
                 !self.lost.contains(&store.real_id())
+                    && self.space.can_join(&self.it.state, *id, *store)
                     && (volume.map.is_s3_store(*store) || parent.is_none_or(is_whole))
             };
             let lacks_backup = volume.wanted_s3_replica().is_some() && volume.s3_base().is_none();
@@ -245,9 +339,10 @@ impl Model {
     /// Performs one work item, or returns false if there is none. Asserts that no shard loses a required replica.
     pub(super) fn work(&mut self, which: usize) -> bool {
         remove_dropped_slices(&mut self.it);
+        self.space.remember_too_small(&self.it.state);
         let mut work = self.can_go_on();
         if work.is_empty() {
-            return false;
+            return self.widen();
         }
         let (before, servers_before) = (self.copies(), self.servers_with_s3());
         match work.swap_remove(which % work.len()) {
@@ -255,7 +350,13 @@ impl Model {
                 let (volume, change) = (planned.volume, planned.change().unwrap());
                 let reply = self.it.run(Command::ChangeVolume { volume, change });
                 assert_eq!(reply, Reply::Done, "{planned:?}{self}");
-                self.it.confirm_all();
+                let slices = self.it.state.slices.iter();
+                let new = slices
+                    .filter(|(_, it)| !it.confirmed)
+                    .map(|(nsid, _)| *nsid);
+                Vec::from_iter(new)
+                    .into_iter()
+                    .for_each(|nsid| self.it.confirm(nsid));
             }
             Work::Join(volume, store) => self
                 .it
@@ -266,6 +367,7 @@ impl Model {
             Work::Take(volume) => self.it.run_offline_resilver(volume, |_| ()),
             Work::BackUp(volume) => _ = self.it.back_up(volume),
         }
+        self.check_families();
         let now = self.copies();
         let has_kept = now.iter().zip(&before).all(|(now, before)| now >= before);
         assert!(has_kept, "a replica was lost{self}");
@@ -316,10 +418,18 @@ impl Model {
             .iter()
             .filter(|m| matches!(m.step, MoveStatus::Stuck(_)));
         let stuck: BTreeSet<VolumeId> = stuck.map(|m| m.volume).collect();
-        assert!(plan.is_empty() || !stuck.is_empty(), "all wait{self}");
+        let full = self.input(true).full;
+        let mut stale = volumes.values().flat_map(Volume::out_of_sync);
+        let awaits_space = stale.any(|store| full.contains(&store.real_id()));
+        assert!(
+            plan.is_empty() || !stuck.is_empty() || awaits_space,
+            "all wait{self}"
+        );
+        self.check_no_target_is_missed(&plan);
         for (id, clone) in volumes.iter() {
             let parent = clone.clone_of.map(|origin| &volumes[&origin.volume]);
-            let Some(parent) = parent.filter(|_| !stuck.contains(id)) else {
+            let Some(parent) = parent.filter(|_| !stuck.contains(id) && self.space.is_empty())
+            else {
                 continue;
             };
             for shard in clone.map.period() {
@@ -340,6 +450,7 @@ impl Model {
     /// replicated.
     pub(super) fn end(&mut self) {
         self.rest();
+        self.space = Space::default();
         for store in self.remaining_stores() {
             if self.it.state.servers[&ServerId(store.0)].admin_state == AdminState::Cordoned {
                 self.change_admin_state(store, AdminState::Active);
@@ -385,7 +496,14 @@ impl fmt::Display for Model {
             format!("{}.{}", shard_group.replica_set.0, shard_group.position)
         };
         let admin_states: Vec<_> = state.servers.values().map(|s| s.admin_state).collect();
-        write!(f, "\n  {admin_states:?}, lost: {:?}", self.lost)?;
+        write!(
+            f,
+            "\n  {admin_states:?}, lost: {:?}, {:?}",
+            self.lost, self.space
+        )?;
+        for (store, usage) in self.input(true).usage {
+            write!(f, " {}: {} GiB", store.0, usage.used >> 30)?;
+        }
         for volume in state.volumes.values() {
             let parent = volume
                 .clone_of
@@ -493,8 +611,7 @@ pub(super) fn with_family(servers: u32, replicas: u8, parents: &[usize]) -> Mode
     };
     let mut it = lab_of(servers, new);
     cloned_as(&mut it, &[]);
-    let lost = BTreeSet::new();
-    let mut model = Model { it, lost };
+    let mut model = Model::of(it);
     let mut family = vec![VOL];
     for parent in parents {
         family.extend(model.make_clone(family[parent % family.len()]));
@@ -513,10 +630,7 @@ pub(super) fn rebalancing(replicas: u8) -> Model {
         },
     );
     cloned_as(&mut it, &[]);
-    let mut model = Model {
-        it,
-        lost: BTreeSet::new(),
-    };
+    let mut model = Model::of(it);
     model.perform(&Operation::Clone(0));
     // Of two stores with the same slices, the larger one is emptier.
     model.it.run(server(4));

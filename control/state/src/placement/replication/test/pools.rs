@@ -112,6 +112,20 @@ fn a_volume_starts_degraded_rather_than_in_another_pool() {
 }
 
 #[test]
+fn a_host_keeps_slow_replicas_while_its_volume_changes_pool() {
+    let mut it = cluster(3, &[1, 2, 3]);
+    create(&mut it, volume("v"));
+    it.attach(1);
+    let keeps = |it: &TestCluster| {
+        crate::desired_state::attachments_of_host(&it.state, shardmap::units::HostId(1))[0]
+            .keep_slow_replicas
+    };
+    assert!(!keeps(&it));
+    it.run(set_pool(VOL, "hdd"));
+    assert!(keeps(&it));
+}
+
+#[test]
 fn a_replacement_never_leaves_the_pool() {
     let mut it = cluster(3, &[1, 2, 3]);
     create(&mut it, in_hdd());
@@ -386,10 +400,15 @@ fn the_clones_of_a_template_with_the_widest_stride_fill_three_servers_with_four_
         Reply::Done
     );
     settle(&mut widened);
-    let percent =
-        [template(None), template(Some(STRIDE_WIDEST)), widened].map(percent_filled_by_clones);
+    let percent = [
+        template(Some(3)),
+        template(Some(STRIDE_WIDEST)),
+        widened,
+        template(None),
+    ]
+    .map(percent_filled_by_clones);
     assert!(
-        percent[0] <= 25 && percent[1] >= 80 && percent[2] >= 80,
+        percent[0] <= 25 && percent[1..].iter().all(|it| *it >= 80),
         "{percent:?}"
     );
 }
@@ -401,6 +420,7 @@ fn a_clone_that_does_not_fit_suggests_a_wider_stride() {
         &mut it,
         NewVolume {
             size_bytes: 64 << 30,
+            stride: Some(3),
             ..in_hdd()
         },
     );
@@ -419,7 +439,7 @@ fn a_clone_that_does_not_fit_suggests_a_wider_stride() {
         &mut it,
         clone,
         RefusalCode::NoRoom,
-        "volume set v --stride max",
+        "volume set v --stride auto",
     );
 }
 

@@ -73,6 +73,7 @@ fn a_volume_stays_if_one_of_its_clones_cannot_follow() {
         used,
         free,
         held: Vec::new(),
+        ..Usage::default()
     };
     let with_space = |free| PlanInput {
         usage: [

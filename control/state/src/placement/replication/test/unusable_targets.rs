@@ -122,6 +122,7 @@ fn a_dry_run_splits_the_slices_for_which_the_replacement_has_no_space_left() {
         used: 1 << 30,
         free: 600 << 20,
         held: Vec::new(),
+        ..Usage::default()
     };
     input.usage = (1..=6).map(|id| (StoreId(id), usage.clone())).collect();
     input.thorough = true;
