@@ -13,6 +13,11 @@ query() { # query JQ_FILTER UBSCTL_ARGUMENT...: fails if ubsctl fails, or if the
 }
 attach() { ubsctl volume attach "$1" --on "$host" --via nbd --wait --timeout 300; } # prints the URI
 
+fill() { # fill URI MIB: writes data with checksums from the start of a volume
+    fio --name=fill --ioengine=nbd --uri="$1" --rw=write --bs=1M --size="$2M" --verify=crc32c --do_verify=0 \
+        --verify_state_save=0 --end_fsync=1 --output="$work/fill.fio" || fail "a write has failed: $(cat "$work/fill.fio")"
+}
+
 # Pools
 
 create_pools() { # four servers, each with store.img in the default pool and store2.img in the pool hdd
