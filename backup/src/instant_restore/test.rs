@@ -50,6 +50,7 @@ pub(super) fn desired_slice(nsid: u32, size_blocks: u64, backup: String) -> Desi
         held: false,
         access: control_state::SliceAccess::default(),
         reserved_bytes: 0,
+        reservation_excludes_snapshots: false,
     }
 }
 

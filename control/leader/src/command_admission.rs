@@ -60,9 +60,6 @@ impl Leader {
             self.schedule.count_trash_soon(now);
         }
         self.expiry_guard.admit(state, now, command)?;
-        let health = &self.health;
-        self.recent_snapshots
-            .admit(LeaderView { state, health, now }, command)?;
         let view = self.view(state, now);
         view.check(command)?;
         if let Command::Recovery(change) = command {
@@ -79,7 +76,9 @@ impl Leader {
                 self.schedule.adopt_soon(now); // a changed membership needs a new approval
             }
         }
-        Ok(())
+        let health = &self.health;
+        self.recent_snapshots
+            .admit(LeaderView { state, health, now }, command)
     }
 
     /// Refuses a process while another process with the same identity is alive.

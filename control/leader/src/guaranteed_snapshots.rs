@@ -3,9 +3,11 @@
 
 use crate::LeaderView;
 use crate::reservations::bytes_of;
-use control_state::query::reservations::{ByStore, Share, by_store};
+use control_api::Liveness;
+use control_state::query::reservations::{ByStore, by_store};
 use control_state::{Command, Refusal, RefusalCode, Reservation, Volume, VolumeChange};
 use shardmap::units::{Moment, StoreId, VolumeId, format_bytes};
+use std::collections::BTreeSet;
 
 /// A store has reported the effect of a snapshot after this long.
 const REPORTED_AFTER_MS: u64 = 15_000;
@@ -50,16 +52,35 @@ impl RecentSnapshots {
         let mut taken = by_store(view.taken_bytes().into_iter().chain(recent));
         let mut claims = Vec::new();
         for volume in guaranteed {
-            for share in volume.shares() {
-                let bytes = view.head_bytes_max(share);
-                check_covered(view, volume, share.store, bytes, &taken)?;
-                *taken.entry(share.store).or_default() += bytes;
-                claims.push((view.now, share.store, bytes));
+            let stores: BTreeSet<StoreId> = volume.shares().map(|share| share.store).collect();
+            for store in stores {
+                let bytes = view.head_bytes_max(volume, store);
+                check_reported(view, volume, store)?;
+                check_covered(view, volume, store, bytes, &taken)?;
+                *taken.entry(store).or_default() += bytes;
+                claims.push((view.now, store, bytes));
             }
         }
         self.0.extend(claims);
         Ok(())
     }
+}
+
+/// A store that has not reported to a new leader would appear to be empty.
+fn check_reported(view: LeaderView<'_>, volume: &Volume, store: StoreId) -> Result<(), Refusal> {
+    let liveness = view.store_liveness(store, view.state.stores[&store].server);
+    if view.report_of(store).is_some() || liveness == Liveness::Offline {
+        return Ok(());
+    }
+    Err(Refusal::new(
+        RefusalCode::NotReady,
+        format!(
+            "volume {} has a guaranteed reservation, and {} has not reported its free space yet",
+            volume.name,
+            view.state.store_name(store)
+        ),
+        "try again in a few seconds",
+    ))
 }
 
 fn check_covered(
@@ -91,17 +112,18 @@ fn check_covered(
 }
 
 impl LeaderView<'_> {
-    /// Returns an upper bound on what a slice has written since its last snapshot, which the next one takes over. The
-    /// store reports only how much of all its reservations is used.
-    fn head_bytes_max(&self, share: Share) -> u64 {
-        let report = self.report_of(share.store);
-        let report = report.filter(|it| bytes_of(&it.reservations, share.nsid) == share.bytes);
-        let used = report.map(|it| {
-            let reserved: u64 = it.reservations.iter().map(|slice| slice.bytes).sum();
-            reserved.saturating_sub(it.reserved_free_bytes)
+    /// Returns an upper bound on what a volume has written to a store since its last snapshot, which the next one takes
+    /// over. The store reports only how much of all its reservations is used.
+    fn head_bytes_max(&self, volume: &Volume, store: StoreId) -> u64 {
+        let shares = || volume.shares().filter(|share| share.store == store);
+        let all_bytes: u64 = shares().map(|share| share.bytes).sum();
+        let report = self.report_of(store).filter(|it| {
+            shares().all(|share| bytes_of(&it.reservations, share.nsid) == share.bytes)
         });
-        used.map_or(share.bytes, |used| {
-            share.bytes.min(used + UNREPORTED_BYTES_MAX)
+        report.map_or(all_bytes, |it| {
+            let reserved: u64 = it.reservations.iter().map(|slice| slice.bytes).sum();
+            let used = reserved.saturating_sub(it.reserved_free_bytes);
+            all_bytes.min(used + UNREPORTED_BYTES_MAX)
         })
     }
 }
@@ -156,6 +178,14 @@ mod test {
             refusal.sentence.contains("needs up to 10.0 GiB on store-1"),
             "{refusal}"
         );
+    }
+
+    #[test]
+    fn a_new_leader_waits_for_the_reports_of_the_stores() {
+        let (it, _) = filled(Reservation::Guaranteed, 60);
+        let (health, snapshot) = (HealthReports::new(10, 30), requests::snapshot(&[VOL], "s"));
+        let admitted = RecentSnapshots::default().admit(view(&it.state, &health, 0), &snapshot);
+        assert_eq!(admitted.unwrap_err().code, RefusalCode::NotReady);
     }
 
     #[test]

@@ -224,6 +224,7 @@ impl LeaderView<'_> {
         let unreachable = self.stores_with_liveness_from(Liveness::Suspect);
         PlanInput {
             filling: &self.health.filling_stores(limits.high_water_percent) - &unreachable,
+            round: self.now.0 / 1_000_000_000,
             relieve: limits.replace_after_s > 0 && self.state.level() >= Level(14),
             lost: lost.copied().chain(replaced.iter().copied()).collect(),
             avoid: &self.stores_to_avoid() | &self.slow_stores_to_avoid(),

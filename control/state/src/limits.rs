@@ -19,6 +19,10 @@ pub const SNAPSHOT_GROUP_MAX: usize = 64;
 pub const PARENTS_MAX: usize = 8;
 /// The maximum number of volumes. Every member holds the state in memory, at about 1 KiB per volume.
 pub const VOLUMES_MAX: usize = 50_000;
+/// The maximum number of slices that the format of a store allows.
+pub const STORE_SLICES_MAX: usize = 16_384;
+/// The slices of a store that new clones leave for repairs and moves.
+pub const SPARE_SLICES: usize = 384;
 /// The maximum number of voting metad members. More would slow every command for no practical gain in fault tolerance.
 pub const MEMBERS_MAX: usize = 5;
 /// The maximum number of metad members on record, including removed ones.

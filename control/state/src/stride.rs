@@ -32,6 +32,14 @@ impl StrideMode {
         }
     }
 
+    /// Returns the mode of a new clone. Only the first volume of a family is marked for a widening.
+    pub(crate) const fn of_clone(self) -> Self {
+        match self {
+            Self::Chosen => Self::Chosen,
+            Self::Auto | Self::WideningDue => Self::Auto,
+        }
+    }
+
     pub const fn is_auto(self) -> bool {
         !matches!(self, Self::Chosen)
     }

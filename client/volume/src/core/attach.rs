@@ -14,7 +14,7 @@ use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::units::{Incarnation, Moment};
 use std::collections::BTreeMap;
 
-/// How long an attach waits for members that metad has declared lost. One that answers in this time stays in sync.
+/// How long an attach waits for members that metad has declared lost, after the others. One that answers in this time stays in sync.
 const LOST_WAIT_MS: u64 = 250;
 
 #[derive(Debug, Default)]
@@ -23,8 +23,6 @@ pub(super) struct Attach {
     due: bool,
     /// The end of that timeout.
     due_at: Moment,
-    /// The shorter timeout for members that were declared lost has expired.
-    is_due_for_lost: bool,
     /// See [`Grant::takeover`].
     is_takeover: bool,
     takeover_state: BTreeMap<Position, Incarnation>,
@@ -52,35 +50,27 @@ impl Replicator {
         let all = self.layout.occupied().iter();
         all.for_each(|at| step.push(Effect::Connect(at)));
         self.attach.due_at = step.now.plus_ms(self.config.attach_wait_ms);
-        let is_lost = |at| self.membership.is_declared_lost(at);
-        let has_lost = self.membership.is_verified() && self.membership.isr().iter().any(is_lost);
-        let first = match has_lost {
-            true => self.attach.due_at.min(step.now.plus_ms(LOST_WAIT_MS)),
-            false => self.attach.due_at,
-        };
-        step.arm(Timer::Attach, first);
+        step.arm(Timer::Attach, self.attach.due_at);
     }
 
-    pub(super) fn on_attach_timer(&mut self, step: &mut Step) {
-        if step.now < self.attach.due_at {
-            self.attach.is_due_for_lost = true;
-            step.arm(Timer::Attach, self.attach.due_at);
-        } else {
-            self.attach.due = true;
-        }
+    pub(super) const fn on_attach_timer(&mut self, step: &mut Step) {
+        self.attach.due = true;
         step.wake_waiting = true;
     }
 
-    /// Ends the timeout early if only members that were declared lost have not answered.
-    fn stop_waiting_for_lost(&mut self, step: &mut Step) {
-        let isr = self.membership.isr();
-        let mut awaited = isr.minus(self.replicas.usable(isr)).iter();
-        if self.attach.is_due_for_lost
-            && !self.attach.due
-            && awaited.all(|at| self.membership.is_declared_lost(at))
+    /// Shortens the timeout once only members that were declared lost have not answered, and the others suffice.
+    fn hurry_lost_members(&mut self, usable: Members, step: &mut Step) {
+        let awaited = self.membership.isr().minus(usable);
+        let soon = step.now.plus_ms(LOST_WAIT_MS);
+        if soon < self.attach.due_at
+            && !awaited.is_empty()
+            && awaited
+                .iter()
+                .all(|at| self.membership.is_declared_lost(at))
+            && self.missing_members_fault(usable).is_none()
         {
-            self.attach.due = true;
-            step.wake_waiting = true;
+            self.attach.due_at = soon;
+            step.arm(Timer::Attach, soon);
         }
     }
 
@@ -106,8 +96,8 @@ impl Replicator {
         if self.membership.pending().is_some() {
             return;
         }
-        self.stop_waiting_for_lost(step);
         let usable = self.replicas.usable(isr);
+        self.hurry_lost_members(usable, step);
         if self.attach.due
             && let Some(reason) = self.missing_members_fault(usable)
         {

@@ -5,7 +5,8 @@ use crate::holdings::Holdings;
 use crate::layout::{self, SHAPES_DIFFER};
 use crate::report::Obstacle;
 use crate::survey::Found;
-use control_state::{AdoptedSlice, Adoption, Domain, Origin, Phase, Volume};
+use control_state::query::are_strides_apart;
+use control_state::{AdoptedSlice, Adoption, Domain, Origin, Phase, State, Volume};
 use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;
 use shardmap::map::{SLOTS_MAX, VolumeMap};
@@ -67,6 +68,7 @@ pub(super) fn adoption(
     keep_needed_slots(holdings, id, record, &mut map, &mut nsids);
     map.trim();
     layout::set_replica_count(&mut map, count);
+    map.strides_apart = counts_strides_together(state, record, &map);
     let slices = map.slots().map(|(slot, store)| {
         let (nsid, mut reported) = (nsids[&slot], holdings.slices_of(id).iter());
         let found =
@@ -92,6 +94,20 @@ pub(super) fn adoption(
         unfinished: record.unfinished,
         domain: Domain::default(),
     })
+}
+
+/// Returns whether the replicas of both strides count together (rule V25). A change of the stride may have begun since
+/// the backup. It ran in turns if neither stride has all replicas.
+fn counts_strides_together(state: &State, record: &Volume, map: &VolumeMap) -> bool {
+    let factors = map
+        .full_slots()
+        .map(|(slot, _)| map.group_of_slot(slot).replica_set.stride_factor());
+    let is_in_turns = factors.collect::<BTreeSet<_>>().len() > 1
+        && layout::replica_count(map, &BTreeSet::new(), &BTreeSet::new()) < map.replicas();
+    let domain = state.domain_of(record).unwrap_or(&Domain::Server);
+    state.level() >= Level(15)
+        && (record.map.strides_apart || is_in_turns)
+        && are_strides_apart(state, domain, map)
 }
 
 /// Returns an alias that no holder can take for an earlier replica on the store (rule V6).

@@ -134,8 +134,8 @@ impl Step<'_> {
     pub(super) fn review_stride(&mut self, id: VolumeId) {
         let first = self.state.first_parent(id);
         if self.state.volumes[&first].stride_mode == StrideMode::Auto
-            && has_outgrown_its_stores(self.state, first)
             && wider_stride(self.state, first).is_some()
+            && has_outgrown_its_stores(self.state, first)
         {
             let volume = self.state.volumes.get_mut(&first).expect("just read");
             volume.stride_mode = StrideMode::WideningDue;

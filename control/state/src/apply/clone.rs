@@ -27,6 +27,28 @@ use shardmap::map::VolumeMap;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
+/// Refuses a clone that would take a store's last slices. A clone of a widened volume has several on each store.
+fn check_slice_counts(state: &State, parent: &Volume, map: &VolumeMap) -> Result<(), Refusal> {
+    let max = limits::STORE_SLICES_MAX - limits::SPARE_SLICES;
+    if state.level() < Level(15) || state.slices.len() < max {
+        return Ok(());
+    }
+    let stores: BTreeSet<StoreId> = map.slots().map(|(_, it)| it.real_id()).collect();
+    let count = |store| state.slices.by_key(crate::SliceKey::Store(store)).count();
+    match stores.into_iter().find(|store| count(*store) >= max) {
+        None => Ok(()),
+        Some(store) => Err(Refusal::new(
+            RefusalCode::Limit,
+            format!(
+                "a clone of volume {} needs slices on {}, which has reached its limit of {max}",
+                parent.name,
+                state.store_name(store)
+            ),
+            "delete clones, or make further ones from a copy of the volume on other stores",
+        )),
+    }
+}
+
 impl Step<'_> {
     pub(super) fn create_clone(
         &mut self,
@@ -45,6 +67,7 @@ impl Step<'_> {
             ..map_for_clone(self.state, origin.volume)
         };
         check_not_leaving(parent, &map)?;
+        check_slice_counts(self.state, parent, &map)?;
         let isr = in_sync_for_clone(parent, &map, avoid)?;
         let content = parent.snapshots[&origin.generation].content;
         let bucket = parent.wanted_s3_replica().map(|s3| s3.bucket.clone());
@@ -63,7 +86,7 @@ impl Step<'_> {
             durable_checksums: parent.durable_checksums.or_default_at(self.state.level()),
             pool: parent.pool.clone(),
             changing_pool: parent.changing_pool,
-            stride_mode: parent.stride_mode,
+            stride_mode: parent.stride_mode.of_clone(),
             iops_max: parent.iops_max,
             bytes_per_s_max: parent.bytes_per_s_max,
             isr,

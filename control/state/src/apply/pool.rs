@@ -76,6 +76,9 @@ impl Step<'_> {
         for id in all {
             let volume = self.state.volumes.get_mut(&id).expect("just read");
             (volume.pool, volume.changing_pool) = (pool.clone(), is_changing);
+            if self.state.level() >= shardmap::level::Level(15) {
+                self.wake_holders(id); // they keep slow replicas during the change
+            }
         }
     }
 

@@ -13,6 +13,10 @@ use shardmap::placement::slice_bytes;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeMap;
 
+/// The most slices that one replica of a widened family may have. They may all be on one store, which has room for
+/// [`STORE_SLICES_MAX`](crate::limits::STORE_SLICES_MAX).
+const PIECES_MAX: usize = 12_000;
+
 /// Returns the stride to which metad would widen the family of the first volume `id`. It takes the widest one at once,
 /// because every change of the stride copies all data.
 pub(crate) fn wider_stride(state: &State, id: VolumeId) -> Option<u16> {
@@ -25,7 +29,8 @@ pub(crate) fn wider_stride(state: &State, id: VolumeId) -> Option<u16> {
 /// Like [`wider_stride`], whoever chooses the stride.
 pub(crate) fn possible_stride(state: &State, id: VolumeId) -> Option<u16> {
     let first = &state.volumes[&id];
-    if first.open_access || first.is_deleted() || first.changing_pool {
+    let is_widest = first.map.stride() >= WIDEST_STRIDE_MAX;
+    if is_widest || first.open_access || first.is_deleted() || first.changing_pool {
         return None;
     }
     let members: Vec<&Volume> = family(state, id)
@@ -38,7 +43,9 @@ pub(crate) fn possible_stride(state: &State, id: VolumeId) -> Option<u16> {
     }
     (first.map.stride() + 1..=WIDEST_STRIDE_MAX).rfind(|stride| {
         let has_slots = |it: &&Volume| has_enough_slots(it, it.map.replicas(), *stride);
-        stride.is_multiple_of(first.map.shape.stride) && members.iter().all(has_slots)
+        stride.is_multiple_of(first.map.shape.stride)
+            && members.len() * usize::from(*stride) <= PIECES_MAX
+            && members.iter().all(has_slots)
     })
 }
 
@@ -56,19 +63,20 @@ fn active_stores<'s>(state: &'s State, volume: &'s Volume) -> impl Iterator<Item
     stores.filter(|id| state.admin_state_of(&state.stores[id]) == AdminState::Active)
 }
 
-/// Returns whether the family cannot be written in full below the high-water mark of one of its stores, or exceeds its
-/// overcommit limit, although the pool has a store that the family does not use.
+/// Returns whether one of the family's stores exceeds its overcommit limit, or the family cannot be written in full below
+/// the high-water mark of one although the pool has a store that the family does not use.
 pub(crate) fn has_outgrown_its_stores(state: &State, id: VolumeId) -> bool {
     let (own, all) = (provisioned_by_family(state, id), state.provisioned_bytes());
-    let is_too_small = |(store, bytes): (&StoreId, &u64)| {
-        let size_bytes = state.stores[store].size_bytes;
-        *bytes > state.high_water_bytes(size_bytes)
-            || all
-                .get(store)
-                .is_some_and(|all| *all > state.provisionable_bytes(size_bytes))
+    let size_bytes = |store: &StoreId| state.stores[store].size_bytes;
+    let is_overcommitted = |store| {
+        all.get(store)
+            .is_some_and(|all| *all > state.provisionable_bytes(size_bytes(store)))
     };
-    own.iter().any(is_too_small)
-        && active_stores(state, &state.volumes[&id]).any(|store| !own.contains_key(&store))
+    let is_too_small =
+        |(store, bytes): (_, &u64)| *bytes > state.high_water_bytes(size_bytes(store));
+    own.keys().any(is_overcommitted)
+        || own.iter().any(is_too_small)
+            && active_stores(state, &state.volumes[&id]).any(|store| !own.contains_key(&store))
 }
 
 /// Returns whether the pool can provision the family when its widening has finished, if the size of one member changes

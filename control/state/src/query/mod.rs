@@ -16,6 +16,7 @@ mod trash;
 
 pub(crate) use clones::{check_no_clones_on, clones_joining, family, has_clones_on};
 pub use data_path::{policy_of_host, policy_of_server};
+pub use move_checks::are_strides_apart;
 pub(crate) use move_checks::{
     check_not_view, domain_of, domains, may_move, may_place_again, may_start_without, may_take,
     movable, no_free_slot, no_such_label, not_ready,

@@ -7,9 +7,27 @@ use crate::pool::Pool;
 use crate::refusal::{Refusal, RefusalCode};
 use crate::wording::text;
 use shardmap::level::Level;
-use shardmap::map::ShardGroup;
+use shardmap::map::{ShardGroup, VolumeMap};
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeSet;
+
+/// Returns whether no two full replicas of a shard that have different strides share a failure domain.
+pub fn are_strides_apart(state: &State, domain: &Domain, map: &VolumeMap) -> bool {
+    let place = |(slot, store): (u16, ReplicaId)| {
+        (
+            map.group_of_slot(slot),
+            domain_of(state, domain, store.real_id()),
+        )
+    };
+    let all: Vec<_> = map.full_slots().map(place).collect();
+    all.iter().all(|(one, here)| {
+        all.iter().all(|(other, there)| {
+            one.replica_set.stride_factor() == other.replica_set.stride_factor()
+                || here != there
+                || !map.overlap(*one, *other)
+        })
+    })
+}
 
 pub(crate) fn may_move(state: &State, id: VolumeId) -> Result<(), Refusal> {
     let volume = &state.volumes[&id];

@@ -105,7 +105,10 @@ impl Core {
 
     /// Returns what a slice may allocate. `None` stands for any ordinary slice without a reservation.
     pub(super) fn available(&self, slice: Option<&Slice>, purpose: Use) -> Available {
-        let (own, claimed) = (slice.map_or(Claim::default(), |s| s.claim), self.claimed);
+        let (own, claimed) = (
+            slice.map_or(Claim::default(), |s| s.usable_claim(purpose)),
+            self.claimed,
+        );
         let reserve = self.reserve_for(slice, purpose);
         let free_pages = self.pages.free_for_leaves() as u64;
         let pages = share(free_pages, own.pages, claimed.pages, reserve.pages);

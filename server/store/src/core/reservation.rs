@@ -44,6 +44,17 @@ impl Slice {
         Claim { extents, pages }
     }
 
+    /// Returns the claim that an allocation may use. A copy may go to a snapshot, so it leaves a claim that is kept for
+    /// the head.
+    pub(super) fn usable_claim(&self, purpose: Use) -> Claim {
+        let is_for_head =
+            self.excluded_extents.is_some() && !self.generations.snapshots().is_empty();
+        match purpose {
+            Use::Copy if is_for_head => Claim::default(),
+            Use::Copy | Use::Host | Use::Discard => self.claim,
+        }
+    }
+
     /// Counts the extents that a write to the head cannot reuse.
     fn extents_outside_head(&self) -> u64 {
         let head = self.generations.head();
@@ -132,13 +143,22 @@ impl Core {
         }
     }
 
-    /// Allocates an extent for a slice, if possible `wanted`. The caller has checked that one is available and free.
-    pub(super) fn allocate_extent(&mut self, nsid: u32, wanted: Option<u32>) -> u32 {
+    /// Allocates an extent for a generation of a slice, if possible `wanted`. The caller has checked that one is available
+    /// and free.
+    pub(super) fn allocate_extent(
+        &mut self,
+        nsid: u32,
+        generation: u32,
+        wanted: Option<u32>,
+    ) -> u32 {
         let allocated = self.space.allocate(wanted).expect("counted before");
         self.counts.extents_allocated += 1;
         self.counts.extents_recycled += u64::from(allocated.recycled);
         let slice = self.slices.get_mut(&nsid).expect("allocates");
         slice.allocated += 1;
+        if let Some(excluded) = &mut slice.excluded_extents {
+            *excluded += u64::from(generation != slice.generations.head());
+        }
         self.claimed.update(slice);
         allocated.extent
     }

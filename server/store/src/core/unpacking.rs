@@ -214,7 +214,8 @@ impl Core {
             if let Some(from) = self.extent_with_others(nsid, cell).filter(is_untouched)
                 && let Some(keys) = self.slices[&nsid].cells_to_move(requester, cell)
             {
-                let (leaf, to) = (cell.0, self.allocate_extent(nsid, None));
+                let (leaf, (_, generation)) = cell;
+                let to = self.allocate_extent(nsid, generation, None);
                 new_extents.push(to);
                 self.counts.extents_unpacked += 1;
                 moves.extend(keys.into_iter().map(|key| {

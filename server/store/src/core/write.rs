@@ -397,7 +397,7 @@ impl Core {
         let leaf = &self.slices[&nsid].leaves[&number];
         let before = key.0.checked_sub(1);
         let before = before.and_then(|index| leaf.get((index, key.1)).physical);
-        let extent = self.allocate_extent(nsid, neighbour.or(before).map(|e| e + 1));
+        let extent = self.allocate_extent(nsid, key.1, neighbour.or(before).map(|e| e + 1));
         let slice = self.slices.get_mut(&nsid).expect("admitted");
         let leaf = slice.leaves.get_mut(&number).expect("required");
         let (physical, states) = (Some(extent), leaf.get(key).states);

@@ -169,15 +169,25 @@ fn a_member_that_was_declared_lost_is_awaited_only_briefly() {
         scripted.stamp = (5, members(&[0, 1, 2]));
     }
     script.step(Event::Start);
-    script.open(0);
-    script.now += 250 * MS;
+    let arms = |effects: Vec<Effect>| {
+        effects.into_iter().find_map(|effect| match effect {
+            Effect::Arm {
+                timer: Timer::Attach,
+                at,
+            } => Some(at.0),
+            _ => None,
+        })
+    };
     assert_eq!(
-        script.timer(Timer::Attach),
-        [],
+        arms(script.open(0)),
+        None,
         "another member has the full timeout"
     );
-    let opened = script.open(2);
-    assert_eq!(script.answer_pings(opened), [ask(0, 5, &[0, 2])]);
+    script.now += 900 * MS;
+    assert_eq!(arms(script.open(2)), Some(script.now + 250 * MS));
+    script.now += 250 * MS;
+    let due = script.timer(Timer::Attach);
+    assert_eq!(script.answer_pings(due), [ask(0, 5, &[0, 2])]);
 }
 
 const COMPLETE: Effect = Effect::Snapshot(Generation(1), SnapshotStep::Complete { held: false });

@@ -165,6 +165,8 @@ pub struct PlanInput {
     pub uncordoned: Option<StoreId>,
     /// Also choose targets for moves that cannot begin yet, so that the operator learns which ones have no target.
     pub thorough: bool,
+    /// Changes from time to time, so that a search that is limited begins elsewhere.
+    pub round: u64,
 }
 
 impl PlanInput {

@@ -7,7 +7,7 @@ use super::capacity::Need;
 use super::loads::{Load, Loads, UNEVEN};
 use super::{Move, MoveStatus, PlanInput};
 use crate::model::{Destination, State, Volume};
-use crate::placement::auto_stride::wider_stride;
+use crate::placement::auto_stride::{has_outgrown_its_stores, wider_stride};
 use crate::query::{domain_of, family, may_move};
 use crate::refusal::RefusalCode;
 use crate::stride::{StrideMode, Widening};
@@ -54,12 +54,12 @@ pub fn next_widening(
         .filter(lacks_space)
         .map(|m| (m.volume, m.from.real_id()))
         .collect();
-    let is_due = |volume: &Volume| volume.stride_mode == StrideMode::WideningDue;
+    let due = due_families(state);
     let (even, relieves) = (
         input.is_rebalancing(state),
         input.relieve && !input.filling.is_empty(),
     );
-    if blocked.is_empty() && !even && !relieves && !state.volumes.values().any(is_due) {
+    if blocked.is_empty() && !even && !relieves && due.is_empty() {
         return None;
     }
     let loads = Loads::new(state, input);
@@ -71,7 +71,7 @@ pub fn next_widening(
         let is_uneven = even && is_above_others(&loads, *store);
         for part in &load.parts {
             let (used, provisioned) = (load.share_of(part.used_bytes), load.share_of(part.bytes));
-            if is_due(&state.volumes[&part.volume])
+            if due.contains(&part.volume)
                 || must_give && used > RELIEVED_SHARE_MIN
                 || is_uneven && used.max(provisioned) > REBALANCED_SHARE_MIN
             {
@@ -84,9 +84,26 @@ pub fn next_widening(
     let mut seen = BTreeSet::new();
     let families = blocked.into_iter().filter(|(id, _)| seen.insert(*id));
     let widenable = families.filter_map(|(id, store)| Some((id, store, wider_stride(state, id)?)));
-    widenable
-        .take(EXAMINED_MAX)
+    let mut widenable: Vec<_> = widenable.collect();
+    if widenable.len() > EXAMINED_MAX {
+        // Families that have no plan must not keep the others from being examined.
+        let first = input.round % widenable.len() as u64;
+        widenable.rotate_left(usize::try_from(first).expect("an index"));
+    }
+    let mut examined = widenable.into_iter().take(EXAMINED_MAX);
+    examined
         .find_map(|(id, store, stride)| Some((id, Division::new(&loads, id, stride).plan(store)?)))
+}
+
+/// Returns the families that were marked for a widening, and still need one.
+fn due_families(state: &State) -> BTreeSet<VolumeId> {
+    let marked = state
+        .volumes
+        .iter()
+        .filter(|(_, it)| it.stride_mode == StrideMode::WideningDue);
+    let ids = marked.map(|(id, _)| *id);
+    ids.filter(|id| has_outgrown_its_stores(state, *id))
+        .collect()
 }
 
 /// Returns whether a store has more used or provisioned space than another one of its pool.
@@ -210,8 +227,13 @@ impl Draft {
     }
 
     /// Returns whether the plan takes enough off the store that is too small, and puts no more than that on any other. A
-    /// store that the family must leave has no bin, and any plan relieves it.
+    /// store that the family must leave has no bin, and any plan relieves it. So does a plan that ends an excess over
+    /// the overcommit limit.
     fn relieves(&self, store: StoreId) -> bool {
+        let ends_excess = |bin: &Bin| {
+            let fits = |own: Need| (bin.others + own).provisioned <= bin.limit.provisioned;
+            !fits(bin.old) && fits(bin.new)
+        };
         let share = |bin: &Bin, need: Need| {
             u128::from(need.provisioned) * 1_000_000 / u128::from(bin.size_bytes)
         };
@@ -227,6 +249,7 @@ impl Draft {
             .max()
             .unwrap_or(0);
         before.is_none_or(|before| after * 100 <= before * u128::from(100 - GAIN_PERCENT_MIN))
+            || self.bins.iter().any(ends_excess)
     }
 
     /// Returns whether the family can be written in full below the high-water marks.

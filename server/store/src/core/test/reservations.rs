@@ -171,3 +171,29 @@ fn a_deleted_snapshot_returns_the_claim_that_it_had_renewed() {
     world.settle();
     assert_eq!(claimed(&world), 38);
 }
+
+#[test]
+fn a_flatten_leaves_the_claim_that_is_kept_for_the_head() {
+    let mut world = World::new(32 << 20, BLOCKS);
+    (0..10).for_each(|nth| drop(world.ok(1, write(nth * 32, 32, true))));
+    world.ok(1, Command::BeginGeneration(Generation(2)));
+    world.ok(1, Command::CompleteGeneration(Generation(1)));
+    world.ok(3, create(clone_of(3, BLOCKS, (1, 1))));
+    world.ok(3, Command::BeginGeneration(Generation(2)));
+    world.ok(3, Command::CompleteGeneration(Generation(1)));
+    let flatten = || {
+        Command::Local(Local::Flatten {
+            irreparable: Vec::new(),
+        })
+    };
+    world.ok(3, guarantee(capacity(&world) - 30));
+    let refused = world.run(3, flatten());
+    assert!(matches!(refused, Err(StoreFault::NoSpaceToFlatten { .. })));
+    world.ok(3, guarantee(40));
+    (0..20).for_each(|_| drop(world.ok(3, flatten())));
+    assert_eq!(
+        world.core.slice(Nsid(3)).unwrap().status().has_parent,
+        Some(false)
+    );
+    assert_eq!(claimed(&world), 40);
+}

@@ -117,8 +117,7 @@ fn a_host_keeps_slow_replicas_while_its_volume_changes_pool() {
     create(&mut it, volume("v"));
     it.attach(1);
     let keeps = |it: &TestCluster| {
-        crate::desired_state::attachments_of_host(&it.state, shardmap::units::HostId(1))[0]
-            .keep_slow_replicas
+        crate::desired_state::attachments_of_host(&it.state, crate::HostId(1))[0].keep_slow_replicas
     };
     assert!(!keeps(&it));
     it.run(set_pool(VOL, "hdd"));

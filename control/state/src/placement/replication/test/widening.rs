@@ -146,3 +146,30 @@ fn a_chosen_stride_and_a_small_volume_are_not_widened() {
         assert_eq!(model.it.state.volumes[&VOL].map.stride(), 3);
     }
 }
+
+#[test]
+fn a_mark_starts_no_widening_once_its_reason_is_gone() {
+    let mut model = filled(10, None);
+    add_disks(&mut model);
+    let volume = model.it.state.volumes.get_mut(&VOL).unwrap();
+    volume.stride_mode = crate::StrideMode::WideningDue;
+    model.it.state.reindex();
+    model.rest();
+    assert_eq!(model.it.state.volumes[&VOL].map.stride(), 3);
+}
+
+#[test]
+fn replicas_of_two_strides_are_apart_only_on_different_servers() {
+    let mut map = filled(10, None).it.state.volumes[&VOL].map.clone();
+    let mut model = filled(10, None);
+    model.add();
+    model.it.run(store(5, 1));
+    let set = shardmap::replica_set::ReplicaSet::with_stride_factor(2)
+        .next()
+        .unwrap();
+    let mut is_apart = |store| {
+        map.assign_slot(6, shardmap::units::ReplicaId(store), set);
+        crate::query::are_strides_apart(&model.it.state, &crate::Domain::Server, &map)
+    };
+    assert_eq!([is_apart(4), is_apart(5)], [true, false]);
+}
