@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python3 -B
-"""Cuts the power of a real cluster under load, round after round, and checks the guarantees of docs/concepts.md.
+"""Cuts the power of a real cluster under load, round after round, and checks the guarantees of docs/guarantees.md.
 
 The exit code is 1 if the cluster had a fault, and 2 if the test itself failed.
 """

@@ -3,7 +3,7 @@
 //! [`Server`] accepts connections, negotiates an export, and hands each request to a [`Backend`] in pieces that fit the
 //! arena's buffers. It knows nothing about volumes. `proto` parses and encodes the protocol and does no IO.
 //! [`kernel`] connects an export to the kernel's NBD client, which makes it a block device.
-//! What is supported is listed in `docs/operating/nbd.md`.
+//! What is supported is listed in `docs/internals/peer-limits.md`.
 
 mod backend;
 mod budget;

@@ -240,8 +240,8 @@ pub(crate) struct VolumeConfig {
     /// How long a store may delay a write or flush that the others have completed, at most 600 000; 0 means no limit. A
     /// slower store is excluded for 10 s, and for longer each time.
     pub(crate) slow_ms: u64,
-    /// How long a write waits for a [full store](../operating/space.md) before it fails with ENOSPC, at most 86 400 000;
-    /// with 0 it fails at once.
+    /// How long a write waits for a [full store](../operating/capacity.md#when-a-store-fills-up) before it fails with
+    /// ENOSPC, at most 86 400 000; with 0 it fails at once.
     pub(crate) space_wait_ms: u64,
     /// The resilver rate limit for each attached volume; 0 means no limit.
     #[serde(deserialize_with = "input::size::deserialize")]
@@ -253,11 +253,11 @@ pub(crate) struct VolumeConfig {
     /// written is compared after a crash.
     pub(crate) stable_period_ms: u64,
     /// How much of a volume may keep its write-intent bits, in regions of 4 MiB. A lower limit shortens the
-    /// [comparison after a crash](../concepts.md#recovery-after-a-host-crash), but slows down random writes that are
+    /// [comparison after a crash](../operating/tuning.md#shorten-the-recovery-from-a-crash), but slows down random writes that are
     /// spread over more than the limit.
     #[serde(deserialize_with = "input::size::deserialize")]
     pub(crate) write_intent_bytes_max: u64,
-    /// How much unflushed data of a volume clientd retains, to [send it again](../operating/crashes.md#the-servers-crash-and-the-host-survives)
+    /// How much unflushed data of a volume clientd retains, to [send it again](../operating/troubleshooting.md#the-servers-crash-and-the-host-survives)
     /// after a crash of the servers. All volumes of a reactor together retain at most half the size of its 128 KiB
     /// buffers. With 0, a device with unflushed writes fails if all replicas of a shard crash.
     #[serde(deserialize_with = "input::size::deserialize")]

@@ -79,8 +79,8 @@ pub(crate) struct StoragedConfig {
     /// Whether [stores on files](../operating/servers.md#stores-on-files) return freed space to their file system.
     #[serde(default = "trim_files_default")]
     pub(crate) trim_files: bool,
-    /// The share of the memory for the [checksum caches](../operating/caches.md#the-checksum-cache) of all stores, 0 to
-    /// 50. With 0, each store has its minimum budget.
+    /// The share of the memory for the [checksum caches](../operating/tuning.md#size-the-checksum-cache) of all
+    /// stores, 0 to 50. With 0, each store has its minimum budget.
     #[serde(default = "checksum_cache_memory_percent_default")]
     pub(crate) checksum_cache_memory_percent: u8,
     /// The *arena* is the pool of IO buffers, in locked memory. With the defaults it takes 64 MiB.
@@ -161,13 +161,13 @@ const RESILVER_BYTES_PER_S_MIN: u64 = 1 << 20;
 pub(crate) struct StoreConfig {
     /// A block device or file that was prepared with `ubsctl store prepare` or `storaged --prepare-stores`.
     pub(crate) path: PathBuf,
-    /// The store's [pool](../operating/pools.md). Changing it moves no data.
+    /// The store's [pool](../operating/capacity.md#keep-ssds-and-hard-disks-apart). Changing it moves no data.
     #[serde(default)]
     pub(crate) pool: Pool,
     /// If the path does not exist, create and prepare a file of this size: at least 32 MiB, rounded up to 4 KiB.
     #[serde(default, deserialize_with = "input::size::deserialize_some")]
     pub(crate) create_bytes: Option<u64>,
-    /// The memory budget of the store's [checksum cache](../operating/caches.md#the-checksum-cache), at least 1 MiB.
+    /// The memory budget of the store's [checksum cache](../operating/tuning.md#size-the-checksum-cache), at least 1 MiB.
     /// Each MiB covers about 1 GiB of data. Without it, the store gets a part of `checksum_cache_memory_percent`.
     #[serde(default, deserialize_with = "input::size::deserialize_some")]
     pub(crate) checksum_cache_bytes: Option<u64>,

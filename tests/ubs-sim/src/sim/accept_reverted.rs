@@ -61,7 +61,7 @@ impl Sim {
         });
     }
 
-    /// Returns `None` if the stride forces some shards to keep two replicas (docs/operating/volumes.md).
+    /// Returns `None` if the stride forces some shards to keep two replicas (docs/operating/tuning.md).
     fn keep_one_replica(&mut self) -> Option<()> {
         self.detach_and_wait()?;
         self.change_main_volume(VolumeChange::MinInSync(1));

@@ -36,7 +36,7 @@ impl Sim {
         }
     }
 
-    /// Follows the procedure of docs/operating/rebuild-metad.md.
+    /// Follows the procedure for a rebuild in docs/operating/disaster-recovery.md.
     pub(crate) fn rebuild_metad(&mut self) -> Option<()> {
         self.backups.as_ref()?;
         self.detach_and_wait()?;
