@@ -105,7 +105,7 @@ fn check_covered(
             format_bytes(free_bytes)
         ),
         format!(
-            "delete snapshots or volumes there, enlarge its device and run `ubsctl store grow {store}`, or give up the \
+            "delete snapshots or volumes there, enlarge its device and run `ubsctl store grow {store}`, or end the \
              guarantee with `ubsctl volume set {name} --reserve full`"
         ),
     ))

@@ -38,6 +38,8 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
             "model",
             "held",
             "pool",
+            "reservation",
+            "stride",
             "indexes",
             "wording",
             "refusal",

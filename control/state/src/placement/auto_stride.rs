@@ -26,7 +26,7 @@ pub(crate) fn wider_stride(state: &State, id: VolumeId) -> Option<u16> {
         .then(|| possible_stride(state, id))?
 }
 
-/// Like [`wider_stride`], whoever chooses the stride.
+/// Like [`wider_stride`], also if the operator has chosen the stride.
 pub(crate) fn possible_stride(state: &State, id: VolumeId) -> Option<u16> {
     let first = &state.volumes[&id];
     let is_widest = first.map.stride() >= WIDEST_STRIDE_MAX;

@@ -49,7 +49,7 @@ impl Planner<'_> {
     /// all and the stores have space for it beside the other clones that have begun.
     pub(super) fn may_convert(&mut self, id: VolumeId, parent: &Volume) -> bool {
         let (volume, first) = (&self.state.volumes[&id], self.state.first_parent(id));
-        // If the strides are apart, the whole family gives up one old replica after the other.
+        // If the strides are apart, the whole family removes one old replica after the other.
         if !volume.is_changing_stride()
             || volume.map.strides_apart
             || new_groups(volume).next().is_some()

@@ -6,6 +6,7 @@
 //! without clones is a family of one, and so is every volume in the groups of its S3 replica.
 
 use super::drained::Drained;
+use super::types::{Course, Gathering};
 use super::usage::UsageEstimator;
 use super::{PlanInput, is_unwanted, misplaced};
 use crate::model::{State, Volume};
@@ -15,28 +16,6 @@ use shardmap::map::ShardGroup;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-
-/// What a family does in one shard group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Course {
-    /// It stays where it is.
-    Stay,
-    /// All members gather on a store of the first volume.
-    Gather(Gathering),
-    /// No store of the first volume can keep the family, so that volume moves on from this replica.
-    MoveOn(ReplicaId),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Gathering {
-    pub(super) store: StoreId,
-    /// The store on which the move began. The members keep it until all have arrived, so that they can return.
-    pub(super) source: StoreId,
-    /// All members are in sync on `store`.
-    pub(super) is_complete: bool,
-    /// The stored plan names another store, and must be changed first.
-    pub(super) is_unrecorded: bool,
-}
 
 /// Finds the course of each family. The results are cached, because a family may have thousands of members.
 pub(super) struct Courses<'a> {
@@ -123,7 +102,7 @@ impl<'a> Courses<'a> {
                 && !is_discarded
                 && (has_all(it) || self.has_space(&members, it.real_id()))
         };
-        // A store that the family has given up is no destination again, even if it has space by now.
+        // A store that the family has rejected is no destination again, even if it has space by now.
         let earlier = staying.iter().take_while(|it| **it != planned).count();
         let candidates = || std::iter::once(&planned).chain(staying[..earlier].iter().rev());
         let complete = || {

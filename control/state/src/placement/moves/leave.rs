@@ -2,10 +2,11 @@
 
 use super::MoveStatus;
 use super::capacity::Limits;
-use super::family::{Course, Gathering, by_age};
+use super::family::by_age;
 use super::planner::Planner;
 use super::s3_replica::{kept_replicas, would_join_both_kinds};
 use super::target::Request;
+use super::types::{Course, Gathering};
 use crate::model::Volume;
 use crate::query::{has_clones_on, may_move, successor};
 use crate::refusal::Refusal;

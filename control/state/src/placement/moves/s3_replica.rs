@@ -3,8 +3,9 @@
 //! An S3 slice leaves a draining or lost store like any replica. It has no parent, so it never follows or blocks a
 //! clone. The numbered rules are in `docs/internals/replication-moves.md`.
 
-use super::family::{Course, Courses};
+use super::family::Courses;
 use super::surplus::Surplus;
+use super::types::Course;
 use super::{MoveReason, is_unwanted};
 use crate::model::{State, Volume};
 use crate::query::{domain_of, is_beside_s3_slice, is_replaced, shares_domain};

@@ -1,7 +1,6 @@
 //! Defines the input and output of the planner that moves replicas between stores: the leader's view of store health
 //! and usage (`PlanInput`), and the planned moves with their status (`Move`).
 
-use super::family::Course;
 use crate::command::{Replication, VolumeChange};
 use crate::model::{AdminState, Destination, Domain, State, Store, Volume};
 use crate::query::successor;
@@ -10,6 +9,28 @@ use shardmap::map::{FREE_SLOT, ShardGroup};
 use shardmap::units::{Nsid, ReplicaId, StoreId, VolumeId};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// What a family does in one shard group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Course {
+    /// It stays where it is.
+    Stay,
+    /// All members gather on a store of the first volume.
+    Gather(Gathering),
+    /// No store of the first volume can keep the family, so that volume moves on from this replica.
+    MoveOn(ReplicaId),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Gathering {
+    pub(super) store: StoreId,
+    /// The store on which the move began. The members keep it until all have arrived, so that they can return.
+    pub(super) source: StoreId,
+    /// All members are in sync on `store`.
+    pub(super) is_complete: bool,
+    /// The stored plan names another store, and must be changed first.
+    pub(super) is_unrecorded: bool,
+}
 
 /// The status of a move. The target is [`FREE_SLOT`] if a surplus replica is only removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
