@@ -9,6 +9,7 @@
 //!
 //! Windows hold an `Rc` of the arena, so they cannot leave the reactor's thread.
 
+use crate::crc::{self, BLOCK_BYTES};
 use crate::error::{Errno, SetupError};
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -17,6 +18,7 @@ use std::rc::Rc;
 
 /// Slot sizes, ascending, in bytes. Each is a multiple of 4 KiB, so every slot is page-aligned.
 pub const SLOT_BYTES: [u32; 3] = [4 * 1024, 16 * 1024, 128 * 1024];
+const _: () = assert!(SLOT_BYTES[SLOT_BYTES.len() - 1] / BLOCK_BYTES <= u32::BITS);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ArenaConfig {
@@ -145,14 +147,6 @@ struct Class {
     slot_bytes: u32,
 }
 
-/// The CRC32C of a byte range of a slot.
-#[derive(Clone, Copy)]
-struct RangeCrc {
-    start: u32,
-    len_bytes: u32,
-    crc: u32,
-}
-
 struct Inner {
     mapping: Mapping,
     classes: [Class; SLOT_BYTES.len()],
@@ -165,8 +159,10 @@ struct Inner {
     reserved: [Cell<u32>; SLOT_BYTES.len()],
     unreserved_in_use: [Cell<u32>; SLOT_BYTES.len()],
     is_unreserved: Box<[Cell<bool>]>,
-    /// For each slot, the last result of [`Buf::crc32c`] since a window of the slot was frozen.
-    last_crc: Box<[Cell<Option<RangeCrc>>]>,
+    /// The CRC32C of each 4 KiB block of the mapping, if `known_crcs` has its bit.
+    block_crcs: Box<[Cell<u32>]>,
+    /// For each slot, one bit per block. Write access to any window of the slot clears all bits.
+    known_crcs: Box<[Cell<u32>]>,
     allows_zero_copy: bool,
 }
 
@@ -302,7 +298,8 @@ impl Arena {
             reserved: Default::default(),
             unreserved_in_use: Default::default(),
             is_unreserved: (0..slot).map(|_| Cell::new(false)).collect(),
-            last_crc: (0..slot).map(|_| Cell::new(None)).collect(),
+            block_crcs: vec![Cell::new(0); byte / BLOCK_BYTES as usize].into(),
+            known_crcs: (0..slot).map(|_| Cell::new(0)).collect(),
             allows_zero_copy,
         }))
     }
@@ -454,6 +451,52 @@ impl Window {
         // can be borrowed.
         unsafe { std::slice::from_raw_parts(self.as_ptr(), self.len_bytes as usize) }
     }
+
+    /// Returns the address for writing. Until that access ends, the window is borrowed or owned by an op, so no CRC of its
+    /// bytes can be computed.
+    #[inline]
+    fn as_mut_ptr(&mut self) -> *mut u8 {
+        self.arena.known_crcs[self.slot as usize].set(0);
+        self.as_ptr()
+    }
+
+    /// Iterates over the CRC32C of each whole block of a range, counted from the start of that range.
+    #[inline]
+    fn block_crcs(&self, start: u32, len_bytes: u32) -> impl Iterator<Item = u32> {
+        let known = &self.arena.known_crcs[self.slot as usize];
+        let crcs = &self.arena.block_crcs[self.arena.offset_of(self.slot) / BLOCK_BYTES as usize..];
+        let blocks = self.range(start, len_bytes).as_chunks().0.iter();
+        let in_slot = self.start + start;
+        let is_aligned = in_slot.is_multiple_of(BLOCK_BYTES);
+        blocks
+            .zip(in_slot / BLOCK_BYTES..)
+            .map(move |(block, nth)| {
+                if !is_aligned {
+                    return crc::of_block(block);
+                }
+                let saved = &crcs[nth as usize];
+                if known.get() >> nth & 1 == 0 {
+                    saved.set(crc::of_block(block));
+                    known.set(known.get() | 1 << nth);
+                } else {
+                    debug_assert_eq!(saved.get(), crc::of_block(block), "arena: a stale CRC");
+                }
+                saved.get()
+            })
+    }
+
+    fn crc32c(&self, start: u32, len_bytes: u32) -> u32 {
+        if len_bytes.is_multiple_of(BLOCK_BYTES) {
+            crc::concatenate(self.block_crcs(start, len_bytes))
+        } else {
+            crc::crc32c(self.range(start, len_bytes))
+        }
+    }
+
+    #[inline]
+    fn range(&self, start: u32, len_bytes: u32) -> &[u8] {
+        &self.bytes()[start as usize..][..len_bytes as usize]
+    }
 }
 
 /// An exclusive window. Its owner may read it, write it, or pass it to a receive or read op.
@@ -488,7 +531,17 @@ impl BufMut {
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `Window::bytes`; additionally `&mut self` borrows the only window over the
         // range, so the slice is unique.
-        unsafe { std::slice::from_raw_parts_mut(self.0.as_ptr(), self.0.len_bytes as usize) }
+        unsafe { std::slice::from_raw_parts_mut(self.0.as_mut_ptr(), self.0.len_bytes as usize) }
+    }
+
+    /// Returns the CRC32C of a range of the bytes, as [`Buf::crc32c`] does. Panics if the range is out of bounds.
+    pub fn crc32c(&self, start: u32, len_bytes: u32) -> u32 {
+        self.0.crc32c(start, len_bytes)
+    }
+
+    /// Iterates over the CRC32C of each block of a range, as [`Buf::block_crcs`] does.
+    pub fn block_crcs(&self, start: u32, len_bytes: u32) -> impl Iterator<Item = u32> {
+        self.0.block_crcs(start, len_bytes)
     }
 
     /// Keeps `[at, len)` and returns `[0, at)`. Panics if `at` is past the end.
@@ -514,14 +567,13 @@ impl BufMut {
     /// Converts this into a shared window, whose bytes cannot change.
     #[inline]
     pub fn freeze(self) -> Buf {
-        self.0.arena.last_crc[self.0.slot as usize].set(None);
         Buf(self.0)
     }
 
     /// Returns the address of the window, for the kernel. Only drivers need it.
     #[inline]
     pub fn as_mut_ptr(&mut self) -> *mut u8 {
-        self.0.as_ptr()
+        self.0.as_mut_ptr()
     }
 }
 
@@ -565,22 +617,15 @@ impl Buf {
         SLOT_BYTES[self.0.arena.class_of(self.0.slot)]
     }
 
-    /// Returns the CRC32C of the bytes. Clones share the result, so a payload for several replicas is read only once.
+    /// Returns the CRC32C of the bytes. That of whole blocks is derived from [`Self::block_crcs`].
     pub fn crc32c(&self) -> u32 {
-        let (start, len_bytes) = (self.0.start, self.0.len_bytes);
-        let last = &self.0.arena.last_crc[self.0.slot as usize];
-        if let Some(known) = last.get()
-            && (known.start, known.len_bytes) == (start, len_bytes)
-        {
-            return known.crc;
-        }
-        let crc = crate::crc::crc32c(self.bytes());
-        last.set(Some(RangeCrc {
-            start,
-            len_bytes,
-            crc,
-        }));
-        crc
+        self.0.crc32c(0, self.0.len_bytes)
+    }
+
+    /// Iterates over the CRC32C of each block of 4 KiB. The arena remembers them until the slot is written, so that one
+    /// pass over a payload yields its digest for all replicas, or both its digest and its stored checksums.
+    pub fn block_crcs(&self) -> impl Iterator<Item = u32> {
+        self.0.block_crcs(0, self.0.len_bytes)
     }
 
     /// Returns whether the window belongs to an arena from [`Arena::for_zero_copy`].
@@ -644,6 +689,30 @@ mod test {
         let mut reused = arena.take(4096).unwrap();
         reused.bytes_mut()[0] = 3;
         check(&reused.freeze());
+    }
+
+    #[test]
+    fn the_crc_of_a_block_is_computed_once_until_its_slot_is_written() {
+        let arena = arena(1);
+        let mut window = arena.take(3 * 4096).unwrap();
+        for (byte, value) in window.bytes_mut().iter_mut().zip((0..251).cycle()) {
+            *byte = value;
+        }
+        let known = || arena.0.known_crcs[1].get();
+        for (start, len_bytes, bits) in [(512, 8192, 0), (4096, 8192, 0b110), (0, 12288, 0b111)] {
+            let bytes = &window.bytes()[start as usize..][..len_bytes as usize];
+            assert_eq!(
+                window.crc32c(start, len_bytes),
+                crc_fast::crc32_iscsi(bytes)
+            );
+            assert_eq!(known(), bits);
+        }
+        let buf = window.freeze();
+        assert_eq!(known(), 0b111);
+        let expected = buf.bytes().chunks(4096).map(crc_fast::crc32_iscsi);
+        assert!(buf.block_crcs().eq(expected));
+        buf.try_unfreeze().unwrap().as_mut_ptr();
+        assert_eq!(known(), 0, "the kernel may write through the pointer");
     }
 
     #[test]

@@ -41,7 +41,6 @@ use limits::{GRANTED_BYTES_MAX_DEFAULT, SMALL_PAYLOAD_BYTES_MAX};
 use link::Link;
 use log_limit::LogLimit;
 use purpose::Purpose;
-use reactor::crc::crc32c;
 use reactor::{BufMut, Completion, Done, Driver, Errno, Handle, Op, SetupError, Token};
 use shares::{Shares, SlotCounts};
 use staging::StagingLoans;
@@ -502,9 +501,8 @@ impl Target {
                 let received = u32::from_le_bytes(staged[..4].try_into().expect("four bytes"));
                 link.receiver.consume(4);
                 let matches = slot.is_none_or(|slot| {
-                    let (start, len) = (offset_bytes as usize, len_bytes as usize);
-                    let data = &link.held.buffer_mut(slot).bytes()[start..start + len];
-                    digest_matches(received, crc32c(data))
+                    let buffer = link.held.buffer_mut(slot);
+                    digest_matches(received, buffer.crc32c(offset_bytes, len_bytes))
                 });
                 if !matches {
                     self.note_wrong_data_digest(io, connection);

@@ -3,6 +3,8 @@
 //! The vector unit folds the first half of the block while the `crc32` instruction runs through the four quarters of
 //! the second half. The length is fixed, so the constants that combine the five results are computed at compile time.
 
+use super::Block;
+use super::polynomial::times_power_of_x;
 use std::arch::x86_64::{
     __m128i, __m256i, _mm_clmulepi64_si128, _mm_crc32_u64, _mm_cvtsi64_si128, _mm_cvtsi128_si64,
     _mm_extract_epi64, _mm_loadu_si128, _mm_set_epi64x, _mm_xor_si128, _mm256_castsi256_si128,
@@ -10,18 +12,12 @@ use std::arch::x86_64::{
     _mm256_xor_si256,
 };
 
-type Block = [u8; 4096];
-
-/// The Castagnoli polynomial, with its bits reflected.
-const POLYNOMIAL: u32 = 0x82f6_3b78;
-
 /// The CRC of a block of zeroes. Adding it accounts for the initial value and the final inversion.
 const CRC_OF_ZEROES: u32 = !times_power_of_x(u32::MAX, 4096 * 8);
 
-/// Returns `None` if there is no block, or if the processor lacks the instructions or has the 512-bit ones that
-/// `crc-fast` uses.
+/// Returns `None` if the processor lacks the instructions, or has the 512-bit ones that `crc-fast` uses.
 #[inline]
-pub(super) fn crc32c(blocks: &[Block]) -> Option<u32> {
+pub(super) fn crc32c(block: &Block) -> Option<u32> {
     let of_block = if !is_supported() {
         return None;
     } else if !is_x86_feature_detected!("vpclmulqdq") {
@@ -32,17 +28,7 @@ pub(super) fn crc32c(blocks: &[Block]) -> Option<u32> {
         return None;
     };
     // SAFETY: the processor has the features that the function needs.
-    let crcs = blocks.iter().map(|block| unsafe { of_block(block) });
-    // SAFETY: as above.
-    crcs.reduce(|crc, next| unsafe { append_block(crc, next) })
-}
-
-/// Returns the CRC of some bytes followed by one block, from the CRCs of both.
-#[inline]
-#[target_feature(enable = "sse4.2,pclmulqdq")]
-fn append_block(crc: u32, of_block: u32) -> u32 {
-    let shifted = _mm_crc32_u64(0, shift(crc.into(), const { shift_factor(4096) }));
-    u32::try_from(shifted).expect("the crc32 instruction returns 32 bits") ^ of_block
+    Some(unsafe { of_block(block) })
 }
 
 #[inline]
@@ -172,14 +158,6 @@ const fn power_of_x(exponent: u32) -> i64 {
     times_power_of_x(1 << 31, exponent) as i64
 }
 
-const fn times_power_of_x(mut value: u32, mut exponent: u32) -> u32 {
-    while exponent > 0 {
-        value = (value >> 1) ^ if value & 1 == 1 { POLYNOMIAL } else { 0 };
-        exponent -= 1;
-    }
-    value
-}
-
 #[cfg(test)]
 mod test {
     use super::*;
@@ -214,13 +192,6 @@ mod test {
         #[test]
         fn random_blocks_match_the_library(bytes in proptest::collection::vec(0..=u8::MAX, 4096)) {
             check(bytes.as_slice().try_into().unwrap());
-        }
-
-        #[test]
-        fn any_number_of_blocks_matches_the_library(bytes in proptest::collection::vec(0..=u8::MAX, 5 * 4096)) {
-            for len in [0, 1, 4095, 4097, 2 * 4096, 3 * 4096, 5 * 4096] {
-                assert_eq!(crate::crc::crc32c(&bytes[..len]), crc_fast::crc32_iscsi(&bytes[..len]));
-            }
         }
     }
 }

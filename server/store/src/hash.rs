@@ -9,7 +9,12 @@ pub fn content_hash(bytes: &[u8]) -> u64 {
 /// Returns the checksum of one block, which is its CRC32C. Zero means "unknown", so a CRC of zero is stored as
 /// `ffff ffff`.
 pub fn block_checksum(bytes: &[u8]) -> u32 {
-    match reactor::crc::crc32c(bytes) {
+    checksum_of_crc(reactor::crc::crc32c(bytes))
+}
+
+/// Returns the [`block_checksum`] of a block with this CRC32C.
+pub(crate) const fn checksum_of_crc(crc: u32) -> u32 {
+    match crc {
         0 => u32::MAX,
         crc => crc,
     }

@@ -35,7 +35,7 @@ use crate::core::slice_usage::SliceUsage;
 use crate::core::status::{OpenStatus, SliceState, StoreUsage};
 use crate::core::{Core, CoreConfig};
 use crate::counters::{Counters, OpKind};
-use crate::hash::block_checksum;
+use crate::hash::checksum_of_crc;
 use crate::limits::COMMANDS_MAX;
 use crate::sysfs_entry::SysfsEntry;
 use reactor::{Buf, BufMut, Completion, Driver, Event, FileInfo, FileKind, Handle, Op};
@@ -473,7 +473,7 @@ impl Store {
         if let Command::Write { range, .. } = command
             && self.core.has_durable_checksums(nsid)
         {
-            let sums = &checksums_of(self.data_of(id, 0, range.blocks().0).bytes());
+            let sums = &checksums_of(self.data_of(id, 0, range.blocks().0).block_crcs());
             let event = CoreEvent::WriteSubmitted {
                 id,
                 nsid,
@@ -582,7 +582,7 @@ impl Store {
     ) {
         match done {
             (OpContext::ReadPart { command, part }, Op::Read { into, .. }) => {
-                let sums = self.sums_of(result, into.bytes());
+                let sums = self.sums_of(result, into.block_crcs(0, into.len_bytes()));
                 self.parts(command)[part] = Some(into);
                 self.on_transfer_done(io, id, result, sums, out);
             }
@@ -610,7 +610,7 @@ impl Store {
                 self.buffers.put(into);
             }
             (OpContext::ComputeChecksum, Op::Read { into, .. }) => {
-                let sums = self.sums_of(result, into.bytes());
+                let sums = self.sums_of(result, into.block_crcs(0, into.len_bytes()));
                 self.buffers.put(into);
                 self.on_transfer_done(io, id, result, sums, out);
             }
@@ -618,7 +618,7 @@ impl Store {
                 if result.is_ok() {
                     self.core.offer_written_data(id, from.bytes());
                 }
-                let sums = self.sums_of(result, from.bytes());
+                let sums = self.sums_of(result, from.block_crcs());
                 drop(from);
                 self.on_transfer_done(io, id, result, sums, out);
             }
@@ -626,7 +626,7 @@ impl Store {
                 self.on_copy_read(io, id, read, into, result, out);
             }
             (OpContext::CopyWrite { whole, origin }, Op::Write { from, .. }) => {
-                let sums = self.sums_of(result, from.bytes());
+                let sums = self.sums_of(result, from.block_crcs());
                 drop(from);
                 let whole = whole.try_unfreeze();
                 let whole = whole.expect("the op has returned its window");
@@ -657,9 +657,13 @@ impl Store {
     }
 
     /// Computes the checksums of the transferred blocks, if the transfer succeeded and the store keeps checksums.
-    fn sums_of(&self, result: Result<(), i32>, bytes: &[u8]) -> Option<SmallVec<[u32; 32]>> {
+    fn sums_of(
+        &self,
+        result: Result<(), i32>,
+        crcs: impl Iterator<Item = u32>,
+    ) -> Option<SmallVec<[u32; 32]>> {
         let wanted = result.is_ok() && self.core.has_checksums();
-        wanted.then(|| checksums_of(bytes))
+        wanted.then(|| checksums_of(crcs))
     }
 
     /// Reports a finished data transfer to the core.
@@ -971,7 +975,6 @@ impl Store {
     }
 }
 
-fn checksums_of(bytes: &[u8]) -> SmallVec<[u32; 32]> {
-    let blocks = bytes.chunks_exact(BLOCK_BYTES as usize);
-    blocks.map(block_checksum).collect()
+fn checksums_of(crcs: impl Iterator<Item = u32>) -> SmallVec<[u32; 32]> {
+    crcs.map(checksum_of_crc).collect()
 }

@@ -201,12 +201,15 @@ impl Store {
         for (transfer, window) in read.scratch {
             transfer.copy_blocks(window.bytes(), buffer.bytes_mut());
         }
+        for gap in read.parts.iter().filter(|part| part.source.is_none()) {
+            buffer.bytes_mut()[gap.byte_range()].fill(0);
+        }
         let mut finished = Vec::with_capacity(read.parts.len());
         for part in read.parts {
-            let bytes = &mut buffer.bytes_mut()[part.byte_range()];
-            match part.source {
-                Some((id, _)) => finished.push((id, self.sums_of(Ok(()), bytes))),
-                None => bytes.fill(0),
+            if let Some((id, _)) = part.source {
+                let crcs =
+                    buffer.block_crcs(part.at_blocks * BLOCK_BYTES, part.blocks * BLOCK_BYTES);
+                finished.push((id, self.sums_of(Ok(()), crcs)));
             }
         }
         *self.body(command) = Body::read(buffer);
