@@ -1,29 +1,35 @@
 //! Doorbells: waking a sleeping reactor from another thread, with no system call if it is awake.
 //!
 //! # Why no wake-up is lost
-//! The ringing thread stores `rung` and then loads `parked`. Before it sleeps, the reactor stores
-//! `parked` and then loads `rung`. All four accesses are sequentially consistent, so at least one
+//! The ringing thread stores `any_rung` and then loads `parked`. Before it sleeps, the reactor stores
+//! `parked` and then loads `any_rung`. All four accesses are sequentially consistent, so at least one
 //! of the following holds in their total order:
 //!
 //! * The ringing thread's load follows the reactor's store. The thread sees `parked` and writes to
 //!   the eventfd, which the driver always polls, so the sleep ends.
-//! * The reactor's load follows the ringing thread's store. The reactor sees `rung` and does not
+//! * The reactor's load follows the ringing thread's store. The reactor sees `any_rung` and does not
 //!   sleep.
 //!
 //! If several threads see `parked`, the one whose swap clears it writes to the eventfd. That write
 //! is enough for all of them, because the reactor checks every `rung` once it is awake.
+//!
+//! A thread sets its doorbell's `rung` before `any_rung`, and the reactor clears `any_rung` before it checks the
+//! doorbells. So the reactor either sees that `rung`, or finds `any_rung` set again.
 //!
 //! Messages that a thread enqueued before ringing are visible when `Rung` is delivered. The
 //! reactor's swap of `rung` reads that thread's store or a later one in the same modification
 //! order, and all of these are read-modify-writes, so they form one release sequence.
 
 use crate::driver::{Doorbell, Token};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 /// The wake-up state that a reactor shares with the threads that ring it.
 struct Waker {
     parked: AtomicBool,
+    /// Spares the reactor a scan of all doorbells in every iteration.
+    any_rung: AtomicBool,
     write_eventfd: Box<dyn Fn() -> std::io::Result<()> + Send + Sync>,
 }
 
@@ -62,6 +68,7 @@ impl Doorbells {
     ) -> Self {
         let waker = Arc::new(Waker {
             parked: AtomicBool::new(false),
+            any_rung: AtomicBool::new(false),
             write_eventfd: Box::new(write_eventfd),
         });
         Self {
@@ -87,6 +94,7 @@ impl Doorbells {
         let waker = self.waker.clone();
         Doorbell::new(move || {
             rung.swap(true, SeqCst);
+            waker.any_rung.store(true, SeqCst);
             waker.wake_if_parked();
         })
     }
@@ -99,7 +107,17 @@ impl Doorbells {
     }
 
     pub(crate) fn any_rung(&self) -> bool {
-        self.doorbells.iter().any(|bell| bell.rung.load(SeqCst))
+        self.waker.any_rung.load(SeqCst)
+    }
+
+    /// Returns the indexes of the doorbells that may have been rung since the last call, which are all or none. The
+    /// caller must [`take`](Self::take) each of them.
+    pub(crate) fn begin_scan(&self) -> Range<usize> {
+        if self.any_rung() && self.waker.any_rung.swap(false, SeqCst) {
+            0..self.len()
+        } else {
+            0..0
+        }
     }
 
     /// Announces that the reactor is awake, so that ringing needs no system call.
@@ -142,6 +160,22 @@ mod test {
         assert_eq!(doorbells.len(), 2);
         kept.ring();
         assert_eq!(doorbells.take(0), Some(token(0)));
+    }
+
+    #[test]
+    fn a_ring_during_a_scan_prevents_sleep_and_causes_another_scan() {
+        let mut doorbells = Doorbells::new(|| Ok(()));
+        let bells = [0, 1].map(|index| doorbells.add(token(index)));
+        assert!(doorbells.begin_scan().is_empty());
+        bells[1].ring();
+        assert_eq!(doorbells.begin_scan(), 0..2);
+        assert_eq!(doorbells.take(0), None);
+        bells[0].ring();
+        assert_eq!(doorbells.take(1), Some(token(1)));
+        assert!(!doorbells.park());
+        assert_eq!(doorbells.begin_scan(), 0..2);
+        assert_eq!(doorbells.take(0), Some(token(0)));
+        assert!(doorbells.park());
     }
 
     #[test]

@@ -151,6 +151,7 @@ impl PollDriver {
         self.serve_sockets();
         self.wait_for_events(earliest(self.timers.next_ns(), until_ns));
         self.serve_sockets();
+        let doorbells = self.doorbells.begin_scan();
         self.collect_call_results();
         self.now_ns = self.clock_ns();
         // Results that these handlers add wait for the next iteration, so that one busy socket cannot starve the rest.
@@ -159,7 +160,7 @@ impl PollDriver {
             let completion = self.retire(key, result);
             app.on_completion(self, completion);
         }
-        for index in WORKERS_DOORBELL + 1..self.doorbells.len() {
+        for index in doorbells.skip(WORKERS_DOORBELL + 1) {
             if let Some(token) = self.doorbells.take(index) {
                 let event = Event::Rung;
                 app.on_completion(self, Completion { token, event });

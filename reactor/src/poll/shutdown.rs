@@ -41,11 +41,11 @@ impl Drop for PollDriver {
         while self.has_running_calls() && self.clock_ns() < deadline_ns {
             // There is no app to deliver these to, and they would keep the driver from sleeping.
             self.ready.clear();
-            for index in WORKERS_DOORBELL + 1..self.doorbells.len() {
-                self.doorbells.take(index);
-            }
             self.wait_for_events(Some(deadline_ns));
             self.runnable.clear();
+            for index in self.doorbells.begin_scan().skip(WORKERS_DOORBELL + 1) {
+                self.doorbells.take(index);
+            }
             self.collect_call_results();
         }
         if self.has_running_calls() {

@@ -231,7 +231,7 @@ impl UringDriver {
             let completion = self.retire(key, result);
             app.on_completion(self, completion);
         }
-        for index in 0..self.doorbells.len() {
+        for index in self.doorbells.begin_scan() {
             if let Some(token) = self.doorbells.take(index) {
                 app.on_completion(
                     self,

@@ -9,36 +9,32 @@ impl UringDriver {
     /// Submits, sleeps if there is nothing to deliver, and samples the clock.
     pub(super) fn enter(&mut self, at_most_ns: Option<u64>) {
         self.arm_doorbell();
-        let wait = self.wait(at_most_ns);
+        let start_ns = self.clock_ns();
+        let wait = self.wait(start_ns, at_most_ns);
         if wait == Wait::No {
             self.ring.enter(Wait::No);
-        } else {
-            let start_ns = self.clock_ns();
-            if !self.busy_poll(start_ns, wait) {
-                self.sleep(at_most_ns);
+        } else if let Some(spin_ns) = self.spin.begin() {
+            if !self.busy_poll(start_ns, spin_ns, wait) {
+                self.sleep(self.wait(self.clock_ns(), at_most_ns));
             }
-            self.spin.waited(self.clock_ns() - start_ns);
+        } else {
+            self.sleep(wait);
         }
         self.now_ns = self.clock_ns();
+        if wait != Wait::No {
+            self.spin.waited(self.now_ns - start_ns);
+        }
     }
 
-    fn sleep(&mut self, at_most_ns: Option<u64>) {
+    fn sleep(&mut self, wait: Wait) {
         let may_sleep = self.doorbells.park();
-        let wait = if may_sleep {
-            self.wait(at_most_ns)
-        } else {
-            Wait::No
-        };
-        self.ring.enter(wait);
+        self.ring.enter(if may_sleep { wait } else { Wait::No });
         self.doorbells.unpark();
     }
 
     /// Busy-polls for completions, and returns true if there is something to handle. The kernel
     /// sets a flag in the ring when it has deferred work, so polling needs no system call.
-    fn busy_poll(&mut self, start_ns: u64, wait: Wait) -> bool {
-        let Some(spin_ns) = self.spin.begin() else {
-            return false;
-        };
+    fn busy_poll(&mut self, start_ns: u64, spin_ns: u64, wait: Wait) -> bool {
         self.ring.enter(Wait::No);
         let until_ns = match wait {
             Wait::AtMost(ns) => start_ns + spin_ns.min(ns),
@@ -62,12 +58,12 @@ impl UringDriver {
         found
     }
 
-    fn wait(&self, at_most_ns: Option<u64>) -> Wait {
+    fn wait(&self, now_ns: u64, at_most_ns: Option<u64>) -> Wait {
         if !self.ready.is_empty() || !self.ring.arrived.is_empty() {
             return Wait::No;
         }
         let next_ns = self.timers.next_ns();
-        let timer = next_ns.map(|at_ns| at_ns.saturating_sub(self.clock_ns()));
+        let timer = next_ns.map(|at_ns| at_ns.saturating_sub(now_ns));
         match (timer, at_most_ns) {
             (Some(0), _) | (_, Some(0)) => Wait::No,
             (None, None) => Wait::Forever,
