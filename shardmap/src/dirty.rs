@@ -23,7 +23,11 @@ impl BlockSet {
     }
 
     pub fn insert(&mut self, range: BlockRange) {
-        self.0.insert_range(range.start().0..range.end().0);
+        match range.blocks().0 {
+            // A range costs many times as much.
+            1 => _ = self.0.insert(range.start().0),
+            _ => _ = self.0.insert_range(range.start().0..range.end().0),
+        }
     }
 
     pub fn remove(&mut self, range: BlockRange) {

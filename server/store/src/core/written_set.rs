@@ -56,7 +56,11 @@ impl WrittenBlockSet {
     pub(super) fn insert(&mut self, blocks: Range<u64>) {
         let chunk = self.chunks.entry(narrow(blocks.start / CHUNK)).or_default();
         let start = narrow(blocks.start % CHUNK);
-        chunk.insert_range(start..start + narrow(blocks.end - blocks.start));
+        match narrow(blocks.end - blocks.start) {
+            // A range costs many times as much.
+            1 => _ = chunk.insert(start),
+            count => _ = chunk.insert_range(start..start + count),
+        }
     }
 
     pub(super) fn insert_regions(&mut self, regions: &RoaringBitmap) {
