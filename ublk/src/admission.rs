@@ -13,6 +13,10 @@ pub struct AdmissionQueue {
 }
 
 impl AdmissionQueue {
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
     /// Passes a completion to the device, unless it delivers a request that must wait. Only a flush may pass a request
     /// that is waiting.
     pub fn on_completion(

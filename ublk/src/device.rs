@@ -298,6 +298,12 @@ impl Device {
         }
     }
 
+    /// Returns whether any piece waits for [`Self::start_piece`]. Only [`Self::on_completion`] makes this true.
+    pub fn has_waiting_pieces(&self) -> bool {
+        let serving = self.serving.as_ref();
+        serving.is_some_and(|serving| serving.tags.has_waiting_pieces())
+    }
+
     /// Gives one waiting piece a buffer, and returns whether it did. The owner repeats this at the end of each event
     /// loop iteration, before the shells that send, until it returns false. [`crate::RoundRobin`] does so for several
     /// devices.

@@ -30,5 +30,5 @@ pub use device::{Device, DeviceConfig, RequestOp, UblkEvent};
 pub use error::{ControlError, DeviceError};
 pub use openers::find_opener;
 pub use request_path::{Piece, TagIndex};
-pub use round_robin::RoundRobin;
+pub use round_robin::{RoundRobin, Served};
 pub use status::Fault;

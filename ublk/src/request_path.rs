@@ -294,6 +294,11 @@ impl Tags {
         Some((piece, request.piece(piece.nth).payload_bytes()))
     }
 
+    /// Returns whether any piece has no buffer yet, even if it may not take one now.
+    pub fn has_waiting_pieces(&self) -> bool {
+        self.waiting.iter().any(|queue| !queue.is_empty())
+    }
+
     /// Returns whether any piece has been given a buffer and is not done.
     pub const fn has_started_pieces(&self) -> bool {
         self.started_count > 0

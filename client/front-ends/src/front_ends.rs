@@ -102,18 +102,19 @@ impl FrontEnds {
     ) -> Result<Self, Error> {
         let (runtime_dir, volumes_max) =
             (&shared.settings.runtime_dir, shared.settings.volumes_max);
+        let read_ahead_bytes = shared.settings.read_ahead_bytes;
         Ok(Self {
             ublk: UblkFrontEnd::new(
                 OWNER_UBLK,
                 shared.host,
-                shared.settings.ublk,
+                &shared.settings,
                 shared.level.clone(),
                 shared.devices,
                 Udev::new(runtime_dir),
                 TakeoverStore::new(runtime_dir),
             ),
             nbd: NbdFrontEnd::new(io, shared.nbd, shared.level, listeners, volumes_max)?,
-            nbd_devices: NbdDevices::new(io, shared.nbd_devices, volumes_max)?,
+            nbd_devices: NbdDevices::new(io, shared.nbd_devices, volumes_max, read_ahead_bytes)?,
             policy: shared.policy,
             kinds: BTreeMap::new(),
         })
@@ -250,6 +251,9 @@ impl FrontEnd for FrontEnds {
     }
 
     fn take_events(&mut self) -> Vec<DeviceEvent> {
+        if !(self.ublk.has_events() || self.nbd.has_events() || self.nbd_devices.has_events()) {
+            return Vec::new();
+        }
         let mut device_events = self.ublk.take_events();
         device_events.append(&mut self.nbd.take_events());
         device_events.append(&mut self.nbd_devices.take_events());

@@ -15,8 +15,8 @@ mod leftovers;
 mod nbd_devices;
 mod nbd_front_end;
 mod nbd_pieces;
-mod open_files;
 mod owners;
+mod read_ahead;
 mod settings;
 #[cfg(test)]
 mod stored;

@@ -9,6 +9,8 @@ pub struct Settings {
     pub runtime_dir: PathBuf,
     /// The maximum number of volumes of the host, all of which one reactor may have.
     pub volumes_max: u32,
+    /// The read-ahead of new block devices, or zero for the kernel's default.
+    pub read_ahead_bytes: u64,
     pub ublk: UblkSettings,
     pub nbd: NbdSettings,
 }

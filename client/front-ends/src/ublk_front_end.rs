@@ -3,7 +3,8 @@
 
 use crate::cluster_level::ClusterLevel;
 use crate::device_table::DeviceTable;
-use crate::settings::UblkSettings;
+use crate::read_ahead;
+use crate::settings::{Settings, UblkSettings};
 use crate::takeover_state::TakeoverStore;
 use crate::ublk_leftovers;
 use crate::udev::Udev;
@@ -14,13 +15,13 @@ use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
 use shardmap::level::Level;
 use shardmap::units::{BLOCK_BYTES, Incarnation, ReplicaId, VolumeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use ublk::limits::{IO_BYTES_MAX, PIECE_BYTES_MAX};
 use ublk::request_path::Request;
 use ublk::{
     AdmissionQueue, ControlError, Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, Piece,
-    RequestOp, RoundRobin, UblkEvent,
+    RequestOp, RoundRobin, Served, UblkEvent,
 };
 use uuid::Uuid;
 use volume::{HostBuffer, HostFault, VolumeEvent};
@@ -107,6 +108,7 @@ pub(crate) struct UblkFrontEnd {
     owner: u8,
     host: Uuid,
     settings: UblkSettings,
+    read_ahead_bytes: u64,
     level: ClusterLevel,
     table: DeviceTable,
     udev: Udev,
@@ -115,6 +117,8 @@ pub(crate) struct UblkFrontEnd {
     reserved: BTreeMap<VolumeId, Reserved>,
     /// The devices by token index. A reactor never reuses an index.
     disks: BTreeMap<u32, UblkDevice>,
+    /// The devices with requests that wait for the gate.
+    throttled: BTreeSet<u32>,
     buffer_order: RoundRobin,
     next_index: u32,
     scratch: Vec<UblkEvent>,
@@ -126,7 +130,7 @@ impl UblkFrontEnd {
     pub(crate) fn new(
         owner: u8,
         host: Uuid,
-        settings: UblkSettings,
+        settings: &Settings,
         level: ClusterLevel,
         table: DeviceTable,
         udev: Udev,
@@ -135,13 +139,15 @@ impl UblkFrontEnd {
         Self {
             owner,
             host,
-            settings,
+            settings: settings.ublk,
+            read_ahead_bytes: settings.read_ahead_bytes,
             level,
             table,
             udev,
             takeover,
             reserved: BTreeMap::new(),
             disks: BTreeMap::new(),
+            throttled: BTreeSet::new(),
             buffer_order: RoundRobin::default(),
             next_index: 0,
             scratch: Vec::new(),
@@ -168,6 +174,10 @@ impl UblkFrontEnd {
         if self.takeover.has(volume) {
             self.forbid_takeover(volume);
         }
+    }
+
+    pub(crate) const fn has_events(&self) -> bool {
+        !self.device_events.is_empty()
     }
 
     /// Returns the maximum number of in-flight requests of a leftover device, or of a new one.
@@ -226,11 +236,11 @@ impl UblkFrontEnd {
             waiting: AdmissionQueue::default(),
         };
         self.disks.insert(index, disk);
-        self.buffer_order.add(index);
         Ok(())
     }
 
     fn remove(&mut self, index: u32) {
+        self.throttled.remove(&index);
         self.buffer_order.remove(index);
         if let Some(UblkDevice { volume, number, .. }) = self.disks.remove(&index) {
             // In this order, because another reactor may describe a new device as soon as the number is free.
@@ -278,6 +288,12 @@ impl UblkFrontEnd {
         let mut events = std::mem::take(&mut self.scratch);
         if let Some(disk) = self.disks.get_mut(&index) {
             act(disk, io, gate, &mut events);
+            if !disk.waiting.is_empty() {
+                self.throttled.insert(index);
+            }
+            if disk.device.has_waiting_pieces() {
+                self.buffer_order.enqueue(index);
+            }
         }
         self.handle(io, gate, index, events);
     }
@@ -297,6 +313,9 @@ impl UblkFrontEnd {
             match event {
                 UblkEvent::Request { piece, op } => submit(io, gate, disk, index, piece, op),
                 UblkEvent::Live { path, .. } => {
+                    if self.reserved[&volume].leftover.is_none() {
+                        read_ahead::set(&path, self.read_ahead_bytes);
+                    }
                     self.device_events
                         .push(DeviceEvent::Live(volume, path.display().to_string()));
                 }
@@ -329,6 +348,42 @@ impl UblkFrontEnd {
             }
         }
         self.scratch = events;
+    }
+
+    /// Retries the requests that wait for the gate.
+    fn start_admitted(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
+        self.throttled.retain(|&index| {
+            let disk = self.disks.get_mut(&index).expect("removed together");
+            let ask = |io: &mut dyn Driver, request| admit(io, gate, disk.volume, request);
+            disk.waiting
+                .start_admitted(io, &mut disk.device, &mut self.scratch, ask);
+            submit_all(io, gate, disk, index, &mut self.scratch);
+            if disk.device.has_waiting_pieces() {
+                self.buffer_order.enqueue(index);
+            }
+            !disk.waiting.is_empty()
+        });
+    }
+
+    /// Shares the free buffers among the devices that wait for some.
+    fn start_pieces(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
+        self.buffer_order.serve(|index| {
+            let disk = self.disks.get_mut(&index).expect("removed together");
+            let has_started = disk.device.start_piece(io, &mut self.scratch);
+            submit_all(io, gate, disk, index, &mut self.scratch);
+            Served {
+                has_started,
+                waits: disk.device.has_waiting_pieces(),
+            }
+        });
+    }
+
+    /// Scans all devices, and returns whether those with work are in the lists.
+    fn lists_all_work(&self) -> bool {
+        self.disks.iter().all(|(index, disk)| {
+            (disk.waiting.is_empty() || self.throttled.contains(index))
+                && (!disk.device.has_waiting_pieces() || self.buffer_order.is_queued(*index))
+        })
     }
 }
 
@@ -473,21 +528,12 @@ impl FrontEnd for UblkFrontEnd {
         });
     }
 
-    /// Retries the requests that waited for the gate, and then shares the free buffers among the devices.
     fn on_iteration_end(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
-        let events = &mut self.scratch;
-        for (index, disk) in &mut self.disks {
-            let ask = |io: &mut dyn Driver, request| admit(io, gate, disk.volume, request);
-            disk.waiting
-                .start_admitted(io, &mut disk.device, events, ask);
-            submit_all(io, gate, disk, *index, events);
+        debug_assert!(self.lists_all_work(), "a device's requests would hang");
+        if !self.throttled.is_empty() {
+            self.start_admitted(io, gate);
         }
-        self.buffer_order.serve(|index| {
-            let disk = self.disks.get_mut(&index).expect("removed together");
-            let has_started = disk.device.start_piece(io, events);
-            submit_all(io, gate, disk, index, events);
-            has_started
-        });
+        self.start_pieces(io, gate);
     }
 
     fn take_events(&mut self) -> Vec<DeviceEvent> {

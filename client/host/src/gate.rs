@@ -7,6 +7,7 @@
 mod admission;
 mod emulator;
 mod switchover;
+mod work_map;
 
 use crate::core::overwritten_guesses::OverwrittenGuesses;
 use crate::core::rate_limit::RateLimiter;
@@ -22,6 +23,7 @@ use shardmap::units::{
 use std::collections::BTreeMap;
 use volume::latency::Histogram;
 use volume::{AttachGrant, HostFault, HostOp, HostRequest, VolumeEvent, Volumes};
+use work_map::WorkMap;
 
 /// A request of a front end. Offsets and lengths are multiples of the volume's sector size, within the limits of
 /// [`HostOp`].
@@ -112,7 +114,7 @@ impl DeviceOp {
 pub struct Gate {
     volumes: Volumes,
     /// One for each volume with 512-byte sectors.
-    emulators: BTreeMap<VolumeId, Emulator>,
+    emulators: WorkMap<Emulator>,
     /// Events of the volumes that the emulators have not seen yet.
     unfiltered: Vec<VolumeEvent>,
     /// One for each volume that has had a limit since its attach.
@@ -120,7 +122,7 @@ pub struct Gate {
     /// One for each volume whose head has guessed blocks.
     pub(crate) guesses: BTreeMap<VolumeId, OverwrittenGuesses>,
     /// One for each disk of a virtual machine, and for each device that is being reclaimed.
-    switchovers: BTreeMap<VolumeId, Switchover>,
+    switchovers: WorkMap<Switchover>,
     /// The disks that admit no requests, each with those that were submitted nevertheless. The front end's limit on
     /// outstanding requests bounds them.
     paused: BTreeMap<VolumeId, Vec<(u64, DeviceOp)>>,
@@ -136,11 +138,11 @@ impl Gate {
     pub(crate) const fn new(volumes: Volumes, admission_token: Token) -> Self {
         Self {
             volumes,
-            emulators: BTreeMap::new(),
+            emulators: WorkMap::new(),
             unfiltered: Vec::new(),
             limiters: BTreeMap::new(),
             guesses: BTreeMap::new(),
-            switchovers: BTreeMap::new(),
+            switchovers: WorkMap::new(),
             paused: BTreeMap::new(),
             interrupted: BTreeMap::new(),
             completed: Vec::new(),
@@ -176,8 +178,9 @@ impl Gate {
         self.volumes
             .attach(io, grant)
             .map_err(|reason| reason.to_string())?;
-        self.emulators
-            .extend(emulator.map(|emulator| (grant.volume, emulator)));
+        if let Some(emulator) = emulator {
+            self.emulators.insert(grant.volume, emulator);
+        }
         Ok(())
     }
 
@@ -281,26 +284,24 @@ impl Gate {
     ) {
         self.volumes
             .on_completion(io, completion, &mut self.unfiltered);
-        self.filter(out);
+        if !self.unfiltered.is_empty() {
+            self.filter(out);
+        }
     }
 
     /// Ends a reactor iteration, as [`Volumes::on_iteration_end`] does.
     pub(crate) fn on_iteration_end(&mut self, io: &mut dyn Driver, out: &mut Vec<VolumeEvent>) {
-        out.append(&mut self.completed);
+        if !self.completed.is_empty() {
+            out.append(&mut self.completed);
+        }
         // A part that ends may let another one start, and nothing may be left unsent.
         loop {
-            for (volume, emulator) in &mut self.emulators {
-                let may_start = match self.switchovers.get(volume).map(Switchover::phase) {
-                    Some(Phase::Interrupted) => false,
-                    // The canary interrupts a cycle, and continues it when the volume returns.
-                    Some(Phase::Releasing | Phase::Standby) => {
-                        enabled(Mechanism::SwitchoverPartialWrite)
-                    }
-                    Some(Phase::Serving | Phase::Draining | Phase::Failed) | None => true,
-                };
-                if may_start {
-                    emulator.start_ready(io, &mut self.volumes);
-                }
+            debug_assert!(
+                self.emulators
+                    .are_others_idle(|_, it| !it.has_queued_parts())
+            );
+            if self.emulators.has_active() {
+                self.start_queued_parts(io);
             }
             self.volumes.on_iteration_end(io, &mut self.unfiltered);
             if self.unfiltered.is_empty() {
@@ -308,6 +309,23 @@ impl Gate {
             }
             self.filter(out);
         }
+    }
+
+    fn start_queued_parts(&mut self, io: &mut dyn Driver) {
+        self.emulators.retain_active(|volume, emulator| {
+            let may_start = match self.switchovers.get(&volume).map(Switchover::phase) {
+                Some(Phase::Interrupted) => false,
+                // The canary interrupts a cycle, and continues it when the volume returns.
+                Some(Phase::Releasing | Phase::Standby) => {
+                    enabled(Mechanism::SwitchoverPartialWrite)
+                }
+                Some(Phase::Serving | Phase::Draining | Phase::Failed) | None => true,
+            };
+            if may_start {
+                emulator.start_ready(io, &mut self.volumes);
+            }
+            emulator.has_queued_parts()
+        });
     }
 
     /// Passes events on. Those of parts become events of whole requests.

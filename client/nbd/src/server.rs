@@ -198,6 +198,11 @@ impl Server {
         std::mem::take(&mut self.removed)
     }
 
+    /// Returns whether [`Self::take_removed`] would return an export.
+    pub const fn has_removed(&self) -> bool {
+        !self.removed.is_empty()
+    }
+
     /// Completes a piece that [`Backend::submit`] accepted. The reply is sent at the end of the reactor iteration.
     pub fn complete(&mut self, id: PieceId, result: Result<Outcome<'_>, Fault>) {
         let connection = self.connections.get_mut(&id.connection());
@@ -236,6 +241,9 @@ impl Server {
 
     /// Submits the requests that have arrived in this reactor iteration, and sends the replies that are ready.
     pub fn on_iteration_end(&mut self, io: &mut dyn Driver, backend: &mut dyn Backend) {
+        if self.active.is_empty() {
+            return;
+        }
         let mut active = std::mem::take(&mut self.active);
         // Remove finished connections first, because other connections may be waiting for them to end.
         let count = active.len();

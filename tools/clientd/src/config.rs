@@ -70,6 +70,13 @@ pub(crate) struct ClientdConfig {
     /// Whether large sends on encrypted connections are zero-copy, where io_uring and the network card allow it.
     #[serde(default = "daemon::config::zero_copy_sends_default")]
     pub(crate) zero_copy_sends: bool,
+    /// The read-ahead of a new block device, at most 64 MiB; 0 keeps the kernel's 128 KiB. A page fault in a mapped file
+    /// reads as much, unless the program announces random access. A value that a udev rule or the operator sets is kept.
+    #[serde(
+        default = "read_ahead_bytes_default",
+        deserialize_with = "input::size::deserialize"
+    )]
+    pub(crate) read_ahead_bytes: u64,
     /// The pool of IO buffers of each reactor, as for storaged. Requests wait when all buffers are in use.
     #[serde(default)]
     pub(crate) arena: ArenaConfig,
@@ -181,6 +188,7 @@ impl ClientdConfig {
         Settings {
             runtime_dir: self.runtime_dir.clone(),
             volumes_max: self.volumes_max(),
+            read_ahead_bytes: self.read_ahead_bytes,
             ublk: self.ublk.settings(),
             nbd: NbdSettings {
                 devices: self.nbd.devices,
@@ -198,6 +206,10 @@ fn runtime_dir_default() -> PathBuf {
 
 const fn reactors_default() -> ReactorCount {
     ReactorCount::Auto
+}
+
+const fn read_ahead_bytes_default() -> u64 {
+    1 << 20
 }
 
 const fn report_interval_ms_default() -> u64 {
@@ -462,6 +474,7 @@ impl Config for ClientdConfig {
         within("volume.space_wait_ms", space_wait_ms, 0, 86_400_000)?;
         let share = self.volume.resilver_share_percent;
         within("volume.resilver_share_percent", u64::from(share), 5, 100)?;
+        within("read_ahead_bytes", self.read_ahead_bytes, 0, 64 << 20)?;
         self.ublk.check()?;
         self.nbd.check()?;
         self.check_paths_and_ports()?;
@@ -607,6 +620,16 @@ mod test {
             .check()
             .unwrap_err();
         assert_eq!(refused.key, "paths.command_deadline_ms");
+    }
+
+    #[test]
+    fn the_read_ahead_reaches_the_front_ends_and_is_bounded() {
+        let parse = |key| toml::from_str::<ClientdConfig>(&format!("{key}\n{GOOD}")).unwrap();
+        let bytes =
+            ["", "read_ahead_bytes = \"2MiB\""].map(|key| parse(key).front_ends().read_ahead_bytes);
+        assert_eq!(bytes, [1 << 20, 2 << 20]);
+        let error = parse("read_ahead_bytes = \"65MiB\"").check().unwrap_err();
+        assert_eq!(error.key, "read_ahead_bytes");
     }
 
     #[test]

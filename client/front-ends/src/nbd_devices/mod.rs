@@ -8,6 +8,7 @@ pub(crate) use registry::Registry;
 
 use crate::nbd_pieces::{self, BLOCK};
 use crate::owners::{OWNER_NBD_DEVICE_IO, OWNER_NBD_DEVICE_JOBS};
+use crate::read_ahead;
 use host::{DeviceDescription, DeviceEvent, FrontEnd, Gate};
 use jobs::{Job, JobResult, Jobs};
 use nbd::kernel::{Action, Device, Event, Lifecycle, Report};
@@ -82,6 +83,7 @@ pub(crate) struct NbdDevices {
     pub(crate) registry: Registry,
     server: Server,
     devices_max: usize,
+    read_ahead_bytes: u64,
     reserved: BTreeMap<VolumeId, Reserved>,
     table: Table,
     jobs: Jobs,
@@ -94,17 +96,23 @@ impl NbdDevices {
         io: &mut dyn Driver,
         registry: Registry,
         volumes_max: u32,
+        read_ahead_bytes: u64,
     ) -> Result<Self, SetupError> {
         Ok(Self {
             registry,
             server: Server::for_exports(OWNER_NBD_DEVICE_IO, volumes_max)?,
             devices_max: volumes_max as usize + nbd::limits::ARENA_CONNECTIONS_MAX,
+            read_ahead_bytes,
             reserved: BTreeMap::new(),
             table: Table::default(),
             jobs: Jobs::new(io.doorbell(JOBS_TOKEN)?),
             pauses: BTreeMap::new(),
             device_events: Vec::new(),
         })
+    }
+
+    pub(crate) const fn has_events(&self) -> bool {
+        !self.device_events.is_empty()
     }
 
     fn on_job_result(&mut self, io: &mut dyn Driver, volume: VolumeId, result: JobResult) {
@@ -159,7 +167,12 @@ impl NbdDevices {
         }
         self.device_events.push(match report {
             Report::Live => {
-                let path = self.table.disk(volume).device().path();
+                let disk = self.table.disk(volume);
+                let path = disk.device().path();
+                // This follows the queue settings, a change of which resets the read-ahead.
+                if !disk.is_takeover {
+                    read_ahead::set(&path, self.read_ahead_bytes);
+                }
                 DeviceEvent::Live(volume, path.display().to_string())
             }
             Report::Grown => DeviceEvent::Grown(volume),

@@ -132,6 +132,8 @@ struct Table {
     volumes: BTreeMap<ExportId, VolumeId>,
     /// The exports whose clients may have changed since they were reported.
     changed: BTreeSet<ExportId>,
+    /// Whether any export may be in [`Usage::Left`].
+    has_left: bool,
     records: SharedRecords,
 }
 
@@ -146,6 +148,10 @@ pub(crate) struct NbdFrontEnd {
 }
 
 impl NbdFrontEnd {
+    pub(crate) const fn has_events(&self) -> bool {
+        !self.device_events.is_empty() || self.server.has_removed()
+    }
+
     /// Creates the front end of one reactor, without exports. The reactor that gets the listeners accepts all
     /// connections, and hands each over to the reactor of its export.
     pub(crate) fn new(
@@ -168,6 +174,7 @@ impl NbdFrontEnd {
                 exports: BTreeMap::new(),
                 volumes: BTreeMap::new(),
                 changed: BTreeSet::new(),
+                has_left: false,
                 records: shared.records,
             },
             is_client_check_armed: false,
@@ -276,6 +283,10 @@ impl Table {
 
     /// Flushes the exports whose last client has left.
     fn flush_unused(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
+        if !std::mem::take(&mut self.has_left) {
+            debug_assert!(self.exports.values().all(|it| it.usage != Usage::Left));
+            return;
+        }
         for (volume, export) in &mut self.exports {
             if export.usage == Usage::Left && !export.has_flush_in_flight {
                 export.usage = Usage::Flushing;
@@ -283,6 +294,7 @@ impl Table {
                 export.has_flush_in_flight =
                     gate.submit(io, *volume, OWN_FLUSH, DeviceOp::Flush).is_ok();
             }
+            self.has_left |= export.usage == Usage::Left;
         }
     }
 
@@ -369,6 +381,7 @@ impl nbd::Backend for Backend<'_> {
         let export = self.table.get_mut(self.table.volumes[&export]);
         if export.usage == Usage::Used {
             export.usage = Usage::Left;
+            self.table.has_left = true;
         }
     }
 }
@@ -439,6 +452,7 @@ impl FrontEnd for NbdFrontEnd {
         // A client of the previous clientd may never return. By rule K2 this flush covers its writes.
         if self.table.records.lock().is_in_use(volume) {
             self.table.get_mut(volume).usage = Usage::Left;
+            self.table.has_left = true;
         }
         self.device_events.push(DeviceEvent::Live(volume, uri));
         self.table.volumes.insert(id, volume);
@@ -578,6 +592,7 @@ mod test {
             exports: [(device.volume, export)].into(),
             volumes: [(id, device.volume)].into(),
             changed: BTreeSet::new(),
+            has_left: false,
             records: SharedRecords(Arc::new(Mutex::new(records))),
         };
         table.admit(id, pid)

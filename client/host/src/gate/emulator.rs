@@ -94,6 +94,11 @@ impl Emulator {
         self.requests.len()
     }
 
+    /// Returns whether any part waits for [`Self::start_ready`].
+    pub(super) fn has_queued_parts(&self) -> bool {
+        !self.unread.is_empty() || !self.ready.is_empty()
+    }
+
     /// Queues a request; [`Self::start_ready`] starts it.
     pub(super) fn accept(&mut self, id: u64, mut op: DeviceOp) -> Result<(), HostFault> {
         if !op.is_aligned(SectorSize::Bytes512.bytes()) {

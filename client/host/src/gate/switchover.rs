@@ -181,6 +181,7 @@ impl Gate {
             Phase::Standby if matches!(op, DeviceOp::Flush) => self.complete(volume, id, Ok(())),
             Phase::Draining | Phase::Releasing | Phase::Standby | Phase::Interrupted => {
                 self.paused.entry(volume).or_default().push((id, op));
+                self.switchovers.activate(volume);
             }
             Phase::Serving => {
                 let is_write = matches!(op, DeviceOp::Write { .. } | DeviceOp::Zero { .. });
@@ -216,13 +217,25 @@ impl Gate {
         &mut self,
         io: &mut dyn Driver,
     ) -> Option<(VolumeId, Action)> {
-        if self.switchovers.is_empty() {
+        let now = Moment(io.now_ns());
+        let has_held = |volume| {
+            self.paused
+                .get(&volume)
+                .is_some_and(|held| !held.is_empty())
+        };
+        debug_assert!(self.switchovers.are_others_idle(|volume, disk| {
+            disk.poll(now, has_held(volume)).is_none() && disk.next_due().is_none()
+        }));
+        if !self.switchovers.has_active() {
             return None;
         }
-        let now = Moment(io.now_ns());
-        let next = self.switchovers.iter_mut().find_map(|(volume, disk)| {
-            let has_held = self.paused.get(volume).is_some_and(|held| !held.is_empty());
-            Some((*volume, disk.poll(now, has_held)?))
+        let (mut next, mut first_due) = (None, None);
+        self.switchovers.retain_active(|volume, disk| {
+            next = next.or_else(|| Some((volume, disk.poll(now, has_held(volume))?)));
+            let due = disk.next_due();
+            first_due = first_due.into_iter().chain(due).min();
+            // The disks after one with an action have not been polled.
+            next.is_some() || due.is_some()
         });
         match next {
             Some((volume, Action::Pause | Action::Continue)) => {
@@ -232,14 +245,7 @@ impl Gate {
                 self.volumes.release(io, volume);
             }
             Some((_, Action::Report(_) | Action::ReportUnfinishedRepair)) => {}
-            None => {
-                let due = self
-                    .switchovers
-                    .values()
-                    .filter_map(Switchover::next_due)
-                    .min();
-                self.wake_by(io, due?);
-            }
+            None => self.wake_by(io, first_due?),
         }
         next
     }

@@ -188,6 +188,8 @@ pub(super) struct Server {
     pub(super) users: BTreeMap<(u32, Position), StoreId>,
     /// A live migration keeps the association open, even without users.
     pub(super) is_kept: bool,
+    /// Whether the link was ready when the reachability of the kept volumes was last examined.
+    pub(super) is_reported_ready: bool,
     /// One entry per store that is in use or still has outstanding commands. There are few.
     stores: Vec<StoreQueues>,
     /// The number of queued commands of all stores.
@@ -217,6 +219,7 @@ impl Server {
             timeout: None,
             users: BTreeMap::new(),
             is_kept: false,
+            is_reported_ready: false,
             stores: Vec::new(),
             waiting: 0,
             orphaned: BTreeMap::new(),

@@ -111,6 +111,8 @@ pub struct Volumes {
     slots: Vec<Slot>,
     by_id: BTreeMap<VolumeId, u32>,
     kept: BTreeMap<VolumeId, KeptPaths>,
+    /// Whether `kept` has an entry whose reachability has not been reported.
+    has_unreported_paths: bool,
     interrupted: BTreeMap<VolumeId, Vec<HostRequest>>,
     commands: IdMap<u64, PendingCommand>,
     next_command: u64,
@@ -160,6 +162,7 @@ impl Volumes {
             slots: Vec::new(),
             by_id: BTreeMap::new(),
             kept: BTreeMap::new(),
+            has_unreported_paths: false,
             interrupted: BTreeMap::new(),
             commands: IdMap::default(),
             next_command: 0,

@@ -46,6 +46,7 @@ impl Volumes {
         self.reserve_for(io, volume, &paths)?;
         let reported = None;
         self.kept.insert(volume, KeptPaths { paths, reported });
+        self.has_unreported_paths = true;
         self.update_kept_servers(io);
         Ok(())
     }
@@ -71,7 +72,24 @@ impl Volumes {
         }
     }
 
+    /// Reports the kept volumes whose unreachable stores have changed. They are visited only after a change of a link.
     pub(super) fn report_reachability(&mut self) {
+        if self.kept.is_empty() {
+            return;
+        }
+        let mut has_changed = std::mem::take(&mut self.has_unreported_paths);
+        for server in &mut self.servers {
+            let is_ready = matches!(server.link, Link::Ready(_));
+            has_changed |= std::mem::replace(&mut server.is_reported_ready, is_ready) != is_ready;
+        }
+        if has_changed || cfg!(debug_assertions) {
+            let before = self.events.len();
+            self.report_changed_paths();
+            debug_assert!(has_changed || self.events.len() == before);
+        }
+    }
+
+    fn report_changed_paths(&mut self) {
         let servers = &self.servers;
         let is_down = |path: &&Path| !matches!(servers[path.server].link, Link::Ready(_));
         for (volume, KeptPaths { paths, reported }) in &mut self.kept {

@@ -87,6 +87,9 @@ impl Volumes {
 
     /// Submits the waiting writes whose retry is due, as far as buffers are free.
     pub(super) fn retry_waiting_writes(&mut self, io: &mut dyn Driver) {
+        if self.short_of_space.is_empty() {
+            return;
+        }
         for slot in std::mem::take(&mut self.short_of_space) {
             while let Some(entry) = self.slots[slot as usize].entry.as_mut()
                 && let Some(op) = entry.space_queue.next_retry()
