@@ -420,6 +420,11 @@ impl Healing {
         std::mem::take(&mut self.outcomes)
     }
 
+    /// Returns whether no repair is in progress or scheduled, and all outcomes have been taken.
+    pub const fn is_idle(&self) -> bool {
+        self.attempt.is_none() && self.due.is_none() && self.outcomes.is_empty()
+    }
+
     /// Returns whether a repair is in progress.
     pub const fn is_repairing(&self) -> bool {
         self.attempt.is_some()

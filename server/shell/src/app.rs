@@ -56,6 +56,8 @@ pub struct Storaged {
     control_is_alive: bool,
     /// Whether a store has handled a completion since the events were last processed.
     has_deferred_events: bool,
+    /// Whether events were processed since the statistics were last published. Stores change in no other way.
+    has_unpublished_changes: bool,
     /// The plaintext peers that the control thread was last told of.
     plaintext_peers: BTreeSet<PlaintextPeer>,
 }
@@ -95,6 +97,7 @@ impl Storaged {
             stage: Stage::Waiting,
             control_is_alive: true,
             has_deferred_events: false,
+            has_unpublished_changes: false,
             plaintext_peers: BTreeSet::new(),
         }
     }
@@ -435,6 +438,9 @@ impl Storaged {
         if !serving {
             return false;
         }
+        if healer.is_idle() && !self.slices.has_heal_events() {
+            return self.slices.has_events();
+        }
         let lookup = healer.process_events(io, &mut self.slices);
         let any = self.slices.has_events();
         if let Some(volume) = lookup {
@@ -443,12 +449,33 @@ impl Storaged {
         any
     }
 
-    fn process_events(&mut self, io: &mut dyn Driver) {
-        self.has_deferred_events = false;
-        self.close_if_released(io);
+    fn send_resilver_events(&mut self) {
         for event in self.offline_volumes.take_outbox() {
             self.send_event(ReactorEvent::OfflineResilver(event));
         }
+    }
+
+    /// Processes the events that the target or the end of an iteration has caused. Most sends cause none. Work that
+    /// depends on the time has a timer, whose completion processes all events.
+    fn process_new_events(&mut self, io: &mut dyn Driver) {
+        self.send_resilver_events();
+        let is_idle = self.stage == Stage::Serving
+            && self.control_is_alive
+            && !self.has_deferred_events
+            && !self.slices.has_target_calls
+            && self.healer.as_ref().is_none_or(Healer::is_idle);
+        if is_idle {
+            debug_assert!(!self.slices.has_queued_output(), "an event would be lost");
+        } else {
+            self.process_events(io);
+        }
+    }
+
+    fn process_events(&mut self, io: &mut dyn Driver) {
+        (self.has_deferred_events, self.slices.has_target_calls) = (false, false);
+        self.has_unpublished_changes = true;
+        self.close_if_released(io);
+        self.send_resilver_events();
         loop {
             while let Some(app_event) = self.slices.next_app_event(io) {
                 self.on_app_event(io, app_event);
@@ -518,7 +545,10 @@ fn log(path: &Path, event: &StoreUpdate) {
 impl App for Storaged {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         match completion.token.owner {
-            OWNER_TARGET => self.target.on_completion(io, &mut self.slices, completion),
+            OWNER_TARGET => {
+                self.target.on_completion(io, &mut self.slices, completion);
+                return self.process_new_events(io);
+            }
             OWNER_STORE => {
                 if !self.slices.on_completion(io, completion) {
                     // Replies are sent when the iteration ends, so one pass can handle all of them then.
@@ -557,13 +587,16 @@ impl App for Storaged {
             }
         }
         self.target.on_iteration_end(io, &mut self.slices);
-        self.process_events(io);
-        if self.slices.report_recovery() {
+        self.process_new_events(io);
+        if self.has_unpublished_changes && self.slices.report_recovery() {
             self.process_events(io);
         }
         self.report_access(io);
-        self.slices
-            .publish_all(self.healer.as_ref().map(Healer::healing));
+        if std::mem::take(&mut self.has_unpublished_changes) {
+            self.slices
+                .publish_all(self.healer.as_ref().map(Healer::healing));
+        }
+        debug_assert!(self.slices.is_usage_published(), "outdated statistics");
         if self.slices.announce_space() {
             self.send_event(ReactorEvent::SpaceChanged);
         }

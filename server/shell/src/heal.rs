@@ -120,6 +120,15 @@ impl Healer {
         self.initiator.on_iteration_end(io);
     }
 
+    /// Returns whether [`Self::process_events`] has nothing to do until a store reports an event.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.healing.is_idle()
+            && self.timer.is_none()
+            && self.connection.is_none()
+            && self.fetched.is_none()
+            && self.lookups.is_empty()
+    }
+
     /// Processes the stores' findings and answers. Returns a volume whose replicas must be looked up in metad, if any.
     pub(crate) fn process_events(
         &mut self,

@@ -96,6 +96,8 @@ pub struct Slices {
     pub(crate) open_id_proofs: OpenIdProofs,
     refusals: RefusalLog,
     plaintext_peers_changed: bool,
+    /// Whether the target has passed on a command or a change of an association since events were last processed.
+    pub(crate) has_target_calls: bool,
     pending: IdMap<u64, Pending>,
     /// Host requests that wait until their store has capacity, by store. This is the backpressure on many hosts.
     queued: BTreeMap<usize, VecDeque<StoreRequest>>,
@@ -260,6 +262,15 @@ impl Slices {
         self.submit_control(io, index, id, slice, StoreOp::Local(op));
     }
 
+    /// Returns whether any event or reply waits to be taken.
+    pub(crate) fn has_queued_output(&self) -> bool {
+        !(self.events.is_empty()
+            && self.app_events.is_empty()
+            && self.changed.is_empty()
+            && self.replies.is_empty()
+            && self.deallocations_due.is_empty())
+    }
+
     /// Takes the replies for the target.
     pub(crate) fn take_replies(&mut self) -> impl Iterator<Item = Reply> {
         self.replies.drain(..)
@@ -287,6 +298,16 @@ impl Slices {
                 self.store_stats[index].publish_s3_activity(self.event_count);
             }
         }
+    }
+
+    /// Returns whether the published space usage and scrub progress of all stores are current.
+    pub(crate) fn is_usage_published(&self) -> bool {
+        self.stores().all(|(index, store)| {
+            let (usage, stats) = (store.usage(), &self.store_stats[index]);
+            let used_bytes = usage.capacity_bytes - usage.free_bytes;
+            stats.used_and_capacity() == (used_bytes, usage.capacity_bytes)
+                && stats.scrub().1 == store.scrub_counters().pass_blocks
+        })
     }
 
     /// Returns whether the control thread must be woken, because a store has become full or has space again.

@@ -35,13 +35,15 @@ impl Slices {
 
     /// Submits further parts of deallocations, up to the limit. Returns true if any deallocation was due.
     pub(crate) fn deallocate(&mut self, io: &mut dyn Driver) -> bool {
-        let due = std::mem::take(&mut self.deallocations_due);
-        for deallocation in &due {
-            while let Some((header, range)) = self.next_part(*deallocation) {
+        if self.deallocations_due.is_empty() {
+            return false;
+        }
+        for deallocation in std::mem::take(&mut self.deallocations_due) {
+            while let Some((header, range)) = self.next_part(deallocation) {
                 let pending = Pending {
                     id: header.id,
                     vendor: None,
-                    deallocation: Some(*deallocation),
+                    deallocation: Some(deallocation),
                     completes: None,
                     stamp: None,
                     opens_or_stamps: None,
@@ -59,7 +61,7 @@ impl Slices {
                 self.begin(io, &header, op, pending);
             }
         }
-        !due.is_empty()
+        true
     }
 
     fn next_part(&mut self, deallocation: u64) -> Option<(CommandHeader, BlockRange)> {

@@ -102,6 +102,14 @@ impl Slices {
         })
     }
 
+    /// Returns whether any finding or answer waits for the healer.
+    pub(crate) fn has_heal_events(&self) -> bool {
+        !(self.corrupt_blocks.is_empty()
+            && self.lost_blocks.is_empty()
+            && self.blocks_without_checksum.is_empty()
+            && self.heal_answers.is_empty())
+    }
+
     pub(crate) fn take_corrupt_blocks(&mut self) -> Vec<CorruptBlock> {
         std::mem::take(&mut self.corrupt_blocks)
     }

@@ -174,6 +174,9 @@ impl Slices {
 
     /// Submits queued requests to the stores that have capacity again. Returns true if it submitted any.
     pub(crate) fn submit_queued(&mut self, io: &mut dyn Driver) -> bool {
+        if self.queued.is_empty() {
+            return false;
+        }
         let mut any = false;
         for (store_index, mut queue) in std::mem::take(&mut self.queued) {
             while self.stores[store_index]
@@ -424,6 +427,7 @@ impl Namespaces for Slices {
     }
 
     fn admit(&mut self, io: &mut dyn Driver, command: Command) {
+        self.has_target_calls = true;
         let id = command.id;
         if let Err(status) = self.begin_command(io, command) {
             self.replies.push(status_reply(id, status));
@@ -431,10 +435,12 @@ impl Namespaces for Slices {
     }
 
     fn on_association(&mut self, association: AssociationId, host_nqn: &str, proof: HostProof) {
+        self.has_target_calls = true;
         self.begin_association(association, host_nqn, proof);
     }
 
     fn on_association_ended(&mut self, io: &mut dyn Driver, association: AssociationId) {
+        self.has_target_calls = true;
         self.end_association(association);
         self.ahead_of_store
             .retain(|(client, _)| *client != association);
