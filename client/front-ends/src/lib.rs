@@ -31,7 +31,6 @@ pub use front_ends::{FrontEnds, SharedState, ops_max};
 pub use last_grants::LastGrants;
 pub use leftovers::Leftovers;
 pub use nbd_front_end::Listeners;
-pub use open_files::raise_open_files_limit;
 pub use owners::OWNERS;
 pub use settings::{NbdSettings, Settings, UblkSettings, machine_name};
 pub use ublk_front_end::devices_max;

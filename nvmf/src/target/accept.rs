@@ -16,9 +16,10 @@ use super::purpose::Purpose;
 use super::receiver::Receiver;
 use super::sender::{self, Sender};
 use super::{Namespaces, Target};
-use crate::proto::controller::limits::CONNECTIONS_MAX;
 use crate::proto::controller::{CloseReason, Event};
-use reactor::{Arena, Done, Driver, Errno, Handle, Op, PeerIdentity, Side};
+use reactor::{
+    Arena, ArenaConfig, Done, Driver, Errno, Handle, Op, PeerIdentity, SetupError, Side,
+};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
@@ -33,6 +34,17 @@ pub(super) struct NewSocket {
 }
 
 impl Target {
+    /// Raises the limits by this many associations of the cluster's own programs, or by as many as the controller IDs
+    /// allow. The buffers of their connections are outside the reactor's arena, and take memory only once they are used.
+    /// Call it before [`Target::listen`]. An error leaves the limits unchanged.
+    pub fn allow_further_associations(&mut self, count: usize) -> Result<(), SetupError> {
+        assert!(self.links.is_empty(), "no connection has been accepted");
+        let slots = u32::try_from(2 * count).expect("connections are few");
+        self.link_arena = Some(Arena::on_demand(&ArenaConfig::of([slots, slots, 0]))?);
+        self.core.allow_further_associations(count);
+        Ok(())
+    }
+
     pub(super) fn accept(&mut self, io: &mut dyn Driver) {
         if let Some(listener) = self
             .listener
@@ -58,7 +70,8 @@ impl Target {
                     && self.unadmitted().next().is_none()
                     && self.log_limit.allows(io.now_ns())
                 {
-                    tracing::warn!(%peer, "all {CONNECTIONS_MAX} connections are in use, so new ones wait; {FULL_REMEDY}");
+                    let count = self.core.connections_max();
+                    tracing::warn!(%peer, "all {count} connections are in use, so new ones wait; {FULL_REMEDY}");
                 }
                 self.accept(io);
             }
@@ -82,8 +95,8 @@ impl Target {
         let Some((socket, peer)) = self.parked else {
             return;
         };
-        let is_full = self.connection_count() >= CONNECTIONS_MAX;
-        if !is_full && self.unadmitted().count() < unadmitted_max(io.arena()) {
+        let is_full = self.connection_count() >= self.core.connections_max();
+        if !is_full && self.unadmitted().count() < self.unadmitted_max(io.arena()) {
             self.parked = None;
             self.open(io, socket, peer);
         } else if !self.unadmitted().any(|(_, link)| link.closing)
@@ -189,7 +202,8 @@ impl Target {
     }
 
     fn take_link_buffers(&mut self, arena: &Arena) -> Option<(Receiver, Sender)> {
-        let buffers = Receiver::new(arena).zip(sender::page(arena).map(Sender::new));
+        let take = |arena| Receiver::new(arena).zip(sender::page(arena).map(Sender::new));
+        let buffers = self.link_arena.iter().chain([arena]).find_map(take);
         self.counters.connections_refused += u64::from(buffers.is_none());
         buffers
     }
@@ -229,12 +243,13 @@ impl Target {
         self.links[connection as usize] = Some(link);
         self.receive(io, connection);
     }
-}
 
-/// Returns the limit on unadmitted connections for this arena.
-pub(super) fn unadmitted_max(arena: &Arena) -> usize {
-    let slots = arena
-        .slot_count(STAGING_BYTES)
-        .min(arena.slot_count(HEADER_PAGE_BYTES));
-    ((slots / UNADMITTED_SHARE) as usize).clamp(UNADMITTED_MIN, UNADMITTED_MAX)
+    /// Returns the limit on unadmitted connections for this arena. A client sets up one connection at a time.
+    pub(super) fn unadmitted_max(&self, arena: &Arena) -> usize {
+        let slots = arena
+            .slot_count(STAGING_BYTES)
+            .min(arena.slot_count(HEADER_PAGE_BYTES));
+        let of_arena = ((slots / UNADMITTED_SHARE) as usize).clamp(UNADMITTED_MIN, UNADMITTED_MAX);
+        of_arena + self.core.further_associations()
+    }
 }

@@ -41,7 +41,7 @@ use limits::{GRANTED_BYTES_MAX_DEFAULT, SMALL_PAYLOAD_BYTES_MAX};
 use link::Link;
 use log_limit::LogLimit;
 use purpose::Purpose;
-use reactor::{BufMut, Completion, Done, Driver, Errno, Handle, Op, SetupError, Token};
+use reactor::{Arena, BufMut, Completion, Done, Driver, Errno, Handle, Op, SetupError, Token};
 use shares::{Shares, SlotCounts};
 use staging::StagingLoans;
 use std::collections::BTreeMap;
@@ -108,6 +108,8 @@ pub struct Target {
     /// The connections whose `Op::Secure` has not succeeded. They have a number, but no link and no buffers yet.
     handshakes: BTreeMap<u32, NewSocket>,
     links: Vec<Option<Link>>,
+    /// The first source of the links' own buffers, after [`Target::allow_further_associations`].
+    link_arena: Option<Arena>,
     free: Vec<u32>,
     generations: Vec<u32>,
     /// The links to flush at the end of the event loop iteration.
@@ -138,6 +140,7 @@ impl Target {
             stopping: false,
             handshakes: BTreeMap::new(),
             links: Vec::new(),
+            link_arena: None,
             free: Vec::new(),
             generations: Vec::new(),
             dirty: Vec::new(),

@@ -1,7 +1,6 @@
 //! Unit tests of the target that need no reactor. The other tests are in `tests/`.
 
 use super::*;
-use reactor::Arena;
 
 impl Target {
     /// Checks the limits that hold whatever the peers send.
@@ -13,7 +12,7 @@ impl Target {
                 .flatten()
                 .filter(|link| !link.is_admitted())
         };
-        assert!(self.unadmitted().count() <= accept::unadmitted_max(arena));
+        assert!(self.unadmitted().count() <= self.unadmitted_max(arena));
         for link in unadmitted() {
             assert!(
                 link.sender.unsent_bytes() <= limits::UNADMITTED_QUEUED_BYTES_MAX + reply_bytes
@@ -39,6 +38,22 @@ impl Target {
         assert!(self.shares.is_unused(), "{:?}", self.shares);
         assert!(self.loans.is_unused(), "{:?}", self.loans);
     }
+}
+
+#[test]
+fn further_associations_leave_a_controller_id_for_each_connection() {
+    let identity = Identity {
+        subnqn: "nqn.test".into(),
+        serial: "1".into(),
+        firmware: "0".into(),
+    };
+    let limits = [1, 25, 64].map(|targets| {
+        let config = TargetConfig::new(0, identity.clone()).in_subsystem(0, &vec![0; targets]);
+        let mut target = Target::new(config);
+        target.allow_further_associations(1024).unwrap();
+        (target.core.connections_max(), target.config.cntlids.len())
+    });
+    assert_eq!(limits, [(2560, 65_519), (2560, 2620), (1022, 1023)]);
 }
 
 #[test]

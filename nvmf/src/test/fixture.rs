@@ -4,6 +4,7 @@ use super::client::{self, Client};
 use super::rig::*;
 use super::sockets::Machine;
 use super::wire::*;
+use crate::proto::controller::limits::FURTHER_ASSOCIATIONS;
 use crate::proto::cqe::Cqe;
 use crate::proto::fabrics::{CNTLID_DYNAMIC, ConnectCommand};
 use crate::proto::pdu::{Digests, Framing, Header, IcReq, R2t};
@@ -21,6 +22,18 @@ impl Fixture {
         let mut rig = Rig::new(0, slots);
         let machine = Machine::new(&mut rig.world);
         Self { rig, machine }
+    }
+
+    /// Creates a server with the limits of storaged.
+    pub(super) fn with_further_associations(slots: [u32; 3]) -> Self {
+        let fixture = Self::new(slots);
+        let mut server = fixture.rig.server.borrow_mut();
+        let raised = server
+            .target
+            .allow_further_associations(FURTHER_ASSOCIATIONS);
+        raised.unwrap();
+        drop(server);
+        fixture
     }
 
     pub(super) fn sleep(&mut self, duration_ns: u64) {

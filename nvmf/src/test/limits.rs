@@ -103,6 +103,24 @@ fn a_full_set_of_clients_connects_at_once_from_one_address() {
 }
 
 #[test]
+fn four_reactors_of_200_hosts_connect_at_once_and_take_no_buffer_of_the_arena() {
+    let mut fixture = Fixture::with_further_associations(SMALLEST_SLOTS);
+    let Rig {
+        world, at, node, ..
+    } = &mut fixture.rig;
+    let clients = [(); 4].map(|()| Client::new(world, client::config(OWN_HOST)));
+    let each = clients.iter().flat_map(|client| [client; 200]);
+    let all: Vec<_> = each.map(|it| (it, it.start(world, *at))).collect();
+    world.run_for(100 * MS_NS);
+    let is_ready = |history: &client::History| history.was_ready && history.lost.is_none();
+    assert!(all.iter().all(|(it, id)| is_ready(&it.history(*id))));
+    assert_eq!(world.on(*node, |io| io.arena().in_use_bytes()), 0);
+    assert_eq!(fixture.rig.counters().connections_evicted, 0);
+    assert_eq!(fixture.rig.connections(), 1600);
+    fixture.expect_service();
+}
+
+#[test]
 fn unknown_hosts_get_32_discovery_associations_and_yield_them_to_admitted_hosts() {
     let mut fixture = Fixture::new(DEFAULT_SLOTS);
     let mut discover = |host_nqn| {

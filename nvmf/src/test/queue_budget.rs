@@ -3,7 +3,9 @@
 use super::fixture::Fixture;
 use super::rig::*;
 use super::wire::{capsule, enable};
-use crate::proto::controller::limits::{CONNECTIONS_MAX, OWN_CONNECTIONS_RESERVED};
+use crate::proto::controller::limits::{
+    CONNECTIONS_MAX, FURTHER_ASSOCIATIONS, OWN_CONNECTIONS_RESERVED,
+};
 use crate::proto::fabrics::CNTLID_DYNAMIC;
 use crate::proto::sqe::{Sqe, admin};
 use crate::proto::status::Status;
@@ -51,4 +53,15 @@ fn standard_hosts_are_not_granted_connections_that_clients_use_beyond_their_rese
     (0..240).for_each(|_| _ = fixture.io_queue());
     assert_eq!(fill(&mut fixture, 64), [1; 16]);
     fixture.finish();
+}
+
+#[test]
+fn further_associations_are_reserved_for_clients_and_end_at_the_raised_limit() {
+    let mut fixture = Fixture::with_further_associations(DEFAULT_SLOTS);
+    assert_eq!(fill(&mut fixture, 1), [1; 192]);
+    let reserved = OWN_CONNECTIONS_RESERVED / 2 + FURTHER_ASSOCIATIONS;
+    (1..reserved).for_each(|_| _ = fixture.io_queue());
+    fixture.associate(SUBSYSTEM, OWN_HOST, 0);
+    let (_, cqe) = fixture.connect(SUBSYSTEM, OWN_HOST, CNTLID_DYNAMIC, 0);
+    assert_eq!(cqe.status(), Status::CONNECT_CONTROLLER_BUSY);
 }

@@ -26,6 +26,11 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 /// The maximum number of reactors of one clientd. Each uses a core when it is busy, and memory at all times.
 const REACTORS_MAX: u64 = 64;
 
+const _: () = assert!(
+    reactor_count::ASSOCIATIONS_MAX as usize
+        <= nvmf::proto::controller::limits::FURTHER_ASSOCIATIONS
+);
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClientdConfig {
@@ -613,16 +618,6 @@ mod test {
     }
 
     #[test]
-    fn a_deadline_of_zero_is_refused_with_its_key() {
-        let text = format!("{GOOD}[paths]\ncommand_deadline_ms = 0\n");
-        let refused = toml::from_str::<ClientdConfig>(&text)
-            .unwrap()
-            .check()
-            .unwrap_err();
-        assert_eq!(refused.key, "paths.command_deadline_ms");
-    }
-
-    #[test]
     fn the_read_ahead_reaches_the_front_ends_and_is_bounded() {
         let parse = |key| toml::from_str::<ClientdConfig>(&format!("{key}\n{GOOD}")).unwrap();
         let bytes =
@@ -630,6 +625,16 @@ mod test {
         assert_eq!(bytes, [1 << 20, 2 << 20]);
         let error = parse("read_ahead_bytes = \"65MiB\"").check().unwrap_err();
         assert_eq!(error.key, "read_ahead_bytes");
+    }
+
+    #[test]
+    fn a_deadline_of_zero_is_refused_with_its_key() {
+        let text = format!("{GOOD}[paths]\ncommand_deadline_ms = 0\n");
+        let refused = toml::from_str::<ClientdConfig>(&text)
+            .unwrap()
+            .check()
+            .unwrap_err();
+        assert_eq!(refused.key, "paths.command_deadline_ms");
     }
 
     #[test]

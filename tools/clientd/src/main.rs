@@ -80,9 +80,7 @@ fn serve(config: ClientdConfig) -> Result<()> {
         DirLock::acquire(&config.data_dir)?,
         DirLock::acquire(runtime_dir).context("runtime_dir")?,
     ];
-    if let Err(error) = clientd_front_ends::raise_open_files_limit() {
-        tracing::warn!(%error, "cannot raise the limit on open files; each device and NBD connection needs one");
-    }
+    daemon::open_files::raise_limit();
     let policy = prepare_front_ends(&config)?;
     let identity = Identity::load_or_create(&config.data_dir)?;
     let name = Name {

@@ -8,6 +8,7 @@ mod exposition;
 pub mod identity;
 pub mod machine;
 pub mod metrics;
+pub mod open_files;
 pub mod probes;
 pub mod reactor_count;
 pub mod service;

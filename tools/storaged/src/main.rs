@@ -42,6 +42,7 @@ use daemon::dir_lock::DirLock;
 use daemon::identity::Identity;
 use daemon::machine::Machine;
 use daemon::{Cli, service};
+use nvmf::proto::controller::limits::FURTHER_ASSOCIATIONS;
 use nvmf::target::{Target, TargetConfig};
 use reactor::{AnyDriver, MailboxConfig, ReactorThread, UringConfig};
 use reactor_tls::{Credentials, Secured};
@@ -63,7 +64,7 @@ use tokio::task::LocalSet;
 use uuid::Uuid;
 
 /// The operations in flight besides those of stores: a receive and a send for each connection, plus a margin.
-const SOCKET_OPS_MAX: u32 = 4096;
+const SOCKET_OPS_MAX: u32 = 8192;
 
 /// Serve the stores (disks and files) of this storage server over NVMe/TCP
 #[derive(clap::Parser)]
@@ -109,6 +110,7 @@ fn serve(config: StoragedConfig, buckets: Buckets) -> Result<()> {
             "PR_SET_IO_FLUSHER: memory allocations of storaged may wait for IO on volumes of this host; \
             give it CAP_SYS_RESOURCE if the host uses volumes");
     }
+    daemon::open_files::raise_limit();
     let _own = DirLock::acquire(&config.data_dir)?;
     config.listens().try_for_each(wait_for_port)?;
     let identity = Identity::load_or_create(&config.data_dir)?;
@@ -193,7 +195,7 @@ fn start_reactor(
         if reactor == 0 {
             tracing::info!("{}", driver.description());
         }
-        let listen = (listen, Target::new(target));
+        let listen = (listen, create_target(target));
         let (offline_volumes, event_sender) =
             (OfflineVolumes::new(server), senders.into_event_sender());
         let storaged = Storaged::new(
@@ -215,6 +217,16 @@ fn start_reactor(
     let (io, limits) = (config.io.to_reactor(), ring_for(config, reactor)?);
     let started = ReactorThread::start(&name, io, limits, entrance, make)?;
     Ok(started)
+}
+
+fn create_target(config: TargetConfig) -> Target {
+    let mut target = Target::new(config);
+    if let Err(error) = target.allow_further_associations(FURTHER_ASSOCIATIONS) {
+        tracing::error!(%error,
+            "cannot map the buffers of connections, so this reactor accepts only 256 associations; \
+            raise the limit on the address space of storaged");
+    }
+    target
 }
 
 /// Sizes a reactor's ring and arena. The configured buffers are for hosts. Those that stores and copies hold are added,

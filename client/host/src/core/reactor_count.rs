@@ -10,9 +10,12 @@ const CORES_PER_REACTOR: usize = 4;
 /// The arenas take at most one in this many bytes of the memory.
 const ARENAS_DIVISOR: u64 = 16;
 
-/// The hosts divide this many associations with each target among themselves. That is half of those that standard hosts
-/// must leave free, and a store accepts full queues from all of them.
-const ASSOCIATIONS_MAX: u32 = 32;
+/// The hosts divide this many associations with each target among themselves. A target reserves more, because volumes
+/// stay on their reactors when the cluster grows.
+pub const ASSOCIATIONS_MAX: u32 = 800;
+
+/// The same at level 14, where a server may run release 0.4. That is half of those that its targets reserve.
+const LEVEL_14_ASSOCIATIONS_MAX: u32 = 32;
 
 /// Returns the number of reactors to start, which is at least one. `arena_bytes` is the size of one arena, and may be
 /// zero because the configuration is checked later.
@@ -34,10 +37,12 @@ pub fn usable(
     volumes: usize,
 ) -> usize {
     // Until the upgrade is finished, the one reactor of release 0.3 must be able to take over all volumes.
-    if level < Level(14) {
-        return 1;
-    }
-    let share = (ASSOCIATIONS_MAX / hosts.max(1)) as usize;
+    let associations = match level.0 {
+        ..14 => return 1,
+        14 => LEVEL_14_ASSOCIATIONS_MAX,
+        _ => ASSOCIATIONS_MAX,
+    };
+    let share = (associations / hosts.max(1)) as usize;
     // After the cluster has grown, a restart must still find up to two large buffers for each volume.
     let needed = 2 * volumes / large_buffers as usize + 1;
     share.max(needed).min(started)
@@ -74,6 +79,13 @@ mod test {
             [0, 127, 128, 999].map(|volumes| usable(256, volumes)),
             [1, 1, 2, 4]
         );
+    }
+
+    #[test]
+    fn each_of_200_hosts_uses_four_reactors_once_all_servers_accept_that() {
+        let counts =
+            [17, 200, 201, 400, 401, 4000].map(|hosts| usable(4, 256, Level(15), hosts, 10));
+        assert_eq!(counts, [4, 4, 3, 2, 1, 1]);
     }
 
     #[test]

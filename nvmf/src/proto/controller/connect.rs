@@ -234,7 +234,7 @@ impl Core {
         let count_max = if request.discovery {
             limits::DISCOVERY_ASSOCIATIONS_MAX
         } else {
-            limits::ASSOCIATIONS_MAX
+            limits::ASSOCIATIONS_MAX + self.further_associations
         };
         if existing().count() < count_max {
             return Ok(None);

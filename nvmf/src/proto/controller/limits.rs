@@ -1,13 +1,16 @@
 //! The limits and timeouts of the NVMe/TCP controller.
 
-/// The maximum number of concurrent connections. Each holds a staging slot and a header slot of the
-/// arena.
+/// The maximum number of concurrent connections, besides those of [`FURTHER_ASSOCIATIONS`]. Each holds a staging slot
+/// and a header slot.
 pub const CONNECTIONS_MAX: usize = 512;
 /// The connections that standard hosts must leave to the cluster's own programs, which need two per association.
 pub const OWN_CONNECTIONS_RESERVED: usize = 128;
 /// The maximum number of concurrent associations with the IO subsystem. A clientd has one per reactor, and a standard
 /// host has one per subsystem.
 pub const ASSOCIATIONS_MAX: usize = 256;
+/// The associations of the cluster's own programs by which storaged raises the three limits above. Hosts rely on them
+/// from level 15.
+pub const FURTHER_ASSOCIATIONS: usize = 1024;
 /// The maximum number of concurrent associations with the discovery subsystem, which any peer may create.
 pub const DISCOVERY_ASSOCIATIONS_MAX: usize = 32;
 /// The highest valid controller ID. Higher values have special meanings.

@@ -112,6 +112,8 @@ pub struct Core {
     cntlid_next: u16,
     other_ports: Vec<u16>,
     large_capsules: bool,
+    /// The associations of the cluster's own programs that are allowed beyond the limits.
+    further_associations: usize,
     /// The number of commands that the IO queues of an association may hold together, if some of them are extra.
     extra_depth_max: u32,
     associations_begun: u64,
@@ -147,6 +149,7 @@ impl Core {
             cntlids,
             other_ports: Vec::new(),
             large_capsules: false,
+            further_associations: 0,
             extra_depth_max: 0,
             associations_begun: 0,
             challenge_sequence: 0,
@@ -348,7 +351,7 @@ impl Core {
     fn on_opened(&mut self, connection: u32, local: SocketAddr) {
         self.deadlines_changed = true;
         let index = connection as usize;
-        assert!(index < limits::CONNECTIONS_MAX);
+        assert!(index < self.connections_max());
         if self.connections.len() <= index {
             self.connections.resize_with(index + 1, || None);
         }

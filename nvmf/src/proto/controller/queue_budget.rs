@@ -10,6 +10,20 @@ use slice::wire::OWN_NQN_PREFIX;
 const GRANTS: [(usize, u16); 3] = [(256, limits::IO_QUEUES_MAX), (160, 4), (2, 1)];
 
 impl Core {
+    /// Raises the limits by this many associations of the cluster's own programs, as far as the controller IDs suffice.
+    pub fn allow_further_associations(&mut self, count: usize) {
+        let spare_cntlids = self.cntlids.len() - limits::CONNECTIONS_MAX - 1;
+        self.further_associations = count.min(spare_cntlids / 2);
+    }
+
+    pub const fn further_associations(&self) -> usize {
+        self.further_associations
+    }
+
+    pub const fn connections_max(&self) -> usize {
+        limits::CONNECTIONS_MAX + 2 * self.further_associations
+    }
+
     /// Returns how many IO queues a host may have, or `None` if no connections are left for it. `admin` is the
     /// connection of its admin queue.
     pub(super) fn queues_available(&self, host_nqn: &str, admin: u32) -> Option<u16> {
@@ -26,8 +40,9 @@ impl Core {
                 standard += 1 + usize::from(other.queues_granted);
             }
         }
-        let taken = standard + own.max(limits::OWN_CONNECTIONS_RESERVED);
-        let available = limits::CONNECTIONS_MAX.saturating_sub(taken);
+        let reserved = limits::OWN_CONNECTIONS_RESERVED + 2 * self.further_associations;
+        let taken = standard + own.max(reserved);
+        let available = self.connections_max().saturating_sub(taken);
         let (_, queues) = GRANTS
             .into_iter()
             .find(|(needed, _)| available >= *needed)?;

@@ -1,0 +1,12 @@
+//! Raises the limit on open files, because each device and each connection needs one.
+
+use rustix::process::{Resource, getrlimit, setrlimit};
+
+/// Raises the soft limit to the hard one. Shells and container runtimes commonly set it to 1024.
+pub fn raise_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    if let Err(error) = setrlimit(Resource::Nofile, limit) {
+        tracing::warn!(%error, "cannot raise the limit on open files; each device and connection needs one");
+    }
+}
