@@ -25,13 +25,13 @@ deps: # Install the Debian packages that are missing (root or sudo)
 	@tests/ci/deps.sh
 
 .PHONY: build
-build: ## Build the programs (PROFILE=release for the optimized ones that are shipped)
+build: ## Build the programs (PROFILE=release for optimized ones, PROFILE=dist for those that are shipped)
 	@tests/ci/deps.sh --for build
 	$(if $(filter dev,$(PROFILE)),$(CARGO) build --workspace --bins,deploy/build.sh $(PROFILE))
 
 .PHONY: packages
 packages: ## Build Debian packages into target/packages (PROFILE=dev for quick ones)
-	@PROFILE=$(if $(filter file,$(origin PROFILE)),release,$(PROFILE)) deploy/packages.sh
+	@PROFILE=$(if $(filter file,$(origin PROFILE)),dist,$(PROFILE)) deploy/packages.sh
 
 .PHONY: check
 check: ## After an edit: format, layers, and the unit tests of the changed crates (TEST= filters them, BASE= names a commit)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the programs that are shipped. `make build`, the packages and the benchmarks all use this one build.
+# Builds the programs that are shipped. Packages and images use the profile `dist`, and the benchmarks `release`.
 #   deploy/build.sh PROFILE
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -13,7 +13,7 @@ if [ -e .git ] && released=$(git log -1 --format=%H -- deploy/debian/changelog) 
     [ "$later" = 0 ] || version+="+$later.g$(git rev-parse --short=7 HEAD)"
 fi
 
-deploy/build.sh "${PROFILE:-release}"
+deploy/build.sh "${PROFILE:-dist}"
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 export CARGO_TARGET_DIR
 packages=$CARGO_TARGET_DIR/packages

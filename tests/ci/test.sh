@@ -64,6 +64,7 @@ system() {
     step shared-build tests/ci/shared-build.sh
     step shell-library tests/lib-test.sh
     step test-runner tests/ci/test-runner.sh
+    step package-profile tests/deploy/test_profile.py
     step units tests/deploy/units.sh
     step monitoring tests/deploy/monitoring.sh
 }
