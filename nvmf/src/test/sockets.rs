@@ -106,7 +106,7 @@ pub(super) struct Machine {
 impl Machine {
     pub(super) fn new(world: &mut SimWorld) -> Self {
         let node = world.add_node();
-        world.set_arena(node, ArenaConfig::of([0, 2048, 0]));
+        world.set_arena(node, ArenaConfig::of([0, 3072, 0]));
         let sockets = world.boot(node, |_| Sockets::default());
         Self { node, sockets }
     }
