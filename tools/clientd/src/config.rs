@@ -75,7 +75,7 @@ pub(crate) struct ClientdConfig {
     /// Whether large sends on encrypted connections are zero-copy, where io_uring and the network card allow it.
     #[serde(default = "daemon::config::zero_copy_sends_default")]
     pub(crate) zero_copy_sends: bool,
-    /// The read-ahead of a new block device, at most 64 MiB; 0 keeps the kernel's 128 KiB. A page fault in a mapped file
+    /// The read-ahead of a new block device, at most 64 MiB; 0 keeps the kernel's default. A page fault in a mapped file
     /// reads as much, unless the program announces random access. A value that a udev rule or the operator sets is kept.
     #[serde(
         default = "read_ahead_bytes_default",
