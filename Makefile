@@ -133,6 +133,10 @@ bench-metad: deps # Measure metad with thousands of simulated daemons, and data 
 	deploy/build.sh release
 	$(TARGET)/release/ubs-bench scale $(if $(QUICK),--quick)
 
+.PHONY: bench-cost
+bench-cost: # Count the instructions of requests in an emulated guest, and compare with the recorded counts (RECORD=1 replaces those)
+	@tests/cost/run.sh $(if $(RECORD),--record)
+
 .PHONY: bench-nbd
 bench-nbd: deps # Measure the NBD front end
 	deploy/build.sh release
@@ -188,6 +192,5 @@ trace: deps # Check traces of the code against the models; faulty traces must be
 .PHONY: bench
 bench: deps # Measure performance against its budgets into target/bench/report.json (QUICK=1, ONLY=T6,T16)
 	deploy/build.sh release
-	$(if $(ONLY),,$(CARGO) build -q -p vmtest)
 	$(TARGET)/release/ubs-bench suite $(if $(QUICK),--quick) \
 	    $(if $(ONLY),--only '$(ONLY)') $(if $(CASE),--case '$(CASE)')

@@ -73,6 +73,7 @@ run_part() {
         long-postgres) tests/postgres/run.sh vm ;;
         long-postgres-restarts) tests/postgres/run.sh vm restarts ;;
         powercut) POWERCUT_SEED=$first_seed tests/powercut/run.sh ;;
+        cost) tests/cost/run.sh ;;
         soak) tests/soak/run.sh ;;
         drills) tests/drills/run.sh ;;
         drills-s3) tests/drills/s3_replicas/run.sh ;;
@@ -108,6 +109,7 @@ build() { # build PART...
     local -A targets=()
     for part; do
         case $part in
+            cost) tests/ci/deps.sh --for cost && "$cargo" build --release --bin clientd --bin storaged || return ;;
             dashboard) tests/ci/deps.sh --for browser || return ;;
             vm-guest_disks) tests/ci/deps.sh lvm2 fdisk || return ;;
         esac

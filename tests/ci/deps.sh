@@ -8,6 +8,7 @@
 #   lint   build, and the linters
 #   all    everything that the tests need (the default), except a browser
 #   browser  the C dependencies of the daemons, and Chromium for the test of the dashboard
+#   cost   build, and the guest of tests/cost
 #   kubernetes  build, and the programs that start the Kubernetes cluster of the tests
 #   libvirt  build, libvirtd without its system service, QEMU, and the contents of the guest
 #   postgres  build, the libraries of PostgreSQL, and the programs that put a block device on an NBD export
@@ -68,11 +69,12 @@ case $set in
     demo) want_demo ;;
     lint) want_lint ;;
     browser) want_program chromium chromium; want_program python3 python3 ;;
+    cost) want_libclang; packages+=(qemu-system-x86 busybox-static kmod binutils xz-utils zstd fio iproute2 python3) ;;
     kubernetes) want_kubernetes ;;
     libvirt) want_libvirt ;;
     postgres) want_postgres ;;
     all) want_demo; want_lint; want_tests ;;
-    *) echo "deps: --for '$set': use test, build, demo, lint, browser, kubernetes, libvirt, postgres or all" >&2; exit 2 ;;
+    *) echo "deps: --for '$set': use test, build, demo, lint, browser, cost, kubernetes, libvirt, postgres or all" >&2; exit 2 ;;
 esac
 
 command -v cargo > /dev/null || { echo "deps: cargo is missing: install Rust (rustup, or a rustc of at least the version in Cargo.toml)" >&2; exit 2; }

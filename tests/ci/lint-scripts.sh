@@ -2,7 +2,7 @@
 # Runs one linter on the scripts of the repository, except those that tests/ci/lint-exempt.txt lists.
 #   tests/ci/lint-scripts.sh shellcheck   shell scripts
 #   tests/ci/lint-scripts.sh ruff         Python files
-#   tests/ci/lint-scripts.sh mypy         Python files that are not tests, the packages in tests/kubernetes, and tests/peers
+#   tests/ci/lint-scripts.sh mypy         Python files that are not tests, the packages in tests/kubernetes, tests/peers and tests/cost
 # ruff and mypy are installed from PyPI into the cache directory when there is a file to check.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -45,7 +45,7 @@ all=$(candidates)
 case $linter in
     shellcheck) mapfile -t files < <(files_of sh 'sh|bash|dash') ;;
     ruff) mapfile -t files < <(files_of py python3) ;;
-    mypy) mapfile -t files < <(files_of py python3 | awk '!/(^|\/)(tests?\/|test_[^\/]*$)/ || /^tests\/(kubernetes\/.*|peers)\//') ;;
+    mypy) mapfile -t files < <(files_of py python3 | awk '!/(^|\/)(tests?\/|test_[^\/]*$)/ || /^tests\/(kubernetes\/.*|peers|cost)\//') ;;
     *) echo "lint: '$linter' is not a linter; use shellcheck, ruff or mypy" >&2; exit 2 ;;
 esac
 echo "$linter: ${#files[@]} files"

@@ -58,6 +58,7 @@ system() {
     step sim simulate "$((core_seeds + 1)),\$"
     step demo tests/demo/run.sh
     step nbd-clients tests/nbd/clients.sh
+    step cost-limits tests/cost/test_check.py
     step libvirt-hook tests/libvirt/test_hook.py
     step proxmox-plugin prove tests/proxmox/plugin.t
     step layers program xtask layers

@@ -11,7 +11,6 @@ mod delay_proxy;
 mod fio;
 mod first_writes;
 mod flushes;
-mod guest;
 mod idle;
 mod interrupt;
 mod large_volume;
@@ -93,7 +92,7 @@ pub(crate) fn run(options: &SuiteOptions) -> Result<()> {
         disk: disk.0.clone(),
         spdk,
     };
-    let found = measure(&plan, into)?;
+    let found = measure(&plan)?;
     let mut budgets = found.budgets;
     budgets.sort_by_key(|budget| budget.key[1..].parse::<u32>().unwrap_or(u32::MAX));
     let about = about(
@@ -123,8 +122,8 @@ pub(crate) fn run(options: &SuiteOptions) -> Result<()> {
     Ok(())
 }
 
-/// Runs the benchmarks that the plan selects. `into` is the directory of the report.
-fn measure(plan: &Plan, into: &Path) -> Result<native::Native> {
+/// Runs the benchmarks that the plan selects.
+fn measure(plan: &Plan) -> Result<native::Native> {
     let (sampling, size) = (plan.sampling, plan.quick_or(128 << 20, 512 << 20));
     let mut found = native::run(plan, size)?;
     found.budgets.extend(replication::run(plan));
@@ -146,11 +145,10 @@ fn measure(plan: &Plan, into: &Path) -> Result<native::Native> {
     let wanted = independent.into_iter().filter(|(key, _)| plan.wants(key));
     found.budgets.extend(wanted.map(|(_, run)| run()));
     found.budgets.extend(nbd::run(plan)?);
-    if plan.wants_any(&["T7", "T8"]) {
-        let both = in_guest(&plan.options, into).into_iter();
-        found
-            .budgets
-            .extend(both.filter(|budget| plan.wants(budget.key)));
+    for key in ["T7", "T8"].into_iter().filter(|key| plan.wants(key)) {
+        let reason = "retired; tests/cost/count.py compares /dev/ublkbN with md-raid1";
+        let budget = Budget::absent(key, "a block device in the VM", "md-raid1", reason);
+        found.budgets.push(budget);
     }
     if found.foreign.is_empty() {
         let rows = found.budgets.iter().flat_map(|budget| &budget.rows);
@@ -158,36 +156,6 @@ fn measure(plan: &Plan, into: &Path) -> Result<native::Native> {
         found.foreign.extend(shares);
     }
     Ok(found)
-}
-
-fn in_guest(options: &SuiteOptions, into: &Path) -> Vec<Budget> {
-    let absent = |reason: &str| {
-        let against = "md-raid1 over 3 nvme-tcp legs";
-        vec![
-            Budget::absent("T7", "/dev/ublkb0, 3 replicas, in the VM", against, reason),
-            Budget::absent("T8", "dirty tracking", "itself without", reason),
-        ]
-    };
-    if options.no_vm {
-        return absent("skipped because of --no-vm");
-    }
-    progress("block devices in the VM");
-    let (rounds, seconds) = if options.quick { (1, 1) } else { (3, 2) };
-    let header = format!("rounds={rounds} seconds={seconds}");
-    let script = |name: &str| Path::new("tests/vm/bench").join(name);
-    let with_cluster = guest::run(&script("cluster.sh"), into, &header);
-    let (output, why_not_ours) = match with_cluster {
-        Ok(output) => (output, None),
-        Err(reason) => {
-            let reason = format!("cannot measure a ublkstor device: {reason:#}");
-            progress(&reason);
-            match guest::run(&script("peers.sh"), into, &header) {
-                Ok(output) => (output, Some(reason)),
-                Err(reason) => return absent(&format!("{reason:#}")),
-            }
-        }
-    };
-    guest::budgets(&guest::parse(&output), why_not_ours.as_deref())
 }
 
 fn about(options: &SuiteOptions, sampling: Sampling, foreign: &[f64], seconds: f64) -> Value {

@@ -11,8 +11,8 @@ const KEYS: [&str; 30] = [
     "T16", "T17", "T18", "T19", "T20", "T21", "T22", "T24", "T25", "T26", "T27", "T28", "T29",
     "T30", "T31",
 ];
-/// The benchmarks that run only if `--only` names them, because they need another build or much space.
-const ON_REQUEST: [&str; 3] = ["T29", "T30", "T31"];
+/// The benchmarks that run only if `--only` names them, because they are retired, or need another build or much space.
+const ON_REQUEST: [&str; 5] = ["T7", "T8", "T29", "T30", "T31"];
 
 /// The options of `ubs-bench suite`.
 #[derive(Clone, Debug, Args)]
@@ -23,10 +23,10 @@ pub(crate) struct SuiteOptions {
     /// Write the report to this file
     #[arg(long, default_value = "target/bench/report.json")]
     pub(super) output: PathBuf,
-    /// Skip the benchmarks that need a VM
-    #[arg(long)]
-    pub(super) no_vm: bool,
-    /// Run only these benchmarks [default: all except T29, T30 and T31]
+    /// Accepted for compatibility; no benchmark needs a VM
+    #[arg(long = "no-vm", hide = true)]
+    _no_vm: bool,
+    /// Run only these benchmarks [default: all except the retired T7 and T8, and T29, T30 and T31]
     #[arg(long, value_name = "KEY", value_delimiter = ',', value_parser = KEYS)]
     pub(super) only: Vec<String>,
     /// In T1, T2, T3, T6 and T24, run only the cases whose names contain this text
