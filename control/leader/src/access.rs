@@ -367,9 +367,7 @@ impl<'a> Rules<'a> {
             | VolumeChange::Pool(_)
             | VolumeChange::Limits { .. }
             | VolumeChange::Flatten => self.is_csi_of(volume),
-            VolumeChange::OwnedSnapshot { owner, .. } => {
-                self.has(Role::Backup) && *owner != SnapshotOwner::User
-            }
+            VolumeChange::OwnedSnapshot { owner, .. } => self.may_take_snapshot_for(owner),
             VolumeChange::BackedUp { .. }
             | VolumeChange::S3BackedUp { .. }
             | VolumeChange::S3Checked { .. }
@@ -407,6 +405,10 @@ impl<'a> Rules<'a> {
             | VolumeChange::S3Status { .. } => false,
         };
         (self.is_admin() || others_may).into()
+    }
+
+    fn may_take_snapshot_for(&self, owner: &SnapshotOwner) -> bool {
+        self.has(Role::Backup) && *owner != SnapshotOwner::User
     }
 
     fn security_change(&self, change: &SecurityChange) -> bool {

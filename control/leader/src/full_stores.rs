@@ -4,7 +4,7 @@ use crate::LeaderView;
 use crate::events::Event;
 use crate::reservations::bytes_of;
 use control_api::{FreeSpace, StoreHealth, StoreReport, VolumeOnStore};
-use control_state::Phase;
+use control_state::{Phase, Reservation};
 use shardmap::units::{Moment, Nsid, StoreId, VolumeId};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -76,11 +76,15 @@ impl LeaderView<'_> {
     }
 }
 
-/// Returns whether a slice cannot allocate, because its store is full and it has used up its reservation.
-pub(crate) fn is_full_for(report: &StoreReport, nsid: Nsid) -> bool {
-    report.is_full()
-        && (report.reserved_free_bytes == 0
-            || bytes_of(&report.reservations, nsid) <= bytes_of(&report.held, nsid))
+/// Returns whether a slice cannot allocate, because its store is full and it has used up its reservation. Snapshots do
+/// not use up a guaranteed one.
+pub(crate) fn is_full_for(report: &StoreReport, nsid: Nsid, reservation: Reservation) -> bool {
+    let reserved_bytes = bytes_of(&report.reservations, nsid);
+    let is_covered = match reservation == Reservation::Guaranteed {
+        true => reserved_bytes > 0,
+        false => report.reserved_free_bytes > 0 && reserved_bytes > bytes_of(&report.held, nsid),
+    };
+    report.is_full() && !is_covered
 }
 
 #[cfg(test)]
@@ -142,7 +146,14 @@ mod test {
         let health = HealthReports::new(10, 30);
         let largest = view(&it.state, &health, 0).largest_volumes(&report);
         assert_eq!(VolumeOnStore::list(&largest), "w (3.0 GiB), v (2.0 GiB)");
-        assert!(is_full_for(&report, v) && !is_full_for(&report, w));
+        let is_full = |nsid| is_full_for(&report, nsid, Reservation::Full);
+        assert!(is_full(v) && !is_full(w));
+        let used_up = StoreReport {
+            reserved_free_bytes: 0,
+            ..report.clone()
+        };
+        assert!(is_full_for(&used_up, w, Reservation::Full));
+        assert!(!is_full_for(&used_up, w, Reservation::Guaranteed));
     }
 
     #[test]

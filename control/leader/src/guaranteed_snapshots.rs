@@ -56,7 +56,10 @@ impl RecentSnapshots {
             for store in stores {
                 let bytes = view.head_bytes_max(volume, store);
                 check_reported(view, volume, store)?;
-                check_covered(view, volume, store, bytes, &taken)?;
+                if let Err(refusal) = check_covered(view, volume, store, bytes, &taken) {
+                    let is_recent = self.0.iter().any(|(_, on, _)| *on == store);
+                    return Err(if is_recent { too_soon(volume) } else { refusal });
+                }
                 *taken.entry(store).or_default() += bytes;
                 claims.push((view.now, store, bytes));
             }
@@ -81,6 +84,21 @@ fn check_reported(view: LeaderView<'_>, volume: &Volume, store: StoreId) -> Resu
         ),
         "try again in a few seconds",
     ))
+}
+
+/// A recent snapshot may be counted twice, so the free space is not known.
+fn too_soon(volume: &Volume) -> Refusal {
+    Refusal::new(
+        RefusalCode::NotReady,
+        format!(
+            "volume {} has a guaranteed reservation, and its stores may lack the space for another snapshot",
+            volume.name
+        ),
+        format!(
+            "try again in {} s, when they have reported the effect of the last one",
+            REPORTED_AFTER_MS / 1000
+        ),
+    )
 }
 
 fn check_covered(
@@ -193,13 +211,12 @@ mod test {
         let (it, health) = filled(Reservation::Guaranteed, 50);
         let (mut recent, snapshot) = (RecentSnapshots::default(), requests::snapshot(&[VOL], "s"));
         let mut admits = |ms| {
-            recent
-                .admit(view(&it.state, &health, ms), &snapshot)
-                .is_ok()
+            let admitted = recent.admit(view(&it.state, &health, ms), &snapshot);
+            admitted.map_err(|refusal| refusal.code)
         };
         assert_eq!(
             [admits(0), admits(1), admits(REPORTED_AFTER_MS)],
-            [true, false, true]
+            [Ok(()), Err(RefusalCode::NotReady), Ok(())]
         );
     }
 }

@@ -257,7 +257,8 @@ impl LeaderView<'_> {
         let host = |id| self.state.host_name(id);
         let snapshot = |origin| self.state.snapshot_name(origin);
         let holder = volume.attachment.map(|a| a.host);
-        let resilver_server = volume.offline_resilver.map(|m| m.server);
+        let resilver_server = volume.offline_resilver;
+        let resilver_server = resilver_server.map(|it| self.state.server_name(it.server));
         let reporter = reporter_of(volume);
         let domain = self.state.domain_of(volume);
         let restore = volume.instant_restore.as_ref();
@@ -279,9 +280,7 @@ impl LeaderView<'_> {
             report: reporter.and_then(|r| self.health.volume(r, id)).cloned(),
             holder_liveness: reporter
                 .map_or(Liveness::Unknown, |r| self.health.liveness(self.now, r)),
-            resilver_server: resilver_server
-                .map(|server| self.state.server_name(server))
-                .unwrap_or_default(),
+            resilver_server: resilver_server.unwrap_or_default(),
             head: volume.head,
             snapshots: count(volume.snapshots.keys()),
             pending_snapshot: pending.map(|(_, s)| s.name.clone()).unwrap_or_default(),
@@ -389,7 +388,7 @@ impl LeaderView<'_> {
                     true => self.replica_liveness(slice.store.real_id(), store.server),
                     false => Liveness::Online,
                 },
-                full: report.is_some_and(|report| is_full_for(report, *nsid)),
+                full: report.is_some_and(|report| is_full_for(report, *nsid, volume.reservation)),
                 restore_blocked: self.is_restore_blocked(slice, store.server),
                 recreation_obstacle: is_divergent.then(obstacle).flatten().unwrap_or_default(),
                 hold: volume.holds.get(&slice.store).copied(),

@@ -259,9 +259,7 @@ impl Storaged {
             Request::Remove { store_index, nsid } => self.slices.remove(io, store_index, nsid),
             Request::KeepGenerations {
                 nsid, generations, ..
-            } => {
-                self.slices.keep_generations(nsid, generations);
-            }
+            } => self.slices.keep_generations(nsid, generations),
             Request::Offload {
                 store_index,
                 nsid,

@@ -354,10 +354,10 @@ impl Sim {
         let mut losses = draw_losses(seed, &mut plan);
         let s3 = draw_s3(seed, &mut plan);
         let (disk_layout, pools) = disk_layout_of(seed, &mut plan, losses.as_mut(), s3.as_ref());
-        let neighbours = neighbours_of(seed, &mut plan);
         let [control_prng, load_prng, fault_prng] = std::array::from_fn(|_| world.fork_prng());
         let scripts = Scripts::draw(Prng::new(seed ^ SCRIPT_SALT));
         Self {
+            neighbours: neighbours_of(seed, &mut plan),
             servers: servers_of(&mut world, &disk_layout),
             hosts: hosts_of(&mut world, &plan, seed),
             growths: Growths::draw(seed, &mut world),
@@ -389,7 +389,6 @@ impl Sim {
             guesses: Guesses::default(),
             jumps: ClockJumps::draw(seed),
             addresses: Addresses::draw(seed),
-            neighbours,
             guest: None,
             moves: Moves::draw(seed, pools.is_some()),
             ballast: Ballast::draw(seed),

@@ -236,6 +236,11 @@ fn placed_again(state: &State, from: ReplicaId, to: ReplicaId) -> (&'static str,
     ("VolumePlacedAgain", text)
 }
 
+fn adding_replica(state: &State, to: ReplicaId) -> (&'static str, String) {
+    let to = state.store_name(to.real_id());
+    ("VolumeFilling", format!("gets a replica on {to}"))
+}
+
 fn removing_replica(state: &State, from: ReplicaId) -> (&'static str, String) {
     let from = state.store_name(from.real_id());
     let what = text!("no longer needs its replica on {from}", from);
@@ -331,10 +336,7 @@ fn changed(state: &State, id: VolumeId, volume_event: &VolumeEvent) -> Descripti
             "VolumeCopies",
             format!("is to have {replicas} replicas, in different failure domains ({domain})"),
         ),
-        VolumeEvent::AddingReplica(to) => {
-            let to = state.store_name(to.real_id());
-            ("VolumeFilling", format!("gets a replica on {to}"))
-        }
+        VolumeEvent::AddingReplica(to) => adding_replica(state, *to),
         VolumeEvent::RemovingReplica(from) => removing_replica(state, *from),
         VolumeEvent::InstantRestoreCompleted => (
             "VolumeArrived",

@@ -57,9 +57,9 @@ impl Slice {
 
     /// Counts the extents that a write to the head cannot reuse.
     fn extents_outside_head(&self) -> u64 {
-        let head = self.generations.head();
+        let owned = self.generations.owned_by(self.generations.head());
         let leaves = self.leaves.values();
-        let counts = leaves.flat_map(|leaf| leaf.generation_counts_in(&(head..=head)));
+        let counts = leaves.flat_map(|leaf| leaf.generation_counts_in(&owned));
         let in_head: u64 = counts.map(|counts| u64::from(counts.allocated)).sum();
         self.allocated.saturating_sub(in_head)
     }
@@ -157,7 +157,8 @@ impl Core {
         let slice = self.slices.get_mut(&nsid).expect("allocates");
         slice.allocated += 1;
         if let Some(excluded) = &mut slice.excluded_extents {
-            *excluded += u64::from(generation != slice.generations.head());
+            *excluded +=
+                u64::from(slice.generations.owner_of(generation) != slice.generations.head());
         }
         self.claimed.update(slice);
         allocated.extent

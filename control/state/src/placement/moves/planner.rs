@@ -227,7 +227,8 @@ impl<'a> Planner<'a> {
     pub(super) fn limits(&self, volume: &Volume, is_repair: bool) -> Limits {
         Limits {
             overcommit: !is_repair || self.state.level() < Level(15),
-            high_water: !(volume.map.strides_apart && volume.is_changing_stride()),
+            high_water: !(volume.is_changing_stride()
+                && (volume.map.strides_apart || volume.stride_mode.is_auto())),
         }
     }
 

@@ -58,11 +58,8 @@ impl Planner<'_> {
                 && state.pool_allows(volume, target.store)
         };
         let too_small = self.stores_too_small_for(id);
-        let (planned, size) = (
-            volume.destination(shard_group),
-            self.held.size_of_move(volume, shard_group),
-        );
-        let planned = planned.filter(|_| gone.is_empty());
+        let size = self.held.size_of_move(volume, shard_group);
+        let planned = volume.destination(shard_group).filter(|_| gone.is_empty());
         let home = domain_to_keep(state, volume, leaves, domains);
         let mut targets: Vec<&mut Capacity> = self.targets.iter_mut().filter(usable).collect();
         let fits = |target: &Capacity, need| {
@@ -84,15 +81,8 @@ impl Planner<'_> {
                 let is_home = domains.get(&target.store) == home;
                 let load = (is_idle, target.share_left(), target.store);
                 let is_planned = planned == Some(target.store);
-                (
-                    is_planned,
-                    has_file,
-                    is_home,
-                    target.has(need, Limits::ALL),
-                    parts,
-                    is_apart,
-                    load,
-                )
+                let wanted = (is_planned, has_file, is_home);
+                (wanted, target.has(need, Limits::ALL), parts, is_apart, load)
             });
             best.map(|(at, _)| (at, need))
         };

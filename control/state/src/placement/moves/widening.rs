@@ -194,6 +194,16 @@ struct Division<'a> {
     bins: Vec<Bin>,
 }
 
+/// When the pieces of a draft must fit on their stores.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fit {
+    /// After the old replicas have left, within the limits for new data.
+    InTheEnd,
+    /// While both strides exist, also above the high-water mark.
+    AtPeak,
+    Always,
+}
+
 /// A plan in the making: the bins, and the bin of each replica of each position.
 struct Draft {
     bins: Vec<Bin>,
@@ -264,10 +274,8 @@ impl<'a> Division<'a> {
         let (state, input) = (loads.state, loads.input);
         let first = &state.volumes[&id];
         let members = family(state, id);
-        let parents: BTreeSet<VolumeId> = members
-            .iter()
-            .filter_map(|it| Some(state.volumes[it].clone_of?.volume))
-            .collect();
+        let parent_of = |id: &VolumeId| Some(state.volumes[id].clone_of?.volume);
+        let parents: BTreeSet<VolumeId> = members.iter().filter_map(parent_of).collect();
         let piece = |position| {
             let shard_group = group_at(first, stride, 0, position);
             let (mut need, mut kept_bytes, mut largest_bytes) = (Need::default(), 0, 0);
@@ -353,45 +361,56 @@ impl<'a> Division<'a> {
                 .iter()
                 .filter(|bin| in_order[..count].contains(&bin.server));
             let bins: Vec<Bin> = bins.cloned().collect();
-            let Some(goal) = self
-                .second_copy(&bins, false)
-                .filter(|it| it.relieves(crowded))
-            else {
+            let goal = self.second_copy(&bins, Fit::InTheEnd);
+            let Some(goal) = goal.filter(|it| it.relieves(crowded)) else {
                 continue;
             };
-            let direct = self
-                .second_copy(&bins, true)
-                .filter(|it| it.relieves(crowded));
-            let plan = match direct {
-                Some(direct) => Some((self.destinations(&direct), Vec::new())),
-                None => self
-                    .in_turns(&bins)
-                    .map(|it| (self.destinations(&it), self.destinations(&goal))),
-            };
-            best = plan.or(best);
+            best = self.way_to(&goal, &bins, crowded).or(best);
             if best.is_some() && goal.has_room_to_grow() {
                 break;
             }
         }
-        best.map(|(destinations, goal)| Widening {
-            stride: self.stride,
-            strides_apart: !goal.is_empty(),
-            destinations,
-            goal,
-        })
+        best
     }
 
-    /// Places all pieces while the old replicas still exist. Without `checks_peak`, only the end state must fit.
-    fn second_copy(&self, bins: &[Bin], checks_peak: bool) -> Option<Draft> {
+    /// Returns the simplest widening that has space at every step. If it differs from `goal`, later moves even out the
+    /// stores.
+    fn way_to(&self, goal: &Draft, bins: &[Bin], crowded: StoreId) -> Option<Widening> {
+        let widening = |draft: Draft, strides_apart, goal: Option<&Draft>| Widening {
+            stride: self.stride,
+            strides_apart,
+            destinations: self.destinations(&draft),
+            goal: goal.map(|it| self.destinations(it)).unwrap_or_default(),
+        };
+        let direct = self.second_copy(bins, Fit::Always);
+        let direct = direct.filter(|it| it.relieves(crowded));
+        direct
+            .map(|it| widening(it, false, None))
+            .or_else(|| Some(widening(self.in_turns(bins)?, true, Some(goal))))
+            .or_else(|| {
+                Some(widening(
+                    self.second_copy(bins, Fit::AtPeak)?,
+                    false,
+                    Some(goal),
+                ))
+            })
+    }
+
+    /// Places all pieces while the old replicas still exist.
+    fn second_copy(&self, bins: &[Bin], fit: Fit) -> Option<Draft> {
         let mut draft = Draft {
             bins: bins.to_vec(),
             chosen: Vec::new(),
         };
         for (position, piece) in (0..).zip(&self.pieces) {
-            let peak_bytes = if checks_peak { piece.peak_bytes } else { 0 };
+            let peak_bytes = if fit == Fit::InTheEnd {
+                0
+            } else {
+                piece.peak_bytes
+            };
             for _ in 0..self.first.map.replicas() {
                 draft.place(position, piece.need, peak_bytes, |bin| {
-                    bin.fits_in_the_end(piece.need)
+                    fit == Fit::AtPeak || bin.fits_in_the_end(piece.need)
                 })?;
             }
         }

@@ -173,3 +173,17 @@ fn replicas_of_two_strides_are_apart_only_on_different_servers() {
     };
     assert_eq!([is_apart(4), is_apart(5)], [true, false]);
 }
+
+#[test]
+fn a_full_store_shares_its_replica_with_the_only_other_disk_of_its_server() {
+    let mut model = filled(56, None);
+    (1..=3).for_each(|on| _ = model.it.run(store(3 + on, on)));
+    model.rest();
+    assert_eq!(model.it.state.volumes[&VOL].map.stride(), 12, "{model}");
+    assert!(
+        provisioned_gib(&model)
+            .iter()
+            .all(|gib| (1..=54).contains(gib)),
+        "{model}"
+    );
+}
