@@ -119,8 +119,6 @@ impl LeaderView<'_> {
     /// awaited either, because every attempt might coincide with such a moment. It stays in sync if it answers.
     /// The same applies to offline stores that keep the volume from growing. A store is always awaited if some of its
     /// data could not be rebuilt without it.
-    /// A divergent member has no address, so it would never answer (rule B8). Neither would one that stays held for a
-    /// clone.
     pub(crate) fn stores_not_awaited(&self, id: VolumeId) -> BTreeSet<StoreId> {
         let volume = self.state.volumes.get(&id);
         let leaving = volume.iter().flat_map(|v| &v.leaving);
@@ -135,7 +133,7 @@ impl LeaderView<'_> {
                         v.isr
                             .iter()
                             .copied()
-                            .filter(|it| v.divergent.contains(it) || is_held_for_clones(v, *it))
+                            .filter(|it| self.never_answers(v, *it))
                     })
                     .map(ReplicaId::real_id),
             )
@@ -149,6 +147,19 @@ impl LeaderView<'_> {
             stores.retain(|store| !must_wait_for(&view, *store));
         }
         stores
+    }
+
+    /// A divergent member has no address, so it would never answer (rule B8). Neither would one that stays held for a
+    /// clone, nor a discarded slice of a clone, which its store cannot create again without the divergent one below it.
+    fn never_answers(&self, volume: &Volume, member: ReplicaId) -> bool {
+        let parent_of = |it: &&Volume| self.state.volumes.get(&it.clone_of?.volume);
+        let mut parents = std::iter::successors(parent_of(&volume), parent_of);
+        let is_divergent_here =
+            |it: &Volume| it.divergent.iter().any(|s| s.real_id() == member.real_id());
+        let is_discarded = volume.reverted_stores.contains(&member) && !volume.is_held(member);
+        volume.divergent.contains(&member)
+            || is_held_for_clones(volume, member)
+            || is_discarded && parents.any(is_divergent_here)
     }
 
     /// Returns whether a snapshot is pending and the in-sync stores that report meet the volume's minimum in every
