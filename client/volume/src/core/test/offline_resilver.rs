@@ -169,22 +169,12 @@ fn a_member_that_was_declared_lost_is_awaited_only_briefly() {
         scripted.stamp = (5, members(&[0, 1, 2]));
     }
     script.step(Event::Start);
-    let arms = |effects: Vec<Effect>| {
-        effects.into_iter().find_map(|effect| match effect {
-            Effect::Arm {
-                timer: Timer::Attach,
-                at,
-            } => Some(at.0),
-            _ => None,
-        })
-    };
-    assert_eq!(
-        arms(script.open(0)),
-        None,
-        "another member has the full timeout"
-    );
+    let full_timeout = script.armed[&Timer::Attach];
+    script.open(0);
+    assert_eq!(script.armed[&Timer::Attach], full_timeout);
     script.now += 900 * MS;
-    assert_eq!(arms(script.open(2)), Some(script.now + 250 * MS));
+    script.open(2);
+    assert_eq!(script.armed[&Timer::Attach].0, script.now + 250 * MS);
     script.now += 250 * MS;
     let due = script.timer(Timer::Attach);
     assert_eq!(script.answer_pings(due), [ask(0, 5, &[0, 2])]);

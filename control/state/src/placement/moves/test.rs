@@ -665,6 +665,7 @@ fn repairs_go_by_the_replicas_that_are_left_and_then_by_use_and_small_ones_start
     ));
     it.run(Command::ForceDetach { volume: id(7) });
     let mut seen = input(&BTreeSet::from([StoreId(2)]));
+    seen.to_drain.clone_from(&seen.lost);
     let starting = |seen: &PlanInput| {
         let planned = moves(&it.state, seen)
             .into_iter()

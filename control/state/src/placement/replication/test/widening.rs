@@ -78,7 +78,7 @@ fn stores_above_the_high_water_mark_give_pieces_to_a_fourth_one() {
 
 #[test]
 fn a_family_is_widened_one_clone_at_a_time() {
-    let mut model = filled(12, None);
+    let mut model = filled(9, None);
     for _ in 0..3 {
         model.make_clone(VOL).unwrap();
     }
@@ -89,7 +89,7 @@ fn a_family_is_widened_one_clone_at_a_time() {
         .extend(volumes.map(|id| (*id, 100)));
     model.add();
     rebalance(&mut model);
-    assert_eq!(provisioned_gib(&model), [36; 4]);
+    assert_eq!(provisioned_gib(&model), [27; 4]);
     assert!(!model.it.state.volumes[&VOL].map.strides_apart);
 }
 

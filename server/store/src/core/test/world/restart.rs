@@ -226,7 +226,14 @@ impl World {
         let mut claimed = 0;
         for slice in self.core.slices.values() {
             let reserved = slice.reserved_bytes.next_multiple_of(16 * BLOCK);
-            claimed += reserved.saturating_sub(slice.allocated * 16 * BLOCK);
+            let head = slice.generations.owned_by(slice.generations.head());
+            let leaves = slice.leaves.values();
+            let in_head = leaves.flat_map(|leaf| leaf.generation_counts_in(&head));
+            let counted = match slice.excluded_extents {
+                Some(_) => in_head.map(|counts| u64::from(counts.allocated)).sum(),
+                None => slice.allocated,
+            };
+            claimed += reserved.saturating_sub(counted * 16 * BLOCK);
         }
         assert_eq!(usage.reserved_free_bytes, claimed);
     }
