@@ -463,6 +463,7 @@ mod test {
             let stores = vec![StoreReport {
                 store: StoreId(id),
                 size_bytes: 64 << 30,
+                used_bytes: 1 << 30, // small moves have slots of their own
                 ..StoreReport::default()
             }];
             health.on_report(Moment(0), 1, server_report(id, stores));

@@ -246,6 +246,11 @@ fn is_in_sync(status: &VolumeStatus) -> bool {
     stores.all(|s| s.state == StoreState::InSync)
 }
 
+fn has_disconnected_member(status: &VolumeStatus) -> bool {
+    let mut stores = status.stores.values();
+    stores.any(|s| s.state == StoreState::Disconnected)
+}
+
 /// Returns whether a store is being resilvered.
 fn is_resilvering(status: &VolumeStatus) -> bool {
     let mut stores = status.stores.values();
@@ -494,7 +499,11 @@ impl ResilverScheduler {
             );
         };
         if work.stage == Stage::Detaching {
-            if now < work.progressed_at.plus_ms(STALL_TIMEOUT_MS) {
+            let timeout_ms = match has_disconnected_member(status) {
+                true => LEAVE_TIMEOUT_MS,
+                false => STALL_TIMEOUT_MS,
+            };
+            if now < work.progressed_at.plus_ms(timeout_ms) {
                 return Vec::new();
             }
             // The detach may never finish, because a store that is lost now is not reopened.

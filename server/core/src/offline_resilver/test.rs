@@ -382,6 +382,16 @@ fn a_reconciling_volume_stays_attached_long_enough_to_guess() {
 }
 
 #[test]
+fn a_detach_that_has_lost_a_member_is_abandoned_soon() {
+    let mut it = working();
+    it.on_status(ms(20), id(1), Some(&status(StoreState::InSync, 0)));
+    let lost = status(StoreState::Disconnected, 0);
+    let mut poll = |now| it.on_status(ms(now), id(1), Some(&lost));
+    assert_eq!(poll(19 + LEAVE_TIMEOUT_MS), []);
+    assert_eq!(poll(20 + LEAVE_TIMEOUT_MS), [Step::Abandon(id(1))]);
+}
+
+#[test]
 fn a_volume_whose_detach_hangs_is_abandoned() {
     let mut it = working();
     let in_sync = status(StoreState::InSync, 0);
