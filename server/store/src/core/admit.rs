@@ -259,6 +259,7 @@ impl Core {
         let regions: SmallVec<[u32; 2]> = range.regions().map(|r| r.0).collect();
         let wait = self.require_marks(nsid.0, &regions)?;
         let wait = wait.max(self.forget_undecided(nsid.0, range));
+        self.mark_ahead(nsid.0, range);
         let first = SmallVec::new();
         let new_checksums = self.intents.submitted.take();
         self.activate(

@@ -20,7 +20,9 @@ use super::{Core, Kind, Waiter};
 use crate::limits::{UNMARK_MS_MAX, UNMARK_STEP_REGIONS_MAX};
 use roaring::RoaringBitmap;
 use shardmap::canary::{Mechanism, enabled};
-use shardmap::units::{Generation, Nsid, REGION_BLOCKS, WriteTick};
+use shardmap::units::{
+    BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Nsid, REGION_BLOCKS, WriteTick,
+};
 
 impl Slice {
     pub(super) fn enter_region(&mut self, region: u32) {
@@ -34,6 +36,19 @@ impl Slice {
     /// Returns those of `regions` that are still marked, have no write in flight and were last written before `tick`.
     fn clearable(&self, regions: RoaringBitmap, tick: u64) -> RoaringBitmap {
         self.writes.settled(regions & &self.marks, tick)
+    }
+
+    /// Returns the region that a sequential writer is about to enter: the next one, if a write ends in the last extent
+    /// of its region. The writes of a resilver do not count, because they do not wait for each other.
+    fn region_ahead_of(&self, range: BlockRange) -> Option<u32> {
+        let next = range.end().0.next_multiple_of(REGION_BLOCKS.into());
+        if next - range.end().0 >= u64::from(EXTENT_BLOCKS) || self.incomplete {
+            return None;
+        }
+        let first_block = BlockRange::new(Lba(next), Blocks(1))?;
+        let region = first_block.regions().next()?.0;
+        let has_page = self.mark_pages.contains_key(&(region / MARK_REGIONS));
+        (has_page && self.check_range(first_block, 1).is_ok()).then_some(region)
     }
 
     /// Returns how many bits one step clears. It is at most half of the volume, so that small volumes, such as those of
@@ -62,6 +77,16 @@ impl Core {
             .iter()
             .for_each(|region| slice.enter_region(*region));
         Ok(wait)
+    }
+
+    /// Sets the next region's bit while a sequential writer finishes its region, so that its first write there does not
+    /// wait for the journal. A spare bit is safe, and is cleared like any other.
+    pub(super) fn mark_ahead(&mut self, nsid: u32, range: BlockRange) {
+        let ahead = self.slices[&nsid].region_ahead_of(range);
+        if ahead.is_some() && enabled(Mechanism::Mark) {
+            let marked = self.mark(nsid, ahead.into_iter());
+            marked.expect("the bit's metadata page exists");
+        }
     }
 
     /// Sets the write-intent bits of the regions. Returns the journal ticket to wait for if a bit is not durable yet.

@@ -134,3 +134,18 @@ fn cut_while_clearing(mut world: World, records: u64) {
     assert_eq!(world.take_response(id), Ok(Response::MarksLeft(0)));
     assert_eq!(world.core.counts().journal_commits - commits, records);
 }
+
+#[test]
+fn a_sequential_writer_does_not_wait_for_the_bit_of_the_next_region() {
+    let mut world = World::with(32 << 20, 2048, Some(64));
+    world.ok(1, write(1007, 1, false));
+    assert_eq!(world.core.counts().marks, 1);
+    world.ok(1, write(1008, 16, false));
+    assert_eq!(world.core.counts().marks, 2);
+    let id = world.submit(1, write(1024, 1, false));
+    assert!(world.complete(0) && world.order.is_empty());
+    assert_eq!(world.take_response(id), Ok(Response::Done));
+    world.ok(1, write(2047, 1, false)); // no region follows
+    assert_eq!(world.core.counts().marks, 2);
+    world.cut(|| false);
+}
