@@ -237,7 +237,10 @@ impl Host {
     }
 
     fn least_loaded(&self) -> usize {
-        let in_use = self.volumes.values().filter_map(VolumeState::reactor);
+        let in_use = self.volumes.values().filter_map(|state| {
+            let rates = state.stage.attachment().and_then(|it| it.rates);
+            Some((state.reactor()?, rates))
+        });
         placement::least_loaded(self.reactors, in_use)
     }
 

@@ -52,6 +52,18 @@ fn each_volume_goes_to_the_reactor_with_the_fewest() {
 }
 
 #[test]
+fn new_volumes_avoid_the_reactor_of_a_busy_one() {
+    let mut host = host_with(2);
+    assert_eq!([0, 1].map(|nth| grant(&mut host, nth)), [0, 1]);
+    let rates = control_api::VolumeRates {
+        read_iops: 20_000,
+        ..Default::default()
+    };
+    step(&mut host, Event::Rates(vec![(id(0), Some(rates))]));
+    assert_eq!([2, 3].map(|nth| grant(&mut host, nth)), [1, 1]);
+}
+
+#[test]
 fn fewer_reactors_apply_only_to_new_attachments() {
     let mut host = host_with(3);
     assert_eq!([0, 1].map(|nth| grant(&mut host, nth)), [0, 1]);
