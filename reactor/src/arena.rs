@@ -590,6 +590,13 @@ impl fmt::Debug for Buf {
     }
 }
 
+impl AsRef<[u8]> for Buf {
+    #[inline]
+    fn as_ref(&self) -> &[u8] {
+        self.bytes()
+    }
+}
+
 impl Clone for Buf {
     #[inline]
     fn clone(&self) -> Self {

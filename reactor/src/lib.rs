@@ -30,6 +30,7 @@ pub mod driver;
 pub mod error;
 mod file;
 pub mod mailbox;
+pub mod offload;
 #[cfg(test)]
 mod parity;
 pub mod poll;

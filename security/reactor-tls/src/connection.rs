@@ -7,9 +7,9 @@ use crate::credentials::Credentials;
 use crate::failure::{Failure, FailureLog};
 use crate::handshake::{Handshake, Outcome, Progress};
 use crate::input::Input;
-use crate::limits::{COPY_BYTES_MAX, LARGE_BYTES, SEND_BUFFERS_MAX};
+use crate::output::{Offload, Output};
 use crate::pool::Pool;
-use crate::record::{Cipher, Content, sealed_bytes};
+use crate::record::{Cipher, Content};
 use crate::token;
 use reactor::{Buf, BufMut, Completion, Done, Driver, Errno, Event, Handle, Op, OpId, Token};
 use std::collections::VecDeque;
@@ -20,6 +20,9 @@ pub(crate) struct Shared {
     pub(crate) credentials: Credentials,
     pub(crate) pool: Pool,
     pub(crate) log: FailureLog,
+    pub(crate) offload: Option<Offload>,
+    /// The slots of the connections for which a worker is encrypting.
+    pub(crate) sealing: Vec<u32>,
     /// The completions for the app, in delivery order.
     pub(crate) ready: VecDeque<Completion>,
 }
@@ -64,30 +67,6 @@ enum State {
     Failed(Errno),
 }
 
-/// The position in the parts of a send.
-#[derive(Clone, Copy, Default)]
-struct Cursor {
-    part: usize,
-    offset: usize,
-    left_bytes: usize,
-}
-
-impl Cursor {
-    fn read(&mut self, parts: &[Buf], mut into: &mut [u8]) {
-        self.left_bytes -= into.len();
-        while !into.is_empty() {
-            let bytes = &parts[self.part].bytes()[self.offset..];
-            let len = bytes.len().min(into.len()).min(COPY_BYTES_MAX);
-            into[..len].copy_from_slice(&bytes[..len]);
-            into = &mut into[len..];
-            self.offset += len;
-            if len == bytes.len() {
-                (self.part, self.offset) = (self.part + 1, 0);
-            }
-        }
-    }
-}
-
 pub(crate) struct Connection {
     pub(crate) socket: Handle,
     slot: u32,
@@ -98,9 +77,7 @@ pub(crate) struct Connection {
     reader: Option<Pending>,
     /// The app's `Send`.
     writer: Option<Pending>,
-    cursor: Cursor,
-    /// The vector for the next inner send, kept to avoid an allocation.
-    spare_parts: Vec<Buf>,
+    output: Output,
     /// The error of an earlier send. Its records are missing from the stream, so no later record could be decrypted.
     send_error: Option<Errno>,
     /// Whether the peer has sent a `close_notify`.
@@ -124,8 +101,7 @@ impl Connection {
             input: Input::default(),
             reader: Some(secure),
             writer: None,
-            cursor: Cursor::default(),
-            spare_parts: Vec::new(),
+            output: Output::default(),
             send_error: None,
             ended: false,
             closing: false,
@@ -284,13 +260,25 @@ impl Connection {
             self.stop_reader(io, shared, Errno::CANCELED);
         } else if let Some(writer) = self.writer.as_mut().filter(|writer| writer.id == id) {
             writer.stop = Some(Errno::CANCELED);
-            io.cancel(writer.inner.expect("a send always has an inner op"));
+            match writer.inner {
+                Some(inner) => io.cancel(inner),
+                None => self.cancel_sealing(shared),
+            }
+        }
+    }
+
+    /// Cancels the app's send if a worker is encrypting a part of it. This waits for the worker.
+    pub(crate) fn cancel_sealing(&mut self, shared: &mut Shared) {
+        if self.output.discard_task() {
+            shared.sealing.retain(|slot| *slot != self.slot);
+            self.end_send(shared, Err(Errno::CANCELED));
         }
     }
 
     /// Prepares for the app's `Close`, which cancels the inner ops.
     pub(crate) fn close(&mut self, shared: &mut Shared) {
         self.closing = true;
+        self.cancel_sealing(shared);
         if self.needs_step() {
             self.end_handshake(shared, Some(Errno::CANCELED));
         }
@@ -317,7 +305,7 @@ impl Connection {
             self.input.take_back(into.0, received_bytes);
         } else if let Op::Send { mut parts, .. } = op {
             parts.clear();
-            self.spare_parts = parts;
+            self.output.spare_parts = parts;
         }
         if self.is_securing() {
             self.on_handshake_op(io, shared, result);
@@ -389,10 +377,7 @@ impl Connection {
             !self.is_securing() && self.writer.is_none(),
             "reactor-tls: a send while a handshake or another send is in flight on the socket"
         );
-        self.cursor = Cursor {
-            left_bytes: total_bytes(parts_of(&send)) as usize,
-            ..Cursor::default()
-        };
+        self.output.begin(total_bytes(parts_of(&send)));
         self.writer = Some(send);
         self.continue_send(io, shared);
     }
@@ -400,55 +385,52 @@ impl Connection {
     /// Encrypts and sends the next bytes of the app's send, or completes it.
     fn continue_send(&mut self, io: &mut dyn Driver, shared: &mut Shared) {
         let writer = self.writer.as_mut().expect("the app's op is in flight");
+        writer.inner = None;
         let plaintext = parts_of(writer);
         let result = match (&mut self.state, self.send_error, writer.stop) {
             (_, Some(errno), _) => Err(errno),
-            _ if self.cursor.left_bytes == 0 => Ok(Done::Bytes(total_bytes(plaintext))),
+            _ if !self.output.has_plaintext() => Ok(Done::Bytes(total_bytes(plaintext))),
             (&mut State::Failed(errno), ..) | (_, _, Some(errno)) => Err(errno),
             (State::Encrypted(cipher), ..) => {
-                let mut parts = std::mem::take(&mut self.spare_parts);
-                match seal(cipher, shared, plaintext, &mut self.cursor, &mut parts) {
-                    Ok(()) => {
-                        let (socket, token) = (self.socket, token::of_connection(self.slot));
-                        writer.inner = Some(io.submit(token, Op::Send { socket, parts }));
-                        return;
-                    }
+                let (pool, offload) = (&mut shared.pool, shared.offload.as_ref());
+                let sealed = self.output.seal(cipher, pool, offload, plaintext);
+                if cipher.key_updates > 0 {
+                    let key_updates = std::mem::take(&mut cipher.key_updates);
+                    let credentials = &shared.credentials;
+                    credentials.count(|counters| counters.key_updates += key_updates);
+                }
+                match sealed {
+                    Ok(Some(parts)) => return self.submit_for_writer(io, parts),
+                    Ok(None) => return shared.sealing.push(self.slot),
                     Err(errno) => Err(errno),
                 }
             }
             _ => unreachable!("only an encrypted connection handles sends"),
         };
+        self.end_send(shared, result);
+    }
+
+    /// Sends the ciphertext of a worker that has finished. Returns whether the worker is still busy.
+    pub(crate) fn poll_sealing(&mut self, io: &mut dyn Driver) -> bool {
+        if let Some(parts) = self.output.take_sealed() {
+            self.submit_for_writer(io, parts);
+        }
+        self.output.has_task()
+    }
+
+    fn submit_for_writer(&mut self, io: &mut dyn Driver, parts: Vec<Buf>) {
+        let writer = self.writer.as_mut().expect("the app's op is in flight");
+        let (socket, token) = (self.socket, token::of_connection(self.slot));
+        writer.inner = Some(io.submit(token, Op::Send { socket, parts }));
+    }
+
+    fn end_send(&mut self, shared: &mut Shared, result: Result<Done, Errno>) {
         self.send_error = result.err().map(|errno| match errno {
             Errno::CANCELED => Errno::CONNECTION_RESET,
             other => other,
         });
         complete(&mut self.writer, shared, result);
     }
-}
-
-/// Encrypts the plaintext from the cursor on into at most [`SEND_BUFFERS_MAX`] buffers.
-fn seal(
-    cipher: &mut Cipher,
-    shared: &mut Shared,
-    plaintext: &[Buf],
-    cursor: &mut Cursor,
-    sealed: &mut Vec<Buf>,
-) -> Result<(), Errno> {
-    while cursor.left_bytes > 0 && sealed.len() < SEND_BUFFERS_MAX {
-        let wanted = u32::try_from(sealed_bytes(cursor.left_bytes)).expect("a send is short");
-        let mut buffer = shared.pool.take_for_output(wanted.min(LARGE_BYTES))?;
-        let left_bytes = cursor.left_bytes;
-        let read = |into: &mut [u8]| cursor.read(plaintext, into);
-        let written = cipher.seal(left_bytes, read, buffer.bytes_mut());
-        let written = u32::try_from(written).expect("within the buffer");
-        sealed.push(buffer.split_to(written).freeze());
-    }
-    if cipher.key_updates > 0 {
-        let key_updates = std::mem::take(&mut cipher.key_updates);
-        let credentials = &shared.credentials;
-        credentials.count(|counters| counters.key_updates += key_updates);
-    }
-    Ok(())
 }
 
 fn recv(socket: Handle, window: BufMut) -> Op {

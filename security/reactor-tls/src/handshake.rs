@@ -310,7 +310,9 @@ impl Handshake {
     fn send_offer(&mut self, cipher: &mut Cipher, offer: u8) {
         let start = self.output.len();
         self.output.resize(start + sealed_bytes(1), 0);
-        let written = cipher.seal(1, |data| data[0] = offer, &mut self.output[start..]);
+        let records = cipher.reserve(1, &mut self.output[start..]);
+        let written = records.end();
+        records.seal(|data| data[0] = offer, &mut self.output[start..]);
         self.output.truncate(start + written);
     }
 

@@ -18,6 +18,7 @@
 //!
 //! The wrapper takes no buffer from the app's arena. It needs one op and one timer in addition to those of the app, and
 //! it reserves the token owner [`OWNER`]. It has no timer unless a handshake is in progress.
+//! With [`Secured::encrypt_on`], worker threads encrypt its long sends.
 
 mod budget;
 mod connection;
@@ -26,6 +27,7 @@ mod failure;
 mod handshake;
 mod input;
 pub mod limits;
+mod output;
 mod pool;
 mod record;
 mod secured;

@@ -23,6 +23,9 @@ pub const QUIET_RECEIVES: u8 = 8;
 pub const LARGE_BUFFERS_KEPT_MAX: u64 = 64;
 /// The maximum number of buffers in one send of ciphertext. A longer send is encrypted and sent in several rounds.
 pub const SEND_BUFFERS_MAX: usize = 4;
+/// The shortest send that a worker thread encrypts. That takes about 40 µs, which is a few times the cost of the two
+/// wake-ups.
+pub const OFFLOAD_BYTES_MIN: usize = 128 * 1024;
 /// Plaintext is copied into a record in pieces of this size. The record's header misaligns the copy, and one long
 /// `memcpy` is then slower on some processors (ADR 0075).
 pub const COPY_BYTES_MAX: usize = 1024;

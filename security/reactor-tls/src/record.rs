@@ -16,6 +16,8 @@ use rustls::{
     AlertDescription, ConnectionTrafficSecrets, ContentType, Error, ExtractedSecrets,
     InvalidMessage, ProtocolVersion, Tls13CipherSuite,
 };
+use std::ops::Range;
+use std::sync::Arc;
 
 pub(crate) const HEADER_BYTES: usize = 5;
 const TAG_BYTES: usize = 16;
@@ -23,8 +25,9 @@ const TAG_BYTES: usize = 16;
 const OVERHEAD_BYTES: usize = HEADER_BYTES + 1 + TAG_BYTES;
 /// The longest record that the standard allows.
 pub(crate) const RECORD_BYTES_MAX: usize = HEADER_BYTES + (1 << 14) + 256;
-/// The most data that this end puts into a record, so that the record fits the peer's small receive buffer.
-const DATA_BYTES_MAX: usize = SMALL_INPUT_BYTES as usize - OVERHEAD_BYTES;
+/// The longest record that this end sends, which fits the peer's small receive buffer.
+const FULL_RECORD_BYTES: usize = SMALL_INPUT_BYTES as usize;
+const DATA_BYTES_MAX: usize = FULL_RECORD_BYTES - OVERHEAD_BYTES;
 
 /// The KeyUpdate messages with `update_not_requested` and `update_requested`.
 const KEY_UPDATE: [u8; 5] = [24, 0, 0, 1, 0];
@@ -37,7 +40,7 @@ pub(crate) fn record_bytes(bytes: &[u8]) -> Option<usize> {
     Some(HEADER_BYTES + usize::from(u16::from_be_bytes([high, low])))
 }
 
-/// Returns the space that [`Cipher::seal`] needs for `len` bytes of data and one key update.
+/// Returns the space that [`Cipher::reserve`] needs for `len` bytes of data and one key update.
 pub(crate) fn sealed_bytes(len: usize) -> usize {
     len + len.div_ceil(DATA_BYTES_MAX) * OVERHEAD_BYTES + KEY_UPDATE_RECORD_BYTES
 }
@@ -92,36 +95,65 @@ fn key_and_iv(secrets: ConnectionTrafficSecrets) -> (AeadKey, Iv) {
     (key, iv)
 }
 
+/// The key for sending.
 struct Sealer {
     key: LessSafeKey,
     iv: Iv,
-    sequence: u64,
 }
 
 impl Sealer {
-    fn new((sequence, secrets): (u64, ConnectionTrafficSecrets)) -> Self {
+    /// Returns the key, and the sequence number of its next record.
+    fn new((sequence, secrets): (u64, ConnectionTrafficSecrets)) -> (Arc<Self>, u64) {
         let (key, iv) = key_and_iv(secrets);
         let key = UnboundKey::new(&AES_128_GCM, key.as_ref()).expect("the key is for this cipher");
-        Self {
-            key: LessSafeKey::new(key),
-            iv,
-            sequence,
-        }
+        let key = LessSafeKey::new(key);
+        (Arc::new(Self { key, iv }), sequence)
     }
 
     /// Encrypts a record in place. Its content follows the header, and [`OVERHEAD_BYTES`] are reserved around it.
-    fn seal(&mut self, record: &mut [u8], content_type: ContentType) {
+    fn seal(&self, sequence: u64, record: &mut [u8], content_type: ContentType) {
         let (header, payload) = record.split_at_mut(HEADER_BYTES);
         let aad = make_tls13_aad(payload.len());
         header.copy_from_slice(&aad);
         let (inner, tag) = payload.split_at_mut(payload.len() - TAG_BYTES);
         *inner.last_mut().expect("reserved") = content_type.into();
-        let nonce = aead::Nonce::assume_unique_for_key(Nonce::new(&self.iv, self.sequence).0);
-        self.sequence += 1;
+        let nonce = aead::Nonce::assume_unique_for_key(Nonce::new(&self.iv, sequence).0);
         let sealed = self
             .key
             .seal_in_place_separate_tag(nonce, Aad::from(aad), inner);
         tag.copy_from_slice(sealed.expect("a record is short enough").as_ref());
+    }
+}
+
+/// Data records that have their sequence numbers and their place in a buffer. Any thread can encrypt them, and only
+/// once, so no nonce is used twice.
+pub(crate) struct Records {
+    sealer: Arc<Sealer>,
+    sequences: Range<u64>,
+    place: Range<usize>,
+}
+
+impl Records {
+    /// Returns the length of the buffer up to the end of the last record.
+    pub(crate) const fn end(&self) -> usize {
+        self.place.end
+    }
+
+    pub(crate) fn data_bytes(&self) -> usize {
+        self.place.len() - self.place.len().div_ceil(FULL_RECORD_BYTES) * OVERHEAD_BYTES
+    }
+
+    /// Encrypts the records in their buffer. `read` fills its argument with the next bytes of data.
+    pub(crate) fn seal(self, mut read: impl FnMut(&mut [u8]), buffer: &mut [u8]) {
+        let mut sequences = self.sequences;
+        for record in buffer[self.place].chunks_mut(FULL_RECORD_BYTES) {
+            let data_len = record.len() - OVERHEAD_BYTES;
+            read(&mut record[HEADER_BYTES..][..data_len]);
+            let sequence = sequences.next().expect("each record has a number");
+            self.sealer
+                .seal(sequence, record, ContentType::ApplicationData);
+        }
+        assert!(sequences.is_empty());
     }
 }
 
@@ -143,7 +175,9 @@ impl Opener {
 /// The keys of both directions of a connection.
 pub(crate) struct Cipher {
     schedule: KeySchedule,
-    sealer: Sealer,
+    sealer: Arc<Sealer>,
+    /// The sequence number of the next record to send.
+    sequence: u64,
     opener: Opener,
     /// The number of data records after which the key for sending changes.
     records_per_key: u64,
@@ -160,9 +194,11 @@ impl Cipher {
         records_per_key: u64,
     ) -> Self {
         let suite = schedule.suite();
+        let (sealer, sequence) = Sealer::new(secrets.tx);
         Self {
             schedule,
-            sealer: Sealer::new(secrets.tx),
+            sealer,
+            sequence,
             opener: Opener::new(suite, secrets.rx),
             // The key update itself is the last record under a key.
             records_per_key: records_per_key.clamp(1, suite.common.confidentiality_limit - 1),
@@ -171,35 +207,37 @@ impl Cipher {
         }
     }
 
-    /// Encrypts up to `len` bytes into `out`, in records that are as long as possible. `read` fills its argument with
-    /// the next bytes of data. Returns the number of bytes written.
-    pub(crate) fn seal(
-        &mut self,
-        len: usize,
-        mut read: impl FnMut(&mut [u8]),
-        out: &mut [u8],
-    ) -> usize {
-        let (mut taken, mut written) = (0, 0);
-        while taken < len && out.len() - written >= sealed_bytes(1) {
-            if self.update_requested || self.sealer.sequence >= self.records_per_key {
-                self.update_key(&mut out[written..][..KEY_UPDATE_RECORD_BYTES]);
-                written += KEY_UPDATE_RECORD_BYTES;
-            }
-            let space = out.len() - written - OVERHEAD_BYTES;
-            let data_len = (len - taken).min(DATA_BYTES_MAX).min(space);
-            let record = &mut out[written..][..data_len + OVERHEAD_BYTES];
-            read(&mut record[HEADER_BYTES..][..data_len]);
-            self.sealer.seal(record, ContentType::ApplicationData);
-            taken += data_len;
-            written += record.len();
+    /// Reserves records for up to `len` bytes of data in `buffer`, each as long as possible. If a key update is due,
+    /// writes it before them.
+    pub(crate) fn reserve(&mut self, len: usize, buffer: &mut [u8]) -> Records {
+        assert!(len > 0 && buffer.len() >= sealed_bytes(1));
+        let mut start = 0;
+        if self.update_requested || self.sequence >= self.records_per_key {
+            self.update_key(&mut buffer[..KEY_UPDATE_RECORD_BYTES]);
+            start = KEY_UPDATE_RECORD_BYTES;
         }
-        written
+        let (first, mut end, mut left) = (self.sequence, start, len);
+        while left > 0
+            && buffer.len() - end > OVERHEAD_BYTES
+            && self.sequence < self.records_per_key
+        {
+            let space = buffer.len() - end - OVERHEAD_BYTES;
+            let data_len = left.min(DATA_BYTES_MAX).min(space);
+            (end, left) = (end + data_len + OVERHEAD_BYTES, left - data_len);
+            self.sequence += 1;
+        }
+        Records {
+            sealer: Arc::clone(&self.sealer),
+            sequences: first..self.sequence,
+            place: start..end,
+        }
     }
 
     fn update_key(&mut self, record: &mut [u8]) {
         record[HEADER_BYTES..][..KEY_UPDATE.len()].copy_from_slice(&KEY_UPDATE);
-        self.sealer.seal(record, ContentType::Handshake);
-        self.sealer = Sealer::new(self.schedule.next_for_sending());
+        self.sealer
+            .seal(self.sequence, record, ContentType::Handshake);
+        (self.sealer, self.sequence) = Sealer::new(self.schedule.next_for_sending());
         self.update_requested = false;
         self.key_updates += 1;
     }

@@ -1,8 +1,10 @@
 //! The wrapper around an app, and the driver that the app sees.
 
 use crate::credentials::Credentials;
+use crate::output::Offload;
 use crate::sockets::Sockets;
-use crate::token::OWNER;
+use crate::token::{OWNER, WAKE_UP};
+use reactor::offload::Workers;
 use reactor::{
     App, Arena, Completion, Counters, Doorbell, Driver, Errno, Event, FileInfo, Handle, Hangup, Op,
     OpId, OpenFile, SetupError, TimerId, Token,
@@ -42,6 +44,13 @@ impl<A: App> Secured<A> {
         let app = make(&mut SecuredDriver::new(io, &mut sockets));
         sockets.prepare_to_sleep(io);
         Self { app, sockets }
+    }
+
+    /// Lets worker threads encrypt the long sends.
+    pub fn encrypt_on(&mut self, io: &mut dyn Driver, workers: Workers) -> Result<(), SetupError> {
+        let doorbell = io.doorbell(WAKE_UP)?;
+        self.sockets.shared.offload = Some(Offload { workers, doorbell });
+        Ok(())
     }
 
     /// Calls the app with its driver from outside of the event loop.
@@ -105,14 +114,14 @@ impl<A: App> App for Secured<A> {
         self.sockets.run_handshakes(io);
         self.deliver(io);
         self.with_io(io, A::on_iteration_end);
-        if self.sockets.has_queued_handshakes() && self.app.is_finished() {
-            self.sockets.cancel_queued_handshakes(io);
+        if self.sockets.has_waiting_ops() && self.app.is_finished() {
+            self.sockets.cancel_waiting_ops(io);
             self.sockets.prepare_to_sleep(io);
         }
     }
 
     fn is_finished(&self) -> bool {
-        self.app.is_finished() && !self.sockets.has_queued_handshakes()
+        self.app.is_finished() && !self.sockets.has_waiting_ops()
     }
 }
 

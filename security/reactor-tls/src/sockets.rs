@@ -51,6 +51,8 @@ impl Sockets {
                 credentials,
                 pool: Pool::default(),
                 log: FailureLog::default(),
+                offload: None,
+                sealing: Vec::new(),
                 ready: VecDeque::new(),
             },
             entries: Vec::new(),
@@ -202,7 +204,11 @@ impl Sockets {
                 self.update(slot, |it, shared| it.on_op(io, shared, op, result));
             }
             Event::Timer(_) => self.timer = None,
-            Event::Rung => unreachable!("reactor-tls: it has no doorbell"),
+            Event::Rung => self.shared.sealing.retain(|slot| {
+                let entry = self.entries[*slot as usize].as_mut();
+                let entry = entry.expect("a connection outlives its ops");
+                entry.connection.poll_sealing(io)
+            }),
         }
     }
 
@@ -221,12 +227,16 @@ impl Sockets {
         }
     }
 
-    /// Returns whether a handshake waits for the budget. It has no inner op that a shutdown would cancel.
-    pub(crate) fn has_queued_handshakes(&self) -> bool {
-        !self.queue.is_empty()
+    /// Returns whether a handshake waits for the budget, or a send for a worker. They have no inner op that a shutdown
+    /// would cancel.
+    pub(crate) fn has_waiting_ops(&self) -> bool {
+        !self.queue.is_empty() || !self.shared.sealing.is_empty()
     }
 
-    pub(crate) fn cancel_queued_handshakes(&mut self, io: &mut dyn Driver) {
+    pub(crate) fn cancel_waiting_ops(&mut self, io: &mut dyn Driver) {
+        while let Some(&slot) = self.shared.sealing.last() {
+            self.update(slot, Connection::cancel_sealing);
+        }
         while let Some(&slot) = self.queue.front() {
             self.update(slot, |it, shared| {
                 it.stop_reader(io, shared, Errno::CANCELED)

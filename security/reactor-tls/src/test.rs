@@ -7,6 +7,7 @@ mod refusals;
 mod scheduling;
 mod stock_peer;
 mod streams;
+mod workers;
 
 use crate::{Credentials, Policy, Secured};
 use reactor::{

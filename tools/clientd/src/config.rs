@@ -58,7 +58,7 @@ pub(crate) struct ClientdConfig {
     #[serde(default = "report_interval_ms_default")]
     pub(crate) report_interval_ms: u64,
     /// The number of IO threads, called *reactors*, 1 to 64. Each attached volume is served by one of them. `"auto"`
-    /// chooses one for every four cores, but at most 4, and uses fewer in a cluster of more than 8 hosts.
+    /// chooses one for every four cores, but at most 4, and uses fewer in a cluster of more than 200 hosts.
     #[serde(default = "reactors_default")]
     pub(crate) reactors: ReactorCount,
     /// The maximum number of attached volumes and views, 1 to 4000. metad refuses a further attach. Default: 1000, or
@@ -75,6 +75,10 @@ pub(crate) struct ClientdConfig {
     /// Whether large sends on encrypted connections are zero-copy, where io_uring and the network card allow it.
     #[serde(default = "daemon::config::zero_copy_sends_default")]
     pub(crate) zero_copy_sends: bool,
+    /// The number of threads that encrypt large writes for all reactors, at most 64. With 0, the reactors encrypt them.
+    /// Default: three for each reactor, but at most half the cores, and 0 with fewer than four cores.
+    #[serde(default)]
+    pub(crate) encryption_threads: Option<usize>,
     /// The read-ahead of a new block device, at most 64 MiB; 0 keeps the kernel's default. A page fault in a mapped file
     /// reads as much, unless the program announces random access. A value that a udev rule or the operator sets is kept.
     #[serde(
@@ -107,6 +111,8 @@ impl ClientdConfig {
             self.arena.to_reactor().len_bytes(),
             may_lock_all,
         ));
+        let threads = reactor_count::encryption_threads(machine.cores, self.reactors.get());
+        self.encryption_threads.get_or_insert(threads);
     }
 
     /// Returns how many reactors take new attachments, for a cluster with this many hosts and a host with this many
@@ -446,6 +452,8 @@ impl Config for ClientdConfig {
             ));
         }
         within("reactors", self.reactors.get() as u64, 1, REACTORS_MAX)?;
+        let threads = self.encryption_threads.unwrap_or(0) as u64;
+        within("encryption_threads", threads, 0, REACTORS_MAX)?;
         within(
             "volumes_max",
             self.volumes_max().into(),

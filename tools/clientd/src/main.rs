@@ -95,6 +95,7 @@ fn serve(config: ClientdConfig) -> Result<()> {
     let credentials = Credentials::new();
     let setup = ReactorSetup {
         credentials: credentials.clone(),
+        encryption_workers: reactors::start_encryption_workers(&config)?,
         config: config.clone(),
         host: identity.uuid,
         front_ends: front_ends.clone(),

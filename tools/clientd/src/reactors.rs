@@ -2,7 +2,8 @@
 //! servers. The first runs on the main thread and accepts the NBD connections.
 //!
 //! The reactors share only what must be unique on the host: device numbers, the limit on the requests of devices, and
-//! the names and records of NBD exports. No IO request takes a lock on those.
+//! the names and records of NBD exports. No IO request takes a lock on those. They also share the threads that encrypt
+//! large writes.
 //!
 //! A panic on any reactor aborts the process, and the next clientd takes over the devices of all reactors.
 
@@ -13,8 +14,10 @@ use anyhow::{Context as _, Result};
 use clientd_front_ends::{FrontEnds, Listeners, SharedState};
 use host::{AttachedVolumes, Notice};
 use nvmf::initiator::Config as InitiatorConfig;
+use reactor::offload::Workers;
 use reactor::{AnyDriver, Driver, Mailbox, UringConfig};
 use reactor_tls::{Credentials, Secured};
+use std::num::NonZeroUsize;
 use std::thread;
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -32,8 +35,20 @@ pub(crate) struct ReactorSetup {
     pub(crate) config: ClientdConfig,
     pub(crate) host: Uuid,
     pub(crate) credentials: Credentials,
+    pub(crate) encryption_workers: Option<Workers>,
     pub(crate) front_ends: SharedState,
     pub(crate) to_control: mpsc::Sender<Notice>,
+}
+
+/// Starts the threads that encrypt large writes, unless the reactors are to do that.
+pub(crate) fn start_encryption_workers(config: &ClientdConfig) -> Result<Option<Workers>> {
+    let start = |count| {
+        Workers::start("encryption", count).with_context(|| {
+            format!("cannot start {count} threads; lower encryption_threads in clientd.toml")
+        })
+    };
+    let count = config.encryption_threads.and_then(NonZeroUsize::new);
+    count.map(start).transpose()
 }
 
 /// A reactor that is ready to run on the thread that built it.
@@ -112,8 +127,12 @@ impl ReactorSetup {
             .reserve_copy_buffers(config.volumes_max())?;
         let control = ControlSender::new(self.to_control.clone());
         let app = Clientd::new(mailbox.clone(), control, attached);
+        let mut app = Secured::new(app, self.credentials.clone());
+        if let Some(workers) = &self.encryption_workers {
+            app.encrypt_on(&mut driver, workers.clone())?;
+        }
         Ok(Reactor {
-            app: Secured::new(app, self.credentials.clone()),
+            app,
             driver,
             mailbox,
         })

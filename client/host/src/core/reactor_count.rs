@@ -27,6 +27,15 @@ pub fn choose(cores: usize, memory_bytes: u64, arena_bytes: u64, may_lock_all: b
     (cores / CORES_PER_REACTOR).min(arenas).clamp(1, most)
 }
 
+/// Returns the default number of threads that encrypt large writes. Each connection uses one at a time, so a volume
+/// with three replicas can use three. On a small machine they would only compete with the reactor.
+pub fn encryption_threads(cores: usize, reactors: usize) -> usize {
+    match cores {
+        ..4 => 0,
+        _ => (3 * reactors).min(cores / 2).min(64),
+    }
+}
+
 /// Returns how many of the `started` reactors take new attachments, for a cluster with this many hosts and a host with
 /// this many volumes. Each reactor has `large_buffers` of 128 KiB. A reactor without volumes has no associations.
 pub fn usable(
@@ -59,6 +68,13 @@ mod test {
         let counts = [2, 8, 128].map(|cores| choose(cores, 64 << 30, ARENA_BYTES, true));
         assert_eq!(counts, [1, 2, 4]);
         assert_eq!(choose(128, 64 << 30, ARENA_BYTES, false), 1);
+    }
+
+    #[test]
+    fn the_encryption_threads_follow_the_reactors_and_leave_half_the_cores() {
+        let machines = [(3, 1), (4, 1), (8, 1), (8, 2), (128, 4), (512, 64)];
+        let counts = machines.map(|(cores, reactors)| encryption_threads(cores, reactors));
+        assert_eq!(counts, [0, 2, 3, 4, 12, 64]);
     }
 
     #[test]
