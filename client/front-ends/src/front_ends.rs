@@ -20,10 +20,11 @@ use reactor::{Completion, Driver};
 use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
 use shardmap::level::Level;
-use shardmap::units::{Incarnation, ReplicaId, VolumeId};
+use shardmap::units::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use uuid::Uuid;
+use volume::TrustedReplicas;
 use volume::VolumeEvent;
 
 /// Returns the maximum number of operations that the front ends have in flight on one reactor. Any reactor may have all
@@ -180,10 +181,7 @@ impl FrontEnd for FrontEnds {
         self.of_ref(volume).is_orphaned(volume)
     }
 
-    fn trusted_stores(
-        &mut self,
-        granted: &AttachGrant,
-    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
+    fn trusted_stores(&mut self, granted: &AttachGrant) -> Result<Option<TrustedReplicas>, String> {
         self.of(granted.volume).trusted_stores(granted)
     }
 

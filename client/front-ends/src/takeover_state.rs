@@ -11,11 +11,12 @@
 use host::TakeoverState;
 use serde::{Deserialize, Serialize};
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Epoch, Incarnation, ReplicaId, VolumeId};
+use shardmap::units::{Epoch, Incarnation, Nsid, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
+use volume::{TrustedReplica, TrustedReplicas};
 
 #[derive(Clone, Debug)]
 pub(crate) struct TakeoverStore {
@@ -26,8 +27,38 @@ pub(crate) struct TakeoverStore {
 #[serde(deny_unknown_fields)]
 struct Record {
     epoch: u64,
-    /// The incarnation of each store, by store ID. TOML keys must be strings.
+    /// The incarnation of each replica under its ID, and its NSID under [`nsid_key`]. Release 0.4 skips the keys that
+    /// are not numbers, whereas it would refuse a further field.
     stores: BTreeMap<String, u64>,
+}
+
+fn nsid_key(replica: ReplicaId) -> String {
+    format!("nsid-{}", replica.0)
+}
+
+impl Record {
+    fn new(epoch: Epoch, replicas: &TrustedReplicas) -> Self {
+        let mut stores = BTreeMap::new();
+        for (id, replica) in replicas {
+            stores.insert(id.0.to_string(), replica.incarnation.0);
+            stores.extend(replica.nsid.map(|nsid| (nsid_key(*id), nsid.0.into())));
+        }
+        let epoch = epoch.0;
+        Self { epoch, stores }
+    }
+
+    fn replicas(&self) -> TrustedReplicas {
+        let entry = |(key, incarnation): (&String, &u64)| {
+            let id = ReplicaId(key.parse().ok()?);
+            let nsid = self.stores.get(&nsid_key(id)).map(|it| u32::try_from(*it));
+            let replica = TrustedReplica {
+                incarnation: Incarnation(*incarnation),
+                nsid: nsid.transpose().ok()?.map(Nsid),
+            };
+            Some((id, replica))
+        };
+        self.stores.iter().filter_map(entry).collect()
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,14 +83,9 @@ impl TakeoverStore {
         &self,
         volume: VolumeId,
         epoch: Epoch,
-        stores: &BTreeMap<ReplicaId, Incarnation>,
+        stores: &TrustedReplicas,
     ) -> io::Result<()> {
-        let stores = stores.iter().map(|(s, i)| (s.0.to_string(), i.0)).collect();
-        let record = Record {
-            epoch: epoch.0,
-            stores,
-        };
-        replace(&self.path(volume), &record)
+        replace(&self.path(volume), &Record::new(epoch, stores))
     }
 
     fn released_path(&self, volume: VolumeId) -> PathBuf {
@@ -99,7 +125,7 @@ impl TakeoverStore {
         &self,
         granted: &AttachGrant,
         is_orphaned: bool,
-    ) -> Option<BTreeMap<ReplicaId, Incarnation>> {
+    ) -> Option<TrustedReplicas> {
         // A view is immutable and identical on every store, so it needs no takeover state.
         let is_takeover = is_orphaned && granted.view.is_none();
         is_takeover.then(|| self.load(granted.volume, granted.held_since))
@@ -107,11 +133,7 @@ impl TakeoverStore {
 
     /// Returns the trusted stores of a volume that this host has held without interruption since `held_since`. The
     /// result is empty if they are unknown, and the leftover device must then fail.
-    pub(crate) fn load(
-        &self,
-        volume: VolumeId,
-        held_since: Epoch,
-    ) -> BTreeMap<ReplicaId, Incarnation> {
+    pub(crate) fn load(&self, volume: VolumeId, held_since: Epoch) -> TrustedReplicas {
         let saved = match self.read(volume) {
             Ok(saved) => saved,
             Err(error) => {
@@ -130,12 +152,9 @@ impl TakeoverStore {
     fn read(&self, volume: VolumeId) -> io::Result<TakeoverState> {
         let text = std::fs::read_to_string(self.path(volume))?;
         let record: Record = toml::from_str(&text).map_err(io::Error::other)?;
-        let entry = |(store, incarnation): (String, u64)| {
-            Some((ReplicaId(store.parse().ok()?), Incarnation(incarnation)))
-        };
         Ok(TakeoverState {
             epoch: Epoch(record.epoch),
-            stores: record.stores.into_iter().filter_map(entry).collect(),
+            stores: record.replicas(),
         })
     }
 
@@ -196,12 +215,20 @@ mod test {
 
     const VOLUME: VolumeId = VolumeId([9; 16]);
 
-    fn stores() -> BTreeMap<ReplicaId, Incarnation> {
-        [
-            (ReplicaId(1), Incarnation(4)),
-            (ReplicaId(12), Incarnation(7)),
-        ]
-        .into()
+    fn stores_with(nsids: [Option<Nsid>; 2]) -> TrustedReplicas {
+        let entry = |((id, incarnation), nsid)| {
+            let incarnation = Incarnation(incarnation);
+            (ReplicaId(id), TrustedReplica { incarnation, nsid })
+        };
+        [(1, 4), (12, 7)]
+            .into_iter()
+            .zip(nsids)
+            .map(entry)
+            .collect()
+    }
+
+    fn stores() -> TrustedReplicas {
+        stores_with([Some(Nsid(30)), Some(Nsid(31))])
     }
 
     #[test]
@@ -275,7 +302,9 @@ mod test {
         for dir in runtime_dirs_since("0.1") {
             let takeover = TakeoverStore::new(&dir);
             assert_eq!(takeover.volumes().unwrap(), [VOLUME]);
-            assert_eq!(takeover.load(VOLUME, Epoch(5)), stores());
+            let mut loaded = takeover.load(VOLUME, Epoch(5));
+            loaded.values_mut().for_each(|replica| replica.nsid = None);
+            assert_eq!(loaded, stores_with([None; 2]));
         }
     }
 

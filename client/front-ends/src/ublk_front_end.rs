@@ -14,7 +14,7 @@ use reactor::{Completion, Driver};
 use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
 use shardmap::level::Level;
-use shardmap::units::{BLOCK_BYTES, Incarnation, ReplicaId, VolumeId};
+use shardmap::units::{BLOCK_BYTES, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use ublk::limits::{IO_BYTES_MAX, PIECE_BYTES_MAX};
@@ -24,6 +24,7 @@ use ublk::{
     RequestOp, RoundRobin, Served, UblkEvent,
 };
 use uuid::Uuid;
+use volume::TrustedReplicas;
 use volume::{HostBuffer, HostFault, VolumeEvent};
 
 /// Returns the owner tag that the kernel stores with a device. It identifies the host and the volume, so that
@@ -412,10 +413,7 @@ impl FrontEnd for UblkFrontEnd {
         self.reserved[&volume].leftover.is_some()
     }
 
-    fn trusted_stores(
-        &mut self,
-        granted: &AttachGrant,
-    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
+    fn trusted_stores(&mut self, granted: &AttachGrant) -> Result<Option<TrustedReplicas>, String> {
         let is_orphaned = self.is_orphaned(granted.volume);
         Ok(self.takeover.trusted_stores(granted, is_orphaned))
     }

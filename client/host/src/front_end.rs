@@ -7,9 +7,9 @@ use control_api::ExportClient;
 use reactor::{Completion, Driver};
 use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Incarnation, ReplicaId, VolumeId};
-use std::collections::BTreeMap;
+use shardmap::units::VolumeId;
 use std::fmt;
+use volume::TrustedReplicas;
 use volume::VolumeEvent;
 
 /// A front end. [`AttachedVolumes`](crate::AttachedVolumes) calls it in this order: `reserve` before a volume is
@@ -31,10 +31,7 @@ pub trait FrontEnd {
 
     /// The users of an orphaned device still rely on their unflushed writes. For such a device, returns the only stores
     /// that may be trusted, with their incarnations. Called only before `open`, and not for a released device.
-    fn trusted_stores(
-        &mut self,
-        granted: &AttachGrant,
-    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String>;
+    fn trusted_stores(&mut self, granted: &AttachGrant) -> Result<Option<TrustedReplicas>, String>;
 
     /// Returns the assignment number in the device's "released" record, or `None` if it has no readable one.
     fn released(&self, volume: VolumeId) -> Option<u64>;

@@ -1,6 +1,7 @@
 //! The public interface of the replication client: the grants, requests and events that a program such as clientd or
 //! ubs-bench exchanges with this crate.
 
+use crate::TrustedReplicas;
 use crate::core::{
     AttachFault, FailReason, HostFault, Intent, PresentBlocks, Progress, Resilvered, StoreState,
     TraceEvent,
@@ -58,7 +59,7 @@ pub struct AttachGrant {
     /// `Some` if the application or device outlived the previous client. Holds the last
     /// [`VolumeEvent::SaveTakeoverState`] of that client; a store is trusted only if it still has the incarnation
     /// listed here.
-    pub takeover: Option<BTreeMap<ReplicaId, Incarnation>>,
+    pub takeover: Option<TrustedReplicas>,
     /// The report of the previous holder's [`VolumeEvent::Released`], if this is the first grant since.
     pub equal: Option<Equal>,
     /// The device has outlived a release. It must not continue on a store that was reverted after this grant (rule B6).
@@ -369,7 +370,7 @@ pub enum VolumeEvent {
         volume: VolumeId,
         epoch: Epoch,
         /// The stores that hold every acknowledged write, for as long as they keep these incarnations.
-        stores: BTreeMap<ReplicaId, Incarnation>,
+        stores: TrustedReplicas,
     },
     /// The caller must report the progress of a snapshot to metad under this epoch, and retry until metad answers. The
     /// event is repeated if metad turns out not to have recorded it, so the report must be idempotent.

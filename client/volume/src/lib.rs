@@ -8,6 +8,7 @@ pub mod api;
 pub mod core;
 pub mod limits;
 pub mod shell;
+mod trusted_replicas;
 
 pub use api::{
     AttachGrant, HostBuffer, HostOp, HostRequest, MetadAnswer, MetadVerdict, RejectReason,
@@ -21,3 +22,4 @@ pub use core::{
     Resilvered, StoreState, TraceEvent,
 };
 pub use shell::{GrantFault, Volumes, VolumesConfig};
+pub use trusted_replicas::{TrustedReplica, TrustedReplicas};

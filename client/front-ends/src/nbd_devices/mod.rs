@@ -15,9 +15,10 @@ use nbd::kernel::{Action, Device, Event, Lifecycle, Report};
 use nbd::{Demand, ExportId, ExportSpec, Fault, Piece, PieceId, Server, Transport};
 use reactor::{Completion, Driver, SetupError, TimerId, Token};
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Incarnation, ReplicaId, VolumeId};
+use shardmap::units::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use volume::TrustedReplicas;
 use volume::VolumeEvent;
 
 /// The token of the jobs' doorbell, and of the pauses between connections.
@@ -282,10 +283,7 @@ impl FrontEnd for NbdDevices {
         self.reserved[&volume].leftover.is_some()
     }
 
-    fn trusted_stores(
-        &mut self,
-        granted: &AttachGrant,
-    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
+    fn trusted_stores(&mut self, granted: &AttachGrant) -> Result<Option<TrustedReplicas>, String> {
         let is_orphaned = self.is_orphaned(granted.volume);
         Ok(self.registry.takeover.trusted_stores(granted, is_orphaned))
     }

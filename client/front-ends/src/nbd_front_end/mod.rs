@@ -21,11 +21,12 @@ use reactor::{Completion, Driver, Token};
 use records::Records;
 use shardmap::device::{SectorSize, Via};
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Incarnation, ReplicaId, VolumeId};
+use shardmap::units::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
+use volume::TrustedReplicas;
 use volume::{HostFault, VolumeEvent};
 
 /// The request id of the flush that follows the last client. No piece has it.
@@ -409,10 +410,7 @@ impl FrontEnd for NbdFrontEnd {
         self.table.records.lock().is_orphaned(volume)
     }
 
-    fn trusted_stores(
-        &mut self,
-        granted: &AttachGrant,
-    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
+    fn trusted_stores(&mut self, granted: &AttachGrant) -> Result<Option<TrustedReplicas>, String> {
         if granted.view.is_some() {
             return Ok(None); // a view is immutable, so its clients can always continue
         }

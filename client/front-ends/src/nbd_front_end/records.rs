@@ -12,11 +12,12 @@
 use super::process::Process;
 use crate::takeover_state::TakeoverStore;
 use serde::{Deserialize, Serialize};
-use shardmap::units::{Epoch, Incarnation, ReplicaId, VolumeId};
+use shardmap::units::{Epoch, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
+use volume::TrustedReplicas;
 
 const EXTENSION: &str = "export";
 /// The maximum number of running processes in a record.
@@ -189,7 +190,7 @@ impl Records {
         volume: VolumeId,
         name: &str,
         held_since: Epoch,
-    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
+    ) -> Result<Option<TrustedReplicas>, String> {
         if !self.is_orphaned(volume) {
             return Ok(None);
         }
@@ -215,12 +216,7 @@ impl Records {
         self.update(volume, |record| record.detached = false)
     }
 
-    pub(super) fn trust(
-        &self,
-        volume: VolumeId,
-        epoch: Epoch,
-        stores: &BTreeMap<ReplicaId, Incarnation>,
-    ) {
+    pub(super) fn trust(&self, volume: VolumeId, epoch: Epoch, stores: &TrustedReplicas) {
         if let Err(error) = self.trusted.save(volume, epoch, stores) {
             tracing::error!(
                 %volume,
@@ -392,7 +388,12 @@ mod test {
     fn restarted_with_client(dir: &Path, in_use: bool) -> Records {
         let mut records = Records::load(dir, "boot".into()).unwrap();
         records.claim_name(ONE, "a").unwrap();
-        records.trust(ONE, Epoch(5), &[(ReplicaId(1), Incarnation(1))].into());
+        let replica = volume::TrustedReplica {
+            incarnation: shardmap::units::Incarnation(1),
+            nsid: None,
+        };
+        let stores = [(shardmap::units::ReplicaId(1), replica)].into();
+        records.trust(ONE, Epoch(5), &stores);
         records.add_client(ONE, this_process()).unwrap();
         records.set_in_use(ONE, in_use).unwrap();
         Records::load(dir, "boot".into()).unwrap()

@@ -10,9 +10,10 @@ use shardmap::generations::VolumeGenerations;
 use shardmap::grant::SliceAddress;
 use shardmap::map::{Shape, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
-use shardmap::units::{Epoch, Incarnation, MembershipSeq, Nsid, ServerId};
+use shardmap::units::{Epoch, MembershipSeq, Nsid, ServerId};
 use std::cell::RefCell;
 use std::rc::Rc;
+use volume::TrustedReplicas;
 
 mod vm_disks;
 
@@ -57,10 +58,7 @@ impl FrontEnd for MockFrontEnd {
         self.is_orphaned
     }
 
-    fn trusted_stores(
-        &mut self,
-        _: &Granted,
-    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
+    fn trusted_stores(&mut self, _: &Granted) -> Result<Option<TrustedReplicas>, String> {
         Ok(None)
     }
 

@@ -10,9 +10,10 @@ use crate::front_end::FrontEnd;
 use reactor::Driver;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::grant::{AttachGrant as Granted, Equal};
-use shardmap::units::{Epoch, Incarnation, Moment, ReplicaId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use shardmap::units::{Epoch, Moment, ReplicaId, VolumeId};
+use std::collections::BTreeSet;
 use volume::AttachGrant;
+use volume::TrustedReplicas;
 
 #[derive(Debug)]
 pub(super) struct Disk {
@@ -42,7 +43,7 @@ impl Disk {
 
 impl Attached {
     /// Returns the stores that have the unflushed writes of an interrupted attachment (rules K1 and K4).
-    fn trusted_stores(&mut self, granted: &Granted) -> BTreeMap<ReplicaId, Incarnation> {
+    fn trusted_stores(&mut self, granted: &Granted) -> TrustedReplicas {
         let saved = self.takeover_state.as_ref();
         let stores = saved.and_then(|saved| trusted(saved, granted.held_since));
         let stores = stores.cloned().unwrap_or_default();

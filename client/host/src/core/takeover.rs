@@ -5,24 +5,21 @@
 
 use shardmap::device::Via;
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Epoch, Incarnation, ReplicaId};
-use std::collections::BTreeMap;
+use shardmap::units::Epoch;
+use volume::TrustedReplicas;
 
 /// The takeover state that a process saves for its successor while it serves a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TakeoverState {
     pub epoch: Epoch,
     /// The stores that hold every acknowledged write, each with the incarnation that holds them.
-    pub stores: BTreeMap<ReplicaId, Incarnation>,
+    pub stores: TrustedReplicas,
 }
 
 /// Returns the stores that may be trusted when a device is taken over. The host has held the volume without
 /// interruption since the epoch `held_since`. Returns `None` if the saved state is older than that; the device must
 /// then fail.
-pub fn trusted(
-    saved: &TakeoverState,
-    held_since: Epoch,
-) -> Option<&BTreeMap<ReplicaId, Incarnation>> {
+pub fn trusted(saved: &TakeoverState, held_since: Epoch) -> Option<&TrustedReplicas> {
     (saved.epoch >= held_since).then_some(&saved.stores)
 }
 

@@ -227,7 +227,7 @@ impl Volumes {
             takeover: grant
                 .takeover
                 .as_ref()
-                .map(|s| VolumeState::by_position(map, s)),
+                .map(|trusted| VolumeState::trusted_positions(map, &paths, trusted)),
             equal: grant.equal.clone(),
             generations: grant.generations.clone(),
         };

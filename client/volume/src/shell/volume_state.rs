@@ -12,13 +12,15 @@ use crate::core::{
     Members, OpId, Outbox, Payload, Position, PresentBlocks, Replicator, RequestId, SpaceQueue,
     Timer, View,
 };
+use crate::trusted_replicas::{TrustedReplica, TrustedReplicas, trusted_incarnation};
 use reactor::{Buf, BufMut, TimerId};
 use shardmap::generations::{SnapshotReport, SnapshotStep};
 use shardmap::grant::{MembershipRequest, StoreFindings};
 use shardmap::map::{FREE_SLOT, VolumeMap};
 use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{
-    BLOCK_BYTES, BlockRange, Epoch, Generation, Lba, MembershipSeq, Moment, ReplicaId, VolumeId,
+    BLOCK_BYTES, BlockRange, Epoch, Generation, Incarnation, Lba, MembershipSeq, Moment, ReplicaId,
+    VolumeId,
 };
 use slice::id_map::IdMap;
 use slice::wire::{KnownOpenIds, Opener};
@@ -378,16 +380,18 @@ impl VolumeState {
             .collect()
     }
 
-    /// Converts a map by store into a map by position. Stores that do not belong to the volume are left out.
-    pub(super) fn by_position<T: Copy>(
+    /// Returns the incarnation of each replica slot whose slice is trusted.
+    pub(super) fn trusted_positions(
         map: &VolumeMap,
-        known: &BTreeMap<ReplicaId, T>,
-    ) -> BTreeMap<Position, T> {
-        let convert = |(store, what): (&ReplicaId, &T)| {
-            let replica_slot = map.slot_of(*store)?;
-            Some((Position::new(usize::from(replica_slot)), *what))
+        paths: &[Path],
+        trusted: &TrustedReplicas,
+    ) -> BTreeMap<Position, Incarnation> {
+        let convert = |(slot, store): (u16, ReplicaId)| {
+            let slot = usize::from(slot);
+            let incarnation = trusted_incarnation(trusted, store, paths[slot].nsid)?;
+            Some((Position::new(slot), incarnation))
         };
-        known.iter().filter_map(convert).collect()
+        map.slots().filter_map(convert).collect()
     }
 
     /// Returns whether any copy holds a buffer.
@@ -506,8 +510,10 @@ impl VolumeState {
                 isr,
             } => events.push(self.ask_metad(request, seq, isr, Some(found))),
             Effect::SaveTakeoverState(trusted) => {
-                let stores = trusted.into_iter();
-                let stores = stores.map(|(at, incarnation)| (self.store(at), incarnation));
+                let stores = trusted.into_iter().map(|(at, incarnation)| {
+                    let nsid = Some(self.paths[at.index()].nsid);
+                    (self.store(at), TrustedReplica { incarnation, nsid })
+                });
                 events.push(VolumeEvent::SaveTakeoverState {
                     volume,
                     epoch: self.epoch,

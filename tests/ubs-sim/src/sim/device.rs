@@ -12,10 +12,10 @@ use crate::sim::task::{Party, Task};
 use host::{DeviceDescription, DeviceEvent, FrontEnd, Gate, TakeoverState};
 use reactor::{Completion, Driver};
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Epoch, Incarnation, ReplicaId, VolumeId};
+use shardmap::units::{Epoch, VolumeId};
 use std::cell::{Cell, RefCell, RefMut};
-use std::collections::BTreeMap;
 use std::rc::Rc;
+use volume::TrustedReplicas;
 use volume::VolumeEvent;
 
 /// The delay before a request that clientd did not accept is submitted again.
@@ -36,7 +36,7 @@ pub(crate) struct Device {
 #[derive(Debug, Default)]
 pub(crate) struct SimFrontEnd {
     /// If the next volume to attach has a surviving device, the store incarnations that may be trusted.
-    pub(crate) takeover: Option<BTreeMap<ReplicaId, Incarnation>>,
+    pub(crate) takeover: Option<TrustedReplicas>,
     pub(crate) guest_device: Rc<RefCell<GuestDevice>>,
     /// An application has the device of the main volume open.
     pub(crate) is_open: Rc<Cell<bool>>,
@@ -67,10 +67,7 @@ impl FrontEnd for SimFrontEnd {
             .map_or(self.takeover.is_some(), |device| device.exists)
     }
 
-    fn trusted_stores(
-        &mut self,
-        granted: &AttachGrant,
-    ) -> Result<Option<BTreeMap<ReplicaId, Incarnation>>, String> {
+    fn trusted_stores(&mut self, granted: &AttachGrant) -> Result<Option<TrustedReplicas>, String> {
         if let Some(device) = self.guest(granted.volume) {
             return Ok(device.trusted_stores(granted.held_since));
         }
@@ -219,7 +216,7 @@ impl Sim {
         &mut self,
         index: usize,
         held_since: Epoch,
-    ) -> Option<BTreeMap<ReplicaId, Incarnation>> {
+    ) -> Option<TrustedReplicas> {
         let host = &mut self.hosts[index];
         let device = host.device.as_mut()?;
         let takeover_state = host.takeover_state.as_ref();

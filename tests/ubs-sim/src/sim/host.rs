@@ -28,12 +28,13 @@ use reactor::{App, Completion, Driver};
 use shardmap::generations::SnapshotReport;
 use shardmap::grant::MembershipRequest;
 use shardmap::map::FREE_SLOT;
-use shardmap::units::{Epoch, Incarnation, ReplicaId, VolumeId};
+use shardmap::units::{Epoch, ReplicaId, VolumeId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 use std::rc::Rc;
 use uuid::Uuid;
+use volume::TrustedReplicas;
 use volume::{
     AttachFault, FailReason, MetadAnswer, MetadVerdict, TraceEvent, VolumeEvent, VolumeOptions,
     Volumes, VolumesConfig,
@@ -97,7 +98,7 @@ impl Client {
         io: &mut dyn Driver,
         volume: VolumeId,
         request: Request,
-        takeover: Option<BTreeMap<ReplicaId, Incarnation>>,
+        takeover: Option<TrustedReplicas>,
     ) {
         if let Request::Limits(limits) = &request {
             self.expect_limits(volume, *limits);
@@ -469,7 +470,7 @@ impl Sim {
         index: usize,
         volume: VolumeId,
         request: Request,
-        takeover: Option<BTreeMap<ReplicaId, Incarnation>>,
+        takeover: Option<TrustedReplicas>,
     ) {
         if matches!(request, Request::Detach) {
             self.hosts[index].detaching.insert(volume);

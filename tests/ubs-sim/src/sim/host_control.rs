@@ -10,8 +10,9 @@ use control_state::desired_state::{attachments_of_host, lineage_of, policy_of_ho
 use control_state::{Command, Reply, VolumeChange};
 use host::{Effect, Event, PairCall, Request, VolumeEvent};
 use shardmap::grant::AttachGrant;
-use shardmap::units::{Incarnation, Moment, ReplicaId, VolumeId};
-use std::collections::{BTreeMap, VecDeque};
+use shardmap::units::{Moment, VolumeId};
+use std::collections::VecDeque;
+use volume::TrustedReplicas;
 
 /// How long a host must try to detach an ended attachment before it may fail the device (rule E3).
 const STALL_NS: u64 = 120_000_000_000;
@@ -250,11 +251,7 @@ impl Sim {
     }
 
     /// Handles the grant of the main volume. If a device has survived, returns the incarnations that may be trusted.
-    fn on_granted(
-        &mut self,
-        index: usize,
-        grant: &AttachGrant,
-    ) -> Option<BTreeMap<ReplicaId, Incarnation>> {
+    fn on_granted(&mut self, index: usize, grant: &AttachGrant) -> Option<TrustedReplicas> {
         let now_ns = self.world.now_ns();
         let host = &mut self.hosts[index];
         let origin = host.origins.entry(VOLUME).or_default();

@@ -1,8 +1,8 @@
 //! The guest's block device on one host, and its records in `runtime_dir`. They survive clientd, but not a power cut.
 
 use host::{DeviceEvent, LastGrant, TakeoverState};
-use shardmap::units::{Epoch, Incarnation, ReplicaId, VolumeId};
-use std::collections::BTreeMap;
+use shardmap::units::{Epoch, VolumeId};
+use volume::TrustedReplicas;
 
 pub(crate) const GUEST_DISK: VolumeId = VolumeId(*b"simulated vmdisk");
 pub(super) const RECORD_ERROR: &str = "runtime_dir returns an IO error";
@@ -52,10 +52,7 @@ impl GuestDevice {
     }
 
     /// Returns `None` if there is no device to take over.
-    pub(crate) fn trusted_stores(
-        &self,
-        held_since: Epoch,
-    ) -> Option<BTreeMap<ReplicaId, Incarnation>> {
+    pub(crate) fn trusted_stores(&self, held_since: Epoch) -> Option<TrustedReplicas> {
         let saved = self.takeover_state.as_ref().filter(|_| !self.has_failed);
         let trusted = saved.and_then(|saved| host::trusted(saved, held_since));
         self.exists.then(|| trusted.cloned().unwrap_or_default())
