@@ -12,14 +12,20 @@
 //!                 | refused: retry later   | the attachment failed ------^
 //! ```
 
+mod progress;
+
+use self::progress::{
+    ProgressMarker, has_disconnected_member, has_done_quick_work, is_in_sync, is_large,
+    is_reconciled, is_resilvering, lacks_targets, store_accepts_data, store_refuses_data,
+};
 use crate::rollback::RollbackProgress;
 use control_state::desired_state::{is_of_earlier_lineage, was_restored_between};
 use control_state::{DesiredOfflineResilver, Rollback};
 use shardmap::generations::VolumeGenerations;
-use shardmap::units::{Epoch, Generation, Moment, ReplicaId, VolumeId};
+use shardmap::units::{Epoch, Generation, Moment, VolumeId};
 use std::collections::BTreeMap;
+use volume::VolumeStatus;
 use volume::limits::GUESS_WAIT_MS;
-use volume::{StoreState, VolumeStatus};
 
 /// The interval at which the status of an attached volume is polled, in milliseconds.
 pub const POLL_MS: u64 = 5_000;
@@ -33,16 +39,11 @@ const OFFLINE_TIMEOUT_MS: u64 = 10_000;
 /// replicas are in sync. It also applies to a volume that has changed and copies nothing, because it may have a new
 /// target.
 const LEAVE_TIMEOUT_MS: u64 = 5_000;
-/// The timeout for a volume that has changed, and waits only for stores that it could not open. Usually metad has
-/// already removed them.
+/// The timeout for a volume that waits only for stores that it could not open, if metad has probably removed them or
+/// other volumes need its slot.
 const REPLACED_TIMEOUT_MS: u64 = 250;
-/// A volume is small until a store is found to have missed more than this many blocks, which are 256 MiB.
-const SMALL_BLOCKS_MAX: u64 = 65_536;
 /// The maximum number of small volumes that are resilvered at once, besides the one of any size.
 pub const SMALL_AT_A_TIME: usize = 4;
-/// After this many consecutive failed attempts to resilver a store, the volume yields its slot to another volume. The
-/// store does not accept the missing data, for example because it is full.
-const FAILED_ATTEMPTS_MAX: u32 = 3;
 /// The maximum number of volumes that are attached for a snapshot at once. A snapshot is quick, but needs some buffers
 /// after an unclean detach. The volumes of a group snapshot hold their writes for each other, so they must be attached
 /// together.
@@ -52,6 +53,9 @@ pub const SNAPSHOTS_AT_A_TIME: usize = 8;
 pub const RETRIED_AT_A_TIME: usize = 8;
 /// The first and the longest delay before an unfinished volume is retried.
 const BACKOFF_MS: (u64, u64) = (1_000, 300_000);
+/// The first delay for an unchanged volume that needed no work. Attaching many such volumes again and again would delay
+/// the reports that metad waits for.
+const NOTHING_TO_DO_BACKOFF_MS: u64 = 10_000;
 /// The longest delay after a refusal by metad. The request is cheap for metad.
 const REFUSED_BACKOFF_MS_MAX: u64 = 30_000;
 
@@ -158,6 +162,8 @@ enum Stage {
 enum ReleaseReason {
     /// The job is finished, a different job is needed, or another volume has the slot.
     Done,
+    /// The volume needed no work. metad lists it until it has received the reports of the members' stamps.
+    NothingToDo,
     /// A store does not accept the data that it lacks.
     StoreRefuses,
     /// A store cannot leave after a move, because too few other replicas are in sync.
@@ -212,74 +218,6 @@ impl Work {
         (self.stage, self.progressed_at) = (Stage::Detaching, now);
         self.release_reason = release_reason;
     }
-}
-
-/// The parts of a volume's status whose change counts as progress.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct ProgressMarker {
-    serving: bool,
-    regions_to_reconcile: u64,
-    moves: u64,
-    stores: BTreeMap<ReplicaId, StoreState>,
-}
-
-impl ProgressMarker {
-    fn of(status: &VolumeStatus) -> Self {
-        let stores = status.stores.iter();
-        Self {
-            serving: status.serving,
-            regions_to_reconcile: status.regions_to_reconcile,
-            moves: status.resilver_steps,
-            stores: stores.map(|(id, s)| (*id, s.state)).collect(),
-        }
-    }
-}
-
-/// Returns whether all in-sync stores are reconciled and have completed all snapshots.
-fn is_reconciled(status: &VolumeStatus) -> bool {
-    let complete = status.generations.pending().is_none();
-    status.serving && status.regions_to_reconcile == 0 && complete
-}
-
-fn is_in_sync(status: &VolumeStatus) -> bool {
-    let mut stores = status.stores.values();
-    stores.all(|s| s.state == StoreState::InSync)
-}
-
-fn has_disconnected_member(status: &VolumeStatus) -> bool {
-    let mut stores = status.stores.values();
-    stores.any(|s| s.state == StoreState::Disconnected)
-}
-
-/// Returns whether a store is being resilvered.
-fn is_resilvering(status: &VolumeStatus) -> bool {
-    let mut stores = status.stores.values();
-    stores.any(|s| s.state == StoreState::Resilvering)
-}
-
-/// Returns whether a store that is being resilvered has missed too much for a slot of [`Job::Small`].
-fn is_large(status: &VolumeStatus) -> bool {
-    let mut stores = status.stores.values();
-    stores.any(|s| s.state == StoreState::Resilvering && s.dirty_blocks > SMALL_BLOCKS_MAX)
-}
-
-/// Returns whether there are out-of-sync stores and none of them could be opened.
-fn lacks_targets(status: &VolumeStatus) -> bool {
-    let stores = status.stores.iter();
-    let mut behind = stores
-        .filter(|(id, _)| !status.isr.contains(*id))
-        .peekable();
-    behind.peek().is_some() && behind.all(|(_, s)| s.incarnation.is_none())
-}
-
-/// Returns whether the out-of-sync stores keep refusing the data that they lack.
-fn store_refuses_data(status: &VolumeStatus) -> bool {
-    status.failed_attempts >= FAILED_ATTEMPTS_MAX && !is_resilvering(status)
-}
-
-/// Returns whether a store is being resilvered and accepts the data. A mere attempt copies almost nothing.
-fn store_accepts_data(status: &VolumeStatus) -> bool {
-    status.failed_attempts < FAILED_ATTEMPTS_MAX && is_resilvering(status)
 }
 
 const NOTE_STORE_REFUSES: &str = "an out-of-sync store does not accept the missing data";
@@ -520,15 +458,12 @@ impl ResilverScheduler {
         if progress != work.progress {
             (work.progress, work.progressed_at) = (progress, now);
         }
-        let is_changed = self
-            .assigned
-            .get(&volume)
-            .is_some_and(|it| work.is_changed(it));
-        if is_changed && lacks_targets(status) {
-            work.poll_soon(now);
-        }
         if work.job == Job::Small && is_large(status) {
             return self.leave_small_slot(now, volume);
+        }
+        if self.stops_waiting_for_targets(now, volume, status) {
+            let work = self.at(volume, Stage::Attached).expect("just seen");
+            work.poll_soon(now);
         }
         if self.yield_slot(volume, status) {
             return self.next(now);
@@ -539,6 +474,22 @@ impl ResilverScheduler {
         let work = self.at(volume, Stage::Attached).expect("just seen");
         work.start_detach(now, release_reason);
         vec![Step::Detach(volume)]
+    }
+
+    /// Returns whether a volume has only targets that it could not open, and waits for them only briefly.
+    fn stops_waiting_for_targets(
+        &self,
+        now: Moment,
+        volume: VolumeId,
+        status: &VolumeStatus,
+    ) -> bool {
+        let (work, assigned) = (&self.work[&volume], self.assigned.get(&volume));
+        let needs_slot = |(id, other): (&VolumeId, &Assigned)| {
+            other.job() == Job::Resilver && other.not_before <= now && !self.work.contains_key(id)
+        };
+        lacks_targets(status)
+            && (assigned.is_some_and(|it| work.is_changed(it))
+                || has_done_quick_work(status) && self.assigned.iter().any(needs_slot))
     }
 
     /// Gives the resilver slot to a volume that has turned out to be large, or releases it if that slot is taken.
@@ -584,6 +535,9 @@ impl ResilverScheduler {
         let is_reconciled = !unrecorded && work.rollback.is_none() && is_reconciled(status);
         if is_reconciled && is_in_sync(status) {
             return match status.leaving_stores {
+                0 if work.resilvers() && status.counters.metad_requests == 0 => {
+                    Some(ReleaseReason::NothingToDo)
+                }
                 0 => Some(ReleaseReason::Done),
                 _ => stalled_for(LEAVE_TIMEOUT_MS).then_some(ReleaseReason::CannotLeave),
             };
@@ -591,9 +545,10 @@ impl ResilverScheduler {
         let is_changed = assigned.is_some_and(|assigned| work.is_changed(assigned));
         let waits = !is_resilvering(status)
             && (store_refuses_data(status) || stalled_for(LEAVE_TIMEOUT_MS));
-        let is_replaced =
-            is_reconciled && lacks_targets(status) && stalled_for(REPLACED_TIMEOUT_MS);
-        if work.resilvers() && is_changed && (waits || is_replaced) {
+        let is_replaced = is_reconciled
+            && stalled_for(REPLACED_TIMEOUT_MS)
+            && self.stops_waiting_for_targets(now, volume, status);
+        if work.resilvers() && (is_changed && waits || is_replaced) {
             return Some(ReleaseReason::Done);
         }
         if work.resilvers() && store_refuses_data(status) {
@@ -650,6 +605,7 @@ impl ResilverScheduler {
             return Vec::new();
         };
         let (release_reason, epoch, rollback) = (work.release_reason, work.epoch, work.rollback);
+        let due_index = work.due_index;
         let assigned = self.assigned.get(&volume).and_then(|w| w.rollback);
         let is_rolled_back = rollback.is_some() && assigned != rollback;
         work.stage = Stage::Reporting;
@@ -670,6 +626,13 @@ impl ResilverScheduler {
             }
             AttachmentEnd::Detached => match release_reason {
                 ReleaseReason::Done => self.back_off(now, volume, BACKOFF_MS.0, ""),
+                ReleaseReason::NothingToDo => {
+                    let unchanged = self.assigned.get_mut(&volume);
+                    if let Some(assigned) = unchanged.filter(|it| it.due_index <= due_index) {
+                        assigned.backoff_ms = assigned.backoff_ms.max(NOTHING_TO_DO_BACKOFF_MS);
+                    }
+                    self.back_off(now, volume, REFUSED_BACKOFF_MS_MAX, "");
+                }
                 ReleaseReason::StoreRefuses => {
                     self.back_off(now, volume, BACKOFF_MS.1, NOTE_STORE_REFUSES)
                 }

@@ -1,10 +1,11 @@
 //! Tests how a server schedules its work on detached volumes (resilvers, snapshots and rollbacks): when it attaches
 //! each volume, when it releases it, and how it retries after a failure.
 
+use super::progress::{FAILED_ATTEMPTS_MAX, SMALL_BLOCKS_MAX};
 use super::*;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
-use shardmap::units::{Generation, Incarnation, MembershipSeq};
-use volume::{StoreStatus, VolumeCounters};
+use shardmap::units::{Generation, Incarnation, MembershipSeq, ReplicaId};
+use volume::{StoreState, StoreStatus, VolumeCounters};
 
 fn id(n: u8) -> VolumeId {
     VolumeId([n; 16])
@@ -647,4 +648,36 @@ fn a_changed_volume_does_not_wait_for_a_store_that_it_could_not_open() {
         it.on_status(due, id(1), Some(&replaced)),
         [Step::Detach(id(1))]
     );
+}
+
+#[test]
+fn a_volume_that_has_joined_its_new_stores_does_not_keep_its_slot_for_a_lost_one() {
+    let steps = |others_wait: bool, metad_requests| {
+        let mut it = working();
+        if !others_wait {
+            it.on_desired(ms(0), desired(&[(1, 7)]));
+        }
+        let mut lost = status(StoreState::Out, 0);
+        lost.stores.get_mut(&ReplicaId(2)).unwrap().incarnation = None;
+        lost.counters.metad_requests = metad_requests;
+        assert_eq!(it.on_status(ms(10), id(1), Some(&lost)), []);
+        let poll_at = it.next_deadline().unwrap();
+        (poll_at, it.on_status(poll_at, id(1), Some(&lost)))
+    };
+    let released = (ms(10 + REPLACED_TIMEOUT_MS), vec![Step::Detach(id(1))]);
+    assert_eq!(steps(true, 1), released);
+    assert_eq!(steps(true, 0), (ms(POLL_MS), vec![]));
+    assert_eq!(steps(false, 1), (ms(POLL_MS), vec![]));
+}
+
+#[test]
+fn a_volume_that_needed_no_work_is_not_attached_again_soon_unless_it_has_changed() {
+    for (due_index, delay_ms) in [(7, NOTHING_TO_DO_BACKOFF_MS), (8, BACKOFF_MS.0)] {
+        let mut it = working();
+        it.on_desired(ms(0), desired(&[(1, due_index)]));
+        it.on_status(ms(0), id(1), Some(&status(StoreState::InSync, 0)));
+        it.on_ended(ms(0), id(1), &AttachmentEnd::Detached);
+        assert_eq!(it.on_detach_recorded(ms(0), id(1)), []);
+        assert_eq!(it.next_deadline(), Some(ms(delay_ms)));
+    }
 }

@@ -472,9 +472,11 @@ impl<'a> Planner<'a> {
             && (self.input.thorough || can_send && can_receive || self.joins_batch(id, size))
     }
 
-    /// The small moves of one volume begin together whatever the limits, so that one offline resilver does them all.
+    /// Once a move of a volume has begun, its other small moves begin whatever the limits, so that one offline resilver
+    /// does them all. Otherwise volumes that each lack one piece could take all the turns of the stores.
     fn joins_batch(&self, id: VolumeId, size: MoveSize) -> bool {
-        size == MoveSize::Small && self.last_begun == Some(id)
+        let has_begun = || joining_replicas(&self.state.volumes[&id]).next().is_some();
+        size == MoveSize::Small && (self.last_begun == Some(id) || has_begun())
     }
 
     /// Gives a clone a replica on `to`, a store on which its parent is in sync.
