@@ -39,7 +39,7 @@ impl Slice {
     }
 
     /// Returns the region that a sequential writer is about to enter: the next one, if a write ends in the last extent
-    /// of its region. The writes of a resilver do not count, because they do not wait for each other.
+    /// of its region. A slice that is still being filled has none, because its copies do not wait for each other.
     fn region_ahead_of(&self, range: BlockRange) -> Option<u32> {
         let next = range.end().0.next_multiple_of(REGION_BLOCKS.into());
         if next - range.end().0 >= u64::from(EXTENT_BLOCKS) || self.incomplete {
@@ -83,9 +83,12 @@ impl Core {
     /// wait for the journal. A spare bit is safe, and is cleared like any other.
     pub(super) fn mark_ahead(&mut self, nsid: u32, range: BlockRange) {
         let ahead = self.slices[&nsid].region_ahead_of(range);
-        if ahead.is_some() && enabled(Mechanism::Mark) {
-            let marked = self.mark(nsid, ahead.into_iter());
+        if let Some(region) = ahead.filter(|_| enabled(Mechanism::Mark)) {
+            let marked = self.mark(nsid, std::iter::once(region));
             marked.expect("the bit's metadata page exists");
+            // The bit lasts as long as that of the written region (rule M4).
+            let slice = self.slices.get_mut(&nsid).expect("admitted");
+            slice.writes.record(region, slice.tick);
         }
     }
 

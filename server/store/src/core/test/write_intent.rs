@@ -142,6 +142,11 @@ fn a_sequential_writer_does_not_wait_for_the_bit_of_the_next_region() {
     assert_eq!(world.core.counts().marks, 1);
     world.ok(1, write(1008, 16, false));
     assert_eq!(world.core.counts().marks, 2);
+    world.ok(1, Command::Flush);
+    let tick = world.tick(1);
+    let left = world.ok(1, clear_marks(tick, 1, 0));
+    assert_eq!(left, Response::MarksLeft(2), "both regions count as hot");
+    world.run_timers();
     let id = world.submit(1, write(1024, 1, false));
     assert!(world.complete(0) && world.order.is_empty());
     assert_eq!(world.take_response(id), Ok(Response::Done));
