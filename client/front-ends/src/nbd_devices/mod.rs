@@ -176,7 +176,12 @@ impl NbdDevices {
                 }
                 DeviceEvent::Live(volume, path.display().to_string())
             }
-            Report::Grown => DeviceEvent::Grown(volume),
+            Report::Grown => {
+                // Some kernels reset the read-ahead together with the size.
+                let path = self.table.disk(volume).device().path();
+                read_ahead::set(&path, self.read_ahead_bytes);
+                DeviceEvent::Grown(volume)
+            }
             Report::NotGrown(reason) => DeviceEvent::NotGrown(volume, reason),
             Report::StopRefused(reason) => DeviceEvent::StopRefused(volume, reason),
             Report::Gone => DeviceEvent::Gone(volume),
