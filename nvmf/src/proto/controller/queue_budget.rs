@@ -62,18 +62,23 @@ impl Core {
         self.large_capsules
             && u32::from(qid) * u32::from(depth) <= self.extra_depth_max
             && extra < limits::EXTRA_QUEUES_MAX
-            && self.admitted_connections() < limits::EXTRA_REFUSAL_CONNECTIONS
+            && self.has_fewer_connections_than(limits::EXTRA_REFUSAL_CONNECTIONS)
     }
 
     /// Returns the connection of an extra queue, if connections have become scarce.
     pub(super) fn extra_queue_to_evict(&self) -> Option<u32> {
-        if self.admitted_connections() < limits::EXTRA_EVICTION_CONNECTIONS {
+        if self.has_fewer_connections_than(limits::EXTRA_EVICTION_CONNECTIONS) {
             return None;
         }
         self.associations
             .iter()
             .flatten()
             .find_map(|a| a.extra_queues().next())
+    }
+
+    /// Compares the connections with a limit, which the further associations raise.
+    fn has_fewer_connections_than(&self, limit: usize) -> bool {
+        self.admitted_connections() < limit + 2 * self.further_associations
     }
 
     fn admitted_connections(&self) -> usize {
