@@ -329,6 +329,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         }
         if device.is_vm() {
             self.add_disk(&device, false);
+            self.renew_takeover_state(io, &grant);
         } else {
             self.attached
                 .insert(volume, Attached::new(device.size_blocks, sector_size, None));

@@ -4,7 +4,7 @@
 use super::{Attached, AttachedVolumes, Stage};
 use crate::core::switchover::Phase;
 use crate::core::{
-    Associations, DeviceDescription, TakeoverState, VolumeEvent as HostEvent, is_released, trusted,
+    Associations, DeviceDescription, VolumeEvent as HostEvent, is_released, trusted,
 };
 use crate::front_end::FrontEnd;
 use reactor::Driver;
@@ -12,8 +12,7 @@ use shardmap::canary::{Mechanism, enabled};
 use shardmap::grant::{AttachGrant as Granted, Equal};
 use shardmap::units::{Epoch, Moment, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
-use volume::AttachGrant;
-use volume::TrustedReplicas;
+use volume::{AttachGrant, TrustedReplicas, VolumeEvent};
 
 #[derive(Debug)]
 pub(super) struct Disk {
@@ -43,16 +42,10 @@ impl Disk {
 
 impl Attached {
     /// Returns the stores that have the unflushed writes of an interrupted attachment (rules K1 and K4).
-    fn trusted_stores(&mut self, granted: &Granted) -> TrustedReplicas {
+    fn trusted_stores(&self, granted: &Granted) -> TrustedReplicas {
         let saved = self.takeover_state.as_ref();
         let stores = saved.and_then(|saved| trusted(saved, granted.held_since));
-        let stores = stores.cloned().unwrap_or_default();
-        // If this attach fails and metad is restored again, the host reclaims with this epoch.
-        self.takeover_state = Some(TakeoverState {
-            epoch: granted.epoch,
-            stores: stores.clone(),
-        });
-        stores
+        stores.cloned().unwrap_or_default()
     }
 }
 
@@ -175,8 +168,25 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             self.grow(io, volume, grant.map.size_blocks);
         }
         self.sampler.reset(volume);
+        self.renew_takeover_state(io, &grant);
         if let Err(reason) = self.gate.attach(io, &grant, unit) {
             self.on_attachment_ended(io, volume, HostEvent::AttachFailed(reason));
+        }
+    }
+
+    /// Saves the state that a disk's attach has inherited, under the new epoch. If that attach does not finish and metad
+    /// is restored, the host reclaims the disk with this epoch, and an older state would not be valid (rule K4).
+    pub(super) fn renew_takeover_state(&mut self, io: &mut dyn Driver, grant: &AttachGrant) {
+        if let Some(stores) = grant.takeover.clone().filter(|it| !it.is_empty()) {
+            let (volume, epoch) = (grant.volume, grant.epoch);
+            self.on_event(
+                io,
+                VolumeEvent::SaveTakeoverState {
+                    volume,
+                    epoch,
+                    stores,
+                },
+            );
         }
     }
 
