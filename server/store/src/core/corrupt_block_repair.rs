@@ -106,12 +106,16 @@ impl Core {
         self.checksums.as_ref()?.known(self.span(offset_bytes, 1))
     }
 
-    /// Returns whether the last write to a block failed. For test checkers.
+    /// Returns whether the last write to a block failed, also if the slice inherits the block. For test checkers.
     pub(crate) fn has_failed(&self, nsid: Nsid, lba: Lba, generation: Generation) -> bool {
+        let inherited = || {
+            let runs = self.locate_range(nsid, BlockRange::new(lba, Blocks(1))?, generation);
+            runs.ok()?[0].1
+        };
         let block = self.slice_of(nsid).and_then(|slice| slice.check_block(lba));
         let offset = block
             .ok()
-            .and_then(|_| self.device_offset(nsid, lba, generation));
+            .and_then(|_| self.device_offset(nsid, lba, generation).or_else(inherited));
         offset.is_some_and(|offset_bytes| self.failed.mask(self.span(offset_bytes, 1)) != 0)
     }
 

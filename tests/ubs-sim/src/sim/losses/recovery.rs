@@ -37,9 +37,7 @@ impl Sim {
         if self.losses.is_none() || self.finding.is_some() {
             return;
         }
-        self.wait_briefly("the operator's commands are done", |s| {
-            s.operator.todo.is_empty()
-        });
+        self.wait_for_operator();
         if self.losses().prng.chance(1, 2) {
             self.change_leader_after_loss();
         }
@@ -57,6 +55,35 @@ impl Sim {
         self.delete_destroyed_volumes();
         self.remove_lost_machines();
         self.install_new_machines();
+    }
+
+    /// Waits for the operator's commands. A detach waits for the volume's writes, and below the minimum of in-sync
+    /// replicas those wait until the lost store has been replaced.
+    fn wait_for_operator(&mut self) {
+        let what = "the operator's commands are done";
+        let is_done = |sim: &Self| sim.operator.todo.is_empty();
+        if self.writes_await_replacement() {
+            let seconds = self.repair_limit_s();
+            self.wait_for(seconds, what, is_done);
+        } else {
+            self.wait_briefly(what, is_done);
+        }
+    }
+
+    /// Returns whether a shard of the main volume has fewer replicas on the remaining servers than a write needs.
+    fn writes_await_replacement(&self) -> bool {
+        let volume = self.main_volume();
+        volume.map.period().any(|shard| {
+            let stores = volume.map.stores_of(shard);
+            let remaining = stores.filter(|store| !self.is_on_lost_server(*store));
+            remaining.count() < usize::from(volume.min_in_sync)
+        })
+    }
+
+    /// Returns the time within which the leader must have replaced the lost stores and refilled their replicas.
+    fn repair_limit_s(&mut self) -> u64 {
+        let copies_s = self.plan.resilver_s() * (1 + self.snapshot_count());
+        WAIT_FACTOR * self.losses().replace_after_s + REPAIR_S + copies_s
     }
 
     fn live_volume_ids(&self) -> Vec<VolumeId> {
@@ -136,8 +163,7 @@ impl Sim {
                 (!is_exempt(sim, id)).then_some((id, defect))
             })
         };
-        let copies_s = self.plan.resilver_s() * (1 + self.snapshot_count());
-        let seconds = WAIT_FACTOR * self.losses().replace_after_s + REPAIR_S + copies_s;
+        let seconds = self.repair_limit_s();
         for _ in 0..seconds / POLL_S {
             if self.finding.is_some() || first_defect(self).is_none() {
                 return;
