@@ -290,6 +290,7 @@ struct SchedulesView @0xdf94737647bf16d1 {
   restoredUnixMs @3 :UInt64; # as in ClusterView
   holdsAfterRestore @4 :Bool;  # the leaders have not measured seven days since then
   daemonClocks @5 :List(DaemonClock);  # some of those that differ from the leader's
+  noSchedulerS @6 :UInt64;   # for how long the leader has missed a scheduler; 0: one runs, or it is unknown
 }
 
 struct DaemonClock {

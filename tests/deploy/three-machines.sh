@@ -218,7 +218,7 @@ expect 3 "ubsctl join $(on 1 'ubsctl token metad --for 3')" 0 'metad is enabled 
 echo "== a host whose kernel has only the NBD driver"
 touch "$work/node2/run/nbd.ko"
 expect 2 "ubsctl join $(on 1 'ubsctl token client') --no-start" 0 "the kernel's NBD client"
-expect 2 'cat /etc/ublkstor/clientd.toml' 0 'nbd.devices = true'
+expect 2 'cat /etc/ublkstor/clientd.toml' 0 'devices = true'
 expect 2 'ubsctl status' 0 required
 rm "$work/node2/run/nbd.ko"
 

@@ -752,7 +752,15 @@ pub struct SchedulesView {
     /// Some of the daemons whose clocks differ from the leader's.
     #[serde(skip)]
     pub daemon_clocks: Vec<DaemonClock>,
+    /// For how many seconds the leader has missed a scheduler. 0 if one runs, and below level 15.
+    #[serde(skip)]
+    pub no_scheduler_s: u64,
 }
+
+/// The name under which `ubsctl backup run` connects, so that the leader knows that the schedules are run.
+pub const SCHEDULER_PROGRAM: &str = "ubsctl-scheduler";
+/// The same with `--once`, which a timer starts.
+pub const PERIODIC_SCHEDULER_PROGRAM: &str = "ubsctl-scheduler-once";
 
 /// What prevents the verification of a volume. If all fields are empty, it is about to be verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]

@@ -7,7 +7,7 @@ use control_api::{
     ClusterView, DaemonClock, HostView, MemberView, MoveView, Resilvers, ServerView, StoreView,
     VolumeView,
 };
-use control_state::EventRecord;
+use control_state::{EventRecord, Schedule};
 use jiff::tz::TimeZone;
 
 /// The cluster state, besides the volume itself, that is needed to explain a volume's health.
@@ -32,6 +32,7 @@ pub struct Listings {
     pub moves: Vec<MoveView>,
     pub resilvers: Resilvers,
     pub schedules: Observation,
+    pub named_schedules: Vec<Schedule>,
     pub daemon_clocks: Vec<DaemonClock>,
     pub admission: Admission,
     /// The events, which explain late backups below level 13. Empty if they are not needed.
@@ -47,6 +48,7 @@ impl Listings {
                 tasks: tasks(&all.schedules, &all.volumes, find_zone),
                 leader_unix_ms: all.schedules.now_unix_ms,
             },
+            named_schedules: all.schedules.list,
             daemon_clocks: all.schedules.daemon_clocks,
             cluster: all.cluster,
             members: all.members,

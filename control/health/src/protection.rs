@@ -3,25 +3,74 @@
 use crate::findings::{Finding, Level};
 use crate::members::{MemberReply, current_members};
 use control_api::{BackupView, VolumeView};
+use control_state::{RunRecord, Schedule, ScheduleAction};
 use shardmap::level::Level as ClusterLevel;
 
 /// Metadata backups are late after this time, at which the alert `UblkstorMetadBucketLag` fires too.
 const METADATA_LAG_S_MAX: u64 = 180;
 
-/// Returns the record of the bucket that has the volume's newest backup.
-pub fn newest_backup(volume: &VolumeView) -> Option<&BackupView> {
+/// Where metad has recorded a volume's backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupRecord<'a> {
+    /// A manual backup, or one of a schedule without a name.
+    Bucket(&'a BackupView),
+    /// A run of a named schedule, with its bucket.
+    Run(&'a RunRecord, &'a str),
+}
+
+impl<'a> BackupRecord<'a> {
+    pub fn bucket(self) -> &'a str {
+        match self {
+            Self::Bucket(record) => &record.bucket,
+            Self::Run(_, bucket) => bucket,
+        }
+    }
+
+    pub const fn unix_ms(self) -> u64 {
+        match self {
+            Self::Bucket(record) => record.last_unix_ms,
+            Self::Run(run, _) => run.succeeded_unix_ms,
+        }
+    }
+
+    /// Returns whether the backup is known to have all writes.
+    pub const fn is_idle(self) -> bool {
+        matches!(self, Self::Bucket(record) if record.idle)
+    }
+}
+
+pub fn newest_backup<'a>(
+    volume: &'a VolumeView,
+    schedules: &'a [Schedule],
+) -> Option<BackupRecord<'a>> {
     let made = volume.backups.iter().filter(|b| b.last_backup > 0);
-    made.max_by_key(|b| b.last_unix_ms)
+    let succeeded = volume.runs.iter().filter(|run| run.succeeded_unix_ms > 0);
+    let scheduled = succeeded.filter_map(|run| {
+        match &schedules.iter().find(|it| it.name == run.schedule)?.action {
+            ScheduleAction::Backup(bucket) => Some(BackupRecord::Run(run, bucket)),
+            ScheduleAction::Snapshot => None,
+        }
+    });
+    let all = made.map(BackupRecord::Bucket).chain(scheduled);
+    all.max_by_key(|record| record.unix_ms())
 }
 
 /// Returns the volumes that have data of their own: first those without a backup, then those with the oldest one. A
 /// backup that is known to have all writes comes last, however old it is.
-pub fn least_protected_first(volumes: &[VolumeView]) -> Vec<&VolumeView> {
+pub fn least_protected_first<'a>(
+    volumes: &'a [VolumeView],
+    schedules: &[Schedule],
+) -> Vec<&'a VolumeView> {
     let mut own: Vec<&VolumeView> = volumes
         .iter()
         .filter(|v| !v.is_deleted() && v.shows.is_empty())
         .collect();
-    own.sort_by_key(|v| (newest_backup(v).map(|b| (b.idle, b.last_unix_ms)), &v.name));
+    own.sort_by_cached_key(|v| {
+        (
+            newest_backup(v, schedules).map(|b| (b.is_idle(), b.unix_ms())),
+            &v.name,
+        )
+    });
     own
 }
 
@@ -127,6 +176,32 @@ mod test {
     }
 
     #[test]
+    fn a_successful_run_of_a_named_backup_schedule_is_a_backup() {
+        let found = |action, succeeded_unix_ms| {
+            let schedule = Schedule {
+                name: "nightly".into(),
+                action,
+                selector: control_state::Selector::Labels([].into()),
+                timing: control_state::Timing::Every(60),
+                time_zone: "UTC".into(),
+                retention: control_state::Retention::default(),
+                paused: false,
+            };
+            let mut v = volume([true; 3]);
+            v.runs = vec![RunRecord {
+                schedule: "nightly".into(),
+                succeeded_unix_ms,
+                ..RunRecord::default()
+            }];
+            newest_backup(&v, &[schedule]).map(|it| (it.bucket().to_owned(), it.unix_ms()))
+        };
+        let backup = || ScheduleAction::Backup("site".into());
+        assert_eq!(found(backup(), 5), Some(("site".into(), 5)));
+        assert_eq!(found(backup(), 0), None);
+        assert_eq!(found(ScheduleAction::Snapshot, 5), None);
+    }
+
+    #[test]
     fn a_schedule_alone_is_no_backup_and_an_idle_volume_comes_last() {
         let volumes = [
             ("idle", 1, true),
@@ -147,8 +222,8 @@ mod test {
             }],
             ..volume([true; 3])
         });
-        assert_eq!(newest_backup(&volumes[3]), None);
-        let names = least_protected_first(&volumes)
+        assert_eq!(newest_backup(&volumes[3], &[]), None);
+        let names = least_protected_first(&volumes, &[])
             .into_iter()
             .map(|v| v.name.as_str());
         assert_eq!(Vec::from_iter(names), ["scheduled", "old", "new", "idle"]);

@@ -58,6 +58,8 @@ const RETRYING_MS: u64 = 150_000;
 /// The leader's memory.
 #[derive(Debug, Default)]
 pub(crate) struct HealthReports {
+    /// A scheduler counts as running until this time.
+    pub(crate) scheduler_until: Moment,
     suspect_after_ms: u64,
     offline_after_ms: u64,
     since: Moment,
@@ -99,7 +101,7 @@ impl HealthReports {
     /// Forgets everything, and starts all timeouts at `now`.
     pub(crate) fn begin(&mut self, now: Moment) {
         *self = Self::new(self.suspect_after_ms, self.offline_after_ms);
-        self.since = now;
+        (self.since, self.scheduler_until) = (now, now);
     }
 
     /// Records which program a daemon runs.

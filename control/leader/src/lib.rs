@@ -55,6 +55,7 @@ mod retained_snapshots;
 mod retention_timers;
 mod reverted_stores;
 mod s3_replicas;
+mod scheduler_presence;
 mod slow_stores;
 mod slow_time;
 mod store_outages;

@@ -53,7 +53,7 @@ manual 'apt install ./ublkstor-{metad,storage,client,tools}_*.deb'
 hostname node1
 # Three members would overload emulated processors, on which the daemons also start slowly.
 manual 'ubsctl init --members 192.0.2.1 --store /dev/sdb' '--timeout 300'
-grep -x 'nbd.devices = true' /etc/ublkstor/clientd.toml || fail "clientd is not configured for block devices"
+grep -x 'devices = true' /etc/ublkstor/clientd.toml || fail "clientd is not configured for block devices"
 for n in 2 3; do
     ubsctl token storage | ip netns exec node$n ubsctl join - --store /dev/sdb$n --name node$n \
         --metad 192.0.2.1:7700 --config /etc/ublkstor$n/ubsctl.toml --data-dir /var/lib/ublkstor$n/storaged

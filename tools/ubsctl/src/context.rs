@@ -1,5 +1,6 @@
 //! The global options, and the context that commands share: the metad client, the output format and the timeout.
 
+use crate::deadline::{Deadline, TIMEOUT_DEFAULT_S, parse_timeout};
 use crate::failure::Failure;
 use crate::identity;
 use crate::interrupt::Interrupts;
@@ -53,23 +54,28 @@ pub(crate) struct Globals {
     #[arg(short, long, global = true, help_heading = COMMON, value_enum,
         value_name = "FORMAT", default_value_t = Output::Table)]
     pub(crate) output: Output,
+    /// Print the output as JSON, like `-o json`.
+    #[arg(long, global = true, help_heading = COMMON, conflicts_with = "output")]
+    pub(crate) json: bool,
     /// Print tables without column headers.
     #[arg(long, global = true, help_heading = COMMON)]
     pub(crate) no_headers: bool,
-    /// Wait at most this many seconds for an answer from the cluster, and for an operation to finish with --wait.
-    /// Connecting to metad times out after at most 5 seconds.
-    #[arg(long, global = true, help_heading = COMMON, default_value_t = 60,
-        value_name = "SECONDS",
-        value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    pub(crate) timeout: u64,
+    /// Wait at most this long for an answer from the cluster, and for an operation to finish with --wait: a number of
+    /// seconds, or a time such as 10m. Connecting to metad times out after at most 5 seconds [default: 60s, and a copy
+    /// is awaited until it has not advanced for that long]
+    #[arg(long, global = true, help_heading = COMMON, value_name = "TIME", value_parser = parse_timeout)]
+    timeout: Option<u64>,
+    /// The name under which a scheduler connects to metad.
+    #[arg(skip)]
+    pub(crate) scheduler: Option<&'static str>,
     /// Whether the command may use the identity of this machine's storaged or clientd.
     #[arg(skip)]
     pub(crate) accepts_daemon_identity: bool,
 }
 
 impl Globals {
-    pub(crate) const fn timeout_duration(&self) -> Duration {
-        Duration::from_secs(self.timeout)
+    pub(crate) fn timeout_duration(&self) -> Duration {
+        Duration::from_secs(self.timeout.unwrap_or(TIMEOUT_DEFAULT_S))
     }
 
     pub(crate) fn format(&self) -> Format {
@@ -78,9 +84,14 @@ impl Globals {
 
     /// Returns the settings of a client of these members, without credentials.
     pub(crate) fn client_config(&self, members: Vec<String>) -> ClientConfig {
-        let mut config = ClientConfig::new(members, concat!("ubsctl ", env!("CARGO_PKG_VERSION")));
+        let version = env!("CARGO_PKG_VERSION");
+        let program = match self.scheduler {
+            Some(name) => format!("{name}/{version}"),
+            None => format!("ubsctl {version}"),
+        };
+        let mut config = ClientConfig::new(members, &program);
         config.fail_when_denied = true;
-        config.deadline_ms = self.timeout * 1_000;
+        config.deadline_ms = self.timeout_duration().as_secs() * 1_000;
         config.first_contact_timeout_ms = Some(CONNECT_TIMEOUT_MS.min(config.deadline_ms));
         // Divide the time among the members, so that each of them is tried.
         let count = u64::try_from(config.members.len()).unwrap_or(u64::MAX);
@@ -194,12 +205,18 @@ pub(crate) struct Context {
     pub(crate) identity: Option<IdentityFile>,
     pub(crate) format: Format,
     pub(crate) timeout: Duration,
+    pub(crate) deadline: Deadline,
     pub(crate) interrupts: Interrupts,
 }
 
 impl Context {
     pub(crate) fn new(globals: &Globals) -> Result<Self, Failure> {
         Self::with_members(globals, Self::members(globals)?)
+    }
+
+    /// Waits for `work`. Returns `None` at the deadline or after Ctrl-C.
+    pub(crate) async fn wait_for<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        self.interrupts.during(self.deadline.limit(work)).await?
     }
 
     pub(crate) const fn cluster(&self) -> Cluster<'_> {
@@ -249,6 +266,7 @@ impl Context {
             identity,
             format,
             timeout: globals.timeout_duration(),
+            deadline: Deadline::new(globals.timeout),
             interrupts: Interrupts::default(),
         })
     }

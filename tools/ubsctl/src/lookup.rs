@@ -167,11 +167,7 @@ impl Context {
                 version = seen.version;
             }
         };
-        let in_time = tokio::time::timeout(self.timeout, follow);
-        match self.interrupts.during(in_time).await {
-            Some(Ok(ended)) => ended.map(Some),
-            Some(Err(_)) | None => Ok(None),
-        }
+        self.wait_for(follow).await.transpose()
     }
 }
 

@@ -11,11 +11,13 @@ mod colour;
 mod complete;
 mod completions;
 mod context;
+mod deadline;
 mod dev;
 mod doctor;
 mod events;
 mod explain;
 mod failure;
+mod help;
 mod host;
 mod idempotent;
 mod identity;
@@ -59,7 +61,7 @@ use std::process::ExitCode;
 
 /// Operate a ublkstor cluster.
 #[derive(clap::Parser)]
-#[command(name = "ubsctl", version, after_help = format!("{EXAMPLES}{}", failure::EXIT_CODES))]
+#[command(name = "ubsctl", version, help_template = help::template(), after_help = format!("{EXAMPLES}{}", failure::EXIT_CODES))]
 struct Cli {
     #[command(flatten)]
     globals: Globals,
@@ -85,11 +87,13 @@ enum Noun {
         On a terminal, the table is refreshed until you press Ctrl-C. THROTTLED is the share of the time in which a \
         request waited for the volume's limits; LATENCY excludes that wait. The rates are `-` if the host does not report.")]
     Top(volume::top::Args),
+    /// Show the used and free space of each pool, like `pool ls`.
+    Df,
     /// Create, attach, change and delete volumes.
     #[command(subcommand)]
     Volume(volume::Verb),
     /// Create, clone, roll back, export and delete snapshots.
-    #[command(subcommand)]
+    #[command(subcommand, visible_alias = "snap")]
     Snapshot(snapshot::Verb),
     /// Back up volumes to an S3 bucket, and verify and restore backups.
     #[command(subcommand)]
@@ -153,14 +157,46 @@ enum Noun {
 }
 
 impl Noun {
-    /// Returns whether this is one of the commands that root runs on a storage server or a host, and that the role of
-    /// a daemon permits. Other commands must not use a daemon's identity: it appears by itself during a migration, and
-    /// would take away the rights that they still have in plaintext.
+    /// Returns whether the command only reads listings, which the role of a daemon permits. Other commands must not use
+    /// a daemon's identity: it appears by itself during a migration, and would take away the rights that they still have
+    /// in plaintext.
     const fn needs_only_listings(&self) -> bool {
+        use volume::Verb as Volume;
         matches!(
             self,
-            Self::Status | Self::Doctor(_) | Self::Store(store::Verb::Prepare { .. })
+            Self::Status
+                | Self::Doctor(_)
+                | Self::Top(_)
+                | Self::Df
+                | Self::Pool(_)
+                | Self::Resilver(_)
+                | Self::Moves(_)
+                | Self::Events(_)
+                | Self::Volume(Volume::Ls(_) | Volume::Show { .. } | Volume::Explain { .. })
+                | Self::Snapshot(snapshot::Verb::Ls { .. } | snapshot::Verb::Show { .. })
+                | Self::Schedule(schedule::Verb::Ls | schedule::Verb::Show { .. })
+                | Self::Host(host::Verb::Ls)
+                | Self::Server(
+                    server::Verb::Ls | server::Verb::Show { .. } | server::Verb::CanStop { .. }
+                )
+                | Self::Store(
+                    store::Verb::Ls | store::Verb::Show { .. } | store::Verb::Prepare { .. }
+                )
+                | Self::Cluster(cluster::Verb::Status)
+                | Self::Upgrade(upgrade::Verb::Check)
+                | Self::Meta(meta::Verb::Members)
         )
+    }
+
+    /// Returns the name under which the command connects to metad, if it runs the schedules.
+    const fn scheduler(&self) -> Option<&'static str> {
+        match self {
+            Self::Backup(backup::Verb::Run { once: false }) => Some(control_api::SCHEDULER_PROGRAM),
+            Self::Backup(backup::Verb::Run { once: true }) => {
+                Some(control_api::PERIODIC_SCHEDULER_PROGRAM)
+            }
+            _ => None,
+        }
     }
 }
 
@@ -185,6 +221,10 @@ fn main() -> ExitCode {
     };
     let Cli { mut globals, noun } = cli;
     globals.accepts_daemon_identity = noun.needs_only_listings();
+    globals.scheduler = noun.scheduler();
+    if globals.json {
+        globals.output = Output::Json;
+    }
     output::init(globals.output, globals.no_headers);
     let Err(failure) = run(&globals, noun) else {
         return ExitCode::SUCCESS;
@@ -226,6 +266,7 @@ fn requested_output() -> Option<Output> {
     (1..words.len()).find_map(|i| {
         let word = words[i].as_str();
         let joined = word.strip_prefix("--output=").or(word.strip_prefix("-o"));
+        let joined = joined.or((word == "--json").then_some("json"));
         match joined.or(follows(i).then_some(word)) {
             Some("json") => Some(Output::Json),
             Some("yaml") => Some(Output::Yaml),
@@ -249,10 +290,11 @@ async fn dispatch(globals: &Globals, noun: Noun) -> Result<(), Failure> {
         Noun::Cluster(verb) => cluster::run(verb, &context()?).await,
         Noun::Server(verb) => server::run(verb, &context()?).await,
         Noun::Store(verb) => store::run(verb, &context()?).await,
-        Noun::Pool(pool::Verb::Ls) => pool::ls(&context()?).await,
+        Noun::Pool(pool::Verb::Ls) | Noun::Df => pool::ls(&context()?).await,
         Noun::Top(args) => volume::top::run(&context()?, &args).await,
         Noun::Host(verb) => host::run(verb, &context()?).await,
-        Noun::Volume(verb) => {
+        Noun::Volume(mut verb) => {
+            verb.default_to_this_host(globals)?;
             let bucket = verb.s3_bucket().map(str::to_owned);
             volume::run(verb, &context()?).await?;
             if let Some(bucket) = bucket {

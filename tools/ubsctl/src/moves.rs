@@ -67,7 +67,7 @@ impl MoveOptions {
 /// The arguments of `moves`.
 #[derive(Args)]
 pub(crate) struct MovesArgs {
-    /// Show the progress of the moves until they are complete, for at most --timeout seconds. Exits with code 3 if a
+    /// Show the progress of the moves until they are complete. Exits with code 3 if a
     /// replica has no suitable destination store.
     #[arg(long)]
     watch: bool,
@@ -121,7 +121,7 @@ pub(crate) async fn rebalance(context: &Context, options: &RebalanceArgs) -> Res
         let even = async {
             let (mut progress, mut moved) = (Progress::default(), MovedVolumes::default());
             while client.cluster().await?.space.even_out {
-                let moves = client.moves(BTreeSet::new(), false).await?;
+                let moves = current_moves(context).await?;
                 moved.observe(context, &moves).await?;
                 progress.report(context, &moves);
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -217,7 +217,7 @@ pub(crate) async fn wait(
     let follow = async {
         let mut progress = Progress::default();
         loop {
-            let mut ours = context.client.moves(BTreeSet::new(), false).await?;
+            let mut ours = current_moves(context).await?;
             ours.retain(&is_ours);
             moved.observe(context, &ours).await?;
             if is_complete(ours.is_empty()).await? {
@@ -239,15 +239,22 @@ pub(crate) async fn wait(
     }
 }
 
+/// Lists the moves for a command that waits. The progress of any move counts, because the awaited ones may be next.
+async fn current_moves(context: &Context) -> Result<Vec<MoveView>, Failure> {
+    let all = context.client.moves(BTreeSet::new(), false).await?;
+    let copied_bytes: u64 = all.iter().map(|m| m.copied_bytes).sum();
+    context.deadline.observe((all.len(), copied_bytes));
+    Ok(all)
+}
+
 /// Runs `work` until the timeout or Ctrl-C. In either case the moves continue in the background.
 async fn with_timeout<T>(
     context: &Context,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
-    let timed = tokio::time::timeout(context.timeout, work);
-    match context.interrupts.during(timed).await {
-        Some(Ok(done)) => done,
-        Some(Err(_)) | None => Err(Failure::StillRunning(
+    match context.wait_for(work).await {
+        Some(done) => done,
+        None => Err(Failure::StillRunning(
             "the moves continue in the background; `ubsctl moves` shows their progress, and `ubsctl resilver \
              ls` shows resilvers that must finish first"
                 .into(),

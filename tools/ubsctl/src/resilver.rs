@@ -7,11 +7,13 @@ use crate::output::{Format, Row, print_line, print_list, size, time};
 use clap::Subcommand;
 use control_api::wall_clock::unix_ms;
 use control_api::{
-    Filter, ResilverOutcome, ResilverReport, ResilverView, Resilvers, SliceView, VolumeView,
+    Filter, Liveness, ResilverOutcome, ResilverReport, ResilverView, Resilvers, SliceView,
+    VolumeView,
 };
 use control_health::admission::Admission;
 use control_health::explain::{out_of_sync, restore_problems};
 use control_health::listings::ClusterContext;
+use control_health::problem::Problem;
 use control_health::s3_replica;
 use control_state::Phase;
 use documents::resilver::{eta_s, state, to_json};
@@ -282,6 +284,15 @@ impl Waiting {
             let out: Vec<&SliceView> = v.slices.iter().filter(|s| !s.in_sync).collect();
             let mut problems = s3_replica::problems(v, unix_ms());
             problems.extend(out.iter().map(|s| out_of_sync(v, s, cluster)));
+            // No holder takes an offline store of a detached volume out of sync.
+            let offline = v
+                .slices
+                .iter()
+                .filter(|s| s.in_sync && s.liveness == Liveness::Offline);
+            problems.extend(offline.map(|s| {
+                let remedy = format!("start its server, or see `ubsctl store show {}`", s.store);
+                Problem::new(format!("{} is offline", s.store), remedy)
+            }));
             if problems.is_empty() {
                 continue;
             }

@@ -122,14 +122,21 @@ pub(crate) async fn wait(
             if now != reason && context.format == Format::Table {
                 eprint_line(&format!("volume {name}: {now}"));
             }
+            let resilvers = context
+                .client
+                .resilvers(crate::lookup::named(""))
+                .await?
+                .running;
+            let own = resilvers.iter().filter(|it| it.report.volume == id);
+            let copied_bytes: u64 = own.map(|it| it.report.done_bytes).sum();
+            context.deadline.observe((&now, copied_bytes));
             reason = now;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let timed = tokio::time::timeout(context.timeout, follow);
-    match context.interrupts.during(timed).await {
-        Some(Ok(done)) => done,
-        Some(Err(_)) | None => Err(Failure::StillRunning(format!(
+    match context.wait_for(follow).await {
+        Some(done) => done,
+        None => Err(Failure::StillRunning(format!(
             "volume {name} can be used, but {reason}"
         ))),
     }

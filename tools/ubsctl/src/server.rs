@@ -40,6 +40,7 @@ pub(crate) enum Verb {
     },
     /// Move all replicas off servers, so that the servers can be removed.
     #[command(
+        visible_alias = "evacuate",
         after_help = "Volumes stay in use and keep all their replicas throughout. `uncordon` cancels the drain; \
         moves that have started continue.\n\
         \nExample:\n  \

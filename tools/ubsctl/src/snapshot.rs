@@ -87,20 +87,7 @@ pub(crate) enum Verb {
         space is freed with the last clone. `volume flatten` makes a clone independent. \
         A clone has the same file system UUID as its origin, so \
         mount xfs with -o nouuid.")]
-    Clone {
-        /// The snapshot to clone. It must not be pending (still being created).
-        #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
-        snapshot: SnapshotName,
-        /// Name of the new volume.
-        #[arg(value_name = "CLONE")]
-        name: String,
-        /// Wait until the clone is ready.
-        #[arg(long)]
-        wait: bool,
-        /// Do nothing, instead of failing, if a clone of this snapshot already has the name.
-        #[arg(long)]
-        if_not_exists: bool,
-    },
+    Clone(CloneArgs),
     /// Roll a detached volume back to one of its snapshots. The current contents are saved as a new snapshot.
     #[command(after_help = "Examples:\n  \
         ubsctl volume detach data --wait\n  \
@@ -216,6 +203,22 @@ pub(crate) enum Verb {
     },
 }
 
+#[derive(clap::Args)]
+pub(crate) struct CloneArgs {
+    /// The snapshot to clone. It must not be pending (still being created).
+    #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
+    snapshot: SnapshotName,
+    /// Name of the new volume.
+    #[arg(value_name = "CLONE")]
+    name: String,
+    /// Wait until the clone is ready.
+    #[arg(long)]
+    wait: bool,
+    /// Do nothing, instead of failing, if a clone of this snapshot already has the name.
+    #[arg(long)]
+    if_not_exists: bool,
+}
+
 pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     match verb {
         Verb::Create {
@@ -234,12 +237,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             name,
             if_not_exists,
         } => view(context, &snapshot, name, if_not_exists).await,
-        Verb::Clone {
-            snapshot,
-            name,
-            wait,
-            if_not_exists,
-        } => clone(context, &snapshot, name, wait, if_not_exists).await,
+        Verb::Clone(args) => clone(context, args).await,
         Verb::Rollback {
             snapshot,
             keep_as,
@@ -494,13 +492,13 @@ async fn view(
     Ok(())
 }
 
-async fn clone(
-    context: &Context,
-    wanted: &SnapshotName,
-    name: String,
-    wait: bool,
-    if_not_exists: bool,
-) -> Result<(), Failure> {
+pub(crate) async fn clone(context: &Context, args: CloneArgs) -> Result<(), Failure> {
+    let CloneArgs {
+        snapshot: ref wanted,
+        name,
+        wait,
+        if_not_exists,
+    } = args;
     let s = snapshot(context, wanted).await?;
     let id = VolumeId(*Uuid::new_v4().as_bytes());
     let origin = Origin {

@@ -72,6 +72,7 @@ pub(crate) enum Verb {
     },
     /// Move all replicas off stores, so that their disks can be removed.
     #[command(
+        visible_alias = "drain",
         after_help = "Volumes stay in use and keep all their replicas throughout. `uncordon` cancels the \
         evacuation; moves that have started continue."
     )]

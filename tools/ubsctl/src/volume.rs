@@ -1,4 +1,4 @@
-//! `ubsctl volume …`: defines the volume commands, and implements `rename`, `label` and `grow`.
+//! `ubsctl volume …`: defines the volume commands, and implements `rename` and `label`.
 
 mod accept_reverted;
 mod accept_stale;
@@ -13,6 +13,7 @@ mod earlier_users;
 pub(crate) mod existing;
 mod export;
 mod flatten;
+mod grow;
 mod guesses;
 mod host_status;
 mod import;
@@ -20,6 +21,7 @@ mod io_limits;
 mod list;
 mod pool;
 mod recovery_host;
+mod requested;
 mod reservation;
 mod set;
 mod show;
@@ -33,18 +35,14 @@ pub(crate) use delete::parse_seconds;
 pub(crate) use show::to_json;
 
 use crate::complete;
-use crate::context::Context;
+use crate::context::{Context, Globals};
 use crate::explain;
 use crate::failure::Failure;
-use crate::lookup::not_deleted;
-use crate::output::{Format, document, eprint_line, print_success, size, whole_blocks};
+use crate::output::{Format, document, print_success};
 use crate::space;
 use arguments::{parse_label, parse_sector_size, parse_stride};
 use clap::Subcommand;
-use control_api::VolumeView;
-use control_health::explain::blocked_growth;
 use control_state::VolumeChange;
-use input::size::parse;
 use serde_json::json;
 use std::collections::BTreeMap;
 use timeout::or_still_running;
@@ -179,17 +177,10 @@ pub(crate) enum Verb {
         The volume has its new size when each in-sync store has grown its part of it. With Linux 6.16 or \
         later, a ublk device grows at once; on earlier kernels, detach and attach the volume."
     )]
-    Grow {
-        /// Name or UUID of the volume.
-        #[arg(add = complete::volumes())]
-        volume: String,
-        /// Grow the volume to this size, such as 200GiB.
-        #[arg(long, value_parser = parse, allow_hyphen_values = true)]
-        size: u64,
-        /// Wait until the volume has the new size.
-        #[arg(long)]
-        wait: bool,
-    },
+    Grow(grow::Grow),
+    /// Create a clone of a snapshot, like `snapshot clone`.
+    #[command(hide = true)]
+    Clone(crate::snapshot::CloneArgs),
     /// Make a clone independent of its origin by copying the data that they share, even while it is in use.
     #[command(after_help = "Examples:\n  \
         ubsctl volume flatten data2 --wait\n  \
@@ -300,6 +291,14 @@ pub(crate) enum Verb {
 }
 
 impl Verb {
+    /// Names this machine's host in an attach that names none.
+    pub(crate) fn default_to_this_host(&mut self, globals: &Globals) -> Result<(), Failure> {
+        match self {
+            Self::Attach(attach) => attach.default_to_this_host(globals),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the bucket in which the command asks for an S3 replica.
     pub(crate) fn s3_bucket(&self) -> Option<&str> {
         if let Self::Create(create) = self {
@@ -324,7 +323,8 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
         Verb::Restore { volumes, name } => delete::restore(context, &volumes, name).await,
         Verb::Rename { volume, name } => rename(context, &volume, name).await,
         Verb::Label { volume, labels } => label(context, &volume, labels).await,
-        Verb::Grow { volume, size, wait } => grow(context, &volume, whole_blocks(size), wait).await,
+        Verb::Grow(args) => grow::run(context, &args).await,
+        Verb::Clone(args) => crate::snapshot::clone(context, args).await,
         Verb::Flatten { volume, wait } => flatten::run(context, &volume, wait).await,
         Verb::Set(args) => set::run(context, &args).await,
         Verb::Attach(args) => attach::run(context, &args).await,
@@ -388,49 +388,5 @@ async fn label(
         }
         Format::Name => {}
     }
-    Ok(())
-}
-
-/// NBD cannot announce a new size on an open connection.
-fn warn_of_old_size(v: &VolumeView, to: u64) {
-    for (host, client) in documents::volume::clients(v) {
-        if client.connected && (1..to).contains(&client.size_bytes) {
-            eprint_line(&format!(
-                "ubsctl: volume {}: the NBD client {} on {host} keeps the size {} until it reconnects",
-                v.name,
-                client.name,
-                size(client.size_bytes)
-            ));
-        }
-    }
-}
-
-async fn grow(context: &Context, name: &str, to: u64, wait: bool) -> Result<(), Failure> {
-    let volume = context.volume(name).await?;
-    context.client.grow_volume(volume.id, to).await?;
-    let id = volume.id.to_string();
-    for problem in blocked_growth(&context.volume(&id).await?) {
-        let (what, remedy) = (problem.description, problem.remedy);
-        eprint_line(&format!("ubsctl: volume {}: {what}; {remedy}", volume.name));
-    }
-    if context.format == Format::Table {
-        warn_of_old_size(&volume, to);
-    }
-    if !wait {
-        let sentence = format!("volume {} is growing to {}", volume.name, size(to));
-        print_success(context.format, &sentence);
-        return Ok(());
-    }
-    let grown = |v: Option<&VolumeView>| {
-        let size_bytes = not_deleted(v, &volume.name)?.map.size_bytes();
-        Ok((size_bytes >= to).then_some(()))
-    };
-    or_still_running(context.follow_volume(&id, grown).await?, || {
-        format!("volume {name} is still growing; see `ubsctl volume explain {name}`")
-    })?;
-    print_success(
-        context.format,
-        &format!("volume {} has grown to {}", volume.name, size(to)),
-    );
     Ok(())
 }

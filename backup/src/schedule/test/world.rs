@@ -219,6 +219,7 @@ impl World {
             ..self.empty_view.borrow().clone()
         });
         let schedules = SchedulesView {
+            no_scheduler_s: 0,
             level: state.level(),
             now_unix_ms: self.leader_unix_ms(),
             list: state.schedules().cloned().collect(),

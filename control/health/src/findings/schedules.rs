@@ -1,8 +1,8 @@
 //! Finds scheduled backups and snapshots that are late or have failed.
 
 use super::finding::{Finding, Level};
-use crate::schedules::overdue::reason_with_events;
-use crate::schedules::{Activity, Observation, Task};
+use crate::schedules::overdue::{reason_with_events, start_scheduler};
+use crate::schedules::{Activity, Observation, Status, Task};
 use crate::text::{count_of, seconds, time};
 use control_state::EventRecord;
 use std::collections::BTreeMap;
@@ -61,7 +61,25 @@ pub(super) fn late(observation: &Observation, events: &[EventRecord]) -> Vec<Fin
         )
         .needs(format!("one every {}", seconds(task.timing.period_s())))
     };
-    groups.into_values().map(finding).collect()
+    let late = groups.into_values().map(finding);
+    late.chain(no_scheduler(&observation.tasks, &activity))
+        .collect()
+}
+
+/// Warns before a run is missed. A task that is late already has a finding with the same remedy.
+fn no_scheduler(tasks: &[Task], activity: &Activity<'_>) -> Option<Finding> {
+    let is_unattended = |task: &&Task| {
+        let is_waiting = matches!(activity.status(task), Status::NoScheduler | Status::Overdue);
+        task.lacks_scheduler && is_waiting && !activity.needs_attention(task)
+    };
+    let task = tasks.iter().find(is_unattended)?;
+    let found = format!("no scheduler runs, so {task} will not be made");
+    Some(Finding::new(
+        Level::Warning,
+        "scheduler",
+        found,
+        start_scheduler(task),
+    ))
 }
 
 #[cfg(test)]

@@ -76,7 +76,10 @@ pub fn check_is_lost(old: &StoreView) -> Result<(), String> {
     let reason = match (old.liveness, faulted) {
         (Liveness::Offline, _) | (Liveness::Online, Some(true)) => return Ok(()),
         (Liveness::Online, _) => {
-            format!("{server} serves it; remove it from storaged.toml on that server first")
+            format!(
+                "{server} serves it; to replace a working disk, add the new one as a further store, and copy the data \
+                 with `ubsctl store evacuate {id} --wait`"
+            )
         }
         (Liveness::Suspect | Liveness::Unknown, _) => {
             format!(

@@ -34,16 +34,20 @@ pub fn reason(task: &Task, status: Status<'_>) -> Option<String> {
             "waiting after the run of another volume failed {}",
             failed(other)
         ),
-        Status::Overdue => {
-            let machine = task
-                .bucket()
-                .map(|bucket| format!(" that has the file of bucket {bucket}"));
-            format!(
-                "no scheduler has started it: run `systemctl enable --now ubs-backups` on a machine{}",
-                machine.unwrap_or_default()
-            )
-        }
+        Status::NoScheduler => format!("no scheduler runs: {}", start_scheduler(task)),
+        Status::Overdue => format!("no scheduler has started it: {}", start_scheduler(task)),
     })
+}
+
+/// Returns the remedy for a task that no scheduler runs.
+pub fn start_scheduler(task: &Task) -> String {
+    let machine = task
+        .bucket()
+        .map(|bucket| format!(" that has the file of bucket {bucket}"));
+    format!(
+        "run `systemctl enable --now ubs-backups` on a machine{}",
+        machine.unwrap_or_default()
+    )
 }
 
 /// Explains the status like [`reason`]. Below level 13 metad records no runs, so this searches the events of the volume

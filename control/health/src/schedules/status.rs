@@ -16,6 +16,8 @@ pub enum Status<'a> {
     Paused,
     /// The next run is not due, has only just become due, or is skipped because nothing has changed.
     OnTime,
+    /// Like `OnTime`, but no scheduler runs that would begin the next run.
+    NoScheduler,
     Running,
     /// The last completed run failed.
     Failed,
@@ -67,7 +69,10 @@ impl<'a> Activity<'a> {
         }
         let waited_ms = self.waited_ms(task);
         if waited_ms < START_GRACE_MS || task.is_idle() {
-            return Status::OnTime;
+            return match task.lacks_scheduler {
+                true => Status::NoScheduler,
+                false => Status::OnTime,
+            };
         }
         let Some(&latest) = self.latest.get(&task.action) else {
             return Status::Overdue;

@@ -15,6 +15,9 @@ use std::collections::BTreeMap;
 /// A backup that an S3 replica requests early starts at least this long after the previous one.
 pub const EARLY_GAP_MS: u64 = 30_000;
 
+/// A running scheduler reaches a new leader within this time.
+const SCHEDULER_GRACE_S: u64 = 60;
+
 /// The volume and [`RunRecord::schedule`].
 pub type TaskKey = (VolumeId, String);
 
@@ -35,6 +38,8 @@ pub struct Task {
     /// [`RESTORE_HOLD_S`] this is the time of the restore, and retention keeps everything older. Otherwise it is 0.
     pub keep_before_unix_ms: u64,
     pub paused: bool,
+    /// Whether no scheduler runs that would begin the next run of this named schedule.
+    pub lacks_scheduler: bool,
     pub record: RunRecord,
     /// Whether metad grants leases on runs and records their outcome, as it does from level 13 on.
     pub is_leased: bool,
@@ -115,6 +120,13 @@ pub fn tasks(
     }
     for task in &mut all {
         task.keep_before_unix_ms = keep_before_unix_ms(schedules);
+        // A schedule that has run before probably has a scheduler, which a new leader has yet to hear from.
+        let grace_s = if task.record.started_unix_ms > 0 {
+            SCHEDULER_GRACE_S
+        } else {
+            0
+        };
+        task.lacks_scheduler = task.name.is_some() && schedules.no_scheduler_s > grace_s;
     }
     all
 }
@@ -163,6 +175,7 @@ impl Task {
             retention: schedule.retention,
             keep_before_unix_ms: 0,
             paused: schedule.paused,
+            lacks_scheduler: false,
             record: record.clone(),
             is_leased: true,
             s3_replica: None,
@@ -204,6 +217,7 @@ impl Task {
             },
             keep_before_unix_ms: 0,
             paused: false,
+            lacks_scheduler: false,
             record,
             is_leased,
             s3_replica: S3Demand::of(volume, &backups.bucket),

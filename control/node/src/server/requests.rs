@@ -41,6 +41,7 @@ fn schedules(view: &LeaderView<'_>) -> Answer {
         restored_unix_ms: view.state.restored_unix_ms(),
         holds_after_restore: view.state.holds_after_restore(),
         daemon_clocks: view.differing_clocks(now_unix_ms),
+        no_scheduler_s: view.no_scheduler_s(),
     })
 }
 
@@ -90,7 +91,10 @@ impl Node {
                 self.watch_attachments(host, watch(after, known)).await
             }
             Question::Cluster => self.answer_from_view(|view| self.cluster_view(view)).await,
-            Question::Schedules => self.answer_from_view(schedules).await,
+            Question::Schedules => {
+                self.with_policy(|leader, _, now| leader.on_schedules_read(now, &origin.program));
+                self.answer_from_view(schedules).await
+            }
             Question::Health => {
                 self.answer_from_view(|view| view.health_summary(unix_ms()).into())
                     .await

@@ -13,7 +13,9 @@ use control_health::copies::has_problem;
 use control_health::findings::{Finding, health};
 use control_health::listings::Listings;
 use control_health::pools::OnlineSpace;
-use control_health::protection::{MetadataBackups, least_protected_first, newest_backup};
+use control_health::protection::{
+    BackupRecord, MetadataBackups, least_protected_first, newest_backup,
+};
 use control_state::{EventRecord, RunRecord, Schedule, ScheduleAction, Subject};
 use documents::{event, host, member, moves, resilver, server, store, volume};
 use serde_json::{Value, json};
@@ -38,7 +40,7 @@ pub(crate) fn members_json(members: &Members) -> Value {
         .collect()
 }
 
-fn list<'a, T: 'a>(items: impl IntoIterator<Item = &'a T>, to_json: fn(&T) -> Value) -> Value {
+fn list<'a, T: 'a>(items: impl IntoIterator<Item = &'a T>, to_json: impl Fn(&T) -> Value) -> Value {
     items.into_iter().map(to_json).collect()
 }
 
@@ -50,7 +52,7 @@ pub(crate) fn overview(
     events: &[EventRecord],
 ) -> Value {
     all.moves.sort_by_key(|m| m.stage != MoveStage::Stuck);
-    let protection = protection(&all.volumes, members);
+    let protection = protection(&all.volumes, &all.named_schedules, members);
     let io = io(&all.volumes);
     let (view, volumes) = (all.cluster, summarize(all.volumes, &[], unix_ms()));
     json!({
@@ -70,7 +72,7 @@ pub(crate) fn overview(
             "healthy": volumes.healthy,
             "degraded": volumes.degraded,
             "unavailable": volumes.unavailable,
-            "worst": list(&volumes.worst, volume_row),
+            "worst": list(&volumes.worst, |v| volume_row(v, &all.named_schedules)),
         },
         "protection": protection,
         "pools": pools(&all.stores, view.space.high_water_percent),
@@ -129,11 +131,15 @@ fn io(volumes: &[VolumeView]) -> Value {
 }
 
 /// Counts the volumes with a backup and without one, and lists the first few of each kind.
-fn protection(volumes: &[VolumeView], members: &Members) -> Value {
-    let volumes = least_protected_first(volumes);
-    let (without, with) = volumes.split_at(volumes.partition_point(|v| newest_backup(v).is_none()));
-    let first =
-        |some: &[&VolumeView]| list(some.iter().copied().take(SUMMARY_VOLUMES_MAX), volume_row);
+fn protection(volumes: &[VolumeView], schedules: &[Schedule], members: &Members) -> Value {
+    let volumes = least_protected_first(volumes, schedules);
+    let (without, with) =
+        volumes.split_at(volumes.partition_point(|v| newest_backup(v, schedules).is_none()));
+    let first = |some: &[&VolumeView]| {
+        list(some.iter().copied().take(SUMMARY_VOLUMES_MAX), |v| {
+            volume_row(v, schedules)
+        })
+    };
     let metadata = MetadataBackups::of(members);
     json!({
         "backedUp": with.len(),
@@ -161,10 +167,12 @@ async fn all_moves(
 /// Builds `/volumes.json`, which has one short row for each volume that is not deleted.
 pub(super) async fn volumes(client: &MetadClient) -> Result<Value, MetadError> {
     let volumes = client.volumes(Filter::default()).await?.list;
-    Ok(json!({ "volumes": list(volumes.iter().filter(|v| !v.is_deleted()), volume_row) }))
+    let schedules = client.schedules().await?.list;
+    let listed = volumes.iter().filter(|v| !v.is_deleted());
+    Ok(json!({ "volumes": list(listed, |v| volume_row(v, &schedules)) }))
 }
 
-fn volume_row(v: &VolumeView) -> Value {
+fn volume_row(v: &VolumeView, schedules: &[Schedule]) -> Value {
     let mut row = json!({
         "id": v.id.to_string(),
         "name": v.name,
@@ -177,12 +185,15 @@ fn volume_row(v: &VolumeView) -> Value {
         "pool": v.pool.name(),
         "changingPool": v.changing_pool,
         "isView": !v.shows.is_empty(),
-        "backup": newest_backup(v).map(|b| json!({
-            "bucket": b.bucket,
-            "ageSeconds": unix_ms().saturating_sub(b.last_unix_ms) / 1000,
-            "idle": b.idle,
-            "late": backup_is_late(b, unix_ms()),
-            "problem": v.s3_replica.as_ref().is_some_and(|s3| s3.bucket == b.bucket && has_problem(s3)),
+        "backup": newest_backup(v, schedules).map(|b| json!({
+            "bucket": b.bucket(),
+            "ageSeconds": unix_ms().saturating_sub(b.unix_ms()) / 1000,
+            "idle": b.is_idle(),
+            "late": match b {
+                BackupRecord::Bucket(record) => backup_is_late(record, unix_ms()),
+                BackupRecord::Run(run, _) => run_is_late(run, schedules, unix_ms()),
+            },
+            "problem": v.s3_replica.as_ref().is_some_and(|s3| s3.bucket == b.bucket() && has_problem(s3)),
         })),
     });
     volume::add_health(&mut row, v);

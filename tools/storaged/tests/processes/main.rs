@@ -30,6 +30,7 @@ mod test {
     mod reinstalled_host;
     mod replica_count;
     mod rescue;
+    mod resilver_watch;
     mod resilver_with_snapshots;
     mod restarts;
     mod restore;

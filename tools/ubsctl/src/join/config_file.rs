@@ -156,6 +156,18 @@ mod test {
     use super::*;
 
     #[test]
+    fn the_keys_of_a_front_end_are_in_a_section_that_takes_more_keys() {
+        for (front_end, section) in [(FrontEnd::Ublk, "nbd"), (FrontEnd::NbdSocket, "ublk")] {
+            let config = NewConfig {
+                front_end: Some(front_end),
+                ..NewConfig::default()
+            };
+            let table: toml::Table = (config.text("clientd") + "more = 1\n").parse().unwrap();
+            assert_eq!(table[section].as_table().unwrap().len(), 2);
+        }
+    }
+
+    #[test]
     fn storaged_gets_automatic_reactors_unless_the_operator_chose_the_port() {
         for (port, is_auto) in [(None, false), (Some(4420), true), (Some(4421), false)] {
             let config = NewConfig {

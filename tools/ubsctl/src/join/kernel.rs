@@ -26,12 +26,12 @@ impl FrontEnd {
         }
     }
 
-    /// Returns the line of `clientd.toml`. With `nbd.devices`, clientd prefers ublk, and still starts on a later kernel
-    /// that lacks it.
+    /// Returns the section of `clientd.toml`, to which the operator can add keys. With `nbd.devices`, clientd prefers
+    /// ublk, and still starts on a later kernel that lacks it.
     pub(super) const fn setting(self) -> &'static str {
         match self {
-            Self::Ublk | Self::NbdDevice => "nbd.devices = true\n",
-            Self::NbdSocket => "ublk.enabled = false\n",
+            Self::Ublk | Self::NbdDevice => "\n[nbd]\ndevices = true\n",
+            Self::NbdSocket => "\n[ublk]\nenabled = false\n",
         }
     }
 

@@ -134,8 +134,9 @@ const fn state(status: Status<'_>) -> (u8, &'static str) {
         Status::Paused => (1, "paused"),
         Status::Queued => (2, "queued"),
         Status::Running => (3, "running"),
-        Status::Overdue | Status::Blocked(_) => (4, "overdue"),
-        Status::Failed => (5, "failed"),
+        Status::NoScheduler => (4, "no scheduler"),
+        Status::Overdue | Status::Blocked(_) => (5, "overdue"),
+        Status::Failed => (6, "failed"),
     }
 }
 

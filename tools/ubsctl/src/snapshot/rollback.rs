@@ -110,6 +110,7 @@ async fn until_done(
     let id = to.volume.to_string();
     let check_ended = |v: Option<&VolumeView>| {
         if let Some(report) = v.and_then(|v| v.report.as_ref()) {
+            context.deadline.observe(&report.note);
             progress.set_message(report.note.clone());
             progress.tick();
         }

@@ -2,10 +2,11 @@
 //! host serves it.
 
 use super::host_status::HostStatus;
-use super::or_still_running;
+use super::{or_still_running, requested};
 use crate::complete;
-use crate::context::Context;
+use crate::context::{Context, Globals};
 use crate::failure::Failure;
+use crate::identity::DaemonConfig;
 use crate::lookup::not_deleted;
 use crate::output::{Format, document, eprint_line, or_dash, print_line, print_success};
 use clap::ValueEnum;
@@ -19,7 +20,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The directory in which clientd records the volume of each device, for udev.
-const UDEV_INFO_DIR: &str = "/run/ublkstor/clientd/udev";
+pub(super) const UDEV_INFO_DIR: &str = "/run/ublkstor/clientd/udev";
 /// This socket exists while udev is running.
 const UDEV: &str = "/run/udev/control";
 /// The timeout for udev to create a device's symbolic links. The device is usable without them.
@@ -54,9 +55,9 @@ pub(crate) struct Attach {
     /// Names or UUIDs of the volumes.
     #[arg(required = true, value_name = "VOLUME", add = complete::volumes())]
     volumes: Vec<String>,
-    /// Attach the volumes to this host.
+    /// Attach the volumes to this host [default: the `name` in this machine's clientd.toml]
     #[arg(long, value_name = "HOST", add = complete::hosts())]
-    on: String,
+    on: Option<String>,
     /// Choose how the host presents the volumes: as block devices or as NBD exports [default: a block device, or
     /// nbd if the host has disabled them]
     #[arg(long, value_enum, value_name = "FRONT_END")]
@@ -74,6 +75,14 @@ pub(crate) struct Attach {
 }
 
 impl Attach {
+    pub(super) fn default_to_this_host(&mut self, globals: &Globals) -> Result<(), Failure> {
+        if self.on.is_none() {
+            let config = DaemonConfig::read(&globals.daemon_config("clientd"))?;
+            self.on = config.and_then(|config| config.name);
+        }
+        Ok(())
+    }
+
     /// Without `--via`, a volume that is already attached keeps its front end.
     fn command(&self, volume: VolumeId, host: HostId) -> Command {
         let change = match self.via.map(Via::from) {
@@ -90,8 +99,11 @@ impl Attach {
 }
 
 pub(super) async fn run(context: &Context, args: &Attach) -> Result<(), Failure> {
+    let on = args.on.as_deref().ok_or_else(|| {
+        Failure::usage("this machine has no clientd.toml with a `name`; name the host with --on HOST (see `ubsctl host ls`)")
+    })?;
     let volumes = context.volumes(&args.volumes).await?;
-    let host = context.host(&args.on).await?;
+    let host = context.host(on).await?;
     let (on, wait) = (host.name.as_str(), args.wait);
     let command = |volume: &VolumeView| args.command(volume.id, host.id);
     context
@@ -108,7 +120,7 @@ pub(super) async fn run(context: &Context, args: &Attach) -> Result<(), Failure>
         }
     }
     if !wait {
-        return Ok(());
+        return requested::print_change(context, &volumes).await;
     }
     let mut attached = Vec::new();
     for (VolumeView { id, name, .. }, earlier) in volumes.iter().zip(earlier_reports) {
@@ -120,7 +132,7 @@ pub(super) async fn run(context: &Context, args: &Attach) -> Result<(), Failure>
         attached.push(json!({ "volume": name, "host": on, "device": device }));
     }
     if context.format == Format::Json {
-        print(attached);
+        print(attached, requested::has_changed(context, &volumes).await?);
     }
     Ok(())
 }
@@ -278,12 +290,18 @@ async fn wait_for_udev_link(device: &str, id: &str) {
 }
 
 /// Prints an `Attachment` document for one volume, and an `AttachmentList` for several.
-fn print(mut attached: Vec<Value>) {
+fn print(mut attached: Vec<Value>, changed: bool) {
     match attached.pop() {
-        Some(only) if attached.is_empty() => document("Attachment", only),
+        Some(mut only) if attached.is_empty() => {
+            only["changed"] = changed.into();
+            document("Attachment", only);
+        }
         last => {
             attached.extend(last);
-            document("AttachmentList", json!({ "items": attached }));
+            document(
+                "AttachmentList",
+                json!({ "items": attached, "changed": changed }),
+            );
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::earlier_users;
 use super::host_status::HostStatus;
+use super::requested::print_change;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::print_success;
@@ -33,7 +34,7 @@ pub(super) async fn detach(context: &Context, names: &[String], wait: bool) -> R
             finish(context, volume, &held_by, wait).await?;
         }
     }
-    Ok(())
+    print_change(context, &volumes).await
 }
 
 /// Detaches volumes from one host only, which completes or aborts a live migration.
@@ -70,7 +71,7 @@ pub(super) async fn detach_from(
             print_success(context.format, &sentence);
         }
     }
-    Ok(())
+    print_change(context, &volumes).await
 }
 
 /// Reports a detach that metad has recorded, and first waits for the host if `wait` is set.

@@ -54,6 +54,8 @@ async fn until_independent(context: &Context, volume: &VolumeView) -> Result<(),
     let check = |v: Option<&VolumeView>| {
         let v = not_deleted(v, name)?;
         if let Some(flatten) = &v.flatten {
+            let progress = (flatten.copied_bytes, flatten.replicas_done);
+            context.deadline.observe(progress);
             spinner.set_message(flatten_progress(flatten));
             spinner.tick();
             if !flatten.problem.is_empty() && flatten.problem != printed {

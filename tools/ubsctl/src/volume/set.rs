@@ -4,7 +4,7 @@
 
 use super::arguments::STRIDE_AUTO;
 use super::create::{SlowReplicas, domain};
-use super::{durable_checksums, io_limits, pool, reservation};
+use super::{durable_checksums, io_limits, pool, requested, reservation};
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -115,7 +115,15 @@ impl Set {
 }
 
 pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
-    let volume = context.volume(&set.volume).await?;
+    let before = context.volume(&set.volume).await?;
+    change(context, before.clone(), set).await?;
+    match set.how.dry_run {
+        true => Ok(()),
+        false => requested::print_change(context, &[before]).await,
+    }
+}
+
+async fn change(context: &Context, volume: VolumeView, set: &Set) -> Result<(), Failure> {
     if let Some(size) = set.what.sector_size {
         return set_sector_size(context, &volume, size, set.yes).await;
     }

@@ -115,6 +115,8 @@ fn a_corrupt_chain_fails_the_run_and_the_next_backup_is_full() {
         assert!(it.json("schedule run s").await["since"].is_null());
         it.ctl("backup verify data --bucket site").await;
         assert_eq!(backups(&it).await, ["3 s"]);
-        assert_eq!(it.json("schedule show s").await["state"], "ok");
+        // A new leader waits a minute before it reports that no scheduler runs.
+        let state = it.json("schedule show s").await["state"].clone();
+        assert!(state == "ok" || state == "no scheduler", "{state}");
     });
 }

@@ -76,8 +76,10 @@ fn ubsctl_finds_the_identity_of_the_person_or_the_machine() {
         format!("uuid = \"{uuid}\"\n")
     );
     cluster.ok(&here("store prepare new/store.img --size 64MiB"));
-    cluster.ok(&here("status"));
-    cluster.fails(&here("volume ls"), 1, "ubsctl token");
+    for listing in ["status", "volume ls", "top", "resilver ls", "events", "df"] {
+        cluster.ok(&here(listing));
+    }
+    cluster.fails(&here("server cordon storaged1"), 1, "ubsctl token");
     // Where plaintext is accepted, the daemon's identity does not limit the operator.
     let relaxed = cluster.ok("security relax");
     assert!(relaxed.contains("allow_plaintext_network"), "{relaxed}");

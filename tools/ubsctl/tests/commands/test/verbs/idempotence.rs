@@ -1,4 +1,4 @@
-//! Tests `--if-not-exists` and `--if-exists`.
+//! Tests `--if-not-exists`, `--if-exists` and the JSON key `changed`.
 
 use super::devices::{json, ok, refused, shown};
 use super::lab::Lab;
@@ -10,6 +10,26 @@ use testcluster::free_address;
 fn changes_once(lab: &Lab, line: &str) {
     for changed in [true, false] {
         assert_eq!(json(lab, line)["changed"], changed, "{line}");
+    }
+}
+
+#[test]
+fn a_repeated_change_of_a_volume_changes_nothing() {
+    let lab = Lab::start();
+    ok(&lab, "volume create v --size 1GiB --wait");
+    for line in [
+        "volume set v --min-in-sync 3",
+        "volume set v --iops-max 1000",
+        "volume set v --slow-replicas keep",
+        "volume set v --durable-checksums on",
+        "volume set v --reserve full",
+        "volume grow v --size 2GiB --wait",
+        "volume attach v --on h1 --wait",
+        "volume detach v --wait",
+        "volume attach v --on absent",
+        "volume detach v --from absent",
+    ] {
+        changes_once(&lab, line);
     }
 }
 

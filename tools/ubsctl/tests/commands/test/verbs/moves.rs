@@ -13,7 +13,7 @@ const NO_PLACE: [Case<'_>; 8] = [
     ("store evacuate store-1", 3, "no other store can take 1 of 1 replica;", "--partly"),
     ("volume set v --replicas 4", 1, "4 replicas need", "add servers"),
     ("volume set v --stride 99", 1, "--stride 99", "use --stride 3"),
-    ("store replace store-1 /dev/null", 3, "s1 serves it", "remove it from storaged.toml"),
+    ("store replace store-1 /dev/null", 3, "s1 serves it", "ubsctl store evacuate store-1 --wait"),
     ("store rm store-1", 3, "it holds replicas", "store evacuate store-1"),
     ("server rm s1", 3, "storaged runs on s1", "stop it first"),
 ];

@@ -62,10 +62,9 @@ fn a_label_schedule_covers_new_volumes_and_prunes_only_its_own_snapshots() {
         (&before[..], 4, 2)
     );
     let shown = lab.json(&words("schedule show often"));
-    assert_eq!(
-        (&shown["state"], &shown["volumes"][1]["volume"]),
-        (&"ok".into(), &"w".into())
-    );
+    // After a run, a new leader waits a minute before it reports that no scheduler runs.
+    assert!(shown["state"] == "ok" || shown["state"] == "no scheduler");
+    assert_eq!(shown["volumes"][1]["volume"], "w");
     assert!(shown["nextUnixMs"].as_u64() > shown["volumes"][0]["lastUnixMs"].as_u64());
 
     ok(&lab, "schedule delete often");
@@ -73,6 +72,19 @@ fn a_label_schedule_covers_new_volumes_and_prunes_only_its_own_snapshots() {
         (ok(&lab, "schedule ls -o name"), snapshots(&lab, "v")),
         (String::new(), after)
     );
+}
+
+#[test]
+fn a_schedule_without_a_scheduler_is_reported_before_its_first_run() {
+    let lab = lab_with(&["v"]);
+    ok(
+        &lab,
+        "schedule create often --volume v --snapshots --at 02:30 --keep 2",
+    );
+    let shown = lab.json(&words("schedule show often"));
+    assert_eq!(shown["state"], "no scheduler");
+    let advice = String::from_utf8(lab.ctl(&["doctor"]).stdout).unwrap();
+    assert!(advice.contains("ubs-backups"), "{advice}");
 }
 
 #[test]
