@@ -161,6 +161,8 @@ impl Replicator {
                 let s3_in_sync = s3.is_empty() || layout.s3().has(at) || !s3.and(stay).is_empty();
                 in_sync_groups >= desired && s3_in_sync || has_replacement && all_in_sync
             });
+            // A store that would keep its slot would be resilvered and removed again, for as long as that lasts.
+            let may_leave = may_leave && self.is_released(at);
             let replica = &mut self.replicas[at];
             if may_leave && replica.is_open() {
                 replica.evict(Eviction::Leaving);

@@ -69,6 +69,18 @@ fn a_leaving_store_stays_until_its_shard_group_has_another_in_sync_store() {
     assert_eq!(came, [Effect::Connect(at(3))]);
 }
 
+/// metad would keep its slot, so it would be resilvered and removed again and again.
+#[test]
+fn a_leaving_store_waits_for_its_successor_although_fewer_replicas_are_wanted() {
+    let mut script = Script::attached(2);
+    script.stores.push(script.stores[0].clone());
+    let mut event = slots(&[0, 1, 2], &[0]);
+    if let Event::ReplicaSlots { map, .. } = &mut event {
+        map.desired_replicas = 1;
+    }
+    assert_eq!(script.step(event), [Effect::Connect(at(2))]);
+}
+
 /// The write began before the new store was assigned.
 #[test]
 fn an_in_flight_write_reaches_a_new_store() {

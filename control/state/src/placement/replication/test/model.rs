@@ -583,7 +583,7 @@ fn groups_on_distinct_servers(volume: &Volume, groups: &[ShardGroup], taken: &[S
 }
 
 /// Returns whether a holder would remove a leaving store: each of its shards has enough other in-sync replicas, or the
-/// store has a replacement and all remaining replicas are in sync.
+/// store has a replacement and all remaining replicas are in sync. It waits for a successor that is out of sync.
 fn may_leave(volume: &Volume, store: ReplicaId) -> bool {
     let shard_group = volume.map.group_of_store(store).unwrap();
     let stays = |s: ReplicaId| !volume.leaving.contains(&s);
@@ -599,7 +599,8 @@ fn may_leave(volume: &Volume, store: ReplicaId) -> bool {
         .period()
         .filter(|s| volume.map.holds(shard_group, *s));
     let is_paused = successor(volume, store).is_none() && volume.awaits_s3_replica(store);
-    volume.isr.contains(&store) && !is_paused && shards.all(is_spared)
+    let frees_slot = has_replacement || volume.is_group_leaving(shard_group);
+    volume.isr.contains(&store) && !is_paused && frees_slot && shards.all(is_spared)
 }
 
 /// A volume with the smallest stride has a tree of clones. `parents` selects the parent of each clone.
