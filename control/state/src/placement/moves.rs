@@ -31,7 +31,7 @@ use family::Courses;
 use loads::{Loads, RebalanceMove};
 use planner::Planner;
 use s3_replica::S3Plan;
-use shardmap::map::FREE_SLOT;
+use shardmap::map::{FREE_SLOT, ShardGroup};
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use split::Unplaced;
 use std::collections::{BTreeMap, BTreeSet};
@@ -297,9 +297,13 @@ fn changed(
         );
         MoveReason::Joining { to, piece_of }
     };
+    let is_settled = spared.is_empty() && !is_moving(volume) && volume.leaving.is_empty();
     let lacks = lacks.into_iter().map(|shard_group| MoveReason::Missing {
         shard_group,
-        piece_of: whole(shard_group),
+        piece_of: match whole(shard_group) {
+            FREE_SLOT if is_settled => replica_in_the_way(volume, shard_group, &left),
+            whole => whole,
+        },
     });
     let surplus = |store| match held.contains(&store) {
         true => MoveReason::Stays(store),
@@ -310,6 +314,18 @@ fn changed(
     splitting.retain(|store| parts.iter().all(|part| part.from() != *store));
     parts.extend(splitting.into_iter().map(MoveReason::Stays));
     parts
+}
+
+/// Returns the replica that keeps a clone from adding a missing shard group, and that cannot leave before the clone has
+/// that group. It is in one of the groups that the parent has `left`, and is split. Returns [`FREE_SLOT`] if none is.
+fn replica_in_the_way(
+    clone: &Volume,
+    missing: ShardGroup,
+    left: &BTreeSet<ShardGroup>,
+) -> ReplicaId {
+    let mut replicas = left.iter().flat_map(|it| clone.map.stores_of_group(*it));
+    let found = replicas.find(|it| !clone.can_fill(missing) && clone.is_piece_of(*it, missing));
+    found.unwrap_or(FREE_SLOT)
 }
 
 #[cfg(test)]

@@ -113,7 +113,11 @@ impl<'a> Courses<'a> {
         // If the family must move on, it first leaves all stores but one, which frees their space.
         let can_serve =
             |it: &&ReplicaId| staying.len() > 1 && !self.input.lost.contains(&it.real_id());
-        let is_unreachable = |it: &&ReplicaId| self.input.unreachable.contains(&it.real_id());
+        // It keeps one in a valid failure domain, because the move to any other would wait for the remaining replicas.
+        let unfitness = |it: &&ReplicaId| {
+            let is_unreachable = self.input.unreachable.contains(&it.real_id());
+            (is_unreachable, misplaced.contains(it))
+        };
         let source = staying
             .first()
             .filter(|it| has_all(it) && self.is_cancelled(&members, **it, planned));
@@ -123,7 +127,7 @@ impl<'a> Courses<'a> {
             .chain(complete())
             .find(|it| can_keep(it));
         let destination =
-            destination.or_else(|| complete().filter(can_serve).min_by_key(is_unreachable));
+            destination.or_else(|| complete().filter(can_serve).min_by_key(unfitness));
         // Below level 15 a volume that is in sync on two stores can get no third, so a split family first goes forward.
         let in_sync = || staying.iter().rev().filter(|it| first.isr.contains(it));
         let must_go_forward = self.state.level() < Level(15) && in_sync().count() > 1;

@@ -43,6 +43,8 @@ impl Planner<'_> {
                 Ok(()) => (MoveStatus::Next(to.store.first_replica()), true),
                 Err(refusal) => (MoveStatus::Stuck(refusal), false),
             },
+            // A clone that left now could free enough space to revive the stored plan, and would be copied there again.
+            Course::Gather(to) if to.is_unrecorded => WAITS,
             Course::Gather(to) => self.gather(id, from, to),
             Course::MoveOn(source) if leads && source == from => {
                 self.add_store(id, from, None, limits)

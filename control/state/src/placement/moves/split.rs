@@ -46,13 +46,18 @@ impl<'a> Splitter<'a> {
     }
 
     /// Returns the draining stores of a volume whose shards must be split among several others, and their replacements
-    /// that cannot finish. An in-sync store of a clone waits until the parent is about to leave it.
+    /// that cannot finish. While a clone has a shard group in sync, it follows the course of its family instead, and
+    /// waits until the parent is about to leave that store.
     pub(super) fn replicas_to_split(&mut self, id: VolumeId, volume: &Volume) -> Vec<ReplicaId> {
+        let follows_parent = |slot: u16| {
+            let mut replicas = volume.map.stores_of_group(volume.map.group_of_slot(slot));
+            volume.clone_of.is_some() && replicas.any(|it| volume.isr.contains(&it))
+        };
         let must_split = |(slot, from): &(u16, ReplicaId)| {
             self.must_leave(volume, *from)
                 && !volume.leaving.contains(from)
                 && !volume.joining.contains(from)
-                && (volume.clone_of.is_none() || !volume.isr.contains(from))
+                && !follows_parent(*slot)
                 && successor(volume, *from).is_none_or(|other| self.must_leave(volume, other))
                 && !self.can_be_taken(id, volume, volume.map.group_of_slot(*slot))
         };

@@ -3,6 +3,7 @@
 //! A clone is placed on its parent's stores, so both must eventually leave the same ones. Stores with clones are
 //! therefore removed last, and a clone leaves the stores that its parent is about to leave.
 
+use super::family::by_age;
 use super::split::{Splitter, Unplaced};
 use super::{PlanInput, is_unwanted, misplaced};
 use crate::model::{Phase, State, Volume};
@@ -60,11 +61,12 @@ impl<'a> Surplus<'a> {
             let stays = replicas().all(|store| volume.isr.contains(&store) && !is_unwanted(store));
             let answers =
                 replicas().any(|store| !self.input.unreachable.contains(&store.real_id()));
+            let oldest = by_age(volume, shard_group)[0];
             (
                 clones,
                 answers,
                 stays,
-                !replicas().any(|store| is_beside_s3_slice(self.state, volume, store)),
+                !is_beside_s3_slice(self.state, volume, oldest),
                 Reverse(shard_group),
                 volume.isr.contains(store),
                 Reverse(*slot),

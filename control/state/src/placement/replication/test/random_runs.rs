@@ -92,3 +92,97 @@ proptest! {
         model.end();
     }
 }
+
+/// Histories that once ended with a stalled or an endless move.
+mod found {
+    use super::Operation::{
+        Add, Clone, Fill, Lose, Outage, Rebalance, Replicas, Rest, S3Replica, SetAdminState, Work,
+        Write,
+    };
+    use super::{Model, Operation, Stride, start};
+    use crate::AdminState::{Active, Draining};
+
+    fn ends(mut model: Model, history: &[Operation]) {
+        history.iter().for_each(|it| model.perform(it));
+        model.end();
+    }
+
+    #[test]
+    fn a_clone_leaves_a_lost_target_that_its_parent_does_not_split() {
+        let history = [
+            Lose(2),
+            Replicas(0, 1),
+            Lose(0),
+            Work(vec![0]),
+            Rest,
+            SetAdminState(5, Draining),
+            Add,
+            Work(vec![0; 3]),
+            Lose(19),
+            Add,
+        ];
+        ends(start(5, 2, Stride::Narrowest, &[0, 0]), &history);
+    }
+
+    #[test]
+    fn a_clone_splits_a_replica_that_keeps_it_from_following_its_parent() {
+        let history = [
+            S3Replica(2, 1, false),
+            SetAdminState(2, Draining),
+            Clone(20),
+            SetAdminState(21, Draining),
+            Lose(3),
+        ];
+        ends(start(5, 3, Stride::OnEveryServer, &[]), &history);
+    }
+
+    #[test]
+    fn a_replacement_beside_an_s3_slice_does_not_make_its_group_surplus() {
+        let history = [
+            SetAdminState(13, Draining),
+            SetAdminState(32, Draining),
+            Add,
+            SetAdminState(52, Draining),
+            S3Replica(38, 1, true),
+            Work(vec![6, 59, 3, 53, 16, 21]),
+        ];
+        ends(start(4, 3, Stride::OnEveryServer, &[53, 17, 11]), &history);
+    }
+
+    #[test]
+    fn a_clone_leaves_a_filled_destination_only_after_the_plan_has_changed() {
+        let history = [
+            Write(18, 91),
+            SetAdminState(48, Draining),
+            Work(vec![15, 59]),
+            Add,
+            Fill(13, 77),
+        ];
+        ends(start(4, 3, Stride::Narrowest, &[12, 40]), &history);
+    }
+
+    #[test]
+    fn an_s3_slice_moves_on_from_the_store_that_is_in_a_valid_domain() {
+        let history = [
+            SetAdminState(27, Draining),
+            Work(vec![43, 17, 25]),
+            Fill(34, 65),
+            SetAdminState(53, Active),
+            Outage(13, 32),
+            Outage(12, 54),
+            Lose(29),
+            Work(vec![52, 40, 32]),
+            S3Replica(37, 1, true),
+            Rebalance(true),
+            Lose(18),
+            Work(vec![45, 15, 24, 20, 53]),
+            Outage(28, 38),
+            Outage(54, 50),
+            Fill(44, 0),
+            SetAdminState(51, Draining),
+            Work(vec![20, 48, 0, 32, 59, 2, 4]),
+            SetAdminState(52, Draining),
+        ];
+        ends(start(6, 3, Stride::Narrowest, &[11, 58]), &history);
+    }
+}
