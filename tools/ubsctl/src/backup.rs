@@ -14,9 +14,9 @@ mod terminal;
 
 use crate::complete;
 use crate::context::{Context, Globals};
+use crate::duration::parse_seconds;
 use crate::failure::Failure;
 use crate::idempotent::IfExists;
-use crate::volume::parse_seconds;
 use backup::format::BackupError;
 use backup::jobs::JobError;
 use backup::jobs::find::BackupName;

@@ -1,10 +1,11 @@
 //! `ubsctl cluster …`: the status and quorum of metad's members, and the limits that apply to the whole cluster.
 
 use crate::context::Context;
+use crate::duration::parse_seconds;
 use crate::failure::Failure;
 use crate::listings::check_access;
 use crate::output::{Row, or_dash, print_detail, print_list};
-use crate::volume::{parse_seconds, seconds};
+use crate::volume::seconds;
 use clap::Subcommand;
 use control_api::MemberStatus;
 use control_api::client::MetadError;

@@ -1,7 +1,7 @@
 //! Decides when a command stops waiting. With `--timeout`, that is after a fixed time. Without it, the wait for a copy
 //! lasts as long as the copy advances.
 
-use crate::volume::parse_seconds;
+use crate::duration::parse_seconds;
 use std::cell::Cell;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::time::Duration;

@@ -14,6 +14,7 @@ mod context;
 mod deadline;
 mod dev;
 mod doctor;
+mod duration;
 mod events;
 mod explain;
 mod failure;
@@ -61,7 +62,8 @@ use std::process::ExitCode;
 
 /// Operate a ublkstor cluster.
 #[derive(clap::Parser)]
-#[command(name = "ubsctl", version, help_template = help::template(), after_help = format!("{EXAMPLES}{}", failure::EXIT_CODES))]
+#[command(name = "ubsctl", version, help_template = help::template(),
+    after_help = format!("{EXAMPLES}{}", failure::EXIT_CODES))]
 struct Cli {
     #[command(flatten)]
     globals: Globals,
@@ -158,8 +160,8 @@ enum Noun {
 
 impl Noun {
     /// Returns whether the command only reads listings, which the role of a daemon permits. Other commands must not use
-    /// a daemon's identity: it appears by itself during a migration, and would take away the rights that they still have
-    /// in plaintext.
+    /// a daemon's identity: it appears by itself during a migration, and would take away the rights that they still
+    /// have in plaintext.
     const fn needs_only_listings(&self) -> bool {
         use volume::Verb as Volume;
         matches!(
@@ -190,13 +192,13 @@ impl Noun {
 
     /// Returns the name under which the command connects to metad, if it runs the schedules.
     const fn scheduler(&self) -> Option<&'static str> {
-        match self {
-            Self::Backup(backup::Verb::Run { once: false }) => Some(control_api::SCHEDULER_PROGRAM),
-            Self::Backup(backup::Verb::Run { once: true }) => {
-                Some(control_api::PERIODIC_SCHEDULER_PROGRAM)
-            }
-            _ => None,
-        }
+        let Self::Backup(backup::Verb::Run { once }) = self else {
+            return None;
+        };
+        Some(match once {
+            true => control_api::PERIODIC_SCHEDULER_PROGRAM,
+            false => control_api::SCHEDULER_PROGRAM,
+        })
     }
 }
 

@@ -3,10 +3,10 @@
 
 use crate::complete;
 use crate::context::Context;
+use crate::duration::parse_seconds;
 use crate::failure::Failure;
 use crate::lookup::named;
 use crate::output::{Format, document, print_line, time};
-use crate::volume::parse_seconds;
 use clap::Args;
 use control_api::resolver::resolve;
 use control_api::{ServerView, VolumeView};

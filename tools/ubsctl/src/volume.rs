@@ -31,7 +31,6 @@ pub(crate) mod top;
 
 pub(crate) use control_health::text::seconds;
 pub(crate) use create::{Options, check_server, print_plan, until_ready};
-pub(crate) use delete::parse_seconds;
 pub(crate) use show::to_json;
 
 use crate::complete;
@@ -293,10 +292,10 @@ pub(crate) enum Verb {
 impl Verb {
     /// Names this machine's host in an attach that names none.
     pub(crate) fn default_to_this_host(&mut self, globals: &Globals) -> Result<(), Failure> {
-        match self {
-            Self::Attach(attach) => attach.default_to_this_host(globals),
-            _ => Ok(()),
-        }
+        let Self::Attach(attach) = self else {
+            return Ok(());
+        };
+        attach.default_to_this_host(globals)
     }
 
     /// Returns the bucket in which the command asks for an S3 replica.

@@ -3,8 +3,8 @@
 
 use crate::complete;
 use crate::context::Context;
+use crate::duration::parse_seconds;
 use crate::failure::Failure;
-use crate::volume::parse_seconds;
 use backup::schedule::find_zone;
 use control_state::{Retention, Schedule, Selector, Timing};
 use jiff::tz::TimeZone;

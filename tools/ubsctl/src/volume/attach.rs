@@ -100,7 +100,9 @@ impl Attach {
 
 pub(super) async fn run(context: &Context, args: &Attach) -> Result<(), Failure> {
     let on = args.on.as_deref().ok_or_else(|| {
-        Failure::usage("this machine has no clientd.toml with a `name`; name the host with --on HOST (see `ubsctl host ls`)")
+        Failure::usage(
+            "this machine has no clientd.toml with a `name`; name the host with --on HOST (see `ubsctl host ls`)",
+        )
     })?;
     let volumes = context.volumes(&args.volumes).await?;
     let host = context.host(on).await?;
