@@ -50,6 +50,7 @@ forget() { : > "$root/systemctl.log"; }
 there() { for path; do [ -e "$root/$path" ] || fail "$path is missing"; done; }
 gone() { for path; do [ ! -e "$root/$path" ] || fail "$path is still there"; done; }
 daemons="metad storaged clientd"
+tool_units="ubs-backups ubs-api"
 
 echo "== plugins"
 for package in "${plugins[@]}"; do dpkg-deb --extract "$package" "$root/plugins"; done
@@ -61,7 +62,7 @@ forget
 inside sh -c 'apt-get -q -y install --no-install-recommends /packages/*.deb'
 there usr/lib/{udev/rules.d/{59-ublkstor-vm,61-ublkstor}.rules,{modules-load,modprobe}.d/ublkstor.conf} usr/share/ublkstor/{prometheus/ublkstor.rules.yml,grafana/ublkstor.json} \
     usr/share/{bash-completion/completions/ubsctl,zsh/vendor-completions/_ubsctl,fish/vendor_completions.d/ubsctl.fish} \
-    usr/share/man/man1/{ubsctl,ubsctl-volume-create,ubs-bench,ubs-verify-compare}.1.gz usr/share/man/man8/ubs-rescue{,-map,-store-device}.8.gz
+    usr/share/man/man1/{ubsctl,ubsctl-serve,ubsctl-volume-create,ubs-bench,ubs-verify-compare}.1.gz usr/share/man/man8/ubs-rescue{,-map,-store-device}.8.gz
 there usr/share/doc/ublkstor-tools/{README.md,CHANGELOG.md,docs/install.md}
 for daemon in $daemons; do
     there "usr/lib/systemd/system/$daemon.service" "usr/share/man/man8/$daemon.8.gz"
@@ -70,8 +71,10 @@ for daemon in $daemons; do
 done
 inside metad --config /etc/ublkstor/metad.toml --print-config | grep -x 'allow_plaintext_network = false' ||
     fail "the example configuration of metad allows plaintext"
-there usr/lib/systemd/system/{ubs-backups.service,ubs-backup@.service,ubs-backup@.timer} etc/ssl/certs/ca-certificates.crt
-[ "$(inside systemctl is-enabled ubs-backups)" = disabled ] || fail "ubs-backups was enabled"
+there usr/lib/systemd/system/{ubs-api.service,ubs-backups.service,ubs-backup@.service,ubs-backup@.timer} etc/ssl/certs/ca-certificates.crt
+for unit in $tool_units; do
+    [ "$(inside systemctl is-enabled "$unit")" = disabled ] || fail "$unit was enabled"
+done
 inside ubsctl version > /dev/null || fail "ubsctl does not run"
 inside ubs-rescue --version > /dev/null || fail "ubs-rescue does not run"
 [ "$(inside dpkg --search /usr/bin/ubs-rescue)" = "ublkstor-rescue: /usr/bin/ubs-rescue" ] || fail "ubs-rescue is in another package"
@@ -80,7 +83,7 @@ asked daemon-reload || fail "systemd was not reloaded"
 ! asked start || fail "something was started"
 
 echo "== upgraded"
-inside systemctl enable $daemons ubs-backups
+inside systemctl enable $daemons ubs-backups ubs-api
 for daemon in $daemons; do
     mkdir -p "$root/var/lib/ublkstor/$daemon"
     echo kept > "$root/var/lib/ublkstor/$daemon/data"
@@ -97,7 +100,7 @@ chmod +x "$root/usr/sbin/modprobe"
 forget
 said=$(inside sh -c 'dpkg -i /packages/*.deb')
 for module in ublk_drv nbd; do grep -qx $module "$root/modprobe.log" || fail "$module was not requested"; done
-for daemon in $daemons ubs-backups; do
+for daemon in $daemons $tool_units; do
     grep -q "systemctl restart $daemon" <<< "$said" || fail "the upgrade did not tell the operator to restart $daemon: $said"
 done
 ! asked 'stop\|restart\|try-restart' || fail "an upgrade stopped a daemon: $(cat "$root/systemctl.log")"
@@ -117,7 +120,9 @@ for daemon in $daemons; do
     grep -qx '# mine' "$root/etc/ublkstor/$daemon.toml" || fail "the configuration of $daemon was not kept"
 done
 gone usr/bin/ubs-rescue
-asked "stop ubs-backups.service" || fail "ubs-backups still runs without its program"
+for unit in $tool_units; do
+    asked "stop $unit.service" || fail "$unit still runs without its program"
+done
 asked 'stop ubs-backup@\*.timer' || fail "the backup timers were not stopped"
 
 echo "== purged"
@@ -127,5 +132,5 @@ for daemon in $daemons; do
     gone etc/ublkstor/$daemon.toml etc/systemd/system/multi-user.target.wants/$daemon.service
     grep -qx kept "$root/var/lib/ublkstor/$daemon/data" || fail "the data of $daemon was not kept"
 done
-gone etc/ublkstor/ubsctl.toml etc/systemd/system/multi-user.target.wants/ubs-backups.service
+gone etc/ublkstor/ubsctl.toml etc/systemd/system/multi-user.target.wants/{ubs-backups,ubs-api}.service
 echo "packages: installation, upgrade, removal and purge work, and keep the data"

@@ -24,7 +24,7 @@ ln -s usr/bin "$root/bin"
 
 failed=0
 # Exposure by systemd's own measure, times ten: lower is better. clientd needs CAP_SYS_ADMIN.
-for unit in metad:15 storaged:30 clientd:35 ubs-backup@data:30 ubs-backups:30; do
+for unit in metad:15 storaged:30 clientd:35 ubs-backup@data:30 ubs-backups:30 ubs-api:30; do
     name=${unit%:*} most=${unit#*:}
     if ! said=$(systemd-analyze verify --man=no --root="$root" "$name.service" 2>&1) || [ -n "$said" ]; then
         printf 'units: %s: systemd says: %s\n' "$name" "$said"
@@ -49,6 +49,12 @@ promise clientd 'ExecStopPost=.* --after-stop' 'a host with an encrypted volume 
 said=$(systemd-analyze verify --man=no --root="$root" ubs-backup@data.timer 2>&1) && [ -z "$said" ] ||
     { echo "units: ubs-backup@data.timer: systemd reports: $said"; failed=1; }
 promise ubs-backups 'Restart=always' 'backups would stop after an error'
+promise ubs-api 'Restart=always' 'the API would stay down after a crash'
+promise ubs-api 'RestartPreventExitStatus=2' 'a wrong configuration would restart it in a loop'
+promise ubs-api 'Environment=UBS_API_TOKEN_FILE=/etc/ublkstor/api/token' 'it would refuse to start'
+promise ubs-api 'Environment=UBS_IDENTITY=/var/lib/ublkstor/api/identity.pem' 'it would refuse to start'
+promise ubs-api 'EnvironmentFile=-/etc/ublkstor/api/environment' 'that file must be read, and must be optional'
+promise ubs-api 'StateDirectory=ublkstor/api' 'it could not renew its identity during a key rotation'
 promise metad 'TimeoutStartSec=infinity' 'a long log would never be read to its end'
 promise clientd 'StartLimitIntervalSec=0' 'IO would wait forever after a few crashes'
 promise clientd 'PrivateMounts=yes' 'its exit could wait for its own device'
@@ -58,5 +64,5 @@ promise storaged 'LimitMEMLOCK=infinity' 'the arena is locked memory'
 grep -q '"/run/ublkstor/clientd/udev/%k"' deploy/udev/61-ublkstor.rules &&
     grep -qx 'RuntimeDirectory=ublkstor/clientd' deploy/systemd/clientd.service ||
     { echo "units: the udev rules do not read the directory that clientd writes"; failed=1; }
-[ "$failed" = 0 ] && echo "units: 6 units accepted"
+[ "$failed" = 0 ] && echo "units: 7 units accepted"
 exit "$failed"
