@@ -39,6 +39,12 @@ backups:
   schedules:
     nightly: {bucket: site, at: "02:30", selector: {namespace: shop}, keep: {daily: 7}}
     hourly: {snapshots: true, every: 1h, keep: {hourly: 24}}
+api:
+  enabled: true
+  tokenSecret: api-token
+  identitySecret: api-identity
+  tlsSecret: api-tls
+  hostNames: [storage.example, "2001:db8::1"]
 networkPolicy:
   enabled: true
   nodeCIDRs: [192.0.2.0/24]

@@ -5,7 +5,9 @@ Usage: HELM=PATH python3 tests/kubernetes/chart.py
 
 import json
 import os
+import shutil
 import subprocess
+import tempfile
 import tomllib
 import unittest
 from pathlib import Path
@@ -15,6 +17,7 @@ import yaml
 
 HERE = Path(__file__).resolve().parent
 DEPLOY = HERE.parent.parent / "deploy"
+CHART = DEPLOY / "helm/ublkstor"
 Objects = dict[str, Any]
 
 DRIVER_ONLY = {"metad": {"enabled": False}, "storaged": {"enabled": False}, "externalMetad": ["metad.example:7700"]}
@@ -24,6 +27,7 @@ CLUSTER = {
     "storaged": {"nodes": {"a": {"stores": [{"device": "/dev/sdb"}]}}},
 }
 EVERYTHING = yaml.safe_load((HERE / "chart-values.yaml").read_text())
+API = {"enabled": True, "tokenSecret": "api", "identitySecret": "api"}
 TWO_REACTORS = {"reactors": 2, "stores": [{"device": "/dev/sdb"}, {"device": "/dev/sdc"}]}
 
 # Each row has a key, a wrong value for it in CLUSTER, and a part of the error message.
@@ -106,6 +110,15 @@ WRONG_VALUES: list[tuple[str, Any, str]] = [
     ("security.existingSecret", "ubs-csi-identity", "a Secret of its own"),
     ("networkPolicy.enabled", True, "nodeCIDRs"),
     ("changedBlocks.enabled", True, "caCert"),
+    ("api.enabled", True, "set api.tokenSecret"),
+    ("api", {**API, "identitySecret": ""}, "set api.identitySecret"),
+    ("api", {**API, "identitySecret": "ubs-csi-identity"}, "api.identitySecret is ubs-csi-identity"),
+    ("api", {**API, "tokenSecret": "ublkstor-cluster-key"}, "give the API a Secret of its own"),
+    ("api", {**API, "hostNames": ["storage.example"]}, "set api.tlsSecret"),
+    ("api.hostNames", ["storage.example:443"], "hostNames"),
+    ("api.hostNames", ["https://storage.example"], "hostNames"),
+    ("api.hostNames", ["a,b"], "hostNames"),
+    ("api.token", "secret", "token"),
 ]
 
 # Kubernetes refuses a change of these fields, so they must stay as they were in the manifests of release 0.2.
@@ -117,8 +130,8 @@ def with_value(values: Objects, key: str, value: Any) -> Objects:
     return {**values, first: with_value(values.get(first, {}), rest, value) if rest else value}
 
 
-def helm_template(values: Objects) -> subprocess.CompletedProcess[str]:
-    command = [os.environ["HELM"], "template", "test", str(DEPLOY / "helm/ublkstor")]
+def helm_template(values: Objects, chart: Path = CHART) -> subprocess.CompletedProcess[str]:
+    command = [os.environ["HELM"], "template", "test", str(chart)]
     command += ["--namespace=storage", "--kube-version=1.34.0", "--values=-"]
     return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True, check=False)
 
@@ -127,8 +140,8 @@ def parse(text: str) -> Objects:
     return {f"{one['kind']}/{one['metadata']['name']}": one for one in yaml.safe_load_all(text) if one}
 
 
-def render(values: Objects) -> Objects:
-    result = helm_template(values)
+def render(values: Objects, chart: Path = CHART) -> Objects:
+    result = helm_template(values, chart)
     assert result.returncode == 0, result.stderr
     return parse(result.stdout)
 
@@ -186,7 +199,7 @@ class ChartTest(unittest.TestCase):
         pods = [pod(self.everything, name) for name in names]
         paths = [{mount["mountPath"] for mount in one["containers"][0].get("volumeMounts", [])} for one in pods]
         tokens = ["/var/run/secrets/tokens" in own for own in paths if "/etc/ublkstor/buckets" in own]
-        self.assertEqual(tokens, [True] * 5)
+        self.assertEqual(tokens, [True] * 6)
         self.assertNotIn("bucket-token", json.dumps(render(CLUSTER)))
 
     def test_a_new_cluster_is_secure_and_the_chart_contains_no_key(self) -> None:
@@ -199,7 +212,7 @@ class ChartTest(unittest.TestCase):
         self.assertEqual(secret["metadata"]["annotations"]["helm.sh/resource-policy"], "keep")
 
     def test_security_can_be_disabled(self) -> None:
-        objects = render(with_value(EVERYTHING, "security.enabled", False))
+        objects = render({**EVERYTHING, "security": {"enabled": False}, "api": {"enabled": False}})
         self.assertTrue(config(objects, "metad")["allow_plaintext_network"])
         for word in ["issuer", "identity", "UBS_IDENTITY", "cluster-key", "certificatesigningrequests"]:
             self.assertNotIn(word, json.dumps(objects))
@@ -239,6 +252,70 @@ class ChartTest(unittest.TestCase):
             self.assertEqual(pods_with_secret(objects, secret), {user})
         values = with_value(values, "backups.schedules.a", {"snapshots": True, "every": "1h", "keep": {"last": 1}})
         self.assertIn("run `ubsctl schedule create` there", helm_template(values).stderr)
+
+    def test_the_api_is_disabled_by_default(self) -> None:
+        for values in [CLUSTER, with_value(CLUSTER, "api", None), with_value(EVERYTHING, "api.enabled", False)]:
+            self.assertNotIn("ubs-api", json.dumps(render(values)))
+
+    def test_without_tls_the_api_listens_only_on_loopback(self) -> None:
+        objects = render(with_value(CLUSTER, "api", API))
+        (container,) = pod(objects, "Deployment/ubs-api")["containers"]
+        self.assertEqual(variables(container)["UBS_API_LISTEN"], "127.0.0.1:7780")
+        self.assertNotIn("Service/ubs-api", objects)
+        self.assertNotIn("UBS_API_TLS", json.dumps(container))
+        # kubelet cannot reach loopback in a pod.
+        self.assertFalse({"ports", "startupProbe", "livenessProbe", "readinessProbe"} & container.keys())
+
+    def test_with_tls_the_api_has_a_service_and_accepts_its_names(self) -> None:
+        (container,) = pod(self.everything, "Deployment/ubs-api")["containers"]
+        (port,) = self.everything["Service/ubs-api"]["spec"]["ports"]
+        self.assertEqual(container["ports"], [{"name": port["targetPort"], "containerPort": 7780}])
+        self.assertEqual(container["readinessProbe"]["httpGet"]["scheme"], "HTTPS")
+        self.assertEqual(variables(container)["UBS_API_LISTEN"], "0.0.0.0:7780")
+        own = ["ubs-api", "ubs-api.storage", "ubs-api.storage.svc", "ubs-api.storage.svc.cluster.local"]
+        names = variables(container)["UBS_API_HOST_NAMES"].split(",")
+        self.assertEqual(names, [*own, "storage.example", "2001:db8::1"])
+
+    def test_the_files_of_the_api_are_private_and_where_its_variables_say(self) -> None:
+        spec = pod(self.everything, "Deployment/ubs-api")
+        (container,) = spec["containers"]
+        self.assertIn("fsGroup", spec["securityContext"])
+        secrets = {volume["name"]: volume["secret"] for volume in spec["volumes"] if "secret" in volume}
+        self.assertEqual({secret["defaultMode"] for secret in secrets.values()}, {0o440})
+        files = {
+            f"{mount['mountPath']}/{item['path']}": (secrets[mount["name"]]["secretName"], item["key"])
+            for mount in container["volumeMounts"]
+            for item in secrets.get(mount["name"], {}).get("items", [])
+        }
+        for variable, secret, entry in [
+            ("UBS_API_TOKEN_FILE", "api-token", "token"),
+            ("UBS_IDENTITY", "api-identity", "identity.pem"),
+            ("UBS_API_TLS_CERT", "api-tls", "tls.crt"),
+            ("UBS_API_TLS_KEY", "api-tls", "tls.key"),
+        ]:
+            self.assertEqual(files[variables(container)[variable]], (secret, entry))
+            self.assertEqual(pods_with_secret(self.everything, secret), {"Deployment/ubs-api"})
+        self.assertIn("of its own", helm_template(with_value(EVERYTHING, "api.tokenSecret", "buckets")).stderr)
+
+    def test_without_security_the_api_has_no_identity(self) -> None:
+        for cluster in [with_value(CLUSTER, "security.enabled", False), DRIVER_ONLY]:
+            spec = pod(render(with_value(cluster, "api", {**API, "identitySecret": ""})), "Deployment/ubs-api")
+            self.assertEqual(variables(spec["containers"][0])["UBS_IDENTITY"], "none")
+            self.assertNotIn("identity", json.dumps(spec))
+            self.assertIn("would allow everything", helm_template(with_value(cluster, "api", API)).stderr)
+
+    def test_the_network_policy_lets_the_api_reach_metad(self) -> None:
+        labels = self.everything["Deployment/ubs-api"]["spec"]["template"]["metadata"]["labels"]
+        peer = self.everything["NetworkPolicy/metad"]["spec"]["ingress"][0]["from"][0]
+        self.assertLessEqual(peer["podSelector"]["matchLabels"].items(), labels.items())
+
+    def test_the_api_can_be_enabled_with_the_defaults_of_release_0_4(self) -> None:
+        """`helm upgrade --reuse-values` replaces the chart's defaults with those of the installed release."""
+        values = with_value(CLUSTER, "api", {**API, "tlsSecret": "tls"})
+        with tempfile.TemporaryDirectory() as directory:
+            chart = shutil.copytree(CHART, Path(directory) / CHART.name)
+            shutil.copy(HERE.parent / "interface/helm/0.4/defaults.yaml", chart / "values.yaml")
+            self.assertEqual(render(values, chart)["Deployment/ubs-api"], render(values)["Deployment/ubs-api"])
 
     def test_only_the_named_device_is_wiped(self) -> None:
         servers = config(self.everything, "storaged")["server"]

@@ -258,6 +258,25 @@ backups:
   resources:
     requests: {cpu: 50m, memory: 128Mi}
 
+# The HTTP API, and a dashboard that can change the cluster. See docs/kubernetes-operation.md.
+api:
+  enabled: false
+  # A Secret with the entry `token`: 32 to 1024 ASCII characters without spaces. Restart the pod after a change.
+  tokenSecret: ""
+  # A Secret with the entry identity.pem, of the role admin or viewer. Everyone who has the token acts with this identity.
+  # A secure cluster needs it. Without security, leave it empty; the token then allows everything.
+  identitySecret: ""
+  # A Secret of the type kubernetes.io/tls. With it, the Service ubs-api offers HTTPS on port 7780. Empty means that the
+  # pod listens only on loopback, for `kubectl port-forward`.
+  tlsSecret: ""
+  # The names and addresses that clients use, besides localhost and the Service's DNS names. They need tlsSecret.
+  # If the cluster domain is not cluster.local, add the full name of the Service.
+  hostNames: []
+  nodeSelector: {}
+  tolerations: []
+  resources:
+    requests: {cpu: 10m, memory: 64Mi}
+
 disruptionBudgets:
   enabled: true
 

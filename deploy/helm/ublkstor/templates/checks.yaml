@@ -251,3 +251,27 @@
 {{- if and .Values.changedBlocks.enabled (not .Values.changedBlocks.caCert) }}
   {{- fail "changedBlocks.caCert is empty; set it to the certificate of the issuing CA, in base64" }}
 {{- end }}
+
+{{- $api := .Values.api | default dict }}
+{{- if $api.enabled }}
+  {{- if not $api.tokenSecret }}
+    {{- fail "api.enabled needs a token; set api.tokenSecret to a Secret with the entry `token`" }}
+  {{- end }}
+  {{- if and $secure (not $api.identitySecret) }}
+    {{- fail "api.enabled needs an identity in a secure cluster; set api.identitySecret to a Secret with the entry identity.pem" }}
+  {{- end }}
+  {{- if and $api.identitySecret (not $secure) }}
+    {{- fail "api.identitySecret has no effect without security, so the token would allow everything; remove it, or set security.enabled to true" }}
+  {{- end }}
+  {{- if and $api.hostNames (not $api.tlsSecret) }}
+    {{- fail "api.hostNames needs TLS, without which the API listens only on loopback; set api.tlsSecret, or remove api.hostNames" }}
+  {{- end }}
+  {{- /* A node can read every entry of a Secret that one of its pods mounts. */}}
+  {{- $taken := list (include "ublkstor.keySecret" .) "ubs-csi-identity" "ubs-backup-identity" $backups.secretName }}
+  {{- range $key := list "tokenSecret" "identitySecret" "tlsSecret" }}
+    {{- $name := get $api $key }}
+    {{- if and $name (has $name $taken) }}
+      {{- fail (printf "api.%s is %s, which holds the credentials of other pods; give the API a Secret of its own" $key $name) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
