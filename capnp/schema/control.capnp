@@ -289,6 +289,21 @@ struct VolumeChange {
     autoStride @112 :Void;             # level 15
     setDestination @113 :Destination;  # level 15; sent by the leader
     widen @114 :Widening;              # level 15; sent by the leader
+    ifRevision :group { revision @115 :Revision; change @116 :GuardedChange; }  # level 15
+  }
+}
+
+struct Revision {            # as in the volume's view; level 15
+  epoch @0 :UInt64;
+  head @1 :UInt32;
+  restores @2 :UInt32;
+}
+
+struct GuardedChange {       # level 15
+  union {
+    delete @0 :Bool;                   # with its snapshots
+    trash :group { withSnapshots @1 :Bool; keepS @2 :UInt64; }
+    rollBack :group { to @3 :UInt32; keepAs @4 :Text; }
   }
 }
 

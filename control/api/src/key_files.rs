@@ -45,7 +45,8 @@ impl KeyFileError {
     }
 }
 
-fn read_secret(path: &Path) -> Result<Option<String>, KeyFileError> {
+/// Reads a file to which other users must have no access. Returns `None` if it does not exist.
+pub fn read_secret(path: &Path) -> Result<Option<String>, KeyFileError> {
     let failed = |error| KeyFileError::System {
         what: "read",
         path: path.to_owned(),

@@ -694,6 +694,8 @@ pub struct VolumeView {
     pub keep_slow_replicas: bool,
     /// Whether metad widens the stride when the data needs that.
     pub auto_stride: bool,
+    /// How often it has left the trash.
+    pub restores: u32,
     /// The unfinished operation that was found on the stores after metad was restored or rebuilt.
     pub unfinished: Unfinished,
     /// The stores that its host reports as slow, whether they are still in sync or not.
@@ -831,6 +833,14 @@ impl BackupView {
 pub const TEMPORARY_COPY_PREFIX: &str = "temporary-mount-";
 
 impl VolumeView {
+    pub const fn revision(&self) -> control_state::Revision {
+        control_state::Revision {
+            epoch: self.epoch,
+            head: self.head,
+            restores: self.restores,
+        }
+    }
+
     pub fn is_temporary_copy(&self) -> bool {
         self.name.starts_with(TEMPORARY_COPY_PREFIX)
     }

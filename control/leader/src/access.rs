@@ -414,6 +414,7 @@ impl<'a> Rules<'a> {
             | VolumeChange::EndRevert
             | VolumeChange::KeepHeld
             | VolumeChange::AutoStride
+            | VolumeChange::IfRevision { .. }
             | VolumeChange::SetDestination(_)
             | VolumeChange::Widen(_)
             | VolumeChange::AttachForRecovery(_)

@@ -5,7 +5,9 @@ use crate::LeaderView;
 use crate::reservations::bytes_of;
 use control_api::Liveness;
 use control_state::query::reservations::{ByStore, by_store};
-use control_state::{Command, Refusal, RefusalCode, Reservation, Volume, VolumeChange};
+use control_state::{
+    Command, GuardedChange, Refusal, RefusalCode, Reservation, Volume, VolumeChange,
+};
 use shardmap::units::{Moment, StoreId, VolumeId, format_bytes};
 use std::collections::BTreeSet;
 
@@ -25,7 +27,12 @@ fn snapshotted_by(command: &Command) -> Vec<VolumeId> {
     } else if let Command::RollBack { volume, .. }
     | Command::ChangeVolume {
         volume,
-        change: VolumeChange::OwnedSnapshot { .. },
+        change:
+            VolumeChange::OwnedSnapshot { .. }
+            | VolumeChange::IfRevision {
+                change: GuardedChange::RollBack { .. },
+                ..
+            },
     } = command
     {
         vec![*volume]

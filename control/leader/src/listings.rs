@@ -263,6 +263,7 @@ impl LeaderView<'_> {
         let domain = self.state.domain_of(volume);
         let restore = volume.instant_restore.as_ref();
         let pending = volume.pending_snapshot();
+        let target = volume.rollback.map(|it| &volume.snapshots[&it.to]);
         VolumeView {
             id,
             name: volume.name.clone(),
@@ -285,10 +286,7 @@ impl LeaderView<'_> {
             snapshots: count(volume.snapshots.keys()),
             pending_snapshot: pending.map(|(_, s)| s.name.clone()).unwrap_or_default(),
             pending_for: self.pending_for(volume),
-            rolls_back_to: volume
-                .rollback
-                .map(|rollback| volume.snapshots[&rollback.to].name.clone())
-                .unwrap_or_default(),
+            rolls_back_to: target.map(|s| s.name.clone()).unwrap_or_default(),
             shows: volume.origin.map(snapshot).unwrap_or_default(),
             clone_of: volume.clone_of.map(snapshot).unwrap_or_default(),
             labels: volume.labels.clone(),
@@ -310,6 +308,7 @@ impl LeaderView<'_> {
             flatten: self.flatten_progress(volume),
             keep_slow_replicas: volume.keep_slow_replicas,
             auto_stride: volume.stride_mode.is_auto(),
+            restores: volume.restores,
             unfinished: volume.unfinished,
             slow_stores: self.slow_stores_of(id, volume),
             guesses: GuessesView::summary(&volume.guesses),

@@ -29,6 +29,7 @@ mod pool;
 pub mod query;
 pub mod refusal;
 mod reservation;
+mod revision;
 mod s3_replica;
 mod schedule;
 mod security;
@@ -72,6 +73,7 @@ pub use model::{
 pub use pool::Pool;
 pub use refusal::{Refusal, RefusalCode};
 pub use reservation::Reservation;
+pub use revision::{GuardedChange, Revision};
 pub use s3_replica::{S3Backup, S3Check, S3Replica, bucket_of_address};
 pub use schedule::{
     Retention, RunOutcome, RunRecord, Schedule, ScheduleAction, Selector, SnapshotOwner, Timing,

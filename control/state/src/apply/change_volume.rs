@@ -115,6 +115,7 @@ impl Step<'_> {
             V::AutoStride => self.set_auto_stride(id),
             V::SetDestination(destination) => self.set_destination(id, destination),
             V::Widen(widening) => self.widen(id, widening),
+            V::IfRevision { revision, change } => self.if_revision(id, revision, change),
             V::KeepHeld => self.keep_held(id),
             V::AttachForRecovery(host) => self.attach_for_recovery(id, host),
             V::AcceptStale(acceptance) => self.accept_stale(id, &acceptance),
@@ -288,6 +289,7 @@ impl Step<'_> {
         self.ensure_s3_schedule(id);
         self.emit(Change::VolumeChanged(id, VolumeEvent::Restored));
         if self.state.level() >= Level(15) {
+            self.volume(id)?.restores += 1;
             self.wake_stores(id); // their newer lists reveal a metad that has lost this command (rule T25)
         }
         Ok(Reply::Done)

@@ -43,6 +43,7 @@ mod recreate;
 mod remove;
 mod reservation;
 mod reverted_store;
+mod revision;
 mod rollback;
 mod s3_replica;
 mod schedule;

@@ -5,6 +5,7 @@ use crate::guesses::{GuessedRange, HeadGuesses};
 use crate::model::{Content, Destination, Domain, HostId, Rollback};
 use crate::pool::Pool;
 use crate::reservation::Reservation;
+use crate::revision::{GuardedChange, Revision};
 use crate::s3_replica::{S3Backup, S3Check};
 use crate::schedule::{RunOutcome, SnapshotOwner};
 use crate::stride::Widening;
@@ -283,6 +284,11 @@ pub enum VolumeChange {
     SetDestination(Destination),
     /// Widen an automatic stride (rule V24). The leader proposes this.
     Widen(Widening),
+    /// Delete or roll back the volume, unless it has left this revision.
+    IfRevision {
+        revision: Revision,
+        change: GuardedChange,
+    },
 }
 
 /// The arguments of [`VolumeChange::AcceptStale`].
