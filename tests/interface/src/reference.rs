@@ -14,6 +14,11 @@ pub use keys::check_keys;
 
 use std::path::{Path, PathBuf};
 
+/// Checks a page of `docs/reference` that is generated as a whole.
+pub fn check_page(page: &str, text: &str) -> std::io::Result<()> {
+    pages::Pages::of("docs/reference").page(page, text)
+}
+
 /// Resolves a path that is relative to the root of the repository.
 fn in_repository(path: &str) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");

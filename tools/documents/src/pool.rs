@@ -1,7 +1,8 @@
-//! Converts the totals of a pool of stores to the JSON that `ubsctl -o json` prints.
+//! The document of a pool of stores.
 
 use control_api::{PoolView, VolumeView};
-use serde_json::{Value, json};
+use serde::Serialize;
+use utoipa::ToSchema;
 
 /// Counts the volumes of the pool that are not deleted.
 pub fn volume_count(p: &PoolView, volumes: &[VolumeView]) -> usize {
@@ -11,15 +12,33 @@ pub fn volume_count(p: &PoolView, volumes: &[VolumeView]) -> usize {
         .count()
 }
 
-/// Formats a pool as `ubsctl pool ls` prints it.
-pub fn to_json(p: &PoolView, volumes: &[VolumeView]) -> Value {
-    json!({
-        "name": p.pool.name(),
-        "stores": p.stores,
-        "servers": p.servers,
-        "sizeBytes": p.size_bytes,
-        "usedBytes": p.used_bytes,
-        "provisionedBytes": p.provisioned_bytes,
-        "volumes": volume_count(p, volumes),
-    })
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Pool {
+    name: String,
+    stores: u32,
+    servers: u32,
+    size_bytes: u64,
+    used_bytes: u64,
+    /// The sizes of all replicas.
+    provisioned_bytes: u64,
+    volumes: usize,
+    /// How much more data fits. Only the status has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) free_data_bytes: Option<u64>,
+}
+
+impl Pool {
+    pub fn of(p: &PoolView, volumes: &[VolumeView]) -> Self {
+        Self {
+            name: p.pool.name().to_owned(),
+            stores: p.stores,
+            servers: p.servers,
+            size_bytes: p.size_bytes,
+            used_bytes: p.used_bytes,
+            provisioned_bytes: p.provisioned_bytes,
+            volumes: volume_count(p, volumes),
+            free_data_bytes: None,
+        }
+    }
 }

@@ -1,8 +1,9 @@
-//! Converts metad's record of a resilver, which resynchronizes a stale replica, to a one-word state and to the JSON
-//! that `ubsctl -o json` prints.
+//! The state and the document of a resilver, which resynchronizes a stale replica.
 
+use crate::word;
 use control_api::{ResilverOutcome, ResilverReport, ResilverView};
-use serde_json::{Value, json};
+use serde::Serialize;
+use utoipa::ToSchema;
 
 /// Estimates the remaining seconds from the recent rate, rounded up. Returns `None` if the resilver is not running or
 /// has no rate.
@@ -14,23 +15,41 @@ pub fn eta_s(report: &ResilverReport) -> Option<u64> {
 
 /// Returns `running`, `complete` or `failed`.
 pub fn state(r: &ResilverView) -> String {
-    format!("{:?}", r.report.outcome).to_lowercase()
+    word(r.report.outcome)
 }
 
-/// Formats a resilver as an item of `ubsctl resilver ls`.
-pub fn to_json(r: &ResilverView) -> Value {
-    let report = r.report;
-    json!({
-        "volume": r.volume_name,
-        "volumeId": report.volume.to_string(),
-        "store": report.store.real_id().0,
-        "storeName": r.store_name,
-        "state": state(r),
-        "doneBytes": report.done_bytes,
-        "totalBytes": report.total_bytes,
-        "bytesPerSecond": report.bytes_per_s,
-        "etaSeconds": eta_s(&report),
-        "startedUnixMs": report.started_unix_ms,
-        "endedUnixMs": report.ended_unix_ms,
-    })
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Resilver {
+    volume: String,
+    volume_id: String,
+    store: u32,
+    store_name: String,
+    /// `running`, `complete` or `failed`.
+    state: String,
+    done_bytes: u64,
+    total_bytes: u64,
+    bytes_per_second: u64,
+    eta_seconds: Option<u64>,
+    started_unix_ms: u64,
+    ended_unix_ms: u64,
+}
+
+impl From<&ResilverView> for Resilver {
+    fn from(r: &ResilverView) -> Self {
+        let report = r.report;
+        Self {
+            volume: r.volume_name.clone(),
+            volume_id: report.volume.to_string(),
+            store: report.store.real_id().0,
+            store_name: r.store_name.clone(),
+            state: state(r),
+            done_bytes: report.done_bytes,
+            total_bytes: report.total_bytes,
+            bytes_per_second: report.bytes_per_s,
+            eta_seconds: eta_s(&report),
+            started_unix_ms: report.started_unix_ms,
+            ended_unix_ms: report.ended_unix_ms,
+        }
+    }
 }

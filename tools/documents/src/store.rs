@@ -1,17 +1,18 @@
-//! Converts metad's record of a store (a disk or file of a storage server) to a one-word state and to the JSON that
-//! `ubsctl -o json` prints.
+//! The state and the document of a store, a disk or file of a storage server.
 
+use crate::{unless_empty, word};
 use control_api::{Liveness, StoreHealth, StoreView};
 pub use control_health::findings::needs_initial_scrub;
 use control_state::AdminState;
-use serde_json::{Value, json};
+use serde::Serialize;
+use utoipa::ToSchema;
 
 /// Returns the store's health, such as `online` or `faulted`, or its server's liveness if the server is not reporting.
 /// The admin state is appended, as in `online,cordoned`.
 pub fn state(s: &StoreView) -> String {
     let is = match (&s.report, s.liveness) {
-        (Some(report), Liveness::Online) => format!("{:?}", report.health).to_lowercase(),
-        (_, liveness) => format!("{liveness:?}").to_lowercase(),
+        (Some(report), Liveness::Online) => word(report.health),
+        (_, liveness) => word(liveness),
     };
     match s.admin_state {
         AdminState::Active => is,
@@ -26,42 +27,114 @@ pub fn has_checksum_journal(s: &StoreView) -> Option<bool> {
     (report.health == StoreHealth::Online).then_some(report.checksum_journal)
 }
 
-/// Formats a store as `ubsctl store show` prints it.
-pub fn to_json(s: &StoreView) -> Value {
-    json!({
-        "id": s.id.0,
-        "uuid": s.uuid,
-        "server": s.server_name,
-        "pool": s.pool.name(),
-        "address": s.address,
-        "path": s.report.as_ref().map(|r| &r.path).filter(|path| !path.is_empty()),
-        "serial": s.report.as_ref().map(|r| &r.serial).filter(|serial| !serial.is_empty()),
-        "state": state(s),
-        "sizeBytes": s.size_bytes,
-        "usedBytes": s.report.as_ref().map(|r| r.used_bytes),
-        "reservedFreeBytes": s.report.as_ref().map(|r| r.reserved_free_bytes),
-        "freeSpace": s.report.as_ref().map(|r| r.free_space().name()),
-        "largestVolumes": s.largest,
-        "metadataPercent": s.report.as_ref().map(|r| r.metadata_percent),
-        "checksumJournal": has_checksum_journal(s),
-        "promisedBytes": s.provisioned_bytes,
-        "slices": s.slices,
-        "cordoned": s.admin_state != AdminState::Active,
-        "draining": s.admin_state == AdminState::Draining,
-        "replacedInSeconds": s.replaced_in_s,
-        "slow": s.slow.as_ref().map(|slow| json!({
-            "hostCount": slow.host_count,
-            "hosts": slow.hosts,
-            "evacuated": slow.evacuated,
-            "evacuatedInSeconds": slow.evacuated_in_s,
-            "obstacle": Some(&slow.obstacle).filter(|text| !text.is_empty()),
-        })),
-        "scrub": s.report.as_ref().map(|r| json!({
-            "passBytes": r.scrub.pass_bytes,
-            "passedUnixMs": r.scrub.passed_unix_ms,
-            "badBlocks": r.scrub.bad_blocks,
-            "initial": r.scrub.initial,
-        })),
-        "note": s.report.as_ref().map(|r| r.note.clone()),
-    })
+/// The values that its server reports are null until it has done so.
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Store {
+    id: u32,
+    uuid: String,
+    server: String,
+    pool: String,
+    address: Option<String>,
+    path: Option<String>,
+    serial: Option<String>,
+    /// Such as `online`, `faulted` or `online,draining`.
+    state: String,
+    size_bytes: u64,
+    used_bytes: Option<u64>,
+    /// Reserved for volumes, and still unused.
+    reserved_free_bytes: Option<u64>,
+    free_space: Option<&'static str>,
+    largest_volumes: Vec<LargeVolume>,
+    metadata_percent: Option<u8>,
+    checksum_journal: Option<bool>,
+    /// The provisioned size of its slices.
+    promised_bytes: u64,
+    slices: u32,
+    cordoned: bool,
+    draining: bool,
+    /// When the replicas of an offline store are rebuilt elsewhere.
+    replaced_in_seconds: Option<u64>,
+    slow: Option<Slowness>,
+    scrub: Option<Scrub>,
+    note: Option<String>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct LargeVolume {
+    name: String,
+    /// Allocated or reserved, whichever is more, with its snapshots.
+    bytes: u64,
+    snapshots: u32,
+    deleted: bool,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct Slowness {
+    /// The number of hosts that report the store as slow.
+    host_count: u32,
+    hosts: Vec<String>,
+    evacuated: bool,
+    evacuated_in_seconds: Option<u64>,
+    /// Why the store is not evacuated.
+    obstacle: Option<String>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct Scrub {
+    pass_bytes: u64,
+    passed_unix_ms: u64,
+    bad_blocks: u64,
+    initial: bool,
+}
+
+impl From<&StoreView> for Store {
+    fn from(s: &StoreView) -> Self {
+        let report = s.report.as_ref();
+        let largest = s.largest.iter().map(|v| LargeVolume {
+            name: v.name.clone(),
+            bytes: v.bytes,
+            snapshots: v.snapshots,
+            deleted: v.deleted,
+        });
+        Self {
+            id: s.id.0,
+            uuid: s.uuid.to_string(),
+            server: s.server_name.clone(),
+            pool: s.pool.name().to_owned(),
+            address: s.address.map(|address| address.to_string()),
+            path: report.and_then(|r| unless_empty(&r.path)),
+            serial: report.and_then(|r| unless_empty(&r.serial)),
+            state: state(s),
+            size_bytes: s.size_bytes,
+            used_bytes: report.map(|r| r.used_bytes),
+            reserved_free_bytes: report.map(|r| r.reserved_free_bytes),
+            free_space: report.map(|r| r.free_space().name()),
+            largest_volumes: largest.collect(),
+            metadata_percent: report.map(|r| r.metadata_percent),
+            checksum_journal: has_checksum_journal(s),
+            promised_bytes: s.provisioned_bytes,
+            slices: s.slices,
+            cordoned: s.admin_state != AdminState::Active,
+            draining: s.admin_state == AdminState::Draining,
+            replaced_in_seconds: s.replaced_in_s,
+            slow: s.slow.as_ref().map(|slow| Slowness {
+                host_count: slow.host_count,
+                hosts: slow.hosts.clone(),
+                evacuated: slow.evacuated,
+                evacuated_in_seconds: slow.evacuated_in_s,
+                obstacle: unless_empty(&slow.obstacle),
+            }),
+            scrub: report.map(|r| Scrub {
+                pass_bytes: r.scrub.pass_bytes,
+                passed_unix_ms: r.scrub.passed_unix_ms,
+                bad_blocks: r.scrub.bad_blocks,
+                initial: r.scrub.initial,
+            }),
+            note: report.map(|r| r.note.clone()),
+        }
+    }
 }

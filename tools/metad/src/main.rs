@@ -7,12 +7,10 @@
 //! If plaintext is not allowed, the member with the lowest ID first creates the cluster key, and the cluster is created
 //! when the others have received it with `ubsctl join`.
 
-mod cluster_survey;
 mod config;
 mod metadata_backups;
 mod metrics;
 mod node_id;
-mod on_demand;
 mod page;
 mod rebuild;
 mod recovery_key;
@@ -21,14 +19,14 @@ mod restore;
 use bucket::BucketSources;
 use bucket::recovery_file::RecoveryFile;
 use clap::Parser as _;
-use cluster_survey::Survey;
 use config::MetadConfig;
 use control_api::key_files::read_key_ring;
 use control_node::{Node, NodeConfig, RecoverError, StartError, listen};
 use daemon::config::Cli;
 use daemon::service;
+use dashboard::OnDemand;
+use dashboard::survey::{self, Survey};
 use metadata_backups::MetadataBackups;
-use on_demand::OnDemand;
 use recovery_key::RecoveryKey;
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -277,14 +275,13 @@ async fn serve_metrics(
         }
         &client
     };
-    let surveys = OnDemand::<Survey>::new();
+    let surveys = OnDemand::<Survey>::default();
     let take_survey = async || Survey::take(current_client()).await;
     let gather = || async {
         let began = Instant::now();
         let mut registry = metrics::gather(node, metadata_backups);
         if node.leads()
-            && let Some(findings) =
-                cluster_survey::findings_for_scrape(&surveys, began.elapsed()).await
+            && let Some(findings) = survey::findings_for_scrape(&surveys, began.elapsed()).await
         {
             metrics::add_findings(&mut registry, &findings);
         }
@@ -298,7 +295,7 @@ async fn serve_metrics(
         if let Some(refusal) = page::refusal(is_private, peer) {
             return Some(refusal);
         }
-        page::at(path, current_client(), cluster_survey::overview(&surveys)).await
+        page::at(path, current_client(), &surveys).await
     };
     let served = tokio::select! {
         served = daemon::metrics::serve_with_peer_pages(at, gather, page) => served,

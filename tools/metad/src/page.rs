@@ -1,15 +1,14 @@
 //! Serves the web dashboard and `status.json`, a single document that combines the lists of `ubsctl -o json`. Every
 //! metad member serves them, and queries the leader like any other client.
 
-pub(crate) mod dashboard;
-
 use control_api::Filter;
 use control_api::client::{ClientConfig, MetadClient, MetadError};
 use daemon::metrics::Page;
+use dashboard::survey::Survey;
+use dashboard::{Mode, OnDemand};
 use documents::{API_VERSION, event, host, resilver, server, store, volume};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
-use uuid::Uuid;
 
 /// The number of recent events in `status.json`.
 const EVENTS_MAX: usize = 100;
@@ -38,37 +37,27 @@ pub(crate) fn refusal(is_private: bool, peer: SocketAddr) -> Option<Page> {
     })
 }
 
-/// Returns the page at `path`, or `None` if there is none. Only `/overview.json` awaits `overview`.
+/// Returns the page at `path`, or `None` if there is none.
 pub(crate) async fn at(
     path: &str,
     client: &MetadClient,
-    overview: impl Future<Output = Result<Value, Value>>,
+    surveys: &OnDemand<Survey>,
 ) -> Option<Page> {
-    let fixed = |kind, text: &'static str| Page {
-        kind,
-        ok: true,
-        body: text.into(),
-    };
-    Some(match path {
-        "/" => fixed("text/html; charset=utf-8", include_str!("page/index.html")),
-        "/page.css" => fixed("text/css; charset=utf-8", include_str!("page/page.css")),
-        "/page.js" => fixed(
-            "text/javascript; charset=utf-8",
-            include_str!("page/page.js"),
-        ),
-        "/status.json" => document(status(client).await.map_err(error_json)),
-        "/overview.json" => document(overview.await),
-        "/volumes.json" => document(dashboard::volumes(client).await.map_err(error_json)),
-        _ => {
-            let id = path.strip_prefix("/volume/")?.strip_suffix(".json")?;
-            let found = dashboard::one_volume(client, Uuid::try_parse(id).ok()?).await;
-            document(found.map_err(error_json))
-        }
-    })
-}
-
-pub(crate) fn error_json(error: impl ToString) -> Value {
-    json!({ "apiVersion": API_VERSION, "kind": "Error", "message": error.to_string() })
+    if let Some(file) = dashboard::file(path, Mode::ReadOnly) {
+        return Some(Page {
+            kind: file.media_type,
+            ok: true,
+            body: file.text.into(),
+        });
+    }
+    if path == "/status.json" {
+        return Some(document(
+            status(client).await.map_err(dashboard::error_json),
+        ));
+    }
+    dashboard::document(path, client, surveys)
+        .await
+        .map(document)
 }
 
 fn document(result: Result<Value, Value>) -> Page {
@@ -104,12 +93,12 @@ async fn status(client: &MetadClient) -> Result<Value, MetadError> {
         "kind": "ClusterStatus",
         "cluster": { "name": cluster.name, "uuid": cluster.uuid },
         "members": dashboard::members_json(&members),
-        "servers": servers?.list.iter().map(server::to_json).collect::<Vec<_>>(),
-        "stores": stores?.list.iter().map(store::to_json).collect::<Vec<_>>(),
-        "hosts": hosts?.list.iter().map(host::to_json).collect::<Vec<_>>(),
-        "volumes": volumes?.list.iter().map(volume::to_json).collect::<Vec<_>>(),
-        "resilvers": resilvers.map(resilver::to_json).collect::<Vec<_>>(),
-        "events": events.map(event::to_json).collect::<Vec<_>>(),
+        "servers": servers?.list.iter().map(server::Server::from).collect::<Vec<_>>(),
+        "stores": stores?.list.iter().map(store::Store::from).collect::<Vec<_>>(),
+        "hosts": hosts?.list.iter().map(host::Host::from).collect::<Vec<_>>(),
+        "volumes": volumes?.list.iter().map(volume::Volume::from).collect::<Vec<_>>(),
+        "resilvers": resilvers.map(resilver::Resilver::from).collect::<Vec<_>>(),
+        "events": events.map(event::Event::from).collect::<Vec<_>>(),
     }))
 }
 

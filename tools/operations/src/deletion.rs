@@ -1,14 +1,15 @@
 //! Decides what the deletion of a volume does, and which of several volumes with one name a request means. Deleted
 //! volumes do not reserve their names, so a repeated request must not reach another volume.
 
-use crate::lookup::named;
-use crate::{Failure, Session};
+use crate::lookup::{named, optional};
+use crate::{Confirmation, Failure, Session, revision};
 use control_api::VolumeView;
 use control_health::text::{seconds, time};
-use control_state::{Command, Phase, VolumeChange};
+use control_state::{Command, GuardedChange, Phase, Revision, VolumeChange};
 use shardmap::units::VolumeId;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use transfer::size;
 use uuid::Uuid;
 
 /// The options of `ubsctl volume delete`.
@@ -60,27 +61,71 @@ pub fn plan(request: &Request, volume: &VolumeView, keep_s: u64) -> (Option<Comm
             change(VolumeChange::Retire),
             format!("volume {name} is deleted; its snapshots are kept"),
         )
-    } else if keep_s > 0 && !in_trash {
-        let with_snapshots = request.with_snapshots;
-        let kept = seconds(keep_s);
-        let undo = format!("`ubsctl volume restore {name}` restores it");
-        let sentence =
-            format!("volume {name} was moved to the trash and is kept for {kept}; {undo}");
-        (
-            change(VolumeChange::Trash {
-                with_snapshots,
-                keep_s,
-            }),
-            sentence,
-        )
     } else {
-        let with_snapshots = request.with_snapshots || in_trash && !volume.retired;
-        let delete = Command::DeleteVolume {
-            volume: id,
-            with_snapshots,
+        let change = guarded_change(request, volume, keep_s);
+        let sentence = match change {
+            GuardedChange::Trash { .. } => format!(
+                "volume {name} was moved to the trash and is kept for {}; `ubsctl volume restore {name}` restores it",
+                seconds(keep_s)
+            ),
+            GuardedChange::Delete(_) | GuardedChange::RollBack { .. } => {
+                format!("volume {name} is being deleted")
+            }
         };
-        (Some(delete), format!("volume {name} is being deleted"))
+        (Some(change.into_command(id)), sentence)
     }
+}
+
+const fn guarded_change(request: &Request, volume: &VolumeView, keep_s: u64) -> GuardedChange {
+    let (with_snapshots, in_trash) = (request.with_snapshots, volume.trash.is_some());
+    if keep_s > 0 && !in_trash {
+        return GuardedChange::Trash {
+            with_snapshots,
+            keep_s,
+        };
+    }
+    GuardedChange::Delete(with_snapshots || in_trash && !volume.retired)
+}
+
+/// Refuses a deletion that is not confirmed, and states what would be lost.
+pub fn confirm(volumes: &[VolumeView], confirmation: Confirmation) -> Result<(), Failure> {
+    if volumes.is_empty() {
+        return Ok(());
+    }
+    let names: Vec<&str> = volumes.iter().map(|v| v.name.as_str()).collect();
+    let bytes = volumes.iter().map(|v| v.map.size_bytes()).sum();
+    let (s, whose) = if names.len() == 1 {
+        ("", "its")
+    } else {
+        ("s", "their")
+    };
+    confirmation.require(&format!(
+        "deleting volume{s} {} destroys {whose} data ({})",
+        names.join(", "),
+        size(bytes)
+    ))
+}
+
+/// Deletes a volume or moves it to the trash, if it is still at this revision. Returns false if an earlier request has
+/// done that.
+pub async fn delete_at(
+    session: &Session,
+    request: &Request,
+    volume: &VolumeView,
+    revision: Revision,
+    confirmation: Confirmation,
+) -> Result<bool, Failure> {
+    assert!(
+        !request.keep_snapshots,
+        "that takes several commands, which no revision guards"
+    );
+    if is_already_deleted(request, volume) || volume.trash.is_some() && !request.now {
+        return Ok(false);
+    }
+    confirm(std::slice::from_ref(volume), confirmation)?;
+    let change = guarded_change(request, volume, request.retention_s(session).await?);
+    let applied = optional(revision::apply(session, volume.id, revision, change).await)?;
+    Ok(applied.is_some())
 }
 
 /// Sorts clones and views before their origins, because an origin cannot be deleted while they exist.

@@ -6,7 +6,6 @@ use control_api::client::MetadError;
 use control_api::identity_file::IdentityFileError;
 use control_api::key_files::KeyFileError;
 use control_state::RefusalCode;
-use serde_json::{Value, json};
 
 /// The reason why a command failed: one sentence that includes the remedy.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,6 +23,9 @@ pub enum Failure {
     /// The command was refused, because it could lose data or take a volume from the host that uses it.
     #[error("{0}")]
     Unsafe(String),
+    /// The volume has changed since the revision that the request names.
+    #[error("{0}")]
+    Outdated(String),
     /// The wait timed out or was interrupted. The requested operation continues.
     #[error("{0}")]
     StillRunning(String),
@@ -48,18 +50,19 @@ impl Failure {
         match self {
             Self::Error(_) | Self::Unreachable(_) | Self::Forbidden(_) => 1,
             Self::Usage(_) => 2,
-            Self::Unsafe(_) => 3,
+            Self::Unsafe(_) | Self::Outdated(_) => 3,
             Self::StillRunning(_) => 4,
             Self::NotFound(_) => 5,
         }
     }
 
-    /// Returns the body of the error document.
-    pub fn to_json(&self, message: &str) -> Value {
-        json!({
-            "code": self.code(), "exitCode": self.exit_code(), "message": message,
-            "forbidden": matches!(self, Self::Forbidden(_)),
-        })
+    pub fn document(&self, message: &str) -> documents::error::Error {
+        documents::error::Error {
+            code: self.code(),
+            exit_code: self.exit_code(),
+            message: message.to_owned(),
+            forbidden: matches!(self, Self::Forbidden(_)),
+        }
     }
 
     /// Returns a stable name for the kind of failure, for scripts.
@@ -69,6 +72,7 @@ impl Failure {
             Self::Unreachable(_) => "unreachable",
             Self::Usage(_) => "usage",
             Self::Unsafe(_) => "unsafe",
+            Self::Outdated(_) => "outdated",
             Self::StillRunning(_) => "still-going",
             Self::NotFound(_) => "not-found",
         }
@@ -179,6 +183,7 @@ impl From<backup::snapshot_reader::Fault> for Failure {
 mod test {
     use super::*;
     use control_state::Refusal;
+    use serde_json::json;
 
     #[test]
     fn the_interface_keeps_exit_codes() {
@@ -202,7 +207,7 @@ mod test {
             let failure = Failure::from(MetadError::Refused(Refusal::new(code, "a", "b")));
             let expected =
                 json!({ "code": "error", "exitCode": 1, "message": "m", "forbidden": forbidden });
-            assert_eq!(failure.to_json("m"), expected);
+            assert_eq!(json!(failure.document("m")), expected);
         }
     }
 

@@ -3,7 +3,7 @@
 use crate::{Failure, Session};
 use control_api::client::MetadError;
 use control_api::{Filter, HostView, ServerView, StoreView, Versioned, VolumeView};
-use control_state::Phase;
+use control_state::{Phase, Subject};
 use shardmap::units::VolumeId;
 pub use transfer::named;
 use uuid::Uuid;
@@ -38,7 +38,8 @@ impl Session {
     /// Returns the current state of a volume, or `None` if it no longer exists.
     pub async fn volume_by_id(&self, id: VolumeId) -> Result<Option<VolumeView>, MetadError> {
         let found = self.client.volumes(named(&id.to_string())).await?;
-        Ok(found.list.into_iter().next())
+        // Another volume may have this ID as its name.
+        Ok(found.list.into_iter().find(|v| v.id == id))
     }
 
     /// Returns the volume that has exactly this name now. Deleted volumes do not reserve their names.
@@ -78,6 +79,19 @@ impl Session {
             }
         }
         Ok(found)
+    }
+
+    /// Finds the volume with this name or, if there is none, the most recently deleted volume that had the name.
+    pub async fn volume_of_events(&self, volume: &str) -> Result<Subject, Failure> {
+        let unknown = match self.volume(volume).await {
+            Ok(found) => return Ok(Subject::Volume(found.id)),
+            Err(failure @ Failure::NotFound(_)) => failure,
+            Err(failure) => return Err(failure),
+        };
+        let gone = format!("volume {} is gone", volume.trim());
+        let events = self.client.events(0, false).await?;
+        let last = events.iter().rfind(|e| e.text == gone);
+        last.map(|e| e.subject).ok_or(unknown)
     }
 
     pub async fn server(&self, name: &str) -> Result<ServerView, Failure> {

@@ -19,8 +19,8 @@ use crate::duration::parse_seconds;
 use crate::idempotent::IfExists;
 use backup::jobs::find::BackupName;
 use clap::Subcommand;
+pub(crate) use connect::BucketArg;
 use connect::cluster;
-pub(crate) use connect::{BucketArg, only_bucket};
 use operations::Failure;
 use std::path::PathBuf;
 

@@ -2,7 +2,6 @@
 
 use crate::context::Context;
 use crate::duration::parse_seconds;
-use crate::listings::check_access;
 use crate::output::note_changed;
 use crate::output::{Row, or_dash, print_detail, print_list};
 use crate::volume::seconds;
@@ -13,6 +12,7 @@ use control_health::members::Quorum;
 use control_state::NewSpaceLimits;
 use documents::member::to_json;
 use operations::Failure;
+use operations::listings::check_access;
 use serde_json::json;
 
 #[derive(Subcommand)]

@@ -10,6 +10,7 @@ const READING: &[&str] = &[
     "df",
     "moves",
     "events",
+    "serve",
     "security",
     "completions",
     "man",

@@ -65,7 +65,7 @@ pub(crate) struct Globals {
     /// seconds, or a time such as 10m. Connecting to metad times out after at most 5 seconds [default: 60s, and a copy
     /// is awaited until it has not advanced for that long]
     #[arg(long, global = true, help_heading = COMMON, value_name = "TIME", value_parser = parse_timeout)]
-    timeout: Option<u64>,
+    pub(crate) timeout: Option<u64>,
     /// The name under which a scheduler connects to metad.
     #[arg(skip)]
     pub(crate) scheduler: Option<&'static str>,

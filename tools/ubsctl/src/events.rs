@@ -3,9 +3,10 @@
 use crate::complete;
 use crate::context::Context;
 use crate::output::{Format, Row, document_of_stream, print_line, print_list, time};
-use control_state::{EventRecord, Subject};
-use documents::event::to_json;
+use control_state::EventRecord;
+use documents::event::Event;
 use operations::Failure;
+use serde_json::json;
 
 /// The arguments of `events`.
 #[derive(clap::Args)]
@@ -23,7 +24,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let only = match &args.volume {
-        Some(volume) => Some(subject(context, volume).await?),
+        Some(volume) => Some(context.volume_of_events(volume).await?),
         None => None,
     };
     let wanted = |e: &EventRecord| only.is_none_or(|only| e.subject == only);
@@ -40,24 +41,11 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             e.kind.clone(),
             e.text.clone(),
         ],
-        json: to_json(e),
+        json: json!(Event::from(e)),
     });
     let columns = &["INDEX", "TIME", "KIND", "EVENT"];
     print_list(context.format, "EventList", columns, rows);
     Ok(())
-}
-
-/// Finds the volume with this name or, if there is none, the most recently deleted volume that had the name.
-async fn subject(context: &Context, volume: &str) -> Result<Subject, Failure> {
-    let unknown = match context.volume(volume).await {
-        Ok(found) => return Ok(Subject::Volume(found.id)),
-        Err(failure @ Failure::NotFound(_)) => failure,
-        Err(failure) => return Err(failure),
-    };
-    let gone = format!("volume {} is gone", volume.trim());
-    let events = context.client.events(0, false).await?;
-    let last = events.iter().rfind(|e| e.text == gone);
-    last.map(|e| e.subject).ok_or(unknown)
 }
 
 async fn follow(
@@ -75,7 +63,7 @@ async fn follow(
                 Format::Table => {
                     print_line(&format!("{} {} {}", e.index, time(e.at_unix_ms), e.text))
                 }
-                Format::Json => document_of_stream("Event", to_json(&e)),
+                Format::Json => document_of_stream("Event", json!(Event::from(&e))),
                 Format::Name => print_line(&e.index.to_string()),
             }
         }

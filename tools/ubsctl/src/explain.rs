@@ -9,7 +9,8 @@ use control_api::{MoveView, VolumeView};
 use control_health::admission::Admission;
 use control_health::explain::{lines, stuck_moves};
 use control_health::listings::ClusterContext;
-use documents::volume::{add_health, state};
+use documents::merged;
+use documents::volume::{HealthSummary, state};
 use operations::Failure;
 use operations::lookup::named;
 use serde_json::{Value, json};
@@ -43,9 +44,10 @@ pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), F
         .map(|v| (v, [lines(v, cluster), moves_of(v)].concat()));
     if context.format == Format::Json {
         let body = |(v, lines): (&VolumeView, Vec<String>)| {
-            let mut body = json!({ "name": v.name, "state": state(v), "explanation": lines });
-            add_health(&mut body, v);
-            body
+            merged(
+                json!({ "name": v.name, "state": state(v), "explanation": lines }),
+                HealthSummary::from(v),
+            )
         };
         let mut items: Vec<Value> = explanations.map(body).collect();
         if items.len() == 1 {

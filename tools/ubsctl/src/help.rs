@@ -12,7 +12,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Daily work",
         &[
             "status", "doctor", "top", "df", "volume", "snapshot", "backup", "bucket", "schedule",
-            "events",
+            "events", "serve",
         ],
     ),
     (

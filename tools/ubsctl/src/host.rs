@@ -10,10 +10,10 @@ use clap::Subcommand;
 use control_api::client::MetadError;
 use control_api::{HostSecrets, HostView, Liveness};
 use control_state::{Command, NewHost, Refusal};
-use documents::host::{state, to_json};
+use documents::host::{Host, state};
 use operations::Failure;
 use operations::lookup::named;
-use serde_json::Value;
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 #[derive(Subcommand)]
@@ -80,7 +80,7 @@ async fn ls(context: &Context) -> Result<(), Failure> {
             h.volumes.to_string(),
             h.host_nqn.clone(),
         ],
-        json: to_json(h),
+        json: json!(Host::from(h)),
     });
     let columns = &["NAME", "ID", "STATE", "VOLUMES", "NQN"];
     print_list(context.format, "HostList", columns, rows);
@@ -166,7 +166,7 @@ fn connect_options(secrets: &HostSecrets) -> String {
 }
 
 fn with_secrets(host: &HostView, secrets: Option<&HostSecrets>) -> Value {
-    let mut json = to_json(host);
+    let mut json = json!(Host::from(host));
     if let Some(secrets) = secrets {
         json["dhchapSecret"] = secrets.host.text.as_str().into();
         json["dhchapCtrlSecret"] = secrets.controller.text.as_str().into();

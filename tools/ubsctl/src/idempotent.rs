@@ -6,35 +6,11 @@ use crate::output::note_changed;
 use crate::output::{Format, document, print_success};
 use control_api::client::MetadError;
 use control_state::{Command, RefusalCode};
+use documents::merged;
+use documents::volume::Deletion;
 use operations::Failure;
 use serde_json::json;
 use std::collections::BTreeSet;
-
-/// How often a creation is repeated while other commands create and delete objects with the same name.
-const RETRIES_MAX: u32 = 3;
-
-/// Creates an object and returns `None`. With `if_not_exists`, returns the existing object instead, also if another
-/// command has just created it. The caller must compare that object with its options.
-pub(crate) async fn create_or_find<T>(
-    if_not_exists: bool,
-    create: impl AsyncFn() -> Result<(), MetadError>,
-    find: impl AsyncFn() -> Result<Option<T>, Failure>,
-) -> Result<Option<T>, Failure> {
-    let mut retries = 0;
-    loop {
-        if if_not_exists && let Some(existing) = find().await? {
-            return Ok(Some(existing));
-        }
-        let Err(error) = create().await else {
-            return Ok(None);
-        };
-        let has_lost_race = if_not_exists && error.refusal() == Some(RefusalCode::NameTaken);
-        if !has_lost_race || retries == RETRIES_MAX {
-            return Err(error.into());
-        }
-        retries += 1;
-    }
-}
 
 /// The option `--if-exists`.
 #[derive(Clone, Copy, clap::Args)]
@@ -142,10 +118,11 @@ impl<'a> Deletions<'a> {
         }
         if format == Format::Json {
             let changed = !self.deleted.is_empty();
-            document(
-                "Deletion",
-                json!({ "changed": changed, "deleted": self.deleted, "absent": self.absent }),
-            );
+            let deletion = Deletion {
+                deleted: Vec::from_iter(self.deleted.clone()),
+                absent: Vec::from_iter(self.absent.clone()),
+            };
+            document("Deletion", merged(json!({ "changed": changed }), deletion));
         }
     }
 }
@@ -153,43 +130,6 @@ impl<'a> Deletions<'a> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use control_state::Refusal;
-    use futures::FutureExt as _;
-    use std::cell::Cell;
-
-    /// Returns the result and the number of attempts, if the object is visible after this many refusals.
-    fn race(
-        if_not_exists: bool,
-        code: RefusalCode,
-        visible_after: u32,
-    ) -> (Option<Option<()>>, u32) {
-        let attempts = Cell::new(0);
-        let create = async || {
-            attempts.set(attempts.get() + 1);
-            Err(MetadError::Refused(Refusal::new(code, "refused", "")))
-        };
-        let find = async || Ok((attempts.get() >= visible_after).then_some(()));
-        let result = create_or_find(if_not_exists, create, find)
-            .now_or_never()
-            .unwrap();
-        (result.ok(), attempts.get())
-    }
-
-    #[test]
-    fn the_loser_of_a_race_finds_the_object_of_the_winner() {
-        for refusals in 0..=RETRIES_MAX {
-            assert_eq!(
-                race(true, RefusalCode::NameTaken, refusals),
-                (Some(Some(())), refusals)
-            );
-        }
-        assert_eq!(
-            race(true, RefusalCode::NameTaken, 99),
-            (None, RETRIES_MAX + 1)
-        );
-        assert_eq!(race(true, RefusalCode::Forbidden, 1), (None, 1));
-        assert_eq!(race(false, RefusalCode::NameTaken, 0), (None, 1));
-    }
 
     #[test]
     fn a_pattern_or_a_list_does_not_count_as_absent() {

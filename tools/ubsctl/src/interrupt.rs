@@ -1,9 +1,11 @@
 //! Handles Ctrl-C. While a command waits for an operation that continues in the background, Ctrl-C ends the wait, and
 //! the command reports what continues. At any other time, and when pressed a second time, it ends the program as usual.
 
+use operations::Failure;
 use std::cell::Cell;
 use std::rc::Rc;
 use tokio::signal::ctrl_c;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 
 /// The exit code that a shell expects from a program that was ended by SIGINT.
@@ -54,4 +56,21 @@ impl Interrupts {
             }
         });
     }
+}
+
+/// Completes at the first SIGINT or SIGTERM.
+pub(crate) fn stop_signal() -> Result<impl Future<Output = ()>, Failure> {
+    let listen = |kind| {
+        signal(kind).map_err(|reason| Failure::error(format!("cannot handle signals: {reason}")))
+    };
+    let (mut interrupt, mut terminate) = (
+        listen(SignalKind::interrupt())?,
+        listen(SignalKind::terminate())?,
+    );
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    })
 }

@@ -26,14 +26,12 @@ mod idempotent;
 mod identity;
 mod interrupt;
 mod join;
-mod listings;
 mod local_server;
 mod maintenance_mode;
 mod meta;
 mod mount;
 mod moves;
 mod output;
-mod paged_query;
 mod pool;
 mod programs;
 mod progress;
@@ -43,6 +41,7 @@ mod resilver;
 mod s3_replica;
 mod schedule;
 mod security;
+mod serve;
 mod server;
 mod snapshot;
 mod space;
@@ -137,6 +136,9 @@ enum Noun {
     Rebalance(moves::RebalanceArgs),
     /// List the cluster's recent events.
     Events(events::Args),
+    /// Serve the HTTP API, and a dashboard that can change the cluster.
+    #[command(after_help = serve::HELP)]
+    Serve(serve::Args),
     /// Show the status of the metadata service (metad), and show or change the cluster's limits.
     #[command(subcommand)]
     Cluster(cluster::Verb),
@@ -258,6 +260,9 @@ fn main() -> ExitCode {
     }
     globals.accepts_daemon_identity = noun.needs_only_listings();
     globals.scheduler = noun.scheduler();
+    if matches!(noun, Noun::Serve(_)) {
+        globals.timeout.get_or_insert(serve::TIMEOUT_DEFAULT_S);
+    }
     if globals.json {
         globals.output = Output::Json;
     }
@@ -340,6 +345,7 @@ async fn dispatch(globals: &Globals, noun: Noun) -> Result<(), Failure> {
         Noun::Moves(how) => moves::ls(&context()?, &how).await,
         Noun::Rebalance(how) => moves::rebalance(&context()?, &how).await,
         Noun::Events(args) => events::run(&args, &context()?).await,
+        Noun::Serve(args) => serve::run(args, globals).await,
         Noun::Meta(verb) => meta::run(verb, globals).await,
         Noun::Upgrade(verb) => upgrade::run(verb, &context()?).await,
         Noun::Security(args) => security::run(args, globals).await,

@@ -7,24 +7,17 @@ use crate::duration::parse_seconds;
 use crate::output::note_changed;
 use crate::output::{Format, document, print_line, time};
 use clap::Args;
-use control_api::resolver::resolve;
-use control_api::{ServerView, VolumeView};
-use control_health::guards::{quorum, stop};
+use control_api::VolumeView;
+use control_health::guards::stop;
 use control_health::text::some_names;
-use control_state::Command;
 use operations::Failure;
 use operations::lookup::named;
+use operations::maintenance::{self, quorum_objection, set_mode};
 use serde_json::json;
 use shardmap::units::ServerId;
-use std::net::SocketAddr;
-use std::time::Duration;
 
 /// The maximum number of reasons that are listed. Further reasons are only counted.
 const LISTED_MAX: usize = 5;
-/// A member whose name does not resolve in this time is identified only by its boot ID.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The duration of the mode in a dry run, which must outlast the request.
-const TRIAL_S: u64 = 3600;
 
 /// The arguments of `server maintenance`.
 #[derive(Args)]
@@ -54,27 +47,8 @@ pub(crate) async fn set_maintenance(context: &Context, args: &Maintenance) -> Re
     for name in &args.servers {
         all.push(context.server(name).await?);
     }
-    if !args.end {
-        let servers = context.client.servers(named("")).await?.list;
-        let ids = all
-            .iter()
-            .chain(servers.iter().filter(|s| s.maintenance_until_unix_ms > 0));
-        let ids: Vec<ServerId> = ids.map(|s| s.id).collect();
-        if let Some(reason) = quorum_objection(context, &servers, &ids, &args.quorum).await {
-            return Err(Failure::Unsafe(format!("{reason}; nothing was changed")));
-        }
-    }
-    let until_unix_ms = match args.for_s {
-        None => 0,
-        // The mode ends at once, but the exit code must still say whether the servers may stop.
-        Some(0) => {
-            let until = leader_time_after(context, TRIAL_S).await?;
-            let trial = all.iter().map(|server| set_mode(server, until));
-            context.dry_run(trial.collect()).await?;
-            0
-        }
-        Some(for_s) => leader_time_after(context, for_s).await?,
-    };
+    let until_unix_ms =
+        maintenance::end_time(context, &all, args.for_s, args.quorum.assume_separate_metad).await?;
     note_changed(
         all.iter()
             .any(|server| server.maintenance_until_unix_ms != until_unix_ms),
@@ -91,45 +65,6 @@ pub(crate) async fn set_maintenance(context: &Context, args: &Maintenance) -> Re
         (set_mode(server, until_unix_ms), sentence)
     });
     context.run_all(steps.collect()).await
-}
-
-/// The leader's clock ends the mode, and this machine's clock may differ from it.
-async fn leader_time_after(context: &Context, seconds: u64) -> Result<u64, Failure> {
-    let now_unix_ms = context.client.schedules().await?.now_unix_ms;
-    Ok(now_unix_ms.saturating_add(seconds * 1_000))
-}
-
-/// The leader fills in `silent` and `unreadable`.
-fn set_mode(server: &ServerView, until_unix_ms: u64) -> Command {
-    Command::SetMaintenanceMode {
-        server: server.id,
-        until_unix_ms,
-        silent: [].into(),
-        unreadable: [].into(),
-    }
-}
-
-async fn quorum_objection(
-    context: &Context,
-    servers: &[ServerView],
-    stopped: &[ServerId],
-    options: &QuorumOptions,
-) -> Option<String> {
-    let mut members = Vec::new();
-    let replies = context.client.member_statuses().await;
-    for status in replies.into_iter().flat_map(|(_, status)| status) {
-        let sockets = match status.members.iter().find(|m| m.id == status.info.id) {
-            Some(own) => resolve(&own.address, LOOKUP_TIMEOUT).await,
-            None => Vec::new(),
-        };
-        let addresses = sockets.iter().map(SocketAddr::ip).collect();
-        members.push(quorum::Member { status, addresses });
-    }
-    let servers: Vec<_> = servers
-        .iter()
-        .map(|s| quorum::Server::of(s, stopped))
-        .collect();
-    quorum::objection(&members, &servers, options.assume_separate_metad)
 }
 
 pub(crate) async fn can_stop(
@@ -155,7 +90,15 @@ pub(crate) async fn can_stop(
             .clone()
             .filter_map(|v| stop::objection(v, &unavailable)),
     );
-    objections.extend(quorum_objection(context, &servers, &unavailable, options).await);
+    objections.extend(
+        quorum_objection(
+            context,
+            &servers,
+            &unavailable,
+            options.assume_separate_metad,
+        )
+        .await,
+    );
     if objections.is_empty() {
         let single: Vec<&VolumeView> = concerned
             .filter(|v| stop::keeps_one_copy(v, &unavailable))

@@ -48,21 +48,17 @@ impl MoveOptions {
         context: &Context,
         planned: &[MoveView],
     ) -> Result<bool, Failure> {
-        let stuck = planned.iter().filter(|m| m.stage == MoveStage::Stuck);
-        let stuck = stuck.count();
-        if !self.dry_run && (stuck == 0 || self.partly) {
+        let checked = if self.partly {
+            Ok(())
+        } else {
+            operations::drain::check_none_stuck(planned, "--partly")
+        };
+        if !self.dry_run && checked.is_ok() {
             return Ok(true);
         }
         note_changed(false);
         print(context, planned);
-        if stuck == 0 || self.partly {
-            return Ok(false);
-        }
-        Err(Failure::Unsafe(format!(
-            "no other store can take {stuck} of {}; nothing was changed. Add or free capacity, or use \
-             --partly to move the others",
-            count_of(planned.len(), "replica")
-        )))
+        checked.map(|()| false)
     }
 }
 

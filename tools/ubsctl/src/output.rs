@@ -2,7 +2,7 @@
 
 use crate::colour;
 pub(crate) use control_health::text::{count_of, time};
-use documents::API_VERSION;
+use documents::{API_VERSION, merged};
 use operations::Failure;
 use serde_json::{Value, json};
 use std::cell::Cell;
@@ -149,11 +149,7 @@ pub(crate) fn document_of_stream(kind: &str, body: Value) {
 }
 
 fn with_kind(kind: &str, body: Value) -> Value {
-    let mut document = json!({ "apiVersion": API_VERSION, "kind": kind });
-    if let (Some(into), Value::Object(fields)) = (document.as_object_mut(), body) {
-        into.extend(fields);
-    }
-    document
+    merged(json!({ "apiVersion": API_VERSION, "kind": kind }), body)
 }
 
 fn serialize(document: &Value) -> String {
@@ -170,7 +166,10 @@ pub(crate) fn print_error(output: Output, failure: &Failure, message: &str) {
         return eprint_line(&format!("ubsctl: {message}"));
     }
     init(output, false);
-    eprint_line(&serialize(&with_kind("Error", failure.to_json(message))));
+    eprint_line(&serialize(&with_kind(
+        "Error",
+        json!(failure.document(message)),
+    )));
 }
 
 /// Prints one object as key-value lines, as a document, or as its name.

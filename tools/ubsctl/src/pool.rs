@@ -3,9 +3,10 @@
 use crate::context::Context;
 use crate::output::{Row, print_list, size};
 use clap::Subcommand;
-use documents::pool::{to_json, volume_count};
+use documents::pool::{Pool, volume_count};
 use operations::Failure;
 use operations::lookup::named;
+use serde_json::json;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
@@ -32,7 +33,7 @@ pub(crate) async fn ls(context: &Context) -> Result<(), Failure> {
             size(p.provisioned_bytes),
             volume_count(p, &volumes).to_string(),
         ],
-        json: to_json(p, &volumes),
+        json: json!(Pool::of(p, &volumes)),
     });
     let columns = &[
         "NAME",

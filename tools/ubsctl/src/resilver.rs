@@ -14,10 +14,11 @@ use control_health::listings::ClusterContext;
 use control_health::problem::Problem;
 use control_health::s3_replica;
 use control_state::Phase;
-use documents::resilver::{eta_s, state, to_json};
+use documents::resilver::{Resilver, eta_s, state};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use operations::Failure;
 use operations::lookup::named;
+use serde_json::json;
 use shardmap::units::{ReplicaId, VolumeId};
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
@@ -67,7 +68,7 @@ fn row(r: &ResilverView) -> Row {
             eta_s(&report).map_or_else(|| "-".to_owned(), eta),
             time(report.started_unix_ms),
         ],
-        json: to_json(r),
+        json: json!(Resilver::from(r)),
     }
 }
 

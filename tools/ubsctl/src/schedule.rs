@@ -3,17 +3,18 @@
 pub(crate) mod options;
 mod show;
 
-use crate::backup::{only_bucket, schedule::warn_if_bucket_unusable, scheduler};
+use crate::backup::{schedule::warn_if_bucket_unusable, scheduler};
 use crate::complete;
 use crate::context::{Context, Globals};
-use crate::idempotent::{Deletions, IfExists, create_or_find};
+use crate::idempotent::{Deletions, IfExists};
 use crate::output::note_changed;
 use crate::output::{eprint_line, print_success};
 use clap::{ArgGroup, Subcommand};
 use control_state::{Command, Retention, Schedule, ScheduleAction, Selector, Timing};
 use operations::Failure;
-use operations::lookup::optional;
-use options::{Settings, local_zone};
+use operations::backups::{bucket_names, only_bucket};
+use operations::schedules::{self, find, local_zone};
+use options::Settings;
 use std::collections::BTreeMap;
 
 #[derive(Subcommand)]
@@ -107,7 +108,12 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
             if_not_exists,
         } => {
             let bucket = match bucket {
-                None if !snapshots => Some(default_bucket(context, globals).await?),
+                None if !snapshots => {
+                    let only = only_bucket(&bucket_names(context, &globals.buckets()).await?);
+                    Some(only.map_err(|failure| {
+                        Failure::usage(format!("{failure}; for snapshots, add --snapshots"))
+                    })?)
+                }
                 given => given,
             };
             create(context, name, bucket.clone(), settings, if_not_exists).await?;
@@ -134,27 +140,6 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
     }
 }
 
-async fn default_bucket(context: &Context, globals: &Globals) -> Result<String, Failure> {
-    let mut names = globals.buckets().file_names();
-    names.extend(
-        context
-            .client
-            .buckets()
-            .await?
-            .list
-            .into_iter()
-            .map(|bucket| bucket.name),
-    );
-    only_bucket(&names)
-        .map_err(|failure| Failure::usage(format!("{failure}; for snapshots, add --snapshots")))
-}
-
-async fn find(context: &Context, name: &str) -> Result<Schedule, Failure> {
-    let mut all = context.client.schedules().await?.list.into_iter();
-    all.find(|schedule| schedule.name == name)
-        .ok_or_else(|| Failure::not_found("schedule", name))
-}
-
 async fn create(
     context: &Context,
     name: String,
@@ -174,17 +159,7 @@ async fn create(
     };
     settings.clone().apply(context, &mut schedule).await?;
     let name = &schedule.name;
-    let create = async || {
-        let (schedule, update) = (schedule.clone(), false);
-        context
-            .client
-            .run::<()>(Command::SetSchedule { schedule, update })
-            .await
-    };
-    let existing = create_or_find(if_not_exists, create, async || {
-        optional(find(context, name).await)
-    })
-    .await?;
+    let existing = schedules::create(context, &schedule, if_not_exists).await?;
     if let Some(existing) = &existing {
         let mut requested = Schedule {
             action: schedule.action.clone(),
@@ -192,10 +167,7 @@ async fn create(
         };
         settings.apply(context, &mut requested).await?;
         if requested != *existing {
-            return Err(Failure::error(format!(
-                "schedule {name} already exists with other settings; change it with `ubsctl schedule set {name}`, or \
-                 choose another name"
-            )));
+            return Err(schedules::has_other_settings(name));
         }
     } else if schedule.retention.keeps_all() {
         eprint_line("ubsctl: the schedule has no --keep option, so it keeps all of its backups");

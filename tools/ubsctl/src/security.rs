@@ -4,9 +4,7 @@ mod begin;
 mod relax;
 mod show;
 
-pub(crate) use show::{
-    explain_refusal, fetch, locked_out, mode_name, next_step, summary, wire_name,
-};
+pub(crate) use show::{explain_refusal, fetch, locked_out, next_step, summary};
 
 use crate::complete;
 use crate::context::{Context, Globals};
@@ -16,6 +14,7 @@ use crate::{identity, token};
 use control_api::identity_file::IdentityFile;
 use control_api::{Filter, SecurityView};
 use control_state::{Role, SecurityChange, SecurityMode, WireMode};
+use documents::status::wire_name;
 use operations::Failure;
 use serde_json::json;
 use std::path::PathBuf;

@@ -10,9 +10,10 @@ use crate::output::{Detail, Row, print_details, print_list};
 use clap::Subcommand;
 use control_api::{Liveness, ServerView};
 use control_state::{AdminState, Command};
-use documents::server::{state, to_json};
+use documents::server::{Server, state};
 use operations::Failure;
 use operations::lookup::named;
+use serde_json::json;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
@@ -122,7 +123,7 @@ async fn ls(context: &Context) -> Result<(), Failure> {
             s.address.to_string(),
             labels(s),
         ],
-        json: to_json(s),
+        json: json!(Server::from(s)),
     });
     let columns = &["NAME", "ID", "STATE", "ADDRESS", "LABELS"];
     print_list(context.format, "ServerList", columns, rows);
@@ -152,7 +153,7 @@ fn detail(s: &ServerView) -> Detail {
     Detail {
         name: s.name.clone(),
         pairs,
-        json: to_json(s),
+        json: json!(Server::from(s)),
     }
 }
 

@@ -8,18 +8,19 @@ mod rollback;
 
 use crate::complete;
 use crate::context::{Context, Globals};
-use crate::idempotent::{Deletions, IfExists, create_or_find};
+use crate::idempotent::{Deletions, IfExists};
 use crate::mount::{self, CopyOptions};
 use crate::output::{Detail, Format, Row, document, print_detail, print_details, print_list, time};
 use clap::Subcommand;
 use control_api::{SnapshotView, VolumeView};
 use control_state::{Command, Origin};
+use documents::snapshot::{Snapshot, state};
 use operations::Failure;
-use operations::lookup::{named, optional};
+use operations::creation::{self, create_or_find, not_derived};
+use operations::lookup::named;
 use operations::snapshot_name::{SnapshotName, snapshot, snapshot_to_delete};
 use serde_json::{Value, json};
 use shardmap::units::VolumeId;
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use transfer::full_name;
 use uuid::Uuid;
@@ -369,18 +370,7 @@ async fn create(
     for volume in volumes {
         found.push(context.volume(volume).await?);
     }
-    let ids: BTreeSet<VolumeId> = found.iter().map(|v| v.id).collect();
-    if ids.len() < found.len() {
-        return Err(Failure::usage("a volume is named twice; name it once"));
-    }
-    let create = async || {
-        context
-            .client
-            .create_snapshot(ids.clone(), name.to_owned())
-            .await
-    };
-    let find = async || Ok(group_exists(context, &found, name).await?.then_some(()));
-    let changed = create_or_find(if_not_exists, create, find).await?.is_none();
+    let changed = creation::snapshots(context, &found, name, if_not_exists).await?;
     let is_single = found.len() == 1;
     let mut made = Vec::new();
     for volume in &found {
@@ -396,7 +386,7 @@ async fn create(
         });
     }
     if context.format == Format::Json {
-        let items: Vec<Value> = made.iter().map(to_json).collect();
+        let items: Vec<Value> = made.iter().map(|s| json!(Snapshot::from(s))).collect();
         document(
             "SnapshotList",
             json!({ "items": items, "changed": changed }),
@@ -405,33 +395,6 @@ async fn create(
         print(context, &made);
     }
     Ok(())
-}
-
-/// Returns whether all of the volumes have a snapshot with this name. Fails if those were not taken together.
-async fn group_exists(
-    context: &Context,
-    volumes: &[VolumeView],
-    name: &str,
-) -> Result<bool, Failure> {
-    let mut times = BTreeSet::new();
-    for volume in volumes {
-        let wanted = SnapshotName {
-            volume: volume.id.to_string(),
-            name: name.to_owned(),
-        };
-        let found = optional(snapshot(context, &wanted).await)?;
-        let Some(found) = found.filter(|_| !volume.is_deleted()) else {
-            return Ok(false);
-        };
-        times.insert(found.created_unix_ms);
-    }
-    if times.len() > 1 {
-        return Err(Failure::error(format!(
-            "the volumes already have snapshots named {name}, but those were not taken at the same moment; choose \
-             another name"
-        )));
-    }
-    Ok(true)
 }
 
 /// Waits until the snapshot is no longer pending. `shown` is its name for messages. `is_single` is true if it is not
@@ -486,9 +449,9 @@ fn print(context: &Context, all: &[SnapshotView]) {
             state(s).into(),
             s.generation.0.to_string(),
             time(s.created_unix_ms),
-            owner::describe(&s.owner),
+            documents::snapshot::owner(&s.owner),
         ],
-        json: to_json(s),
+        json: json!(Snapshot::from(s)),
     });
     let columns = &["VOLUME", "NAME", "STATE", "GENERATION", "CREATED", "OWNER"];
     print_list(context.format, "SnapshotList", columns, rows);
@@ -510,20 +473,13 @@ fn detail(s: &SnapshotView) -> Detail {
         ("state", state(s).into()),
         ("generation", s.generation.0.to_string()),
         ("created", time(s.created_unix_ms)),
-        ("owner", owner::describe(&s.owner)),
+        ("owner", documents::snapshot::owner(&s.owner)),
     ];
     Detail {
         name: full_name(s),
         pairs,
-        json: to_json(s),
+        json: json!(Snapshot::from(s)),
     }
-}
-
-fn not_derived(name: &str, kind: &str, of: &SnapshotView) -> Failure {
-    Failure::error(format!(
-        "volume {name} already exists, but is not a {kind} of {}; choose another name, or delete that volume first",
-        full_name(of)
-    ))
 }
 
 async fn view(
@@ -565,20 +521,7 @@ pub(crate) async fn clone(context: &Context, args: CloneArgs) -> Result<(), Fail
         if_not_exists,
     } = args;
     let s = snapshot(context, wanted).await?;
-    let id = VolumeId(*Uuid::new_v4().as_bytes());
-    let origin = Origin {
-        volume: s.volume,
-        generation: s.generation,
-    };
-    let create = async || context.client.create_clone(id, name.clone(), origin).await;
-    let find = async || context.live_volume(&name).await;
-    let (id, changed) = match create_or_find(if_not_exists, create, find).await? {
-        None => (id, true),
-        Some(existing) if existing.shows.is_empty() && existing.begins_with == Some(origin) => {
-            (existing.id, false)
-        }
-        Some(_) => return Err(not_derived(&name, "clone", &s)),
-    };
+    let (id, changed) = creation::clone(context, &s, &name, if_not_exists).await?;
     if wait {
         crate::volume::until_ready(context, id, &name).await?;
     }
@@ -605,20 +548,4 @@ async fn rm(context: &Context, all: &[SnapshotName], if_exists: IfExists) -> Res
         steps.push((full_name(&s), (delete, sentence)));
     }
     deletions.run_all(steps).await
-}
-
-const fn state(s: &SnapshotView) -> &'static str {
-    if s.pending { "pending" } else { "complete" }
-}
-
-fn to_json(s: &SnapshotView) -> Value {
-    json!({
-        "volume": s.volume_name,
-        "volumeId": s.volume.to_string(),
-        "name": s.name,
-        "state": state(s),
-        "generation": s.generation.0,
-        "createdUnixMs": s.created_unix_ms,
-        "owner": owner::describe(&s.owner),
-    })
 }

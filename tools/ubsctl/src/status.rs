@@ -2,35 +2,27 @@
 
 use crate::colour;
 use crate::context::Context;
-use crate::listings::{check_access, fetch_listings};
 use crate::output::{Format, count_of, document, print_line, size};
 use crate::resilver::rate_and_eta;
 use crate::security;
 use control_api::{Liveness, PoolView};
-use control_health::assessment::{Health, assess};
+use control_health::assessment::Health;
 use control_health::capacity::PoolCapacity;
 use control_health::findings;
 use control_health::findings::{Finding, health, needing_attention};
 use control_health::listings::Listings;
 use control_health::members::{MemberReply, Quorum, current_members};
-use control_state::{AdminState, DataPathPolicy, Pool};
-use documents::{pool, s3_replica, volume};
+use control_state::{AdminState, Pool};
+use documents::status::{Status, Summary, attention, silent_members};
 use operations::Failure;
-use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use operations::listings::{check_access, fetch_listings};
+use serde_json::json;
 use std::time::Duration;
 
 /// How long to wait for a leader if the members know of none. An election takes less than this.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait if no member answers. The client reports refused connections before this.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
-
-struct Summary {
-    members: Vec<MemberReply>,
-    listings: Listings,
-    findings: Vec<Finding>,
-    policy: DataPathPolicy,
-}
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let mut members = context.client.member_statuses().await;
@@ -53,14 +45,9 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         }
     };
 
-    let summary = Summary {
-        findings: needing_attention(findings::of_cluster(&members, &listings)),
-        policy: context.client.data_path_policy().await?,
-        members,
-        listings,
-    };
+    let summary = Summary::new(members, listings, context.client.data_path_policy().await?);
     match context.format {
-        Format::Json => document("Status", to_json(&summary)),
+        Format::Json => document("Status", json!(Status::from(&summary))),
         Format::Table => print(&summary),
         Format::Name => print_line(health(&summary.findings)),
     }
@@ -74,9 +61,9 @@ fn without_leader(format: Format, members: &[MemberReply]) -> Failure {
         Format::Json => {
             let body = json!({
                 "health": health(&findings),
-                "attention": texts(&findings),
+                "attention": attention(&findings),
                 "members": members.len(),
-                "silentMembers": unreachable_members(members),
+                "silentMembers": silent_members(members),
             });
             document("Status", body);
         }
@@ -100,26 +87,11 @@ fn without_leader(format: Format, members: &[MemberReply]) -> Failure {
     )
 }
 
-fn texts(findings: &[Finding]) -> Vec<&str> {
-    findings.iter().map(|f| f.found.as_str()).collect()
-}
-
 fn print_findings(findings: &[Finding]) {
     for finding in findings {
         let level = colour::word(&format!("{:9}", finding.level.cluster_health()));
         print_line(&format!("{level} {}", finding.found));
     }
-}
-
-fn unreachable_members(members: &[MemberReply]) -> Vec<&str> {
-    let silent = members.iter().filter(|(_, status)| status.is_err());
-    silent.map(|(address, _)| address.as_str()).collect()
-}
-
-fn servers(summary: &Summary, standing: AdminState) -> Vec<&str> {
-    let servers = summary.listings.servers.iter();
-    let such = servers.filter(|s| s.admin_state == standing);
-    such.map(|s| s.name.as_str()).collect()
 }
 
 /// Formats the lists of cordoned and draining servers.
@@ -128,36 +100,11 @@ fn cordoned_and_draining(summary: &Summary) -> String {
         ("cordoned", AdminState::Cordoned),
         ("draining", AdminState::Draining),
     ];
-    let listed = kinds.map(|(word, standing)| match servers(summary, standing) {
+    let listed = kinds.map(|(word, standing)| match summary.servers(standing) {
         none if none.is_empty() => String::new(),
         some => format!(", {word}: {}", some.join(", ")),
     });
     listed.concat()
-}
-
-fn volumes_with(summary: &Summary, health: Health) -> usize {
-    let live = summary.listings.volumes.iter().filter(|v| !v.is_deleted());
-    live.filter_map(assess)
-        .filter(|found| found.health() == health)
-        .count()
-}
-
-fn states(summary: &Summary) -> BTreeMap<String, usize> {
-    let mut states = BTreeMap::new();
-    for v in &summary.listings.volumes {
-        *states.entry(volume::state(v)).or_insert(0) += 1;
-    }
-    states
-}
-
-/// Counts the S3 replicas in each state.
-fn s3_replica_states(summary: &Summary) -> BTreeMap<&'static str, usize> {
-    let live = summary.listings.volumes.iter().filter(|v| !v.is_deleted());
-    let mut states = BTreeMap::new();
-    for replica in live.flat_map(|v| &v.s3_replica) {
-        *states.entry(s3_replica::state(replica)).or_insert(0) += 1;
-    }
-    states
 }
 
 fn print_capacity(s: &Listings) {
@@ -230,7 +177,8 @@ fn print(summary: &Summary) {
         cordoned_and_draining(summary)
     ));
     print_capacity(s);
-    let states: Vec<String> = states(summary)
+    let states: Vec<String> = summary
+        .states()
         .into_iter()
         .map(|(state, count)| format!("{count} {state}"))
         .collect();
@@ -238,11 +186,11 @@ fn print(summary: &Summary) {
     let colon = if count == 0 { "" } else { ": " };
     print_line(&format!("volumes   {count}{colon}{}", states.join(", ")));
     if count > 0 {
-        let counts = Health::ALL
-            .map(|health| format!("{} {}", volumes_with(summary, health), health.name()));
+        let counts =
+            Health::ALL.map(|health| format!("{} {}", summary.volumes_with(health), health.name()));
         print_line(&format!("          {}", counts.join(", ")));
     }
-    let s3_states = s3_replica_states(summary).into_iter();
+    let s3_states = summary.s3_replica_states().into_iter();
     let s3_states = Vec::from_iter(s3_states.map(|(state, count)| format!("{count} {state}")));
     if !s3_states.is_empty() {
         print_line(&format!("          S3 replicas: {}", s3_states.join(", ")));
@@ -256,43 +204,4 @@ fn print(summary: &Summary) {
         ));
     }
     print_findings(&summary.findings);
-}
-
-fn to_json(summary: &Summary) -> Value {
-    let s = &summary.listings;
-    let not_active = [AdminState::Cordoned, AdminState::Draining].map(|s| servers(summary, s));
-    let pools = PoolView::list(&s.stores);
-    let capacity =
-        |p: &PoolView| PoolCapacity::of(&p.pool, &s.stores, s.cluster.space.high_water_percent);
-    let pool_json = |p: &PoolView| {
-        let mut document = pool::to_json(p, &s.volumes);
-        document["freeDataBytes"] = capacity(p).free_data_bytes().into();
-        document
-    };
-    json!({
-        "cluster": { "name": s.cluster.name, "uuid": s.cluster.uuid },
-        "health": health(&summary.findings),
-        "attention": texts(&summary.findings),
-        "leader": { "id": s.cluster.leader.id, "address": s.cluster.leader.address },
-        "members": s.cluster.members.len(),
-        "silentMembers": unreachable_members(&summary.members),
-        "security": {
-            "mode": security::mode_name(summary.policy.mode),
-            "wire": security::wire_name(summary.policy.wire),
-        },
-        "servers": s.servers.len(),
-        "serversOnline": s.servers.iter().filter(|s| s.liveness == Liveness::Online).count(),
-        "serversCordoned": not_active.concat(),
-        "serversDraining": servers(summary, AdminState::Draining),
-        "stores": s.stores.len(),
-        "sizeBytes": s.stores.iter().map(|s| s.size_bytes).sum::<u64>(),
-        "usedBytes": s.stores.iter().flat_map(|s| &s.report).map(|r| r.used_bytes).sum::<u64>(),
-        "promisedBytes": s.stores.iter().map(|s| s.provisioned_bytes).sum::<u64>(),
-        "freeDataBytes": pools.iter().map(|p| capacity(p).free_data_bytes()).sum::<u64>(),
-        "pools": Value::from_iter(pools.iter().map(pool_json)),
-        "volumes": states(summary),
-        "volumeHealth": BTreeMap::from(Health::ALL.map(|health| (health.name(), volumes_with(summary, health)))),
-        "s3Replicas": s3_replica_states(summary),
-        "resilversRunning": s.resilvers.running.len(),
-    })
 }

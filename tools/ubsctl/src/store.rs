@@ -18,9 +18,10 @@ use ::store::{Store, StoreInfo};
 use clap::Subcommand;
 use control_api::{Liveness, StoreHealth, StoreReport, StoreView};
 use control_state::{AdminState, Command};
-use documents::store::{has_checksum_journal, needs_initial_scrub, state, to_json};
+use documents::store::{has_checksum_journal, needs_initial_scrub, state};
 use operations::Failure;
 use operations::lookup::named;
+use serde_json::json;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
@@ -327,7 +328,7 @@ async fn ls(context: &Context) -> Result<(), Failure> {
         Row {
             name: s.id.to_string(),
             cells,
-            json: to_json(s),
+            json: json!(documents::store::Store::from(s)),
         }
     };
     let mut columns = vec![
@@ -482,7 +483,7 @@ fn detail(s: &StoreView) -> Detail {
     Detail {
         name: s.id.to_string(),
         pairs,
-        json: to_json(s),
+        json: json!(documents::store::Store::from(s)),
     }
 }
 

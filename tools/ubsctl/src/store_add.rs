@@ -45,7 +45,10 @@ pub(crate) async fn run(context: &Context, globals: &Globals, args: &Args) -> Re
             store.server_name,
             size(store.size_bytes)
         )),
-        Format::Json => document("Store", documents::store::to_json(&store)),
+        Format::Json => document(
+            "Store",
+            serde_json::json!(documents::store::Store::from(&store)),
+        ),
         Format::Name => print_line(&store.id.to_string()),
     }
     Ok(())

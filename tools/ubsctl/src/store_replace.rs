@@ -206,7 +206,8 @@ async fn copy(
         ),
     );
     if context.format == Format::Json {
-        let mut json = documents::store::to_json(&context.store(&new.uuid.to_string()).await?);
+        let store = context.store(&new.uuid.to_string()).await?;
+        let mut json = serde_json::json!(documents::store::Store::from(&store));
         json["replaces"] = old.id.0.into();
         document("Store", json);
     }

@@ -7,10 +7,7 @@ use serde_json::{Value, json};
 use shardmap::units::BLOCK_BYTES;
 
 pub(crate) fn to_json(blocks: &UnreadableBlocks) -> Value {
-    let ranges = blocks.byte_ranges().into_iter();
-    ranges
-        .map(|range| json!({ "offsetBytes": range.start, "lengthBytes": range.end - range.start }))
-        .collect()
+    json!(operations::backups::byte_ranges(blocks))
 }
 
 /// Describes each run of blocks.

@@ -9,7 +9,6 @@ mod delete;
 mod detach;
 mod durable_checksums;
 mod earlier_users;
-pub(crate) mod existing;
 mod export;
 mod flatten;
 mod grow;
@@ -28,7 +27,6 @@ pub(crate) mod top;
 
 pub(crate) use control_health::text::seconds;
 pub(crate) use create::{Options, check_server, print_plan, until_ready};
-pub(crate) use show::to_json;
 
 use crate::complete;
 use crate::context::{Context, Globals};

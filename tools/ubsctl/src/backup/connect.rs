@@ -8,7 +8,7 @@ use bucket::BucketSources;
 use bucket::recovery_file::RecoveryFile;
 use control_api::client::MetadError;
 use operations::Failure;
-use std::collections::BTreeSet;
+use operations::backups::only_bucket;
 use std::path::PathBuf;
 
 /// The options that select a bucket.
@@ -83,19 +83,6 @@ fn without_cluster(error: MetadError) -> Failure {
     Failure::Unreachable(format!(
         "{error}; to use a bucket without the cluster, add --recovery-file, or name its bucket file with --bucket"
     ))
-}
-
-pub(crate) fn only_bucket(names: &BTreeSet<String>) -> Result<String, Failure> {
-    match &Vec::from_iter(names.iter().map(String::as_str))[..] {
-        [only] => Ok((*only).to_owned()),
-        [] => Err(Failure::usage(
-            "there is no bucket; add one with `ubsctl bucket add`",
-        )),
-        several => Err(Failure::usage(format!(
-            "there are several buckets; select one with --bucket: {}",
-            several.join(", ")
-        ))),
-    }
 }
 
 pub(super) fn open_in(

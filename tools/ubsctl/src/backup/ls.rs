@@ -4,41 +4,20 @@
 use crate::output::{Format, Row, or_dash, print_detail, print_list, size, time};
 use crate::unreadable;
 use backup::format::pin::list_pins;
-use backup::format::{BackupRecord, Encryption, StoredBackup, list_backups};
+use backup::format::{BackupRecord, StoredBackup};
 use backup::jobs::Repository;
-use backup::jobs::find::{
-    self, BackupId, BackupName, StoredVolume, full_name, volumes, volumes_named,
-};
+use backup::jobs::find::{self, BackupName, StoredVolume, full_name};
 use operations::Failure;
+use operations::backups::{self, Listed, is_encrypted, size_bytes};
 use serde_json::{Value, json};
-use shardmap::units::BLOCK_BYTES;
 
 pub(super) async fn run(
     repository: &Repository,
     wanted: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let of = match wanted {
-        Some(wanted) => volumes_named(repository, wanted).await?,
-        None => volumes(repository).await?,
-    };
-    let mut rows = Vec::new();
-    for volume in &of {
-        let name = volume.unique_name(&of);
-        let all = list_backups(&repository.bucket, &volume.prefix, &repository.cipher).await?;
-        let pins = list_pins(&repository.bucket, &volume.prefix).await?;
-        for stored in &all {
-            let point = BackupId::unique(stored.job, all.iter().map(|stored| stored.job));
-            let mut row = row(volume, &name, point, stored);
-            let is_pinned = pins.iter().any(|pin| pin.job == stored.job);
-            let is_late = stored.record.as_ref().is_ok_and(|record| record.late);
-            // The note goes before the cluster, which is shown only if there are several.
-            let note = or_dash(&note(is_pinned, is_late, stored.is_incomplete()));
-            row.cells.insert(row.cells.len() - 1, note);
-            row.json["pinned"] = is_pinned.into();
-            rows.push(row);
-        }
-    }
+    let all = backups::list(repository, wanted).await?;
+    let mut rows = Vec::from_iter(all.iter().map(row));
     rows.sort_by(|a: &Row, b: &Row| a.cells[0].cmp(&b.cells[0]));
     let mut columns = vec![
         "VOLUME",
@@ -51,9 +30,9 @@ pub(super) async fn run(
         "SCHEDULE",
         "NOTE",
     ];
-    if of
+    if all
         .iter()
-        .any(|volume| volume.prefix.cluster != of[0].prefix.cluster)
+        .any(|it| it.volume.prefix.cluster != all[0].volume.prefix.cluster)
     {
         columns.push("CLUSTER");
     } else {
@@ -108,50 +87,51 @@ pub(super) async fn show(
     Ok(())
 }
 
-fn row(volume: &StoredVolume, volume_name: &str, id: BackupId, stored: &StoredBackup) -> Row {
-    let number = stored.job.number;
-    let name = format!("{volume_name}@{id}");
-    let encrypted = is_encrypted(stored.encryption);
-    let mut row = match &stored.record {
-        Ok(point) => Row {
-            name,
-            cells: vec![
-                point.volume.name.clone(),
-                id.to_string(),
-                time(point.snapshot.created_unix_ms),
-                size(size_bytes(point)),
-                size(point.sent_bytes),
-                volume.prefix.volume.to_string(),
-                yes_or_no(encrypted).into(),
-                point.schedule.as_deref().unwrap_or("-").into(),
-                volume.prefix.cluster.to_string(),
-            ],
-            json: to_json(volume, number, point),
-        },
-        Err(reason) => Row {
-            name,
-            cells: vec![
-                volume.name.clone(),
-                id.to_string(),
-                "-".into(),
-                "-".into(),
-                reason.to_string(),
-                volume.prefix.volume.to_string(),
-                yes_or_no(encrypted).into(),
-                "-".into(),
-                volume.prefix.cluster.to_string(),
-            ],
-            json: json!({
-                "volume": volume.name,
-                "volumeId": volume.prefix.volume.to_string(),
-                "cluster": volume.prefix.cluster.to_string(),
-                "point": number,
-                "damage": reason.to_string(),
-            }),
-        },
+fn row(listed: &Listed) -> Row {
+    let Listed {
+        volume, id, stored, ..
+    } = listed;
+    let mut cells = match &stored.record {
+        Ok(point) => vec![
+            point.volume.name.clone(),
+            id.to_string(),
+            time(point.snapshot.created_unix_ms),
+            size(size_bytes(point)),
+            size(point.sent_bytes),
+        ],
+        Err(reason) => vec![
+            volume.name.clone(),
+            id.to_string(),
+            "-".into(),
+            "-".into(),
+            reason.to_string(),
+        ],
     };
-    row.json["encrypted"] = encrypted.into();
-    row
+    let schedule = stored
+        .record
+        .as_ref()
+        .ok()
+        .and_then(|point| point.schedule.as_deref());
+    cells.extend([
+        volume.prefix.volume.to_string(),
+        yes_or_no(is_encrypted(stored.encryption)).into(),
+        schedule.unwrap_or("-").into(),
+        or_dash(&note(
+            listed.is_pinned,
+            stored.is_late(),
+            stored.is_incomplete(),
+        )),
+        volume.prefix.cluster.to_string(),
+    ]);
+    Row {
+        name: format!("{}@{id}", listed.unique_name),
+        cells,
+        json: json!(listed.document()),
+    }
+}
+
+pub(super) fn to_json(volume: &StoredVolume, number: u32, point: &BackupRecord) -> Value {
+    json!(backups::document(volume, number, point))
 }
 
 /// Describes the role that a backup has for an S3 replica, and whether it lacks blocks.
@@ -164,36 +144,10 @@ fn note(is_pinned: bool, is_late: bool, is_incomplete: bool) -> String {
     Vec::from_iter(words.into_iter().flatten()).join(",")
 }
 
-/// Returns `None` if the backup's record is corrupt or archived.
-fn is_encrypted(encryption: Option<Encryption>) -> Option<bool> {
-    encryption.map(|encryption| encryption != Encryption::None)
-}
-
 const fn yes_or_no(value: Option<bool>) -> &'static str {
     match value {
         Some(true) => "yes",
         Some(false) => "no",
         None => "-",
     }
-}
-
-fn size_bytes(point: &BackupRecord) -> u64 {
-    point.volume.size_blocks * u64::from(BLOCK_BYTES)
-}
-
-/// Returns the JSON form of a backup.
-pub(super) fn to_json(volume: &StoredVolume, number: u32, point: &BackupRecord) -> Value {
-    json!({
-        "volume": point.volume.name,
-        "volumeId": volume.prefix.volume.to_string(),
-        "cluster": volume.prefix.cluster.to_string(),
-        "point": number,
-        "createdUnixMs": point.snapshot.created_unix_ms,
-        "sizeBytes": size_bytes(point),
-        "sectorSize": point.volume.sector_size.bytes(),
-        "sentBytes": point.sent_bytes,
-        "schedule": point.schedule,
-        "late": point.late,
-        "unreadable": unreadable::to_json(&point.unreadable),
-    })
 }

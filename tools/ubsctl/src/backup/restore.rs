@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::output::{eprint_line, print_detail, size, whole_blocks};
 use crate::progress::progress;
 use crate::unreadable;
-use crate::volume::{Options, check_server, existing, print_plan, until_ready};
+use crate::volume::{Options, check_server, print_plan, until_ready};
 use backup::format::{BackupAddress, BackupReader, BackupRecord};
 use backup::jobs::find::{BackupName, full_name};
 use backup::jobs::{Repository, RetryingS3, VolumeInfo, find};
@@ -18,6 +18,7 @@ use control_health::assessment::{Health, assess};
 use control_state::{Phase, check_name};
 use input::size::parse;
 use operations::Failure;
+use operations::existing;
 use serde_json::json;
 use transfer::staging::{Purpose, Staging};
 
@@ -168,12 +169,7 @@ fn accept_existing(context: &Context, volume: &VolumeView, args: &Restore) -> Re
     let given = args.options.overrides(args.size.map(whole_blocks));
     let is_usable = volume.phase == Phase::Ready
         && assess(volume).is_some_and(|found| found.health() != Health::Unavailable);
-    existing::check_complete(volume, args.instant && is_usable)?;
-    existing::check_sizes(volume, &given)?;
-    existing::check_pool_and_limits(volume, &given)?;
-    if let Some(difference) = existing::differences(volume, &given).into_iter().next() {
-        return Err(difference);
-    }
+    existing::check_agrees(volume, &given, args.instant && is_usable)?;
     let pairs = [
         ("volume", name.clone()),
         ("data", "none: the volume already exists".into()),

@@ -3,6 +3,7 @@
 
 use super::{cluster, create};
 use crate::context::{Context, Globals};
+use crate::interrupt::stop_signal;
 use crate::output::note_changed;
 use crate::output::{Format, eprint_line, print_detail};
 use backup::jobs::{CreatedBackup, Observer, Process};
@@ -13,7 +14,6 @@ use control_api::client::MetadClient;
 use operations::Failure;
 use serde_json::json;
 use std::time::{Duration, Instant};
-use tokio::signal::unix::{SignalKind, signal};
 
 /// An observer that prints only warnings. Several backups run at once, so none of them gets a progress bar.
 #[derive(Debug)]
@@ -98,23 +98,6 @@ async fn follow_buckets(client: MetadClient, buckets: BucketSources, mut revisio
         }
         revision = fetch_buckets(&client, &buckets, revision).await;
     }
-}
-
-/// Completes at the first SIGINT or SIGTERM.
-fn stop_signal() -> Result<impl Future<Output = ()>, Failure> {
-    let listen = |kind| {
-        signal(kind).map_err(|reason| Failure::error(format!("cannot handle signals: {reason}")))
-    };
-    let (mut interrupt, mut terminate) = (
-        listen(SignalKind::interrupt())?,
-        listen(SignalKind::terminate())?,
-    );
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-    })
 }
 
 pub(super) async fn run(globals: &Globals, once: bool) -> Result<(), Failure> {

@@ -16,7 +16,6 @@ pub(crate) use host::probe_io_uring;
 
 use crate::colour;
 use crate::context::{Context, Globals};
-use crate::listings::{check_access, fetch_listings, stuck_resilvers};
 use crate::output::{Format, count_of, document, print_line};
 use configs::Configs;
 use control_api::wall_clock::unix_ms;
@@ -26,7 +25,8 @@ use control_health::listings::Listings;
 use control_health::members::{MemberReply, Quorum};
 use control_state::RefusalCode;
 use operations::Failure;
-use serde_json::{Value, json};
+use operations::listings::{check_access, fetch_listings, stuck_resilvers};
+use serde_json::json;
 use std::path::PathBuf;
 use std::time::Duration;
 use uuid::Uuid;
@@ -167,8 +167,8 @@ async fn leader_checks(context: &Context, listings: &Listings) -> Result<Vec<Fin
 }
 
 fn report(diagnosis: &Diagnosis, format: Format) -> Result<(), Failure> {
-    let count = |level| diagnosis.iter().filter(|(_, f)| f.level == level).count();
-    let (problems, warnings) = (count(Level::Problem), count(Level::Warning));
+    let summary = documents::finding::Diagnosis::of(diagnosis);
+    let (problems, warnings) = (summary.problems, summary.warnings);
     match format {
         Format::Table => {
             for (scope, finding) in diagnosis {
@@ -180,11 +180,7 @@ fn report(diagnosis: &Diagnosis, format: Format) -> Result<(), Failure> {
                 count_of(warnings, "warning")
             ));
         }
-        Format::Json => {
-            let items: Vec<Value> = diagnosis.iter().map(|(s, f)| to_json(f, s)).collect();
-            let body = json!({ "problems": problems, "warnings": warnings, "items": items });
-            document("Diagnosis", body);
-        }
+        Format::Json => document("Diagnosis", json!(summary)),
         Format::Name => {
             for (scope, f) in diagnosis.iter().filter(|(_, f)| f.level >= Level::Warning) {
                 print_line(&format!("{scope}/{}", f.check));
@@ -214,15 +210,4 @@ fn print(scope: &str, f: &Finding) {
         }
         lines.for_each(|line| print_line(&format!("{:36}{line}", "")));
     }
-}
-
-fn to_json(finding: &Finding, scope: &str) -> Value {
-    json!({
-        "scope": scope,
-        "level": finding.level.name(),
-        "check": finding.check,
-        "found": finding.found,
-        "needed": finding.needed,
-        "remedy": finding.remedy,
-    })
 }

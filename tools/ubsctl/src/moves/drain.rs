@@ -22,9 +22,8 @@ pub(crate) async fn drain(
 ) -> Result<(), Failure> {
     let all = context.client.stores(named("")).await?.list;
     let stores: BTreeSet<StoreId> = stores_of(drained, &all).map(|s| s.id).collect();
-    let planned = context.client.moves(stores.clone(), false).await?;
+    let planned = operations::drain::plan(context, &stores).await?;
     let ours = |m: &MoveView| stores.contains(&m.from);
-    let planned: Vec<MoveView> = planned.into_iter().filter(ours).collect();
     if !options.may_start(context, &planned)? {
         return Ok(());
     }

@@ -6,9 +6,10 @@ use crate::output::{Format, Row, eprint_line, or_dash, print_list, size};
 use crate::resilver::eta;
 use control_api::{Liveness, MoveStage, MoveView, StoreView};
 use control_state::AdminState;
-use documents::moves::{eta_s, state, to_json};
+use documents::moves::{Move, eta_s, state};
 use operations::Failure;
 use operations::lookup::named;
+use serde_json::json;
 use shardmap::map::FREE_SLOT;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -133,7 +134,7 @@ fn row(m: &MoveView) -> Row {
             or_dash(&copied(m).unwrap_or_default()),
             or_dash(&note(m).unwrap_or_default()),
         ],
-        json: to_json(m),
+        json: json!(Move::from(m)),
     }
 }
 

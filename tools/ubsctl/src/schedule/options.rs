@@ -4,23 +4,10 @@
 use crate::complete;
 use crate::context::Context;
 use crate::duration::parse_seconds;
-use backup::schedule::find_zone;
 use control_state::{Retention, Schedule, Selector, Timing};
-use jiff::tz::TimeZone;
 use operations::Failure;
+use operations::schedules::{parse_days, parse_time_of_day, parse_zone, select_volume};
 use std::collections::BTreeMap;
-
-/// The index of a day is its bit in [`Timing::Daily`].
-pub(super) const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
-const DAY_NAMES: [&str; 7] = [
-    "monday",
-    "tuesday",
-    "wednesday",
-    "thursday",
-    "friday",
-    "saturday",
-    "sunday",
-];
 
 #[derive(Clone, clap::Args, Default, PartialEq)]
 pub(crate) struct Settings {
@@ -103,14 +90,7 @@ impl Settings {
             schedule.time_zone = zone;
         }
         if let Some(volume) = &self.volume {
-            let volume = context.volume(volume).await?;
-            if volume.is_deleted() {
-                let name = volume.name;
-                return Err(Failure::error(format!(
-                    "volume {name} is deleted; run `ubsctl volume restore {name}` first"
-                )));
-            }
-            schedule.selector = Selector::Volume(volume.id);
+            schedule.selector = select_volume(context, volume).await?;
         } else if self.all_volumes || !self.selector.is_empty() {
             let mut labels = BTreeMap::new();
             for (key, value) in self.selector {
@@ -144,93 +124,10 @@ impl Settings {
     }
 }
 
-/// Returns the name of this machine's time zone, or UTC if it has none.
-pub(crate) fn local_zone() -> String {
-    TimeZone::system().iana_name().unwrap_or("UTC").to_owned()
-}
-
-/// Returns the name as the time zone database spells it.
-pub(crate) fn parse_zone(text: &str) -> Result<String, String> {
-    let name = find_zone(text).and_then(|zone| zone.iana_name().map(str::to_owned));
-    name.ok_or_else(|| {
-        format!("{text:?} is not a known time zone; use a name such as UTC or Europe/Berlin, and check that tzdata is installed")
-    })
-}
-
 fn parse_label(text: &str) -> Result<(String, String), String> {
     let pair = text
         .split_once('=')
         .filter(|(key, value)| !key.is_empty() && !value.is_empty());
     let pair = pair.map(|(key, value)| (key.to_owned(), value.to_owned()));
     pair.ok_or_else(|| format!("{text:?} is not a label; use KEY=VALUE, such as tier=gold"))
-}
-
-/// Returns the minutes after midnight.
-fn parse_time_of_day(text: &str) -> Result<u16, String> {
-    let number = |digits: &str, below: u16| {
-        let is_plain = digits.len() <= 2 && digits.bytes().all(|byte| byte.is_ascii_digit());
-        digits
-            .parse::<u16>()
-            .ok()
-            .filter(|number| is_plain && *number < below)
-    };
-    let parts = text.split_once(':').filter(|(_, minute)| minute.len() == 2);
-    let minutes =
-        parts.and_then(|(hour, minute)| Some(number(hour, 24)? * 60 + number(minute, 60)?));
-    minutes.ok_or_else(|| format!("{text:?} is not a time of day; use 00:00 to 23:59"))
-}
-
-/// Parses a list of days and ranges. A range may wrap around the weekend, as `fri-mon` does.
-fn parse_days(text: &str) -> Result<u8, String> {
-    let day = |name: &str| {
-        let name = name.trim().to_ascii_lowercase();
-        let found = (0..7).find(|day| DAYS[*day] == name || DAY_NAMES[*day] == name);
-        found.ok_or_else(|| {
-            format!("{name:?} is not a day of the week; use a list such as mon-fri or sat,sun")
-        })
-    };
-    let mut days = 0;
-    for part in text.split(',') {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last) = (day(first)?, day(last)?);
-        for offset in 0..=(last + 7 - first) % 7 {
-            days |= 1 << ((first + offset) % 7);
-        }
-    }
-    Ok(days)
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn times_of_day_are_parsed_strictly() {
-        assert_eq!(
-            ["00:00", "2:30", "23:59"].map(parse_time_of_day),
-            [Ok(0), Ok(150), Ok(1439)]
-        );
-        for text in [
-            "24:00", "02:60", "2:3", "230", "+2:30", "02:30:00", ":30", "2am", "",
-        ] {
-            assert!(parse_time_of_day(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn days_are_lists_of_ranges() {
-        let parsed = ["mon-fri", "Sat,sunday", "fri-mon", "mon-sun"].map(parse_days);
-        assert_eq!(
-            parsed,
-            [
-                Ok(0b001_1111),
-                Ok(0b110_0000),
-                Ok(0b111_0001),
-                Ok(Timing::EVERY_DAY)
-            ]
-        );
-        for text in ["", "mon,", "mon-", "1-5", "weekdays"] {
-            assert!(parse_days(text).is_err(), "{text}");
-        }
-    }
 }

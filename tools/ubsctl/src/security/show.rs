@@ -5,19 +5,13 @@ use crate::output::{Format, document, print_line, table, time};
 use control_api::client::MetadError;
 use control_api::{IdentityView, PlaintextDataPeer, SecurityView};
 use control_state::{RefusalCode, SecurityMode, WireMode};
+use documents::status::{mode_name, wire_name};
 use operations::Failure;
 use serde_json::{Value, json};
 use shardmap::level::Level;
 
 /// The first level that has security.
 pub(super) const SECURITY_SINCE: Level = Level(13);
-
-pub(crate) const fn wire_name(wire: WireMode) -> &'static str {
-    match wire {
-        WireMode::Clear => "clear",
-        WireMode::Encrypted => "encrypted",
-    }
-}
 
 /// Describes the settings in one line.
 pub(crate) const fn summary(mode: SecurityMode, wire: WireMode) -> &'static str {
@@ -26,14 +20,6 @@ pub(crate) const fn summary(mode: SecurityMode, wire: WireMode) -> &'static str 
         (SecurityMode::Optional, _) => "optional: plaintext is still accepted",
         (SecurityMode::Required, WireMode::Clear) => "required, wire clear",
         (SecurityMode::Required, WireMode::Encrypted) => "required, wire encrypted",
-    }
-}
-
-pub(crate) const fn mode_name(mode: SecurityMode) -> &'static str {
-    match mode {
-        SecurityMode::Off => "off",
-        SecurityMode::Optional => "optional",
-        SecurityMode::Required => "required",
     }
 }
 

@@ -1,6 +1,5 @@
-//! Implements `ubsctl snapshot keep`, and formats the owner of a snapshot: the user, a schedule, or the backups to a
-//! bucket. Schedules and backups delete their own snapshots automatically. `keep` makes the user the owner of a
-//! scheduled snapshot, so that retention no longer deletes it.
+//! Implements `ubsctl snapshot keep`. Schedules and backups delete their own snapshots automatically. `keep` makes the
+//! user the owner of a scheduled snapshot, so that retention no longer deletes it.
 
 use super::{SnapshotName, full_name, snapshot};
 use crate::context::Context;
@@ -11,15 +10,6 @@ use control_state::{SnapshotOwner, VolumeChange};
 use operations::Failure;
 use operations::lookup::named;
 use shardmap::units::VolumeId;
-
-/// Formats an owner as `user`, `backup:BUCKET` or `schedule:NAME`.
-pub(super) fn describe(owner: &SnapshotOwner) -> String {
-    match owner {
-        SnapshotOwner::User => "user".into(),
-        SnapshotOwner::Backup(bucket) => format!("backup:{bucket}"),
-        SnapshotOwner::Schedule(name) => format!("schedule:{name}"),
-    }
-}
 
 pub(super) async fn keep(context: &Context, wanted: &SnapshotName) -> Result<(), Failure> {
     let found = snapshot(context, wanted).await?;

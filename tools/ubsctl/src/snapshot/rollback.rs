@@ -1,16 +1,14 @@
 //! `ubsctl snapshot rollback`: starts the rollback of a volume to a snapshot, and optionally waits for its outcome.
 
-mod space_check;
-
 use super::{SnapshotName, full_name, snapshot};
 use crate::context::Context;
-use crate::output::{Format, print_detail, print_line, time};
+use crate::output::{Format, print_detail, print_line};
 use control_api::{SnapshotView, VolumeView};
 use control_state::{EventRecord, Phase, Subject};
+use documents::snapshot::Rollback;
 use indicatif::ProgressBar;
-use jiff::Timestamp;
-use operations::Failure;
-use operations::lookup::{deleted_meanwhile, named};
+use operations::lookup::deleted_meanwhile;
+use operations::{Confirmation, Failure};
 use serde_json::json;
 
 /// Starts a rollback. `keep_as` names the snapshot that saves the current contents; by default the name is derived from
@@ -23,15 +21,8 @@ pub(super) async fn run(
     wait: bool,
 ) -> Result<(), Failure> {
     let to = snapshot(context, wanted).await?;
-    confirm(&to, yes)?;
-    space_check::check(context, &to).await?;
-    let keep_as = match keep_as {
-        Some(name) => name,
-        None => {
-            let of = named(&to.volume.to_string());
-            free_name(&context.client.snapshots(of).await?.list, Timestamp::now())
-        }
-    };
+    let keep_as =
+        operations::rollback::prepare(context, &to, keep_as, Confirmation::of_flag(yes)).await?;
     let client = &context.client;
     // Remember the newest event, because the events of this rollback follow it.
     let newest = if wait {
@@ -44,7 +35,7 @@ pub(super) async fn run(
         .await?;
     let saved = format!("{}@{keep_as}", to.volume_name);
     // Print this before waiting, so that an operator who interrupts the wait knows how to undo the rollback.
-    print_started(context, &to, &saved);
+    print_started(context, &to, &keep_as, &saved);
     if wait {
         until_done(context, &to, newest, &saved).await?;
         if context.format == Format::Table {
@@ -55,30 +46,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Refuses a rollback without `--yes`, and explains what it would change.
-fn confirm(to: &SnapshotView, yes: bool) -> Result<(), Failure> {
-    if yes {
-        return Ok(());
-    }
-    let (volume, made) = (&to.volume_name, time(to.created_unix_ms));
-    Err(Failure::Unsafe(format!(
-        "rolling volume {volume} back to {} undoes all writes since {made}; the current contents are saved as \
-         a snapshot, and the volume cannot be attached until the rollback is complete; add --yes to confirm",
-        full_name(to)
-    )))
-}
-
-/// Returns an unused snapshot name that contains the time. A number is added if the name is taken, because this
-/// machine's clock may stand still or jump back.
-fn free_name(taken: &[SnapshotView], now: Timestamp) -> String {
-    let name = now.strftime("before-rollback-%Y%m%d-%H%M%S").to_string();
-    let is_free = |name: &String| taken.iter().all(|s| s.name != *name);
-    let numbered = (2_u32..).map(|n| format!("{name}-{n}"));
-    let mut names = std::iter::once(name.clone()).chain(numbered);
-    names.find(is_free).unwrap_or(name)
-}
-
-fn print_started(context: &Context, to: &SnapshotView, saved: &str) {
+fn print_started(context: &Context, to: &SnapshotView, keep_as: &str, saved: &str) {
     let (volume, back_to) = (&to.volume_name, full_name(to));
     let pairs = [
         ("volume", volume.clone()),
@@ -87,12 +55,7 @@ fn print_started(context: &Context, to: &SnapshotView, saved: &str) {
         ("progress", format!("ubsctl volume explain {volume}")),
         ("undo", format!("ubsctl snapshot rollback {saved} --yes")),
     ];
-    let json = json!({
-        "volume": volume,
-        "volumeId": to.volume.to_string(),
-        "rollsBackTo": back_to,
-        "keptAs": saved,
-    });
+    let json = json!(Rollback::of(to, keep_as));
     print_detail(context.format, "Rollback", saved, &pairs, json);
 }
 
@@ -206,17 +169,6 @@ mod test {
             sector_size: SectorSize::default(),
             owner: control_state::SnapshotOwner::User,
             size_blocks: 0,
-        }
-    }
-
-    #[test]
-    fn the_saved_snapshot_is_named_by_the_time_and_numbered_if_the_name_is_taken() {
-        let now: Timestamp = "2026-11-30T17:35:01.9Z".parse().unwrap();
-        let mut taken = Vec::new();
-        for name in ["", "-2", "-3"] {
-            let name = format!("before-rollback-20261130-173501{name}");
-            assert_eq!(free_name(&taken, now), name);
-            taken.push(snapshot_named(&name));
         }
     }
 

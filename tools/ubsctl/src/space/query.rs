@@ -1,8 +1,8 @@
 //! Asks the storage servers how much space each volume uses on each store, for `ubsctl volume space` and `store space`.
 
 use super::Space;
-use crate::paged_query::{self, PagedQuery, SliceAnswer};
 use backup::snapshot_reader::Connector;
+use operations::paged_query::{self, PagedQuery, SliceAnswer};
 use shardmap::units::Nsid;
 use std::time::Duration;
 use transfer::storaged_pool::{SliceCommand, Storaged};

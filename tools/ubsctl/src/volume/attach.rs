@@ -10,12 +10,12 @@ use crate::output::{Format, document, eprint_line, or_dash, print_line, print_su
 use clap::ValueEnum;
 use control_api::{Filter, VolumeHealth, VolumeReport, VolumeView};
 use control_health::operations::unfinished_operation;
-use control_state::{Command, HostId, Phase, VmRequest, VolumeChange};
+use control_state::Phase;
 use operations::Failure;
+use operations::attachment::Request;
 use operations::lookup::not_deleted;
 use serde_json::{Value, json};
 use shardmap::device::Via;
-use shardmap::units::VolumeId;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -82,20 +82,6 @@ impl Attach {
         }
         Ok(())
     }
-
-    /// Without `--via`, a volume that is already attached keeps its front end.
-    fn command(&self, volume: VolumeId, host: HostId) -> Command {
-        let change = match self.via.map(Via::from) {
-            via if self.vm || self.migrate => VolumeChange::AttachForVm(VmRequest {
-                via: via.unwrap_or(Via::Auto),
-                migrate: self.migrate,
-                ..VmRequest::new(host)
-            }),
-            Some(via) => VolumeChange::AttachVia { host, via },
-            None => return Command::SetDesiredAttachment { volume, host },
-        };
-        Command::ChangeVolume { volume, change }
-    }
 }
 
 pub(super) async fn run(context: &Context, args: &Attach) -> Result<(), Failure> {
@@ -107,7 +93,12 @@ pub(super) async fn run(context: &Context, args: &Attach) -> Result<(), Failure>
     let volumes = context.volumes(&args.volumes).await?;
     let host = context.host(on).await?;
     let (on, wait) = (host.name.as_str(), args.wait);
-    let command = |volume: &VolumeView| args.command(volume.id, host.id);
+    let request = Request {
+        via: args.via.map(Via::from),
+        vm: args.vm,
+        migrate: args.migrate,
+    };
+    let command = |volume: &VolumeView| request.command(volume.id, host.id);
     context
         .check_all(volumes.iter().map(command).collect())
         .await?;
@@ -134,7 +125,10 @@ pub(super) async fn run(context: &Context, args: &Attach) -> Result<(), Failure>
         attached.push(json!({ "volume": name, "host": on, "device": device }));
     }
     if context.format == Format::Json {
-        print(attached, requested::has_changed(context, &volumes).await?);
+        print(
+            attached,
+            operations::requested::has_changed(context, &volumes).await?,
+        );
     }
     Ok(())
 }

@@ -1,9 +1,8 @@
 //! `ubsctl volume create`: creates a volume, or shows its placement with `--dry-run`.
 
-use super::{existing, io_limits, or_still_running, reservation};
+use super::{io_limits, or_still_running, reservation};
 use crate::complete;
 use crate::context::Context;
-use crate::idempotent::create_or_find;
 use crate::output::{Format, document, eprint_line, print_line, size, table, whole_blocks};
 use crate::s3_replica;
 use backup::restore::Overrides;
@@ -12,20 +11,16 @@ use clap::builder::{NonEmptyStringValueParser, PossibleValue};
 use control_api::client::MetadError;
 use control_api::{PlanView, VolumeView};
 use control_health::pools::other_server;
-use control_state::{
-    Command, Domain, DurableChecksums, NewVolume, Phase, Pool, Refusal, Reservation, VolumeChange,
-    check_labels_of,
-};
+use control_state::{Command, DurableChecksums, NewVolume, Phase, Pool, Reservation};
 use documents::volume::slow_replicas;
 use input::size::parse;
-use operations::Failure;
+use operations::creation::{self, domain};
 use operations::lookup::deleted_meanwhile;
+use operations::{Failure, existing};
 use serde_json::{Value, json};
 use shardmap::device::SectorSize;
-use shardmap::level::Level;
 use shardmap::map::Layout;
 use shardmap::units::VolumeId;
-use std::collections::BTreeMap;
 use uuid::Uuid;
 
 /// The arguments of `volume create`.
@@ -162,12 +157,8 @@ pub(super) enum SlowReplicas {
 }
 
 impl Create {
-    /// Validates the labels. A second command sets them, so they must be checked before the volume is created.
     pub(super) fn check_labels(&self) -> Result<(), Failure> {
-        let mut labels: BTreeMap<String, String> = self.options.labels.iter().cloned().collect();
-        labels.retain(|_, value| !value.is_empty());
-        let checked = check_labels_of(&format!("volume {}", self.name), &labels);
-        checked.map_err(|refusal| Failure::usage(refusal.to_string()))
+        creation::check_labels(&self.name, &self.options.labels)
     }
 
     /// Accepts an existing volume for `--if-not-exists`, and leaves it unchanged.
@@ -222,27 +213,19 @@ impl Create {
     }
 
     pub(super) fn volume(&self, id: VolumeId, size_bytes: u64) -> NewVolume {
-        let given = self.options.overrides(None);
-        let default = NewVolume::new(id, self.name.clone(), size_bytes);
         NewVolume {
-            replicas: given.replicas.unwrap_or(default.replicas),
-            shard_bytes: given.shard_bytes.unwrap_or(default.shard_bytes),
-            layout: given.layout.unwrap_or(default.layout),
-            stride: given.stride,
-            pool: given.pool.unwrap_or_default(),
-            server: given.server,
-            iops_max: given.iops_max.unwrap_or(0),
-            bytes_per_s_max: given.bytes_per_s_max.unwrap_or(0),
-            min_in_sync: given.min_in_sync.unwrap_or(default.min_in_sync),
-            domain: given.domain.unwrap_or_else(|| default.domain.clone()),
             open_access: self.open_access,
             allow_degraded: self.allow_degraded,
             keep_slow_replicas: self.slow_replicas == Some(SlowReplicas::Keep),
             reservation: self.reserve.unwrap_or_default(),
             durable_checksums: self.durable_checksums.unwrap_or_default(),
             s3_replica: self.s3_replica.clone().unwrap_or_default(),
-            sector_size: given.sector_size.unwrap_or_default(),
-            ..default
+            ..creation::new_volume(
+                id,
+                self.name.clone(),
+                size_bytes,
+                self.options.overrides(None),
+            )
         }
     }
 }
@@ -252,16 +235,6 @@ fn parse_initial_stride(text: &str) -> Result<u16, String> {
     match text.parse::<u16>() {
         Ok(0) => Ok(0),
         _ => super::parse_stride(text),
-    }
-}
-
-/// Parses a failure domain: `store`, `server`, or the key of a label, written as `rack` or as `label:rack`, the form
-/// that `volume show` prints.
-pub(super) fn domain(text: &str) -> Domain {
-    match text {
-        "store" => Domain::Store,
-        "server" => Domain::Server,
-        label => Domain::Label(label.strip_prefix("label:").unwrap_or(label).to_owned()),
     }
 }
 
@@ -276,21 +249,11 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
     if create.dry_run {
         return dry_run(context, &create, new).await;
     }
-    if !create.options.labels.is_empty() {
-        let level = context.client.cluster().await?.level;
-        if level < Level(12) {
-            return Err(MetadError::Refused(Refusal::needs_level(Level(12), level)).into());
-        }
-    }
-    let send = async || context.client.create_volume(new.clone()).await.map(drop);
-    let find = async || context.live_volume(name).await;
-    let found = create_or_find(create.if_not_exists, send, find).await?;
+    let found =
+        creation::volume(context, &new, &create.options.labels, create.if_not_exists).await?;
     let id = found.as_ref().map_or(new_id, |volume| volume.id);
     if let Some(volume) = &found {
         create.accept(volume, new.size_bytes)?;
-    } else if !create.options.labels.is_empty() {
-        let labels = VolumeChange::Label(create.options.labels.iter().cloned().collect());
-        context.client.change_volume(id, labels).await?;
     }
     if create.wait {
         until_ready(context, id, name).await?;

@@ -6,13 +6,13 @@ use crate::complete;
 use crate::context::Context;
 use crate::duration::parse_seconds;
 use crate::idempotent::{Deletions, IfExists};
-use crate::output::{eprint_line, note_changed, print_success, size};
+use crate::output::{eprint_line, note_changed, print_success};
 use control_api::VolumeView;
 use control_state::{Command, Phase, VolumeChange};
-use operations::Failure;
 use operations::deletion::{
-    Request, dependents_first, find_deleted, is_already_deleted, plan, refuse_uuid_prefix,
+    Request, confirm, dependents_first, find_deleted, is_already_deleted, plan, refuse_uuid_prefix,
 };
+use operations::{Confirmation, Failure};
 
 /// The arguments of `volume delete`.
 #[derive(clap::Args)]
@@ -63,7 +63,7 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
             volumes.push(volume);
         }
     }
-    confirm(&volumes, args.yes)?;
+    confirm(&volumes, Confirmation::of_flag(args.yes))?;
     let volumes = dependents_first(volumes);
     let keep_s = request.retention_s(context).await?;
     let plans = volumes.iter().map(|volume| plan(&request, volume, keep_s));
@@ -133,25 +133,6 @@ async fn find_all(
         .into_iter()
         .try_for_each(|wanted| refuse_uuid_prefix(wanted, &volumes))?;
     Ok(volumes)
-}
-
-/// Refuses a deletion without `--yes`, and states what would be lost.
-fn confirm(volumes: &[VolumeView], yes: bool) -> Result<(), Failure> {
-    if yes || volumes.is_empty() {
-        return Ok(());
-    }
-    let names: Vec<&str> = volumes.iter().map(|v| v.name.as_str()).collect();
-    let bytes = volumes.iter().map(|v| v.map.size_bytes()).sum();
-    let (s, whose) = if names.len() == 1 {
-        ("", "its")
-    } else {
-        ("s", "their")
-    };
-    Err(Failure::Unsafe(format!(
-        "deleting volume{s} {} destroys {whose} data ({}); add --yes to confirm",
-        names.join(", "),
-        size(bytes)
-    )))
 }
 
 pub(super) async fn restore(

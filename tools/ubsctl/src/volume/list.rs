@@ -1,7 +1,7 @@
 //! `ubsctl volume ls`: filters, sorts and lists volumes.
 
 use super::parse_label;
-use super::{pool, to_json};
+use super::pool;
 use crate::complete;
 use crate::context::Context;
 use crate::output::{Row, or_dash, print_list, size};
@@ -11,9 +11,10 @@ use clap::builder::PossibleValuesParser;
 use control_api::VolumeView;
 use control_health::assessment::{Health, assess};
 use control_state::Pool;
-use documents::volume;
+use documents::volume::{self, Volume};
 use operations::Failure;
 use operations::lookup::named;
+use serde_json::json;
 use shardmap::units::VolumeId;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -142,7 +143,7 @@ fn print(context: &Context, volumes: &[VolumeView], used: Option<&BTreeMap<Volum
         .iter()
         .any(|v| !v.pool.is_default() || v.changing_pool || !v.outside_pool.is_empty());
     let row = |v: &VolumeView| {
-        let mut json = to_json(v);
+        let mut json = json!(Volume::from(v));
         let mut cells = vec![v.name.clone(), size(v.map.size_bytes())];
         if let Some(used) = used {
             let bytes = used.get(&v.id).copied();

@@ -3,7 +3,7 @@
 //! replicas.
 
 use super::arguments::STRIDE_AUTO;
-use super::create::{SlowReplicas, domain};
+use super::create::SlowReplicas;
 use super::{durable_checksums, io_limits, pool, requested, reservation};
 use crate::complete;
 use crate::context::Context;
@@ -15,6 +15,7 @@ use control_api::{MoveView, VolumeView};
 use control_state::limits::STRIDE_WIDEST;
 use control_state::{Command, DurableChecksums, Pool, Replication, Reservation, VolumeChange};
 use operations::Failure;
+use operations::creation::domain;
 use operations::lookup::not_deleted;
 use shardmap::device::SectorSize;
 

@@ -6,8 +6,7 @@ use crate::s3_replica;
 use control_api::{SliceView, VolumeReport, VolumeView};
 use control_health::operations::flatten_progress;
 use control_health::operations::guessed_amount;
-pub(crate) use documents::volume::to_json;
-use documents::volume::{clients, health, replicas, slow_replicas, state};
+use documents::volume::{Volume, clients, health, replicas, slow_replicas, state};
 use operations::Failure;
 use serde_json::{Value, json};
 use shardmap::units::BLOCK_BYTES;
@@ -16,7 +15,7 @@ use std::collections::BTreeMap;
 pub(super) async fn run(context: &Context, names: &[String]) -> Result<(), Failure> {
     let volumes = context.volumes(names).await?;
     if context.format == Format::Json && volumes.len() > 1 {
-        let items: Vec<Value> = volumes.iter().map(to_json).collect();
+        let items: Vec<Value> = volumes.iter().map(|v| json!(Volume::from(v))).collect();
         document("VolumeList", json!({ "items": items }));
         return Ok(());
     }
@@ -162,7 +161,13 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("deleted", deleted(v)),
     ]);
     pairs.retain(|(_, value)| value != "-");
-    print_detail(context.format, "Volume", &v.name, &pairs, to_json(v));
+    print_detail(
+        context.format,
+        "Volume",
+        &v.name,
+        &pairs,
+        json!(Volume::from(v)),
+    );
     if context.format == Format::Table {
         print_slices(v);
         if let Some(slice) = v.slices.first().filter(|_| v.open_access) {

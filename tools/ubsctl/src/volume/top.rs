@@ -163,14 +163,14 @@ fn row(v: &VolumeView) -> Row {
     let mut cells = vec![v.name.clone(), v.held_by.clone()];
     cells.extend(rate_cells(v.rates()));
     cells.push(io_limits::describe(v));
-    let mut json = json!({
+    let json = json!({
         "name": v.name,
         "id": v.id.to_string(),
         "host": v.held_by,
         "pool": v.pool.name(),
-        "rates": volume::rates(v),
+        "rates": volume::Rates::of(v),
     });
-    volume::add_limits(&mut json, v);
+    let json = documents::merged(json, volume::Limits::from(v));
     Row {
         name: v.name.clone(),
         cells,

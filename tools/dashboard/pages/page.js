@@ -15,11 +15,21 @@ const GRAPH_GAP_MS = 75000;
 const TONES = {
   good: ["healthy", "online", "leader", "follower", "complete", "in sync", "on"],
   warn: ["degraded", "suspect", "unknown", "cordoned", "draining", "maintenance", "opening", "candidate", "learner",
-    "waiting", "pending", "out of sync", "not created", "stuck", "late", "off", "partial", "no backup", "problem", "not usable"],
+    "waiting", "pending", "paused", "out of sync", "not created", "stuck", "late", "off", "partial", "no backup", "problem", "not usable"],
   bad: ["unavailable", "offline", "faulted", "failed", "unreachable", "full"],
 };
 const HEALTH = ["unavailable", "degraded", "healthy"];
 const HEADLINES = { ok: "The cluster is healthy", attention: "The cluster needs attention", critical: "The cluster has critical problems" };
+
+// actions.js replaces these when `ubsctl serve` serves the page.
+const hooks = {
+  server: "metad",
+  headers: () => ({}),
+  onUnauthorized: () => {},
+  // Returns the buttons for a kind of object.
+  buttons: null,
+  storedBackups: () => null,
+};
 
 // Formatting
 
@@ -81,6 +91,9 @@ const table = (columns, items, empty) => {
 const card = (title, aside, ...body) => element("section", element("h2", title, aside != null && element("small", aside)), body);
 const tile = (title, figure, unit, meter, detail) =>
   element("section", element("h2", title), element("p", element("strong", figure), ` ${unit}`), meter, note(detail));
+
+const buttons = (kind, ...subject) => hooks.buttons && element("div.actions", hooks.buttons[kind](...subject));
+const actionColumn = (cell) => (hooks.buttons ? [["Actions", cell]] : []);
 
 // Tables that several views share
 
@@ -238,6 +251,7 @@ const serverCard = ({ cluster, servers, stores }) => {
   return card("Servers", servers.length, table([
     ["Server", ({ server }) => (server ? [element("b", server.name), note([server.address, labels(server.labels)].filter(Boolean).join(" · "))] : [])],
     ["State", ({ server }) => (server ? pills(server.state) : [])],
+    ...actionColumn(({ server }) => (server ? buttons("server", server) : [])),
     ["Store", ({ store }) => store && [`store-${store.id} `, pills(store.state), poolNote(store)]],
     ["Device", ({ store }) => device(store) || note(store?.note), "text"],
     ["Used", ({ store }) => store && usage(store, cluster), "meter"],
@@ -271,7 +285,7 @@ const overviewView = (overview) => {
     ioCard("cluster", io.unreported ? `attached volumes without a report: ${io.unreported}` : null, io.busiest, "No host reports any IO."),
     resilverCard(resilvers),
     movesTotal > 0 && card("Moves", movesTotal, moveTable(moves)),
-    card("Volumes", total, volumeTable(volumes.worst, "There are no volumes."), rest),
+    card("Volumes", total, buttons("volumes"), volumeTable(volumes.worst, "There are no volumes."), rest),
     protectionCard(overview.protection),
     element("div.pair", memberCard(members), card("Hosts", hosts.length, table([
       ["Name", (h) => h.name],
@@ -284,12 +298,21 @@ const overviewView = (overview) => {
 
 // The list of volumes, and the page of one volume
 
-const volumeListView = ({ volumes }) => {
+const volumeListView = ({ volumes, trash }) => {
   const wanted = at("filter").value.trim().toLowerCase();
   const text = (v) => [v.name, v.id, v.overallHealth, v.state, v.attachedOn, v.pool, labels(v.labels), v.backup || v.isView ? "" : "no backup"].join(" ").toLowerCase();
   const shown = volumes.filter((v) => text(v).includes(wanted))
     .sort((a, b) => HEALTH.indexOf(a.overallHealth) - HEALTH.indexOf(b.overallHealth) || byName(a.name, b.name));
-  return [card("Volumes", wanted ? `${shown.length} of ${volumes.length}` : volumes.length, volumeTable(shown, "No volume matches."))];
+  const deleted = trash.filter((v) => `${v.name} ${v.id}`.toLowerCase().includes(wanted)).sort((a, b) => byName(a.name, b.name));
+  return [
+    card("Volumes", wanted ? `${shown.length} of ${volumes.length}` : volumes.length, buttons("volumes"), volumeTable(shown, "No volume matches.")),
+    deleted.length > 0 && card("Trash", deleted.length, table([
+      ["Name", (v) => volumeLink(v.id, v.name), "name"],
+      ...actionColumn((v) => buttons("restorable", v)),
+      ["Size", (v) => size(v.sizeBytes), "number"],
+      ["Kept until", (v) => time(v.keptUntilUnixMs) ?? "its last snapshot is deleted"],
+    ], deleted)),
+  ];
 };
 
 const s3Facts = (s3) => (s3 ? [
@@ -327,14 +350,14 @@ const sliceState = (s) => {
   return [main, main === "in sync" && !s.usable && "not usable", s.leaving && "leaving", s.full && "full"].filter(Boolean).join(",");
 };
 
-const volumeView = ({ volume, rates, snapshots, backups, schedules, moves, resilvers, events }, overview) => {
+const volumeView = ({ volume, isRestorable, rates, snapshots, backups, schedules, moves, resilvers, events }, overview) => {
   if (!volume) return [card("Unknown volume", null, element("p", "This volume does not exist any more. ", link("#volumes", "Show all volumes")))];
   const storeOf = (slice) => overview.stores.find((store) => store.id === slice.store);
   const fullSlices = volume.slices.filter((s) => !s.s3).length;
   const spread = fullSlices > volume.replicas && `${volume.replicas} replicas of each shard, spread over ${fullSlices} slices`;
   return [
     element("section", element("h2.title", volume.name, volume.overallHealth && pills(volume.overallHealth), note(volume.healthReason)),
-      volumeFacts(volume), element("p.more", note(volume.id))),
+      volume.phase !== "deleting" && buttons(isRestorable ? "deleted" : "volume", volume), volumeFacts(volume), element("p.more", note(volume.id))),
     volume.attachedOn && ioCard(volume.id, null, rates ? [{ ...volume, rates }] : [], "Its host does not report."),
     card("Replicas", spread || null, table([
       ["Server", (s) => [element("b", s.server), note(s.address)]],
@@ -345,23 +368,28 @@ const volumeView = ({ volume, rates, snapshots, backups, schedules, moves, resil
     ], volume.slices, "The volume has no replicas left.")),
     resilverCard(resilvers),
     card("Moves", null, moveTable(moves)),
-    element("div.pair",
-      card("Snapshots", snapshots.length, table([
-        ["Name", (s) => s.name],
-        ["State", (s) => pills(s.pending ? "pending" : "complete")],
-        ["Created", (s) => time(s.createdUnixMs)],
-      ], snapshots.toReversed(), "The volume has no snapshots.")),
-      card("Backups", null, table([
+    card("Snapshots", snapshots.length, table([
+      ["Name", (s) => s.name, "name"],
+      ...actionColumn((s) => buttons("snapshot", s, volume)),
+      ["State", (s) => pills(s.state)],
+      ["Created", (s) => time(s.createdUnixMs)],
+      ["Owner", (s) => s.owner],
+    ], snapshots.toReversed(), "The volume has no snapshots.")),
+    card("Backups and schedules", null, !isRestorable && buttons("backups", volume),
+      backups.length + schedules.length === 0 && element("p.faint", "The volume has no backups."),
+      backups.length > 0 && table([
         ["Bucket", (b) => b.bucket],
         ["Schedule", (b) => b.everySeconds > 0 ? `every ${duration(b.everySeconds)}` : null],
         ["Last backup", (b) => [time(b.lastUnixMs) ?? "none yet", " ", b.late && pills("late")]],
-      ], backups, "The volume has no backups."))),
-    schedules.length > 0 && card("Schedules", schedules.length, table([
-      ["Name", (s) => [s.name, " ", s.paused && pills("paused")]],
-      ["Action", (s) => s.action],
-      ["Last success", (s) => [time(s.succeededUnixMs) ?? "none yet", " ", s.late && pills("late")]],
-      ["Last failure", (s) => s.failure && withCode(s.failure), "text"],
-    ], schedules)),
+      ], backups),
+      schedules.length > 0 && table([
+        ["Schedule", (s) => [s.name, " ", s.paused && pills("paused")], "name"],
+        ...actionColumn((s) => buttons("schedule", s)),
+        ["Makes", (s) => s.action],
+        ["Last success", (s) => [time(s.succeededUnixMs) ?? "none yet", " ", s.late && pills("late")]],
+        ["Last failure", (s) => s.failure && withCode(s.failure), "text"],
+      ], schedules)),
+    hooks.storedBackups(volume, schedules, backups),
     eventCard(events),
   ];
 };
@@ -407,17 +435,30 @@ const showView = () => {
   if (overview && !path) parts = overviewView({ ...overview, members: failure?.members ?? overview.members });
   else if (overview && detail?.path === path) parts = (path === "volumes.json" ? volumeListView : volumeView)(detail.body, overview);
   else if (failure?.members) parts = [memberCard(failure.members)];
-  // Wide tables keep their scroll position.
+  // Wide tables keep their scroll position, and the keyboard keeps its place.
   const cards = () => [...at("view").querySelectorAll("section")];
   const scrolled = cards().map((section) => section.scrollLeft);
+  const restoreFocus = rememberFocus();
   at("view").replaceChildren(...parts.filter(Boolean));
   cards().forEach((section, i) => { if (scrolled[i]) section.scrollLeft = scrolled[i]; });
+  restoreFocus();
+};
+
+// Returns a function that focuses the successor of the element that has the focus now.
+const rememberFocus = () => {
+  const focused = document.activeElement;
+  if (!at("view").contains(focused) || focused === at("view")) return () => {};
+  const key = (it) => [it.tagName, it.closest("section").firstChild.firstChild.textContent, it.dataset.key ?? it.getAttribute("href")].join();
+  const wanted = key(focused);
+  const alike = () => [...at("view").querySelectorAll("a, button, section")].filter((it) => key(it) === wanted);
+  const index = alike().indexOf(focused);
+  return () => (alike()[index] ?? at("view")).focus({ preventScroll: true });
 };
 
 const get = async (path) => {
-  const answer = await fetch(path, { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
+  const answer = await fetch(path, { cache: "no-store", headers: hooks.headers(), signal: AbortSignal.timeout(TIMEOUT_MS) });
   const body = await answer.json();
-  if (!answer.ok) throw Object.assign(new Error(body.message), { members: body.members, pending: body.pending });
+  if (!answer.ok) throw Object.assign(new Error(body.message), { ...body, status: answer.status });
   return body;
 };
 
@@ -435,7 +476,13 @@ const refreshDetail = async () => {
 
 const describe = (error) => {
   if (error.pending) return { headline: "The health of the cluster is not known yet", message: `${error.message}.`, level: "attention" };
-  if (!error.members) return { headline: "metad does not answer", message: `No answer from ${location.host}.` };
+  if (error.status === 401) {
+    hooks.onUnauthorized();
+    return { headline: "The dashboard needs its token", message: `${error.message}.`, level: "attention" };
+  }
+  if (error.forbidden) return { headline: "The request was refused", message: `${error.message}.` };
+  if (error.status && !error.members) return { headline: "metad does not answer", message: `${error.message}.` };
+  if (!error.members) return { headline: `${hooks.server} does not answer`, message: `No answer from ${location.host}.` };
   const silent = error.members.filter((m) => m.role === "unreachable").map((m) => m.address);
   const message = silent.length ? `Members that do not answer: ${silent.join(", ")}.` : `${error.message}.`;
   return { headline: "metad has no working leader", message, members: error.members };
@@ -461,8 +508,9 @@ const poll = async () => {
   timer = setTimeout(poll, pause);
   recordSample(state);
   showBanner();
-  // Redrawing would clear the text that the operator is selecting.
-  if (!at("view").contains(getSelection().anchorNode) || getSelection().isCollapsed) showView();
+  // Redrawing would clear the text that the operator is selecting, lose a click, or remove the button that opened a dialog.
+  const isSelecting = at("view").contains(getSelection().anchorNode) && !getSelection().isCollapsed;
+  if (!isSelecting && !document.querySelector("#view :is(a, button):active:hover, dialog[open]")) showView();
 };
 
 at("filter").addEventListener("input", showView);
@@ -473,4 +521,4 @@ addEventListener("hashchange", () => {
 });
 // Browsers slow down the timers of hidden tabs.
 document.addEventListener("visibilitychange", () => document.hidden || poll());
-poll();
+addEventListener("DOMContentLoaded", poll);

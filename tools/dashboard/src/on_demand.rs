@@ -7,24 +7,27 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
-pub(crate) struct OnDemand<T> {
+#[derive(Debug)]
+pub struct OnDemand<T> {
     start: Notify,
     is_running: Cell<bool>,
     /// The last result, and when it was complete.
     latest: watch::Sender<Option<(Rc<T>, Instant)>>,
 }
 
-impl<T> OnDemand<T> {
-    pub(crate) fn new() -> Self {
+impl<T> Default for OnDemand<T> {
+    fn default() -> Self {
         Self {
             start: Notify::new(),
             is_running: Cell::new(false),
             latest: watch::Sender::new(None),
         }
     }
+}
 
-    /// Performs the computations that [`Self::get`] starts, one at a time.
-    pub(crate) async fn run(&self, compute: impl AsyncFn() -> T) -> Infallible {
+impl<T> OnDemand<T> {
+    /// Performs the computations that requests start, one at a time.
+    pub async fn run(&self, compute: impl AsyncFn() -> T) -> Infallible {
         loop {
             self.start.notified().await;
             let value = Rc::new(compute().await);
@@ -53,7 +56,7 @@ mod test {
     #[tokio::test]
     async fn a_slow_computation_delays_no_request_and_runs_only_on_demand() {
         let (zero, long) = (Duration::ZERO, Duration::from_secs(60));
-        let (it, finish, started) = (OnDemand::<u32>::new(), Notify::new(), Cell::new(0_u32));
+        let (it, finish, started) = (OnDemand::<u32>::default(), Notify::new(), Cell::new(0_u32));
         let compute = async || {
             started.set(started.get() + 1);
             finish.notified().await;

@@ -1,19 +1,18 @@
 //! Checks that the stores of a volume have enough free space for a rollback. Each store reports how much the rollback
 //! needs and how much is free.
 
-use crate::context::Context;
-use crate::output::eprint_line;
+use crate::Failure;
+use crate::Session;
 use crate::paged_query;
 use crate::paged_query::{PagedQuery, SliceAnswer};
-use crate::snapshot::full_name;
 use backup::snapshot_reader::Connector;
 use control_api::SnapshotView;
 use control_health::guards::rollback::{add, lacking, slices_to_check};
 use control_state::Phase;
-use operations::Failure;
 use shardmap::units::{Generation, StoreId};
 use slice::RollbackCost;
 use std::collections::BTreeMap;
+use transfer::full_name;
 use transfer::storaged_pool::{SliceCommand, locate};
 
 struct CostQuery(Generation);
@@ -35,23 +34,23 @@ impl PagedQuery for CostQuery {
 
 /// Refuses a rollback that would fill a store and then stall, while no host can attach the volume. A rollback that
 /// replaces a running one only gets a warning, because it may be the way out of such a stall.
-pub(super) async fn check(context: &Context, to: &SnapshotView) -> Result<(), Failure> {
-    let volume = context.volume(&to.volume.to_string()).await?;
+pub(super) async fn check(session: &Session, to: &SnapshotView) -> Result<(), Failure> {
+    let volume = session.volume(&to.volume.to_string()).await?;
     let slices = slices_to_check(&volume);
-    let locations = locate(context.cluster(), slices.iter().copied()).await?;
-    let connector = Connector::for_reader(&context.client).await?;
+    let locations = locate(session.cluster(), slices.iter().copied()).await?;
+    let connector = Connector::for_reader(&session.client).await?;
     let costs = paged_query::query_slices(
         connector,
         locations,
-        context.timeout,
+        session.timeout,
         &CostQuery(to.generation),
     )
     .await;
     let costs = match costs {
         Ok(costs) => costs,
         Err(reason) => {
-            eprint_line(&format!(
-                "ubsctl: cannot check the free space for the rollback: {reason}"
+            session.observer.notice(&format!(
+                "cannot check the free space for the rollback: {reason}"
             ));
             return Ok(());
         }
@@ -70,8 +69,8 @@ pub(super) async fn check(context: &Context, to: &SnapshotView) -> Result<(), Fa
         }
     }
     if !unknown.is_empty() {
-        eprint_line(&format!(
-            "ubsctl: cannot check the free space for the rollback on {}",
+        session.observer.notice(&format!(
+            "cannot check the free space for the rollback on {}",
             unknown.join(", ")
         ));
     }
@@ -83,8 +82,8 @@ pub(super) async fn check(context: &Context, to: &SnapshotView) -> Result<(), Fa
         "volume {name} does not have enough free space to be rolled back to {back_to}: {lacking}"
     );
     if volume.phase == Phase::RollingBack {
-        eprint_line(&format!(
-            "ubsctl: {sentence}; the rollback waits until space is freed"
+        session.observer.notice(&format!(
+            "{sentence}; the rollback waits until space is freed"
         ));
         return Ok(());
     }

@@ -1,15 +1,15 @@
 //! Decides whether an existing volume satisfies `--if-not-exists` of `volume create`, `volume import` and `backup
 //! restore`. Only the options that the operator has given are compared.
 
-use crate::output::size;
+use crate::Failure;
 use backup::restore::Overrides;
 use control_api::VolumeView;
 use control_state::limits::STRIDE_WIDEST;
-use operations::Failure;
 use shardmap::map::Layout;
 use shardmap::units::BLOCK_BYTES;
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use transfer::size;
 
 fn not_finished(name: &str, operation: &str) -> Failure {
     Failure::error(format!(
@@ -18,14 +18,14 @@ fn not_finished(name: &str, operation: &str) -> Failure {
 }
 
 /// Fails if an interrupted import, restore or rollback has left the volume with partial contents.
-pub(super) fn check_finished(v: &VolumeView) -> Result<(), Failure> {
+pub fn check_finished(v: &VolumeView) -> Result<(), Failure> {
     v.unfinished
         .operation()
         .map_or(Ok(()), |operation| Err(not_finished(&v.name, operation)))
 }
 
 /// Fails if the volume is incomplete or a view. `may_be_restoring` accepts a running instant restore.
-pub(crate) fn check_complete(v: &VolumeView, may_be_restoring: bool) -> Result<(), Failure> {
+pub fn check_complete(v: &VolumeView, may_be_restoring: bool) -> Result<(), Failure> {
     check_finished(v)?;
     let name = &v.name;
     if !v.restores_from.is_empty() && !may_be_restoring {
@@ -40,7 +40,19 @@ pub(crate) fn check_complete(v: &VolumeView, may_be_restoring: bool) -> Result<(
     Ok(())
 }
 
-pub(crate) fn check_sizes(v: &VolumeView, given: &Overrides) -> Result<(), Failure> {
+/// Fails unless the volume is complete and agrees with all given options.
+pub fn check_agrees(
+    v: &VolumeView,
+    given: &Overrides,
+    may_be_restoring: bool,
+) -> Result<(), Failure> {
+    check_complete(v, may_be_restoring)?;
+    check_sizes(v, given)?;
+    check_pool_and_limits(v, given)?;
+    differences(v, given).into_iter().next().map_or(Ok(()), Err)
+}
+
+pub fn check_sizes(v: &VolumeView, given: &Overrides) -> Result<(), Failure> {
     let has_bytes = v.map.size_bytes();
     if let Some(wanted) = given.size_bytes.filter(|wanted| *wanted != has_bytes) {
         return Err(conflict(
@@ -60,7 +72,7 @@ pub(crate) fn check_sizes(v: &VolumeView, given: &Overrides) -> Result<(), Failu
 }
 
 /// Returns how the volume's replicas, layout and labels differ from the options.
-pub(crate) fn differences(v: &VolumeView, given: &Overrides) -> Vec<Failure> {
+pub fn differences(v: &VolumeView, given: &Overrides) -> Vec<Failure> {
     let layout = |layout: Layout| format!("{layout:?}").to_lowercase();
     let shard_bytes = u64::from(v.map.shape.shard_blocks) * u64::from(BLOCK_BYTES);
     let options = [
@@ -103,7 +115,7 @@ pub(crate) fn differences(v: &VolumeView, given: &Overrides) -> Vec<Failure> {
     found
 }
 
-pub(crate) fn check_pool_and_limits(v: &VolumeView, given: &Overrides) -> Result<(), Failure> {
+pub fn check_pool_and_limits(v: &VolumeView, given: &Overrides) -> Result<(), Failure> {
     compare(v, "pool", &v.pool, given.pool.as_ref())?;
     compare(v, "iops-max", v.iops_max, given.iops_max)?;
     compare(
@@ -115,7 +127,7 @@ pub(crate) fn check_pool_and_limits(v: &VolumeView, given: &Overrides) -> Result
 }
 
 /// Fails if the option was given with another value than the volume has.
-pub(super) fn compare(
+pub fn compare(
     v: &VolumeView,
     option: &str,
     has: impl Display,

@@ -11,10 +11,10 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use transfer::storaged_pool::{Query, SERVERS_MAX, SliceCommand, Storaged, StoragedPool};
 
-pub(crate) type SliceAnswer = slice::Response;
+pub type SliceAnswer = slice::Response;
 
 /// A paginated query. It builds the request for the part that begins at a given extent, and decodes the answer.
-pub(crate) trait PagedQuery {
+pub trait PagedQuery {
     type Part;
 
     fn request(&self, from: u64) -> SliceCommand;
@@ -25,7 +25,7 @@ pub(crate) trait PagedQuery {
 }
 
 /// Queries every slice, and returns either all its parts or an error message, in the order of `slices`.
-pub(crate) async fn query_slices<S: PagedQuery>(
+pub async fn query_slices<S: PagedQuery>(
     connector: Connector,
     slices: Vec<(Storaged, Nsid)>,
     timeout: Duration,

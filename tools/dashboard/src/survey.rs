@@ -1,14 +1,15 @@
 //! Asks the cluster what `ubsctl status` asks, for the dashboard and the metrics.
 //!
-//! The HTTP server closes a connection after 5 s, and the survey of a large cluster takes longer. A request therefore
+//! metad's HTTP server closes a connection after 5 s, and the survey of a large cluster takes longer. A request therefore
 //! waits only for a limited time, and then uses the previous survey.
 
 use crate::on_demand::OnDemand;
-use crate::page::{dashboard, error_json};
+use crate::views::{self, error_json};
 use control_api::client::{MetadClient, MetadError};
 use control_health::findings::{self, Finding, needing_attention};
 use control_health::listings::Listings;
 use control_health::members::MemberReply;
+use control_state::RefusalCode;
 use jiff::tz::TimeZone;
 use serde_json::Value;
 use std::time::Duration;
@@ -20,14 +21,15 @@ const SCRAPE_AGE_MAX: Duration = Duration::from_mins(5);
 const OVERVIEW_WAIT: Duration = Duration::from_secs(4);
 const OVERVIEW_AGE_MAX: Duration = Duration::from_mins(1);
 
-pub(crate) struct Survey {
+#[derive(Debug)]
+pub struct Survey {
     /// The warnings and problems, the worst first. `None` if the survey has failed, so that they are unknown.
     findings: Option<Vec<Finding>>,
     overview: Result<Value, Value>,
 }
 
 impl Survey {
-    pub(crate) async fn take(client: &MetadClient) -> Self {
+    pub async fn take(client: &MetadClient) -> Self {
         let (listings, events, members) = tokio::join!(
             client.listings(),
             client.events(0, false),
@@ -40,14 +42,16 @@ impl Survey {
         let listings = Listings::new(listings, |zone| TimeZone::get(zone).ok());
         let findings = needing_attention(findings::of_cluster(&members, &listings));
         Self {
-            overview: Ok(dashboard::overview(listings, &members, &findings, &events)),
+            overview: Ok(views::overview(listings, &members, &findings, &events)),
             findings: Some(findings),
         }
     }
 
     fn failed(error: MetadError, members: &[MemberReply]) -> Self {
+        let is_forbidden = error.refusal() == Some(RefusalCode::Forbidden);
         let mut failure = error_json(error);
-        failure["members"] = dashboard::members_json(members);
+        failure["forbidden"] = is_forbidden.into();
+        failure["members"] = views::members_json(members);
         Self {
             findings: None,
             overview: Err(failure),
@@ -56,7 +60,7 @@ impl Survey {
 }
 
 /// Returns the findings, if they are known, for a scrape that has already taken the time `spent`.
-pub(crate) async fn findings_for_scrape(
+pub async fn findings_for_scrape(
     surveys: &OnDemand<Survey>,
     spent: Duration,
 ) -> Option<Vec<Finding>> {

@@ -1,17 +1,17 @@
 //! Fetches metad's lists of servers, stores, volumes and other objects once, as the input for `ubsctl status` and
 //! `ubsctl doctor`.
 
-use crate::context::Context;
+use crate::Failure;
+use crate::Session;
 use backup::schedule::find_zone;
 use control_api::{Filter, ResilverView};
 use control_health::listings::Listings;
 use control_health::members::MemberReply;
 use control_state::RefusalCode;
-use operations::Failure;
 use std::time::{Duration, Instant};
 
 /// Fails if no member has answered and one has refused the identity, which must not be mistaken for a lost quorum.
-pub(crate) fn check_access(replies: &[MemberReply]) -> Result<(), Failure> {
+pub fn check_access(replies: &[MemberReply]) -> Result<(), Failure> {
     let mut errors = replies
         .iter()
         .filter_map(|(_, status)| status.as_ref().err());
@@ -23,14 +23,14 @@ pub(crate) fn check_access(replies: &[MemberReply]) -> Result<(), Failure> {
     }
 }
 
-pub(crate) async fn fetch_listings(context: &Context) -> Result<Listings, Failure> {
-    Ok(Listings::new(context.client.listings().await?, find_zone))
+pub async fn fetch_listings(session: &Session) -> Result<Listings, Failure> {
+    Ok(Listings::new(session.client.listings().await?, find_zone))
 }
 
 /// Returns the running resilvers that make no progress during `within`.
-pub(crate) async fn stuck_resilvers(
+pub async fn stuck_resilvers(
     listings: &Listings,
-    context: &Context,
+    session: &Session,
     within: Duration,
 ) -> Result<Vec<ResilverView>, Failure> {
     let mut still = listings.resilvers.running.clone();
@@ -42,7 +42,7 @@ pub(crate) async fn stuck_resilvers(
             version,
         };
         let left = deadline.saturating_duration_since(Instant::now());
-        let Ok(seen) = tokio::time::timeout(left, context.client.resilvers(filter)).await else {
+        let Ok(seen) = tokio::time::timeout(left, session.client.resilvers(filter)).await else {
             break;
         };
         let seen = seen?;

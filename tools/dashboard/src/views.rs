@@ -5,7 +5,7 @@ use control_api::client::{MetadClient, MetadError};
 use control_api::wall_clock::unix_ms;
 use control_api::{
     BackupView, ClusterView, Filter, MemberStatus, MoveStage, MoveView, PoolView, Question,
-    SchedulesView, SnapshotView, StoreView, VolumeRates, VolumeView,
+    SchedulesView, StoreView, VolumeRates, VolumeView,
 };
 use control_health::assessment::{SUMMARY_VOLUMES_MAX, backup_is_late, run_is_late, summarize};
 use control_health::capacity::PoolCapacity;
@@ -17,7 +17,15 @@ use control_health::protection::{
     BackupRecord, MetadataBackups, least_protected_first, newest_backup,
 };
 use control_state::{EventRecord, RunRecord, Schedule, ScheduleAction, Subject};
-use documents::{event, host, member, moves, resilver, server, store, volume};
+use documents::event::Event;
+use documents::host::Host;
+use documents::moves::Move;
+use documents::resilver::Resilver;
+use documents::server::{self, Server};
+use documents::snapshot::Snapshot;
+use documents::store::Store;
+use documents::volume::{self, HealthSummary, Rates, Volume};
+use documents::{API_VERSION, member, merged};
 use serde_json::{Value, json};
 use shardmap::level::Level;
 use std::cmp::Reverse;
@@ -31,17 +39,27 @@ const FINDINGS_MAX: usize = 8;
 const COPIES_MAX: usize = 25;
 
 /// The address of each member, and its status or the error from querying it.
-pub(crate) type Members = [(String, Result<MemberStatus, MetadError>)];
+type Members = [(String, Result<MemberStatus, MetadError>)];
 
-pub(crate) fn members_json(members: &Members) -> Value {
+pub fn error_json(error: impl ToString) -> Value {
+    json!({ "apiVersion": API_VERSION, "kind": "Error", "message": error.to_string() })
+}
+
+pub fn members_json(members: &Members) -> Value {
     members
         .iter()
         .map(|(address, status)| member::to_json(address, status))
         .collect()
 }
 
-fn list<'a, T: 'a>(items: impl IntoIterator<Item = &'a T>, to_json: impl Fn(&T) -> Value) -> Value {
-    items.into_iter().map(to_json).collect()
+fn list<'a, T: 'a, D: serde::Serialize>(
+    items: impl IntoIterator<Item = &'a T>,
+    document: impl Fn(&'a T) -> D,
+) -> Value {
+    items
+        .into_iter()
+        .map(|item| json!(document(item)))
+        .collect()
 }
 
 /// Builds `/overview.json`. Its size does not depend on the number of volumes.
@@ -62,12 +80,12 @@ pub(crate) fn overview(
         "problemsTotal": findings.len(),
         "members": members_json(members),
         "servers": list(&all.servers, |s| {
-            let mut item = server::to_json(s);
+            let mut item = json!(Server::from(s));
             item["state"] = server::state(s).into();
             item
         }),
-        "stores": list(&all.stores, store::to_json),
-        "hosts": list(&all.hosts, host::to_json),
+        "stores": list(&all.stores, Store::from),
+        "hosts": list(&all.hosts, Host::from),
         "volumes": {
             "healthy": volumes.healthy,
             "degraded": volumes.degraded,
@@ -77,10 +95,10 @@ pub(crate) fn overview(
         "protection": protection,
         "pools": pools(&all.stores, view.space.high_water_percent),
         "io": io,
-        "moves": list(all.moves.iter().take(COPIES_MAX), moves::to_json),
+        "moves": list(all.moves.iter().take(COPIES_MAX), Move::from),
         "movesTotal": all.moves.len(),
-        "resilvers": list(all.resilvers.running.iter().take(COPIES_MAX), resilver::to_json),
-        "events": list(events.iter().rev().take(EVENTS_MAX), event::to_json),
+        "resilvers": list(all.resilvers.running.iter().take(COPIES_MAX), Resilver::from),
+        "events": list(events.iter().rev().take(EVENTS_MAX), Event::from),
     })
 }
 
@@ -125,7 +143,7 @@ fn io(volumes: &[VolumeView]) -> Value {
         },
         "unreported": silent.count(),
         "busiest": list(busiest, |v| {
-            json!({ "id": v.id.to_string(), "name": v.name, "attachedOn": v.held_by, "rates": volume::rates(v) })
+            json!({ "id": v.id.to_string(), "name": v.name, "attachedOn": v.held_by, "rates": Rates::of(v) })
         }),
     })
 }
@@ -164,16 +182,20 @@ async fn all_moves(
     Ok(moves)
 }
 
-/// Builds `/volumes.json`, which has one short row for each volume that is not deleted.
-pub(super) async fn volumes(client: &MetadClient) -> Result<Value, MetadError> {
+/// Builds `/volumes.json`, which has one short row for each volume that is not deleted, and for each in the trash.
+pub(crate) async fn volumes(client: &MetadClient) -> Result<Value, MetadError> {
     let volumes = client.volumes(Filter::default()).await?.list;
     let schedules = client.schedules().await?.list;
     let listed = volumes.iter().filter(|v| !v.is_deleted());
-    Ok(json!({ "volumes": list(listed, |v| volume_row(v, &schedules)) }))
+    let trash = list(volumes.iter().filter(|v| v.is_restorable()), |v| {
+        let until = v.trash.map(|trash| trash.until_unix_ms);
+        json!({ "id": v.id.to_string(), "name": v.name, "sizeBytes": v.map.size_bytes(), "keptUntilUnixMs": until })
+    });
+    Ok(json!({ "volumes": list(listed, |v| volume_row(v, &schedules)), "trash": trash }))
 }
 
 fn volume_row(v: &VolumeView, schedules: &[Schedule]) -> Value {
-    let mut row = json!({
+    let row = json!({
         "id": v.id.to_string(),
         "name": v.name,
         "sizeBytes": v.map.size_bytes(),
@@ -196,12 +218,11 @@ fn volume_row(v: &VolumeView, schedules: &[Schedule]) -> Value {
             "problem": v.s3_replica.as_ref().is_some_and(|s3| s3.bucket == b.bucket() && has_problem(s3)),
         })),
     });
-    volume::add_health(&mut row, v);
-    row
+    merged(row, HealthSummary::from(v))
 }
 
 /// Builds `/volume/ID.json`. Its `volume` is null if there is no such volume.
-pub(super) async fn one_volume(client: &MetadClient, id: Uuid) -> Result<Value, MetadError> {
+pub(crate) async fn one_volume(client: &MetadClient, id: Uuid) -> Result<Value, MetadError> {
     let only = || Filter {
         name: id.to_string(),
         version: 0,
@@ -235,19 +256,16 @@ pub(super) async fn one_volume(client: &MetadClient, id: Uuid) -> Result<Value, 
         .rev()
         .filter(|e| e.subject == Subject::Volume(found.id));
     Ok(json!({
-        "volume": volume::to_json(found),
-        "rates": volume::rates(found),
-        "snapshots": list(&snapshots.list, snapshot_row),
+        "volume": Volume::from(found),
+        "isRestorable": found.is_restorable(),
+        "rates": Rates::of(found),
+        "snapshots": list(&snapshots.list, Snapshot::from),
         "schedules": runs.collect::<Vec<_>>(),
         "backups": list(&found.backups, backup_row),
-        "moves": list(moves.iter().filter(|m| m.volume == found.id), moves::to_json),
-        "resilvers": list(resilvers.running.iter().filter(|r| r.report.volume == found.id), resilver::to_json),
-        "events": list(events.take(EVENTS_MAX), event::to_json),
+        "moves": list(moves.iter().filter(|m| m.volume == found.id), Move::from),
+        "resilvers": list(resilvers.running.iter().filter(|r| r.report.volume == found.id), Resilver::from),
+        "events": list(events.take(EVENTS_MAX), Event::from),
     }))
-}
-
-fn snapshot_row(s: &SnapshotView) -> Value {
-    json!({ "name": s.name, "pending": s.pending, "createdUnixMs": s.created_unix_ms })
 }
 
 fn schedule_row(run: &RunRecord, schedules: &[Schedule]) -> Option<Value> {
