@@ -85,6 +85,7 @@ run_part() {
         demo-no-io-uring) tests/demo/run.sh no-io-uring ;;
         storaged-on-poll) UBS_TEST_IO=poll storaged_process_tests ;;
         dashboard) "$cargo" build -q --workspace --bin metad --bin storaged --bin ubsctl && tests/dashboard/test_dashboard.py ;;
+        http-api-*) "$cargo" build -q --workspace --bins && tests/http-api/run.sh "${1#http-api-}" ;;
         kubernetes) needs_root && tests/ci/deps.sh --for kubernetes && tests/kubernetes/run.sh ;;
         demo-vm) tests/demo/run.sh vm ;;
         packages) needs_mmdebstrap && tests/ci/deps.sh lintian && PROFILE=dev deploy/packages.sh && tests/deploy/packages.sh ;;
@@ -112,7 +113,8 @@ build() { # build PART...
     for part; do
         case $part in
             cost) tests/ci/deps.sh --for cost && "$cargo" build --release --bin clientd --bin storaged || return ;;
-            dashboard) tests/ci/deps.sh --for browser || return ;;
+            dashboard | http-api-browser) tests/ci/deps.sh --for browser || return ;;
+            http-api-*) tests/ci/deps.sh qemu-utils openssl python3-pip || return ;;
             vm-guest_disks) tests/ci/deps.sh lvm2 fdisk || return ;;
         esac
         case ${part#no-ublk-} in
