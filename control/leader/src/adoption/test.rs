@@ -547,14 +547,7 @@ fn a_parent_is_adopted_although_the_slot_of_its_lost_store_was_reused() {
 #[test]
 fn the_old_slices_of_a_parent_and_its_clone_become_leftovers_if_their_slot_was_reused() {
     let mut lab = with_clone_beside_reused_slot();
-    lab.put(NEW, 1, &[(1, 4, 0)]);
-    lab.put(NEW, 9, &[(4, 21, 0), (2, 5, 1), (3, 6, 2)]);
-    for (store, slice) in &mut lab.disks {
-        if slice.volume.into_bytes() == NEW.0 {
-            let (nsid, generation) = (Nsid(if *store == 4 { 20 } else { *store }), Generation(1));
-            slice.parent = Some(control_state::inventory::Parent { nsid, generation });
-        }
-    }
+    move_clone_to_store_4(&mut lab);
     for _ in 0..3 {
         lab.report(&ALL);
     }
@@ -569,6 +562,51 @@ fn the_old_slices_of_a_parent_and_its_clone_become_leftovers_if_their_slot_was_r
         .map(|it| it.nsid.0)
         .collect();
     assert_eq!(nsids, [1, 4]);
+}
+
+#[test]
+fn a_clone_follows_a_parent_that_has_no_free_slot_for_its_former_store() {
+    let mut lab = with_clone_beside_reused_slot();
+    move_clone_to_store_4(&mut lab);
+    ALL.into_iter().for_each(|store| lab.send(store, |_| ()));
+    let mut adoption = plan(&lab.view().holdings(), VOL, Consent::Adopt)
+        .unwrap()
+        .unwrap();
+    let (index, (slot, _)) = adoption
+        .map
+        .slots()
+        .enumerate()
+        .find(|(_, (_, store))| store.real_id() == StoreId(1))
+        .unwrap();
+    adoption.map.free_slot(slot);
+    adoption.slices.remove(index);
+    assert_eq!(
+        lab.it
+            .run(Command::Recovery(RecoveryChange::Adopt(Box::new(adoption)))),
+        Reply::Done
+    );
+    let clone = &lab.it.state.volumes[&NEW];
+    assert_eq!(
+        (clone.isr.len(), clone.aliases_on(StoreId(1)).count()),
+        (3, 0),
+        "the member stays, as a missing one"
+    );
+    for _ in 0..3 {
+        lab.report(&ALL);
+    }
+    assert_eq!(lab.members(NEW), Some(vec![2, 3, 4]));
+    assert!(lab.it.state.volumes[&NEW].slices.contains(&Nsid(21)));
+}
+
+fn move_clone_to_store_4(lab: &mut Lab) {
+    lab.put(NEW, 1, &[(1, 4, 0)]);
+    lab.put(NEW, 9, &[(4, 21, 0), (2, 5, 1), (3, 6, 2)]);
+    for (store, slice) in &mut lab.disks {
+        if slice.volume.into_bytes() == NEW.0 {
+            let (nsid, generation) = (Nsid(if *store == 4 { 20 } else { *store }), Generation(1));
+            slice.parent = Some(control_state::inventory::Parent { nsid, generation });
+        }
+    }
 }
 
 /// The backup has a clone. Its parent has since reused slot 0, but store 1 still has the old slice.

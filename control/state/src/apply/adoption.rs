@@ -2,6 +2,7 @@
 //! because an inventory fences no writer. No slice is deleted: one that loses its record becomes a leftover.
 
 use super::checks::check_new_name;
+use super::outdated_clones::{keeps_clones, outdated_clone_slices};
 use super::{Step, check_limit, check_name};
 use crate::adoption::{AdoptedBackups, Adoption};
 use crate::command::{Change, Subject, VolumeEvent};
@@ -12,13 +13,12 @@ use crate::model::{
     SetId, Slice, Snapshot, State, Volume,
 };
 use crate::pool::Pool;
-use crate::query::{bytes_at, family, shard_without};
+use crate::query::{bytes_at, shard_without};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::schedule::SnapshotOwner;
 use shardmap::generations::SnapshotState;
-use shardmap::level::Level;
 use shardmap::map::SLOTS_MAX;
-use shardmap::units::{Generation, MembershipSeq, Nsid, ReplicaId, VolumeId};
+use shardmap::units::{Generation, MembershipSeq, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
 
 /// Returns the refusal that the state machine would give to this adoption now.
@@ -79,56 +79,11 @@ fn checked_record(state: &State, adoption: &Adoption, now_unix_ms: u64) -> Resul
             "the volume is a clone of a snapshot that was deleted or has moved",
         )?;
     }
-    check_keeps_clones(state, adoption.volume, &volume)?;
-    Ok(volume)
-}
-
-fn check_keeps_clones(state: &State, id: VolumeId, volume: &Volume) -> Result<(), Refusal> {
-    let outdated = outdated_clone_slices(state, id, volume);
-    let is_beside = |clone: &Volume| {
-        if outdated.is_empty() {
-            return clone.is_beside(volume);
-        }
-        let mut clone = clone.clone();
-        let renumbered = clone.slices.iter_mut().filter(|it| outdated.contains(it));
-        renumbered.for_each(|nsid| *nsid = Nsid(u32::MAX));
-        clone.is_beside(volume)
-    };
-    let may_change = |nsid: &Nsid| state.volumes[&state.slices[nsid].volume].awaits_verification();
     ensure(
-        state.clones_of(id, None).all(is_beside) && outdated.iter().all(may_change),
+        keeps_clones(state, adoption.volume, &volume),
         "a clone reads from a slice that the volume no longer has",
-    )
-}
-
-/// Returns the recorded slices of clones that read from a slice which `adopted` replaces with an empty one on the same
-/// store. The slot of that slice was reused, so these clones had left the store too (rule T21). Parents come first.
-fn outdated_clone_slices(state: &State, id: VolumeId, adopted: &Volume) -> Vec<Nsid> {
-    let Some(record) = state
-        .volumes
-        .get(&id)
-        .filter(|_| state.level() >= Level(15))
-    else {
-        return Vec::new();
-    };
-    let is_replaced = |(_, store, nsid): &(u16, ReplicaId, Nsid)| {
-        adopted.map.slot_of(*store).is_some() && !adopted.slices.contains(nsid)
-    };
-    let mut outdated = Vec::new();
-    for (_, store, _) in record.slices_by_slot().filter(is_replaced) {
-        for clone in family(state, id)
-            .iter()
-            .skip(1)
-            .map(|id| &state.volumes[id])
-        {
-            let aliases: Vec<ReplicaId> = record.aliases_in(store, clone).collect();
-            let slices = clone
-                .slices_by_slot()
-                .filter(|(_, it, _)| aliases.contains(it));
-            outdated.extend(slices.map(|(.., nsid)| nsid));
-        }
-    }
-    outdated
+    )?;
+    Ok(volume)
 }
 
 fn snapshot_of(state: &State, Origin { volume, generation }: Origin) -> Option<&Snapshot> {
@@ -317,7 +272,7 @@ impl Step<'_> {
         self.replace_slices(&volume, adoption);
         outdated
             .into_iter()
-            .for_each(|nsid| self.renumber_slice(nsid));
+            .for_each(|slice| self.renumber_slice(slice));
         let (pool, is_changing) = adopted_pool(self.state, adoption);
         self.state.volumes.insert(id, volume);
         self.assign_pool(id, &pool, is_changing);
@@ -390,24 +345,8 @@ impl Step<'_> {
         }
     }
 
-    /// Makes a clone's slice a leftover. Its record stays, as that of a missing slice with a new NSID.
-    fn renumber_slice(&mut self, old: Nsid) {
-        let Some(slice) = self.state.slices.remove(&old) else {
-            return; // the parent has had two slices in this shard group of the store
-        };
-        let id = slice.volume;
-        self.state.last_ids.nsid += 1;
-        let new = Nsid(self.state.last_ids.nsid);
-        self.state.slices.insert(new, slice);
-        let clone = self.volume(id).expect("it has a slice");
-        let recorded = clone.slices.iter_mut().filter(|nsid| **nsid == old);
-        recorded.for_each(|nsid| *nsid = new);
-        self.wake_stores(id);
-        self.end_verification_attempt(id);
-    }
-
     /// Ends the epoch of a holder that was granted the previous map. A host then attaches the volume again.
-    fn end_verification_attempt(&mut self, id: VolumeId) {
+    pub(super) fn end_verification_attempt(&mut self, id: VolumeId) {
         self.wake_holders(id);
         self.set_offline_resilver(id, None);
         let volume = self.state.volumes.get_mut(&id).expect("just adopted");

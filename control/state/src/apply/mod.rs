@@ -36,6 +36,7 @@ mod metad_restore;
 mod move_replica;
 mod nsid_collision;
 mod offline_resilver;
+mod outdated_clones;
 mod pool;
 mod publish;
 mod reclaim;

@@ -310,13 +310,7 @@ impl Step<'_> {
         to: StoreId,
     ) -> ReplicaId {
         let volume = &self.state.volumes[&id];
-        let is_free = |store: &ReplicaId| volume.map.slot_of(*store).is_none();
-        let last = volume.last_alias.get(&to);
-        let newer = to.replica_ids().filter(|name| Some(name) > last);
-        let mut names = newer.chain(to.replica_ids()).filter(is_free);
-        let store = names
-            .next()
-            .expect("there are more aliases than replica slots");
+        let store = volume.next_alias(to);
         let provisioned_bytes = replica_bytes(self.state.level(), volume, shard_group);
         let nsid = self.add_slice(id, slot, store, provisioned_bytes);
         let volume = self.state.volumes.get_mut(&id).expect("just read");

@@ -636,6 +636,16 @@ impl Volume {
         there.filter(move |theirs| theirs.real_id() == store.real_id())
     }
 
+    /// Returns the alias for a new replica on a disk. See [`Self::last_alias`].
+    pub(crate) fn next_alias(&self, disk: StoreId) -> ReplicaId {
+        let last = self.last_alias.get(&disk);
+        let newer = disk.replica_ids().filter(|alias| Some(alias) > last);
+        let mut aliases = newer.chain(disk.replica_ids());
+        aliases
+            .find(|alias| self.map.slot_of(*alias).is_none())
+            .expect("there are more aliases than replica slots")
+    }
+
     /// Iterates over the aliases under which a disk holds replicas of the volume.
     pub fn aliases_on(&self, disk: StoreId) -> impl Iterator<Item = ReplicaId> + '_ {
         let stores = self.map.slots().map(|(_, store)| store);
