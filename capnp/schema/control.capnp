@@ -296,7 +296,8 @@ struct VolumeChange {
 struct Revision {            # as in the volume's view; level 15
   epoch @0 :UInt64;
   head @1 :UInt32;
-  restores @2 :UInt32;
+  renames @2 :UInt32;
+  attached @3 :Bool;
 }
 
 struct GuardedChange {       # level 15

@@ -234,7 +234,7 @@ struct VolumeView @0xa8eff2e62e038c3d {
   pair @59 :PairView;
   durableChecksums @60 :DurableChecksums;
   autoStride @61 :Bool;      # metad widens the stride when the data needs it
-  restores @62 :UInt32;      # how often it has left the trash
+  renames @62 :UInt32;       # how often it was renamed, or restored from the trash
 }
 
 struct PairView {            # the two hosts of a live migration, by name

@@ -46,6 +46,7 @@ def volumes(api, _):
     with ThreadPoolExecutor(8) as pool:
         racers = list(pool.map(lambda _: api.ok("POST /v1/volumes", {"name": "raced", "sizeBytes": 4 * MIB}), range(8)))
     assert len({it["id"] for it in racers}) == sum(it["changed"] for it in racers) == 1
+    assert repeat(api, "POST /v1/volumes", {"name": "raced", "sizeBytes": 4 * MIB, "labels": {"a": "b"}})["labels"] == {"a": "b"}
     at_rest(api, "data")
     repeat(api, "PUT /v1/volumes/data/size", {"sizeBytes": 16 * MIB})
     until(api, "/v1/volumes/data", sizeBytes=16 * MIB, growingToBytes=None)
@@ -86,20 +87,36 @@ def trash(api, _):
     seen = at_rest(api, "twos")
     api.refused(deletion(seen).replace("&confirm=true", ""), None, 409, "destroys its data")
     api.refused(deletion(seen).replace(seen["id"], "twos"), None, 400, "needs a UUID")
+    api.refused(deletion(seen), {"keepSeconds": 3600}, 400, "takes no body")
+    api.refused("DELETE /v1/schedules/nightly?dryRun=true", None, 400, "takes no query")
     api.refused(deletion(at_rest(api, "data")), None, 409, "")
     repeat(api, deletion(seen, "&keepSeconds=3600"))
+    api.refused(deletion(seen, "&keepSeconds=7200"), None, 409, "already in the trash")
+    api.refused("GET /v1/volumes/twos", None, 404, "was deleted")
     assert not api.ok(deletion(seen))["changed"], "only keepSeconds=0 deletes from the trash"
     assert [it["id"] for it in api.ok("GET /v1/trash")["items"]] == [seen["id"]]
     assert repeat(api, f"POST /v1/trash/{seen['id']}/restore", {"name": "back"})["name"] == "back"
     api.refused(deletion(seen, "&keepSeconds=0"), None, 412, "restored")
+    api.refused(f"POST /v1/trash/{seen['id']}/restore", {"name": "other"}, 409, "has the name back")
+    api.ok("POST /v1/volumes/back/snapshots", {"name": "kept"})
     seen = at_rest(api, "back")
-    repeat(api, deletion(seen, "&keepSeconds=3600"))
-    repeat(api, deletion(seen, "&keepSeconds=0"))
+    repeat(api, deletion(seen, "&keepSeconds=3600&withSnapshots=true"))
+    api.refused(deletion(seen, "&keepSeconds=0"), None, 409, "snapshot")
+    repeat(api, deletion(seen, "&keepSeconds=0&withSnapshots=true"))
     wait("the deletion", lambda: api.send(f"GET /v1/volumes/{seen['id']}")[0] == 404)
     # A volume may have the UUID of a former one as its name.
     api.ok("POST /v1/volumes", {"name": seen["id"], "sizeBytes": 4 * MIB})
     namesake = at_rest(api, seen["id"])
     assert not api.ok(deletion({**namesake, "id": seen["id"]}))["changed"]
+
+
+def volumes_that_no_revision_protects(api, it):
+    it.ubsctl("volume create open --size 4MiB --replicas 1 --stride 1 --open-access --wait")
+    seen = api.ok("GET /v1/volumes/open")
+    api.refused(deletion(seen), None, 409, "trash first")
+    repeat(api, deletion(seen, "&keepSeconds=60"))
+    repeat(api, deletion(seen, "&keepSeconds=0"))
+    assert any("command=DeleteVolume" in log.read_text().replace('"', "") for log in it.directory.glob("c/metad?.log"))
 
 
 def schedules_and_backups(api, it):
@@ -109,13 +126,16 @@ def schedules_and_backups(api, it):
     assert repeat(api, "POST /v1/schedules", nightly)["bucket"] == "site"
     api.refused("POST /v1/schedules", {**nightly, "at": "03:00"}, 409, "other settings")
     api.refused("POST /v1/schedules", {**nightly, "everySeconds": 60}, 400, "either")
-    assert api.ok("GET /v1/backups?volume=data")["items"] == []
+    by_uuid = f"GET /v1/backups?volume={api.ok('GET /v1/volumes/data')['id']}"
+    assert api.ok("GET /v1/backups?volume=data")["items"] == api.ok(by_uuid)["items"] == []
     it.ubsctl(f"schedule run nightly --config {it.config}")
     assert api.ok("GET /v1/schedules/nightly")["volumes"][0]["lastUnixMs"] > 0
     listed = api.ok("GET /v1/backups?bucket=site&volume=data")
     assert len(listed["items"]) == 1 and listed == it.json(f"backup ls data --bucket site --config {it.config}")
+    assert api.ok(by_uuid) == listed
     api.refused("GET /v1/backups?bucket=../ubsctl", None, 404, "no bucket")
-    assert repeat(api, "PUT /v1/schedules/nightly", {**nightly, "paused": True})["state"] == "paused"
+    assert repeat(api, "PUT /v1/schedules/nightly", {**nightly, "at": "03:00"})["at"] == "03:00"
+    assert repeat(api, "PUT /v1/schedules/nightly/paused", {"paused": True})["state"] == "paused"
 
 
 def documents(api, it):
@@ -166,6 +186,7 @@ def a_viewer_changes_nothing(_, it):
             "roll_back": (f"POST {snapshot}/rollback", {"revision": data["revision"], "confirm": True}),
             "create_schedule": ("POST /v1/schedules", {**hourly, "name": "new"}),
             "replace_schedule": ("PUT /v1/schedules/hourly", hourly),
+            "pause_schedule": ("PUT /v1/schedules/hourly/paused", {"paused": True}),
             "delete_schedule": ("DELETE /v1/schedules/hourly", None),
             "start_maintenance": ("PUT /v1/servers/storaged3/maintenance", {"forSeconds": 60}),
             "end_maintenance": ("DELETE /v1/servers/storaged3/maintenance", None),
@@ -189,5 +210,8 @@ def without_metad(api, it):
 
 if __name__ == "__main__":
     with cluster("--store-bytes 512MiB") as started, serve(started, "admin") as admin:
-        steps = [volumes, snapshots, trash, schedules_and_backups, documents, servers, a_viewer_changes_nothing, without_metad]
+        steps = [
+            volumes, snapshots, trash, volumes_that_no_revision_protects, schedules_and_backups, documents, servers,
+            a_viewer_changes_nothing, without_metad,
+        ]
         run_steps(steps, admin, started)

@@ -232,6 +232,23 @@ impl ClusterVolumes {
 async fn volumes_with_objects(
     repository: &Repository<impl Bucket>,
 ) -> Result<Vec<StoredVolume>, JobError> {
+    look_up_all(repository, list_volume_prefixes(&repository.bucket).await?).await
+}
+
+/// Returns the volumes with this UUID, one for each cluster that has backed it up. It reads no other volume's records.
+pub async fn volumes_with_uuid(
+    repository: &Repository<impl Bucket>,
+    uuid: Uuid,
+) -> Result<Vec<StoredVolume>, JobError> {
+    let mut prefixes = list_volume_prefixes(&repository.bucket).await?;
+    prefixes.retain(|prefix| prefix.volume == uuid);
+    look_up_all(repository, prefixes).await
+}
+
+async fn look_up_all(
+    repository: &Repository<impl Bucket>,
+    prefixes: Vec<VolumePrefix>,
+) -> Result<Vec<StoredVolume>, JobError> {
     let bucket = &repository.bucket;
     let look_up = |prefix: VolumePrefix| async move {
         let unnamed = StoredVolume::new(prefix, prefix.volume.to_string());
@@ -269,7 +286,6 @@ async fn volumes_with_objects(
             },
         })
     };
-    let prefixes = list_volume_prefixes(&repository.bucket).await?;
     let found = stream::iter(prefixes).map(look_up).buffered(LOOKUPS_MAX);
     found.try_collect().await
 }

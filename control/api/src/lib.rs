@@ -694,8 +694,8 @@ pub struct VolumeView {
     pub keep_slow_replicas: bool,
     /// Whether metad widens the stride when the data needs that.
     pub auto_stride: bool,
-    /// How often it has left the trash.
-    pub restores: u32,
+    /// How often it was renamed, or restored from the trash.
+    pub renames: u32,
     /// The unfinished operation that was found on the stores after metad was restored or rebuilt.
     pub unfinished: Unfinished,
     /// The stores that its host reports as slow, whether they are still in sync or not.
@@ -837,7 +837,8 @@ impl VolumeView {
         control_state::Revision {
             epoch: self.epoch,
             head: self.head,
-            restores: self.restores,
+            renames: self.renames,
+            attached: !self.held_by.is_empty(),
         }
     }
 

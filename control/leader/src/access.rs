@@ -84,8 +84,22 @@ pub fn name_of(state: &State, certificate: &Certificate) -> String {
 
 /// Returns the name of a request's variant. For a command, it is that of the command or of the change in it.
 pub fn request_name(question: &Question) -> String {
-    let text = if let Question::Command { command, .. } = question {
-        if let Command::ChangeVolume { change, .. } = command {
+    let text = if let Question::Command {
+        client, command, ..
+    } = question
+    {
+        if let Command::ChangeVolume {
+            volume,
+            change: VolumeChange::IfRevision { change, .. },
+        } = command
+        {
+            let command = change.clone().into_command(*volume);
+            return request_name(&Question::Command {
+                client: *client,
+                sequence: 0,
+                command,
+            });
+        } else if let Command::ChangeVolume { change, .. } = command {
             format!("{change:?}")
         } else if let Command::Security(change) = command {
             format!("{change:?}")

@@ -308,7 +308,7 @@ impl LeaderView<'_> {
             flatten: self.flatten_progress(volume),
             keep_slow_replicas: volume.keep_slow_replicas,
             auto_stride: volume.stride_mode.is_auto(),
-            restores: volume.restores,
+            renames: volume.renames,
             unfinished: volume.unfinished,
             slow_stores: self.slow_stores_of(id, volume),
             guesses: GuessesView::summary(&volume.guesses),

@@ -82,7 +82,7 @@ impl Volume {
             pair: None,
             stride_mode: StrideMode::Chosen,
             destinations: Vec::new(),
-            restores: 0,
+            renames: 0,
         }
     }
 }

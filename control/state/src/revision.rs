@@ -8,16 +8,20 @@ use std::fmt;
 use std::str::FromStr;
 use ubs_capnp::Wire;
 
-/// Changes whenever a volume may have gained something that its deletion or rollback would destroy. It never returns to
-/// an earlier value, because a restore of metad raises the epoch.
+const ATTACHED: &str = "-attached";
+
+/// Changes whenever a volume may have gained something that its deletion or rollback would destroy, or another purpose.
+/// It never returns to an earlier value, because a restore of metad raises the epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub struct Revision {
     /// Every holder that can write has an epoch of its own.
     pub epoch: Epoch,
     /// Every snapshot and every rollback begins a generation.
     pub head: Generation,
-    /// How often the volume has left the trash.
-    pub restores: u32,
+    /// How often the volume was renamed, or restored from the trash.
+    pub renames: u32,
+    /// A host that holds the volume may still write under its epoch.
+    pub attached: bool,
 }
 
 impl Volume {
@@ -25,14 +29,20 @@ impl Volume {
         Revision {
             epoch: self.epoch,
             head: self.head,
-            restores: self.restores,
+            renames: self.renames,
+            attached: self.attachment.is_some(),
         }
     }
 }
 
 impl fmt::Display for Revision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}-{}", self.epoch.0, self.head.0, self.restores)
+        let attached = if self.attached { ATTACHED } else { "" };
+        write!(
+            f,
+            "{}-{}-{}{attached}",
+            self.epoch.0, self.head.0, self.renames
+        )
     }
 }
 
@@ -41,12 +51,14 @@ impl FromStr for Revision {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let parse = || {
-            let (epoch, rest) = text.split_once('-')?;
-            let (head, restores) = rest.split_once('-')?;
+            let numbers = text.strip_suffix(ATTACHED);
+            let (epoch, rest) = numbers.unwrap_or(text).split_once('-')?;
+            let (head, renames) = rest.split_once('-')?;
             Some(Self {
                 epoch: Epoch(epoch.parse().ok()?),
                 head: Generation(head.parse().ok()?),
-                restores: restores.parse().ok()?,
+                renames: renames.parse().ok()?,
+                attached: numbers.is_some(),
             })
         };
         parse().ok_or_else(|| {

@@ -154,7 +154,7 @@ const createVolume = () => {
       { name: "replicas", label: "Replicas", type: "number", min: 1, value: 3 },
       pools.some(([name]) => name !== "default") && { name: "pool", label: "Pool", options: pools },
     ],
-    command: (it) => ["volume", "create", it.name, "--size", it.size, "--replicas", it.replicas, poolOption(it.pool) && ["--pool", it.pool], "--if-not-exists"],
+    command: (it) => ["volume", "create", it.name, "--size", it.size, "--replicas", it.replicas, poolOption(it.pool) && ["--pool", it.pool]],
     send: async (it) => {
       const volume = await call("POST", path`volumes`, { name: it.name, sizeBytes: wholeBlocks(it.size), replicas: +it.replicas, pool: poolOption(it.pool) });
       openVolume(volume);
@@ -220,7 +220,7 @@ const sendDeletion = (v, withSnapshots, keepSeconds) =>
 const deleteVolume = (v) => ({
   title: `Delete ${v.name}`,
   submit: "Delete",
-  text: "A volume in the trash keeps its space, and can be restored.",
+  text: v.shows ? `This deletes only the view. The snapshot ${v.shows} is kept.` : "A volume in the trash keeps its space, and can be restored.",
   confirmName: v.name,
   fields: [
     // A view has no data of its own, and does not enter the trash.
@@ -248,7 +248,7 @@ const restore = (v) => ({
   fields: [{ name: "name", label: "Name", value: v.name }],
   command: (it) => ["volume", "restore", v.id, it.name !== v.name && ["--as", it.name]],
   send: (it) => call("POST", path`trash/${v.id}/restore`, { name: it.name }),
-  done: (it, volume) => `Volume ${volume.name} was restored.`,
+  done: (it, volume) => `Volume ${volume.name} was ${volume.changed ? "" : "already "}restored.`,
 });
 
 // The actions on snapshots and schedules
@@ -286,7 +286,7 @@ const rollBack = (s, v) => ({
   confirmName: v.name,
   command: () => ["snapshot", "rollback", `${v.name}@${s.name}`, "--yes"],
   send: () => call("POST", path`volumes/${v.id}/snapshots/${s.name}/rollback`, { revision: v.revision, confirm: true }),
-  done: (it, rollback) => `The rollback has started. The previous contents are kept as ${rollback.keptAs}.`,
+  done: (it, rollback) => `The rollback has started. The previous contents are kept as ${rollback.keptAs}.${rollback.warnings.map((text) => ` Warning: ${text}.`).join("")}`,
 });
 
 const deleteSnapshot = (s, v) => ({

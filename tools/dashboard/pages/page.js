@@ -307,7 +307,7 @@ const volumeListView = ({ volumes, trash }) => {
   return [
     card("Volumes", wanted ? `${shown.length} of ${volumes.length}` : volumes.length, buttons("volumes"), volumeTable(shown, "No volume matches.")),
     deleted.length > 0 && card("Trash", deleted.length, table([
-      ["Name", (v) => volumeLink(v.id, v.name), "name"],
+      ["Name", (v) => [volumeLink(v.id, v.name), note(v.id)], "name"],
       ...actionColumn((v) => buttons("restorable", v)),
       ["Size", (v) => size(v.sizeBytes), "number"],
       ["Kept until", (v) => time(v.keptUntilUnixMs) ?? "its last snapshot is deleted"],

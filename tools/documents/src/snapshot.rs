@@ -55,17 +55,20 @@ pub struct Rollback {
     volume_id: String,
     rolls_back_to: String,
     /// The snapshot that saves the previous contents, as `VOLUME@NAME`.
-    pub kept_as: String,
+    kept_as: String,
+    /// Why the rollback may stall.
+    warnings: Vec<String>,
 }
 
 impl Rollback {
-    pub fn of(to: &SnapshotView, keep_as: &str) -> Self {
+    pub fn of(to: &SnapshotView, keep_as: &str, warnings: Vec<String>) -> Self {
         let volume = &to.volume_name;
         Self {
             volume: volume.clone(),
             volume_id: to.volume.to_string(),
             rolls_back_to: format!("{volume}@{}", to.name),
             kept_as: format!("{volume}@{keep_as}"),
+            warnings,
         }
     }
 }

@@ -17,10 +17,13 @@ use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use operations::Failure;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 use tower_service::Service as _;
 
-const LOGGED_BODY_BYTES_MAX: usize = 1024;
+const LOGGED_BYTES_MAX: usize = 1024;
+/// Otherwise clients without the token could make the journal drop the lines of changes.
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Pages load nothing from other origins, and no other page can embed them.
 const HEADERS: [(HeaderName, &str); 4] = [
@@ -37,12 +40,32 @@ const HEADERS: [(HeaderName, &str); 4] = [
 pub(crate) struct Gate {
     access: Arc<Access>,
     router: Router,
+    refusal_logged: Arc<Mutex<Option<Instant>>>,
+}
+
+/// Logs a change when it is dropped. The line has no status if the server has stopped before the change has ended.
+struct ChangeLine {
+    peer: SocketAddr,
+    request: String,
+    body: String,
+    status: Option<u16>,
+}
+
+impl Drop for ChangeLine {
+    fn drop(&mut self) {
+        tracing::info!(peer = %self.peer, request = self.request, body = self.body, status = self.status, "change");
+    }
+}
+
+fn shortened(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(&bytes[..bytes.len().min(LOGGED_BYTES_MAX)]).into_owned()
 }
 
 impl Gate {
     pub(crate) fn new(access: Access, router: Router) -> Self {
         Self {
             access: Arc::new(access),
+            refusal_logged: Arc::default(),
             router,
         }
     }
@@ -63,9 +86,7 @@ impl Gate {
             },
             Err(refusal) => {
                 let response = ([(CONNECTION, "close")], refusal).into_response();
-                let (method, path, status) =
-                    (&head.method, head.uri.path(), response.status().as_u16());
-                tracing::warn!(%peer, %method, path, status, "a request was not admitted");
+                self.log_refusal(&head, peer, response.status());
                 response
             }
         };
@@ -113,12 +134,28 @@ impl Gate {
         }
     }
 
+    fn log_refusal(&self, head: &Parts, peer: SocketAddr, status: StatusCode) {
+        let mut logged = self
+            .refusal_logged
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if logged.is_none_or(|at| at.elapsed() >= REFUSAL_LOG_INTERVAL) {
+            *logged = Some(Instant::now());
+            let request = shortened(format!("{} {}", head.method, head.uri.path()).as_bytes());
+            tracing::warn!(%peer, request, status = status.as_u16(), "a request was not admitted");
+        }
+    }
+
     async fn change(self, head: Parts, body: Bytes, peer: SocketAddr) -> Response {
-        let (method, uri) = (head.method.clone(), head.uri.to_string());
-        let logged =
-            String::from_utf8_lossy(&body[..body.len().min(LOGGED_BODY_BYTES_MAX)]).into_owned();
+        let request = shortened(format!("{} {}", head.method, head.uri).as_bytes());
+        let mut line = ChangeLine {
+            peer,
+            request,
+            body: shortened(&body),
+            status: None,
+        };
         let response = self.route(head, body).await;
-        tracing::info!(%peer, %method, uri, body = logged, status = response.status().as_u16(), "change");
+        line.status = Some(response.status().as_u16());
         response
     }
 

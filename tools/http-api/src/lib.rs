@@ -16,6 +16,7 @@ mod pages;
 mod responses;
 mod routes;
 mod tls;
+mod unread_input;
 
 pub use access::{Access, Token};
 pub use cluster::Cluster;

@@ -4,15 +4,18 @@ use crate::cluster::Handle;
 use crate::description::description;
 use crate::error::Refusal;
 use crate::responses::json;
+use crate::unread_input;
 use axum::Router;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, StatusCode, Uri};
+use axum::middleware::map_request_with_state;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use dashboard::Mode;
 use operations::Failure;
 use operations::backups::bucket_names;
+use std::sync::Arc;
 
 const DESCRIPTION: &str = "/v1/openapi.json";
 
@@ -22,15 +25,17 @@ pub(crate) fn is_public(path: &str) -> bool {
 }
 
 pub(crate) fn add_to(api: Router<Handle>, cluster: Handle) -> Router {
-    let description = axum::body::Bytes::from(description().to_string());
-    api.route(
-        DESCRIPTION,
-        get(async || ([(CONTENT_TYPE, "application/json")], description)),
-    )
-    .route("/buckets.json", get(buckets))
-    .method_not_allowed_fallback(wrong_method)
-    .fallback(page)
-    .with_state(cluster)
+    let described = Arc::new(description());
+    let description = axum::body::Bytes::from(described.to_string());
+    api.route_layer(map_request_with_state(described, unread_input::refuse))
+        .route(
+            DESCRIPTION,
+            get(async || ([(CONTENT_TYPE, "application/json")], description)),
+        )
+        .route("/buckets.json", get(buckets))
+        .method_not_allowed_fallback(wrong_method)
+        .fallback(page)
+        .with_state(cluster)
 }
 
 async fn wrong_method(method: Method, uri: Uri) -> Refusal {

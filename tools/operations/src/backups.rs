@@ -28,14 +28,15 @@ pub async fn bucket_names(
     Ok(names)
 }
 
-pub fn only_bucket(names: &BTreeSet<String>) -> Result<String, Failure> {
+/// `option` is how the operator selects a bucket in this interface.
+pub fn only_bucket(names: &BTreeSet<String>, option: &str) -> Result<String, Failure> {
     match &Vec::from_iter(names.iter().map(String::as_str))[..] {
         [only] => Ok((*only).to_owned()),
         [] => Err(Failure::usage(
             "there is no bucket; add one with `ubsctl bucket add`",
         )),
         several => Err(Failure::usage(format!(
-            "there are several buckets; select one with --bucket: {}",
+            "there are several buckets; select one with {option}: {}",
             several.join(", ")
         ))),
     }
@@ -57,9 +58,13 @@ pub async fn list(repository: &Repository, wanted: Option<&str>) -> Result<Vec<L
         Some(wanted) => volumes_named(repository, wanted).await?,
         None => volumes(repository).await?,
     };
+    list_of(repository, &of).await
+}
+
+pub async fn list_of(repository: &Repository, of: &[StoredVolume]) -> Result<Vec<Listed>, Failure> {
     let mut listed = Vec::new();
-    for volume in &of {
-        let unique_name = volume.unique_name(&of);
+    for volume in of {
+        let unique_name = volume.unique_name(of);
         let all = list_backups(&repository.bucket, &volume.prefix, &repository.cipher).await?;
         let pins = list_pins(&repository.bucket, &volume.prefix).await?;
         let jobs = Vec::from_iter(all.iter().map(|stored| stored.job));

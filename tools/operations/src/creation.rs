@@ -2,7 +2,7 @@
 
 use crate::lookup::optional;
 use crate::snapshot_name::{SnapshotName, snapshot};
-use crate::{Failure, Session};
+use crate::{Failure, Session, existing};
 use backup::restore::Overrides;
 use control_api::client::MetadError;
 use control_api::{SnapshotView, VolumeView};
@@ -100,6 +100,27 @@ pub async fn volume(
         session.client.change_volume(new.id, labels).await?;
     }
     Ok(found)
+}
+
+/// Accepts an existing volume that agrees with all given options, and sets the labels that it lacks, because the request
+/// that created it may have been interrupted before that step. Returns whether it lacked any.
+pub async fn complete(
+    session: &Session,
+    found: &VolumeView,
+    mut given: Overrides,
+) -> Result<bool, Failure> {
+    let is_missing =
+        |(key, value): &mut (String, String)| !value.is_empty() && !found.labels.contains_key(key);
+    let missing = BTreeMap::from_iter(given.labels.extract_if(.., is_missing));
+    existing::check_agrees(found, &given, false)?;
+    if missing.is_empty() {
+        return Ok(false);
+    }
+    session
+        .client
+        .change_volume(found.id, VolumeChange::Label(missing))
+        .await?;
+    Ok(true)
 }
 
 /// Snapshots the volumes at one moment. Returns false if `if_not_exists` has accepted an existing group.

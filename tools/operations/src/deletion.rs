@@ -61,30 +61,27 @@ pub fn plan(request: &Request, volume: &VolumeView, keep_s: u64) -> (Option<Comm
             change(VolumeChange::Retire),
             format!("volume {name} is deleted; its snapshots are kept"),
         )
+    } else if keep_s > 0 && !in_trash {
+        let with_snapshots = request.with_snapshots;
+        let kept = seconds(keep_s);
+        let undo = format!("`ubsctl volume restore {name}` restores it");
+        let sentence =
+            format!("volume {name} was moved to the trash and is kept for {kept}; {undo}");
+        (
+            change(VolumeChange::Trash {
+                with_snapshots,
+                keep_s,
+            }),
+            sentence,
+        )
     } else {
-        let change = guarded_change(request, volume, keep_s);
-        let sentence = match change {
-            GuardedChange::Trash { .. } => format!(
-                "volume {name} was moved to the trash and is kept for {}; `ubsctl volume restore {name}` restores it",
-                seconds(keep_s)
-            ),
-            GuardedChange::Delete(_) | GuardedChange::RollBack { .. } => {
-                format!("volume {name} is being deleted")
-            }
-        };
-        (Some(change.into_command(id)), sentence)
-    }
-}
-
-const fn guarded_change(request: &Request, volume: &VolumeView, keep_s: u64) -> GuardedChange {
-    let (with_snapshots, in_trash) = (request.with_snapshots, volume.trash.is_some());
-    if keep_s > 0 && !in_trash {
-        return GuardedChange::Trash {
+        let with_snapshots = request.with_snapshots || in_trash && !volume.retired;
+        let delete = Command::DeleteVolume {
+            volume: id,
             with_snapshots,
-            keep_s,
         };
+        (Some(delete), format!("volume {name} is being deleted"))
     }
-    GuardedChange::Delete(with_snapshots || in_trash && !volume.retired)
 }
 
 /// Refuses a deletion that is not confirmed, and states what would be lost.
@@ -119,11 +116,39 @@ pub async fn delete_at(
         !request.keep_snapshots,
         "that takes several commands, which no revision guards"
     );
-    if is_already_deleted(request, volume) || volume.trash.is_some() && !request.now {
+    if volume.retired && request.with_snapshots && !request.now {
+        return Err(Failure::error(format!(
+            "volume {} is already deleted, and is kept for its snapshots; delete those, or delete it permanently",
+            volume.name
+        )));
+    }
+    let requested_ms = request
+        .keep_for
+        .filter(|_| !request.now)
+        .map(|s| s.saturating_mul(1000));
+    if let Some(trash) = volume
+        .trash
+        .filter(|trash| requested_ms.is_some_and(|ms| ms != trash.retention_ms()))
+    {
+        return Err(Failure::error(format!(
+            "volume {} is already in the trash until {}; to change that time, restore it and delete it again",
+            volume.name,
+            time(trash.until_unix_ms)
+        )));
+    }
+    if is_already_deleted(request, volume) {
         return Ok(false);
     }
     confirm(std::slice::from_ref(volume), confirmation)?;
-    let change = guarded_change(request, volume, request.retention_s(session).await?);
+    // Entering the trash keeps the revision, so it must not widen a delayed request to the snapshots.
+    let with_snapshots = request.with_snapshots;
+    let change = match request.retention_s(session).await? {
+        0 => GuardedChange::Delete(with_snapshots),
+        keep_s => GuardedChange::Trash {
+            with_snapshots,
+            keep_s,
+        },
+    };
     let applied = optional(revision::apply(session, volume.id, revision, change).await)?;
     Ok(applied.is_some())
 }

@@ -9,32 +9,41 @@ use control_health::text::time;
 use jiff::Timestamp;
 use transfer::full_name;
 
-/// Refuses a rollback that is not confirmed or does not fit. Returns `keep_as`, or else a name with the time.
+#[derive(Debug)]
+pub struct Prepared {
+    /// The requested name of the snapshot that saves the current contents, or else one with the time.
+    pub keep_as: String,
+    /// Why the rollback may stall.
+    pub warnings: Vec<String>,
+}
+
+/// Refuses a rollback that is not confirmed or does not fit.
 pub async fn prepare(
     session: &Session,
     to: &SnapshotView,
     keep_as: Option<String>,
     confirmation: Confirmation,
-) -> Result<String, Failure> {
+) -> Result<Prepared, Failure> {
     let (volume, made) = (&to.volume_name, time(to.created_unix_ms));
     confirmation.require(&format!(
         "rolling volume {volume} back to {} undoes all writes since {made}; the current contents are saved as \
          a snapshot, and the volume cannot be attached until the rollback is complete",
         full_name(to)
     ))?;
-    space_check::check(session, to).await?;
-    if let Some(name) = keep_as {
-        return Ok(name);
+    let warnings = space_check::check(session, to).await?;
+    if let Some(keep_as) = keep_as {
+        return Ok(Prepared { keep_as, warnings });
     }
     let taken = session
         .client
         .snapshots(named(&to.volume.to_string()))
         .await?
         .list;
-    Ok(free_name(
+    let keep_as = free_name(
         &Vec::from_iter(taken.into_iter().map(|s| s.name)),
         Timestamp::now(),
-    ))
+    );
+    Ok(Prepared { keep_as, warnings })
 }
 
 /// Returns an unused snapshot name that contains the time. A number is added if the name is taken, because this

@@ -60,6 +60,18 @@ pub async fn create(
     .await
 }
 
+/// Returns whether that has changed the schedule.
+pub async fn set_paused(session: &Session, name: &str, paused: bool) -> Result<bool, Failure> {
+    let before = find(session, name).await?;
+    let has_changed = before.paused != paused;
+    let (schedule, update) = (Schedule { paused, ..before }, true);
+    session
+        .client
+        .command(Command::SetSchedule { schedule, update })
+        .await?;
+    Ok(has_changed)
+}
+
 pub fn has_other_settings(name: &str) -> Failure {
     Failure::error(format!(
         "schedule {name} already exists with other settings; change it with `ubsctl schedule set {name}`, or choose \

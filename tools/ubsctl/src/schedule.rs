@@ -109,7 +109,10 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
         } => {
             let bucket = match bucket {
                 None if !snapshots => {
-                    let only = only_bucket(&bucket_names(context, &globals.buckets()).await?);
+                    let only = only_bucket(
+                        &bucket_names(context, &globals.buckets()).await?,
+                        "--bucket",
+                    );
                     Some(only.map_err(|failure| {
                         Failure::usage(format!("{failure}; for snapshots, add --snapshots"))
                     })?)
@@ -194,14 +197,7 @@ async fn set(context: &Context, name: &str, settings: Settings) -> Result<(), Fa
 }
 
 async fn set_paused(context: &Context, name: &str, paused: bool) -> Result<(), Failure> {
-    let before = find(context, name).await?;
-    note_changed(before.paused != paused);
-    let schedule = Schedule { paused, ..before };
-    let update = true;
-    context
-        .client
-        .command(Command::SetSchedule { schedule, update })
-        .await?;
+    note_changed(schedules::set_paused(context, name, paused).await?);
     let state = if paused { "paused" } else { "active" };
     print_success(context.format, &format!("schedule {name} is {state}"));
     Ok(())

@@ -71,7 +71,8 @@ fn parse_host_name(text: &str) -> Result<String, String> {
 impl Args {
     fn check(&self, has_explicit_identity: bool, is_terminal: bool) -> Result<(), Failure> {
         let (listen, is_service) = (self.listen, self.token_file.is_some());
-        if !listen.ip().to_canonical().is_loopback() && !(is_service && self.tls_cert.is_some()) {
+        let is_protected = is_service && self.tls_cert.is_some();
+        if !listen.ip().to_canonical().is_loopback() && !is_protected {
             return Err(Failure::usage(format!(
                 "other machines can reach {listen}; add --token-file, --tls-cert and --tls-key, or listen on loopback and \
                  use an SSH tunnel"

@@ -211,6 +211,7 @@ impl Step<'_> {
         check_free_name(self.state, &name)?;
         let was = std::mem::replace(&mut self.volume(id)?.name, name);
         self.emit(Change::VolumeChanged(id, VolumeEvent::Renamed(was)));
+        self.count_rename(id)?;
         self.wake_holders(id);
         Ok(Reply::Done)
     }
@@ -288,8 +289,8 @@ impl Step<'_> {
         self.apply_schedules(id, true);
         self.ensure_s3_schedule(id);
         self.emit(Change::VolumeChanged(id, VolumeEvent::Restored));
+        self.count_rename(id)?;
         if self.state.level() >= Level(15) {
-            self.volume(id)?.restores += 1;
             self.wake_stores(id); // their newer lists reveal a metad that has lost this command (rule T25)
         }
         Ok(Reply::Done)

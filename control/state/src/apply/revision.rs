@@ -5,9 +5,18 @@ use super::change_volume::check_not_deleted;
 use crate::command::Reply;
 use crate::refusal::{Refusal, RefusalCode};
 use crate::revision::{GuardedChange, Revision};
+use shardmap::level::Level;
 use shardmap::units::VolumeId;
 
 impl Step<'_> {
+    pub(super) fn count_rename(&mut self, id: VolumeId) -> Result<(), Refusal> {
+        if self.state.level() >= Level(15) {
+            let volume = self.volume(id)?;
+            volume.renames = volume.renames.wrapping_add(1);
+        }
+        Ok(())
+    }
+
     pub(super) fn if_revision(
         &mut self,
         id: VolumeId,
@@ -20,10 +29,21 @@ impl Step<'_> {
             return Err(Refusal::new(
                 RefusalCode::StillUsed,
                 format!(
-                    "volume {} was attached, resilvered, snapshotted, rolled back or restored since revision {seen}",
+                    "volume {} was used, resilvered, snapshotted, rolled back, renamed or restored since revision {seen}",
                     volume.name
                 ),
                 "read the volume again, and repeat the request with its current revision if you still want it",
+            ));
+        }
+        if volume.open_access && !volume.is_deleted() && matches!(change, GuardedChange::Delete(_))
+        {
+            return Err(Refusal::new(
+                RefusalCode::StillUsed,
+                format!(
+                    "volume {} has open access, so its revision does not show whether it was written to",
+                    volume.name
+                ),
+                "move it to the trash first, or delete it with `ubsctl volume delete`",
             ));
         }
         let command = change.into_command(id);
@@ -85,11 +105,15 @@ mod test {
         let mut it = used_cluster();
         let seen = revision(&it);
         it.attach(1);
+        let seen_in_use = revision(&it);
         release(&mut it);
-        assert_eq!(
-            it.refused(guarded(seen, GuardedChange::Delete(true))),
-            RefusalCode::StillUsed
-        );
+        for seen in [seen, seen_in_use] {
+            assert_eq!(seen.to_string().parse(), Ok(seen));
+            assert_eq!(
+                it.refused(guarded(seen, GuardedChange::Delete(true))),
+                RefusalCode::StillUsed
+            );
+        }
         assert_eq!(
             it.run(guarded(revision(&it), GuardedChange::Delete(true))),
             Reply::Done
@@ -107,6 +131,14 @@ mod test {
         for late in [TRASH, GuardedChange::Delete(true)] {
             assert_eq!(it.refused(guarded(seen, late)), RefusalCode::StillUsed);
         }
+    }
+
+    #[test]
+    fn a_delayed_deletion_spares_a_volume_that_was_renamed() {
+        let mut it = used_cluster();
+        let seen = revision(&it);
+        it.run(change(VolumeChange::Rename("important".into())));
+        assert_eq!(it.refused(guarded(seen, TRASH)), RefusalCode::StillUsed);
     }
 
     #[test]
@@ -128,6 +160,5 @@ mod test {
             it.refused(guarded(seen, roll_back("b"))),
             RefusalCode::StillUsed
         );
-        assert_eq!(seen.to_string().parse(), Ok(seen));
     }
 }

@@ -334,9 +334,9 @@ pub struct Volume {
     /// It lists the shard groups that have several stores, and those that a widening has yet to place.
     #[serde(with = "Since::<15>")]
     pub destinations: Vec<Destination>,
-    /// See [`crate::Revision::restores`].
+    /// See [`crate::Revision::renames`].
     #[serde(with = "Since::<15>")]
-    pub restores: u32,
+    pub renames: u32,
 }
 
 /// The store that should hold a shard group of a volume and of its clones.

@@ -19,6 +19,7 @@ pub(super) fn routes() -> Routes {
     Routes::new()
         .routes(routes!(list_schedules, create_schedule))
         .routes(routes!(get_schedule, replace_schedule, delete_schedule))
+        .routes(routes!(pause_schedule))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -45,7 +46,7 @@ struct ScheduleSettings {
     bucket: Option<String>,
     /// The name or UUID of a volume.
     volume: Option<String>,
-    /// The labels that a volume must have. Without any, the schedule covers all volumes.
+    /// The labels that a volume must have. `{}` covers all volumes.
     selector: Option<BTreeMap<String, String>>,
     every_seconds: Option<u64>,
     /// The time of day, such as `02:30`.
@@ -64,6 +65,9 @@ impl ScheduleSettings {
     fn timing(&self) -> Result<Timing, String> {
         match (self.every_seconds, &self.at, &self.days) {
             (Some(seconds), None, None) => Ok(Timing::Every(seconds)),
+            (None, Some(_), Some(days)) if days.is_empty() => {
+                Err("`days` is empty; omit it to run every day".into())
+            }
             (None, Some(at), days) => {
                 let weekdays = days.as_ref().map_or(Ok(Timing::EVERY_DAY), |days| {
                     schedules::parse_days(&days.join(","))
@@ -100,6 +104,7 @@ impl ScheduleSettings {
             (ScheduledAction::Backup, Some(bucket)) => ScheduleAction::Backup(bucket),
             (ScheduledAction::Backup, None) => ScheduleAction::Backup(only_bucket(
                 &bucket_names(cluster, &cluster.buckets()).await?,
+                "`bucket`",
             )?),
         };
         Ok(Schedule {
@@ -179,7 +184,7 @@ async fn get_schedule(
         .await
 }
 
-/// Replace all settings of a schedule, for example to pause it.
+/// Replace all settings of a schedule.
 #[utoipa::path(
     put, path = "/v1/schedules/{schedule}", tag = "schedules", params(SchedulePath), request_body = ScheduleSettings,
     responses((status = OK, body = ScheduleDocument))
@@ -208,6 +213,29 @@ async fn replace_schedule(
         Ok(document(it, &before.name).await?.changed(has_changed))
     });
     replaced.await
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Pause {
+    paused: bool,
+}
+
+/// Pause or resume a schedule.
+#[utoipa::path(
+    put, path = "/v1/schedules/{schedule}/paused", tag = "schedules", params(SchedulePath), request_body = Pause,
+    responses((status = OK, body = ScheduleDocument))
+)]
+async fn pause_schedule(
+    State(cluster): State<Handle>,
+    Path(path): Path<SchedulePath>,
+    Body(body): Body<Pause>,
+) -> Answer<ScheduleDocument> {
+    let paused = cluster.run(async move |it| {
+        let has_changed = schedules::set_paused(it, &path.schedule, body.paused).await?;
+        Ok(document(it, &path.schedule).await?.changed(has_changed))
+    });
+    paused.await
 }
 
 /// Delete a schedule. Its backups and snapshots are kept.

@@ -205,8 +205,9 @@ async fn roll_back(
     let seen = body.revision.parse().map_err(Failure::Usage)?;
     let started = cluster.run(async move |it| {
         let to = path.find_by_uuid(it).await?;
-        let keep_as = rollback::prepare(it, &to, body.keep_as, confirmation(body.confirm)).await?;
-        let document = RollbackDocument::of(Rollback::of(&to, &keep_as)).changed(true);
+        let rollback::Prepared { keep_as, warnings } =
+            rollback::prepare(it, &to, body.keep_as, confirmation(body.confirm)).await?;
+        let document = RollbackDocument::of(Rollback::of(&to, &keep_as, warnings)).changed(true);
         revision::apply(
             it,
             to.volume,

@@ -48,7 +48,7 @@ struct DeletionOptions {
     revision: String,
     /// Confirms that the data is to be destroyed.
     confirm: Option<bool>,
-    /// Delete its snapshots too. By default, a volume that has snapshots is refused.
+    /// Delete its snapshots too. By default, a volume that has snapshots is refused, also in the trash.
     with_snapshots: Option<bool>,
     /// Keep the volume in the trash for this long. With 0, it is deleted permanently, also from the trash. The default
     /// is the retention of the cluster, which is 0 unless it was set.
@@ -120,8 +120,18 @@ async fn restore_volume(
             .volume_by_id(id)
             .await?
             .ok_or_else(|| Failure::not_found("volume", &path.volume))?;
+        let name = body
+            .name
+            .filter(|name| !name.is_empty())
+            .unwrap_or_else(|| before.name.clone());
+        if !before.is_deleted() && name != before.name {
+            return Err(Failure::error(format!(
+                "volume {id} is not deleted, and has the name {}",
+                before.name
+            )));
+        }
         it.client
-            .change_volume(id, VolumeChange::Restore(body.name.unwrap_or_default()))
+            .change_volume(id, VolumeChange::Restore(name))
             .await?;
         after_change(it, id, &before.name, before.is_restorable()).await
     });

@@ -9,7 +9,7 @@ use backup::restore::Overrides;
 use control_api::VolumeView;
 use control_state::{Command, VolumeChange};
 use operations::lookup::{deleted_meanwhile, named};
-use operations::{Failure, Session, attachment, creation, existing, requested};
+use operations::{Failure, Session, attachment, creation, requested};
 use serde::Deserialize;
 use shardmap::device::{SectorSize, Via};
 use shardmap::units::VolumeId;
@@ -180,13 +180,13 @@ async fn create_volume(
         let Some(found) = creation::volume(it, &new, &given.labels, true).await? else {
             return after_change(it, id, &new.name, true).await;
         };
-        existing::check_agrees(&found, &given, false)?;
-        Ok(VolumeDocument::of((&found).into()).changed(false))
+        let has_changed = creation::complete(it, &found, given).await?;
+        after_change(it, found.id, &found.name, has_changed).await
     });
     created.await
 }
 
-/// Show a volume.
+/// Show a volume. A deleted one is found only by its UUID.
 #[utoipa::path(
     get, path = "/v1/volumes/{volume}", tag = "volumes", params(VolumePath),
     responses((status = OK, body = VolumeDocument))
@@ -195,9 +195,17 @@ async fn get_volume(
     State(cluster): State<Handle>,
     Path(path): Path<VolumePath>,
 ) -> Answer<VolumeDocument> {
-    cluster
-        .run(async move |it| Ok(VolumeDocument::of((&it.volume(&path.volume).await?).into())))
-        .await
+    let found = cluster.run(async move |it| {
+        let volume = it.volume(&path.volume).await?;
+        if volume.is_deleted() && volume.name == path.volume {
+            return Err(Failure::NotFound(format!(
+                "volume {} was deleted; see /v1/trash, or give its UUID",
+                volume.name
+            )));
+        }
+        Ok(VolumeDocument::of((&volume).into()))
+    });
+    found.await
 }
 
 #[derive(Deserialize, ToSchema)]

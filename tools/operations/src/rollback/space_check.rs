@@ -33,8 +33,9 @@ impl PagedQuery for CostQuery {
 }
 
 /// Refuses a rollback that would fill a store and then stall, while no host can attach the volume. A rollback that
-/// replaces a running one only gets a warning, because it may be the way out of such a stall.
-pub(super) async fn check(session: &Session, to: &SnapshotView) -> Result<(), Failure> {
+/// replaces a running one only gets a warning, because it may be the way out of such a stall. Returns
+/// the warnings.
+pub(super) async fn check(session: &Session, to: &SnapshotView) -> Result<Vec<String>, Failure> {
     let volume = session.volume(&to.volume.to_string()).await?;
     let slices = slices_to_check(&volume);
     let locations = locate(session.cluster(), slices.iter().copied()).await?;
@@ -49,10 +50,9 @@ pub(super) async fn check(session: &Session, to: &SnapshotView) -> Result<(), Fa
     let costs = match costs {
         Ok(costs) => costs,
         Err(reason) => {
-            session.observer.notice(&format!(
+            return Ok(vec![format!(
                 "cannot check the free space for the rollback: {reason}"
-            ));
-            return Ok(());
+            )]);
         }
     };
     let (mut stores, mut unknown) = (BTreeMap::<StoreId, (&str, RollbackCost)>::new(), Vec::new());
@@ -68,24 +68,25 @@ pub(super) async fn check(session: &Session, to: &SnapshotView) -> Result<(), Fa
             Err(reason) => unknown.push(format!("{store} on {server} ({reason})")),
         }
     }
+    let mut warnings = Vec::new();
     if !unknown.is_empty() {
-        session.observer.notice(&format!(
+        warnings.push(format!(
             "cannot check the free space for the rollback on {}",
             unknown.join(", ")
         ));
     }
     let Some(lacking) = lacking(&stores) else {
-        return Ok(());
+        return Ok(warnings);
     };
     let (name, back_to) = (&to.volume_name, full_name(to));
     let sentence = format!(
         "volume {name} does not have enough free space to be rolled back to {back_to}: {lacking}"
     );
     if volume.phase == Phase::RollingBack {
-        session.observer.notice(&format!(
+        warnings.push(format!(
             "{sentence}; the rollback waits until space is freed"
         ));
-        return Ok(());
+        return Ok(warnings);
     }
     Err(Failure::Unsafe(format!(
         "{sentence}; delete snapshots or volumes on those stores, or enlarge the stores (`ubsctl store \

@@ -56,7 +56,7 @@ impl BucketArg {
         let name = self
             .bucket
             .clone()
-            .map_or_else(|| only_bucket(&known), Ok)?;
+            .map_or_else(|| only_bucket(&known, "--bucket"), Ok)?;
         Ok((sources, name))
     }
 

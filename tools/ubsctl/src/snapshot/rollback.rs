@@ -8,6 +8,7 @@ use control_state::{EventRecord, Phase, Subject};
 use documents::snapshot::Rollback;
 use indicatif::ProgressBar;
 use operations::lookup::deleted_meanwhile;
+use operations::rollback::{Prepared, prepare};
 use operations::{Confirmation, Failure};
 use serde_json::json;
 
@@ -21,8 +22,11 @@ pub(super) async fn run(
     wait: bool,
 ) -> Result<(), Failure> {
     let to = snapshot(context, wanted).await?;
-    let keep_as =
-        operations::rollback::prepare(context, &to, keep_as, Confirmation::of_flag(yes)).await?;
+    let Prepared { keep_as, warnings } =
+        prepare(context, &to, keep_as, Confirmation::of_flag(yes)).await?;
+    warnings
+        .iter()
+        .for_each(|warning| context.observer.notice(warning));
     let client = &context.client;
     // Remember the newest event, because the events of this rollback follow it.
     let newest = if wait {
@@ -35,7 +39,7 @@ pub(super) async fn run(
         .await?;
     let saved = format!("{}@{keep_as}", to.volume_name);
     // Print this before waiting, so that an operator who interrupts the wait knows how to undo the rollback.
-    print_started(context, &to, &keep_as, &saved);
+    print_started(context, &to, &Rollback::of(&to, &keep_as, warnings), &saved);
     if wait {
         until_done(context, &to, newest, &saved).await?;
         if context.format == Format::Table {
@@ -46,7 +50,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-fn print_started(context: &Context, to: &SnapshotView, keep_as: &str, saved: &str) {
+fn print_started(context: &Context, to: &SnapshotView, started: &Rollback, saved: &str) {
     let (volume, back_to) = (&to.volume_name, full_name(to));
     let pairs = [
         ("volume", volume.clone()),
@@ -55,7 +59,7 @@ fn print_started(context: &Context, to: &SnapshotView, keep_as: &str, saved: &st
         ("progress", format!("ubsctl volume explain {volume}")),
         ("undo", format!("ubsctl snapshot rollback {saved} --yes")),
     ];
-    let json = json!(Rollback::of(to, keep_as));
+    let json = json!(started);
     print_detail(context.format, "Rollback", saved, &pairs, json);
 }
 

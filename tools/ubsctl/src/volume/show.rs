@@ -161,13 +161,8 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("deleted", deleted(v)),
     ]);
     pairs.retain(|(_, value)| value != "-");
-    print_detail(
-        context.format,
-        "Volume",
-        &v.name,
-        &pairs,
-        json!(Volume::from(v)),
-    );
+    let json = json!(Volume::from(v));
+    print_detail(context.format, "Volume", &v.name, &pairs, json);
     if context.format == Format::Table {
         print_slices(v);
         if let Some(slice) = v.slices.first().filter(|_| v.open_access) {
