@@ -25,7 +25,7 @@ mod usage;
 mod widening;
 
 use crate::model::{Phase, State, Volume};
-use crate::query::{has_clones_on, joining_replicas};
+use crate::query::{check_spare_slot, has_clones_on, joining_replicas};
 use drained::Drained;
 use family::Courses;
 use loads::{Loads, RebalanceMove};
@@ -282,12 +282,7 @@ fn changed(
             .position(|it| it.shard_group == *group)
     });
     splitting.retain(|store| !spared.contains(store));
-    let whole = |shard_group| {
-        let mut splitting = splitting.iter().copied();
-        splitting
-            .find(|s| volume.is_piece_of(*s, shard_group))
-            .unwrap_or(FREE_SLOT)
-    };
+    let whole = |shard_group| owner_of_piece(spare.state, volume, &splitting, shard_group);
     let comes = |to| {
         let piece_of = whole(
             volume
@@ -314,6 +309,25 @@ fn changed(
     splitting.retain(|store| parts.iter().all(|part| part.from() != *store));
     parts.extend(splitting.into_iter().map(MoveReason::Stays));
     parts
+}
+
+/// Returns the splitting replica for which a piece is added, or [`FREE_SLOT`] if it is a piece of none. It may take the
+/// last slot of its position only for the replica that will free another one there (rule V12).
+fn owner_of_piece(
+    state: &State,
+    volume: &Volume,
+    splitting: &[ReplicaId],
+    piece: ShardGroup,
+) -> ReplicaId {
+    let lacks_slot = |store: &ReplicaId| {
+        let whole = volume.map.group_of_store(*store).expect("it has pieces");
+        check_spare_slot(state.level(), volume, whole, piece).is_err()
+    };
+    let owners = splitting
+        .iter()
+        .copied()
+        .filter(|store| volume.is_piece_of(*store, piece));
+    owners.min_by_key(lacks_slot).unwrap_or(FREE_SLOT)
 }
 
 /// Returns whether a volume has no move that could end by itself. A surplus replica that has clones may stay until

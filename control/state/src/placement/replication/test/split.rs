@@ -4,6 +4,8 @@ use super::{cloned, copies, in_sync, lab, lab_of, settle, settle_for};
 use crate::placement::moves::{Move, MoveStatus, PlanInput, Usage, moves};
 use crate::test::{TestCluster, VOL, server, store, stores, volume};
 use crate::{AdminState, Command, Domain, NewVolume, RefusalCode, VolumeChange};
+use shardmap::map::ShardGroup;
+use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{ReplicaId, ServerId, StoreId};
 
 fn change_admin_state(it: &mut TestCluster, server: u32, admin_state: AdminState) {
@@ -52,6 +54,41 @@ fn servers_are_emptied_one_after_the_other_until_there_is_one_for_each_replica()
             );
         }
     }
+}
+
+/// Position 9 has only five slots: one for its draining replica, and four for the pieces.
+#[test]
+fn all_replicas_of_a_shard_are_split_at_once_although_that_takes_its_last_slot() {
+    let new = NewVolume {
+        replicas: 4,
+        stride: Some(11),
+        size_bytes: 11 << 22,
+        shard_bytes: 1 << 22,
+        ..volume("v")
+    };
+    let mut it = lab_of(11, new);
+    let stores = it.state.volumes[&VOL].map.stores.clone();
+    let emptied = [9, 10, 0, 1].map(|position| stores[position].real_id().0);
+    for server in emptied {
+        change_admin_state(&mut it, server, AdminState::Draining);
+    }
+    // A split that has begun continues, although other stores could take whole replicas.
+    let shard_group = ShardGroup {
+        replica_set: ReplicaSet(1),
+        position: 9,
+    };
+    let change = VolumeChange::Split {
+        from: stores[0],
+        shard_group,
+        to: stores[5],
+    };
+    it.run(Command::ChangeVolume {
+        volume: VOL,
+        change,
+    });
+    it.confirm_all();
+    settle(&mut it);
+    check(&it, 4, &emptied);
 }
 
 #[test]
