@@ -15,8 +15,8 @@ from pathlib import Path
 from harness import MIB, ROOT, cluster, run_steps, serve, wait
 
 sys.path.append(str(ROOT / "tests/dashboard"))
-from browser import Browser, find_chromium  # noqa: E402
-from test_dashboard import Dashboard  # noqa: E402
+from browser import Browser, find_chromium
+from test_dashboard import Dashboard
 
 MANY = int(os.environ.get("UBS_DASHBOARD_VOLUMES", "5000"))
 PHONE_WIDTH = 375

@@ -32,7 +32,7 @@ def main(api, it):
         config.write_text("[parameters]\n" + "".join(f'"{key}" = "{value}"\n' for key, value in parameters.items()))
         subprocess.run(
             ["schemathesis", f"--config-file={config}", "run", f"{api.url}/v1/openapi.json", f"--header=Authorization: Bearer {api.token}",
-             f"--checks={','.join(CHECKS)}", f"--max-examples={os.environ.get('UBS_API_EXAMPLES', 50)}", "--continue-on-failure"],
+             f"--checks={','.join(CHECKS)}", f"--max-examples={os.environ.get('UBS_API_EXAMPLES', '50')}", "--continue-on-failure"],
             cwd=it.directory, check=True,
         )
 
