@@ -261,8 +261,6 @@ pub struct FileInfo {
     /// The kernel's number for a block device. Zero for a file, and in a simulation.
     pub device_number: u64,
     pub can_discard: bool,
-    /// Whether a discard may be carried out by writing zeroes, as on block devices before Linux 6.12.
-    pub discard_may_write: bool,
     /// Whether the file is actually open with `O_DIRECT`, which some file systems reject.
     pub direct: bool,
 }

@@ -4,12 +4,14 @@ use crate::driver::{FileInfo, FileKind, OpenFile};
 use crate::error::{Errno, SetupError};
 use rustix::fs::{self, FallocateFlags, FileType, FlockOperation, Mode, OFlags, SeekFrom};
 use rustix::io::Errno as Os;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Direct IO transfers multiples of this size, except at the end of a file.
 pub(crate) const SECTOR_BYTES: u32 = 512;
+/// The ioctl that discards a range of a block device. Unlike `fallocate`, it never writes zeroes instead.
+const BLKDISCARD: libc::Ioctl = libc::_IO(0x12, 119);
 
 pub(crate) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileInfo), SetupError> {
     let (fd, direct) = open_or_create(path, how)?;
@@ -47,7 +49,6 @@ pub(crate) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileInfo), Se
             volatile_cache,
             device_number: stat.st_rdev,
             can_discard,
-            discard_may_write: false, // the `uring` driver may set it
             direct,
         },
     ))
@@ -163,6 +164,18 @@ fn create(path: &Path, bytes: u64, direct: bool) -> Result<(OwnedFd, bool), Setu
         return Err(call(&format!("allocate {bytes} bytes for"), path, errno));
     }
     open_direct(path, OFlags::RDWR, direct).map_err(|e| call("open", path, e))
+}
+
+/// Discards a range of a block device, and blocks for as long as the device takes.
+pub(crate) fn discard_device(device: BorrowedFd<'_>, offset: u64, len: u64) -> Result<(), Os> {
+    let range = [offset, len];
+    rustix::io::retry_on_intr(|| {
+        // SAFETY: the kernel reads two u64 from the pointer, and `range` outlives the call.
+        match unsafe { libc::ioctl(device.as_raw_fd(), BLKDISCARD, range.as_ptr()) } {
+            0 => Ok(()),
+            _ => Err(Os::from_raw_os_error(Errno::last().0)),
+        }
+    })
 }
 
 /// Returns whether the file supports hole punching. The probe is beyond the end of the file, so it changes nothing.

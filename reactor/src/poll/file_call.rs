@@ -2,14 +2,11 @@
 
 use crate::driver::{Done, FileKind, Op};
 use crate::error::Errno;
-use crate::file::SECTOR_BYTES;
+use crate::file::{SECTOR_BYTES, discard_device};
 use rustix::fs::{self, FallocateFlags};
 use rustix::io::{self, ReadWriteFlags, retry_on_intr};
 use std::io::IoSlice;
-use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
-
-/// The ioctl that discards a range of a block device. Unlike `fallocate`, it never writes zeroes instead.
-const BLKDISCARD: libc::Ioctl = libc::_IO(0x12, 119);
+use std::os::fd::{BorrowedFd, RawFd};
 
 /// An open file or block device.
 #[derive(Clone, Copy, Debug)]
@@ -100,7 +97,7 @@ impl FileCall {
                 Ok(Done::Nothing)
             }
             Action::Discard { len_bytes } => {
-                retry_on_intr(|| discard(fd, target.kind, offset_bytes, len_bytes))?;
+                discard(fd, target.kind, offset_bytes, len_bytes)?;
                 Ok(Done::Nothing)
             }
         }
@@ -147,15 +144,8 @@ fn discard(fd: BorrowedFd<'_>, kind: FileKind, offset: u64, len: u64) -> io::Res
     match kind {
         FileKind::File => {
             let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            fs::fallocate(fd, mode, offset, len)
+            retry_on_intr(|| fs::fallocate(fd, mode, offset, len))
         }
-        FileKind::BlockDevice => {
-            let range = [offset, len];
-            // SAFETY: the kernel reads two u64 from the pointer, and `range` outlives the call.
-            match unsafe { libc::ioctl(fd.as_raw_fd(), BLKDISCARD, range.as_ptr()) } {
-                0 => Ok(()),
-                _ => Err(io::Errno::from_raw_os_error(Errno::last().0)),
-            }
-        }
+        FileKind::BlockDevice => discard_device(fd, offset, len),
     }
 }

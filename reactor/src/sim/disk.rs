@@ -165,7 +165,6 @@ impl Disk {
             volatile_cache: self.volatile_cache,
             device_number: 0,
             can_discard: true,
-            discard_may_write: false,
             direct,
         }
     }

@@ -40,6 +40,14 @@ impl Loop {
             _folder: folder,
         }
     }
+
+    /// Returns the kernel's count, which does not include requests to write zeroes.
+    fn discarded_bytes(&self) -> u64 {
+        let folder = std::path::Path::new("/sys/block").join(self.path.file_name().unwrap());
+        let counts = std::fs::read_to_string(folder.join("stat")).unwrap();
+        let sectors = counts.split_whitespace().nth(13).unwrap();
+        sectors.parse::<u64>().unwrap() * 512
+    }
 }
 
 impl Drop for Loop {
@@ -52,7 +60,7 @@ impl Drop for Loop {
     }
 }
 
-fn write_discard_read(bench: &mut Bench, file: Handle, info: FileInfo) {
+fn write_discard_read(bench: &mut Bench, file: Handle, device: &Loop) {
     let bytes = pattern(128 * 1024, 5);
     let (from, durable) = (bench.buf(&bytes), true);
     let write = Op::Write {
@@ -63,6 +71,7 @@ fn write_discard_read(bench: &mut Bench, file: Handle, info: FileInfo) {
     };
     assert_eq!(bench.run(write).1, Ok(Done::Bytes(128 * 1024)));
     let (offset_bytes, len_bytes) = (64 * 1024, 64 * 1024);
+    let before = device.discarded_bytes();
     let discarded = bench
         .run(Op::Discard {
             file,
@@ -70,14 +79,8 @@ fn write_discard_read(bench: &mut Bench, file: Handle, info: FileInfo) {
             len_bytes,
         })
         .1;
-    assert_eq!(
-        discarded,
-        if info.can_discard {
-            Ok(Done::Nothing)
-        } else {
-            discarded
-        }
-    );
+    assert_eq!(discarded, Ok(Done::Nothing));
+    assert_eq!(device.discarded_bytes() - before, len_bytes);
     assert_eq!(bench.run(Op::Flush { file }).1, Ok(Done::Nothing));
     let into = bench.window(64 * 1024, |_| {});
     let (op, result) = bench.run(Op::Read {
@@ -100,13 +103,6 @@ fn write_discard_read(bench: &mut Bench, file: Handle, info: FileInfo) {
     assert_eq!(bench.run(past).1, Err(Errno::NO_SPACE));
 }
 
-/// Returns whether the kernel is older than 6.12, so that it may lack io_uring's discard command.
-fn predates_discard_command() -> bool {
-    let uname = rustix::system::uname();
-    let numbers = uname.release().to_str().unwrap().split(['.', '-']).take(2);
-    numbers.map(|n| n.parse::<u32>().unwrap()).lt([6, 12])
-}
-
 pub(crate) fn through_a_block_device(kind: DriverKind, after_open: fn(&mut Bench, Handle)) {
     let mut bench = Bench::new(kind);
     let device = Loop::new(1 << 20);
@@ -115,8 +111,7 @@ pub(crate) fn through_a_block_device(kind: DriverKind, after_open: fn(&mut Bench
         (info.kind, info.size_bytes),
         (FileKind::BlockDevice, 1 << 20)
     );
-    assert!(info.direct && info.volatile_cache);
-    assert!(!info.discard_may_write || (kind == DriverKind::Uring && predates_discard_command()));
+    assert!(info.direct && info.volatile_cache && info.can_discard);
     after_open(&mut bench, file);
     let mut other = Bench::new(kind);
     let message = other.io.open(&device.path, RW).unwrap_err().to_string();
@@ -125,7 +120,7 @@ pub(crate) fn through_a_block_device(kind: DriverKind, after_open: fn(&mut Bench
         "{message}"
     );
 
-    write_discard_read(&mut bench, file, info);
+    write_discard_read(&mut bench, file, &device);
     // Closing the device releases the exclusive claim.
     bench.run(Op::close(file)).1.unwrap();
     let (file, _) = other.io.open(&device.path, RW).unwrap();

@@ -1,6 +1,7 @@
 //! The state of an op in flight: how it is encoded as a submission queue entry (SQE), and how its
 //! completion queue entry (CQE) is interpreted.
 
+use super::discard_thread::DiscardThread;
 use super::handles::Target;
 use super::ring::FIXED_BUFFER_BYTES;
 use super::scratch::{Part, ScratchLoan, ScratchPool};
@@ -38,8 +39,10 @@ pub(super) struct InFlightOp {
     pub(super) transferred_bytes: u32,
     /// The op uses direct IO, so a count that is not a multiple of a sector means end of file.
     pub(super) direct: bool,
-    /// The op is a discard that uses the block layer's discard command instead of fallocate.
+    /// The op is a discard that uses the block layer's discard command.
     pub(super) discard_command: bool,
+    /// Runs a discard on a device without that command. A discard with neither punches a hole in a file.
+    pub(super) discard_thread: Option<Box<DiscardThread>>,
     /// The op is a send whose current SQE is zero-copy.
     pub(super) zero_copy: bool,
     pub(super) scratch: Option<ScratchLoan>,
@@ -57,8 +60,8 @@ pub(super) enum NextStep {
     Accepted(OwnedFd),
     /// The socket in `connecting` is connected.
     Connected,
-    /// The device does not support the discard command. Use fallocate from now on.
-    DiscardByFallocate,
+    /// The device does not support the discard command. Use threads from now on.
+    DiscardOnThread,
 }
 
 impl Target {
@@ -152,7 +155,10 @@ impl InFlightOp {
                 offset_bytes,
                 len_bytes,
                 ..
-            } => discard(fd, *offset_bytes, *len_bytes, self.discard_command),
+            } => match &self.discard_thread {
+                Some(thread) => thread.await_end(),
+                None => discard(fd, *offset_bytes, *len_bytes, self.discard_command),
+            },
             Op::Command {
                 command, payload, ..
             } => opcode::UringCmd16::new(fd, *command).cmd(*payload).build(),
@@ -161,6 +167,9 @@ impl InFlightOp {
     }
 
     pub(super) fn on_cqe(&mut self, result: i32) -> NextStep {
+        if let Some(thread) = self.discard_thread.take() {
+            return NextStep::End(thread.join().map(|()| Done::Nothing));
+        }
         // A repetition or a remainder is an ordinary send.
         if std::mem::take(&mut self.zero_copy) && is_refusal(result) {
             return self.again_unless_stopping();
@@ -211,7 +220,7 @@ impl InFlightOp {
     fn on_errno(&self, errno: Errno) -> NextStep {
         let unknown = [libc::EOPNOTSUPP, libc::EINVAL, libc::ENOTTY].contains(&errno.0);
         if self.discard_command && unknown {
-            return NextStep::DiscardByFallocate;
+            return NextStep::DiscardOnThread;
         }
         // A kernel worker sees a cancellation as a signal (EINTR). If this op was not cancelled,
         // the signal was spurious.
@@ -364,6 +373,7 @@ mod test {
             transferred_bytes: 0,
             direct: false,
             discard_command: false,
+            discard_thread: None,
             zero_copy: false,
             scratch: None,
             connecting: None,
@@ -401,7 +411,7 @@ mod test {
             other @ (NextStep::Again
             | NextStep::Accepted(_)
             | NextStep::Connected
-            | NextStep::DiscardByFallocate) => panic!("{other:?}"),
+            | NextStep::DiscardOnThread) => panic!("{other:?}"),
         }
     }
 
@@ -456,7 +466,7 @@ mod test {
         for errno in [libc::EOPNOTSUPP, libc::EINVAL, libc::ENOTTY] {
             assert!(matches!(
                 discard(true).on_cqe(-errno),
-                NextStep::DiscardByFallocate
+                NextStep::DiscardOnThread
             ));
             assert_eq!(ended(discard(false).on_cqe(-errno)), Err(Errno(errno)));
         }

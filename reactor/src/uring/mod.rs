@@ -6,6 +6,7 @@
 //! Only the buffers of a zero-copy send are needed for longer; see `zero_copy`.
 
 mod behaviour;
+mod discard_thread;
 mod handles;
 mod in_flight;
 mod ops;
@@ -295,6 +296,7 @@ impl Driver for UringDriver {
             transferred_bytes: 0,
             direct: false,
             discard_command: false,
+            discard_thread: None,
             zero_copy: false,
             scratch: None,
             connecting: None,
@@ -345,16 +347,14 @@ impl Driver for UringDriver {
     }
 
     fn open(&mut self, path: &Path, how: OpenFile) -> Result<(Handle, FileInfo), SetupError> {
-        let (fd, mut info) = file::open(path, how)?;
-        let is_device = info.kind == FileKind::BlockDevice;
-        let discard_command =
-            is_device && behaviour::has_discard_command(&mut self.ring, fd.as_fd());
-        info.discard_may_write = is_device && !discard_command;
+        let (fd, info) = file::open(path, how)?;
         let kind = match info.kind {
             FileKind::File => Kind::File {
                 direct: info.direct,
             },
-            FileKind::BlockDevice => Kind::BlockDevice { discard_command },
+            FileKind::BlockDevice => Kind::BlockDevice {
+                discard_command: behaviour::has_discard_command(&mut self.ring, fd.as_fd()),
+            },
         };
         let handle = self.adopt_as(fd, kind).map_err(|errno| SetupError::Call {
             what: format!("open {}", path.display()),

@@ -1,8 +1,9 @@
 //! The lifecycle of an op in the `uring` driver: submission, completion and cancellation, and the
 //! opening and closing of handles.
 
+use super::discard_thread::DiscardThread;
 use super::handles::{self, Closing, Kind, Open, Target};
-use super::in_flight::{NextStep, OpState};
+use super::in_flight::{InFlightOp, NextStep, OpState};
 use super::ring::Cqe;
 use super::{CANCEL_BIT, DOORBELL_TAG, UringDriver};
 use crate::driver::{Completion, Done, Event, Handle, Op, SEND_PARTS_MAX, handle_of, total_bytes};
@@ -42,11 +43,10 @@ impl UringDriver {
                 self.push_op(key);
                 return None;
             }
-            NextStep::DiscardByFallocate => {
-                self.forget_discard_command(key);
-                self.push_op(key);
-                return None;
-            }
+            NextStep::DiscardOnThread => match self.repeat_discard_on_thread(key) {
+                Ok(()) => return None,
+                Err(errno) => Err(errno),
+            },
             NextStep::Accepted(fd) => {
                 let peer = socket::accepted(fd.as_fd());
                 self.adopt_as(fd, Kind::Socket)
@@ -67,15 +67,19 @@ impl UringDriver {
             .map(|handle| Done::Socket { handle, peer })
     }
 
-    fn forget_discard_command(&mut self, key: Key) {
+    fn repeat_discard_on_thread(&mut self, key: Key) -> Result<(), Errno> {
         let in_flight = self.ops.get_mut(key).expect("just found");
-        in_flight.discard_command = false;
         let handle = handle_of(&in_flight.op).expect("a discard has a file");
-        if let Some(open) = self.handles.get_mut(handle) {
-            open.kind = Kind::BlockDevice {
-                discard_command: false,
-            };
-        }
+        let open = self
+            .handles
+            .get_mut(handle)
+            .expect("open while ops are on it");
+        open.kind = Kind::BlockDevice {
+            discard_command: false,
+        };
+        choose_discard(in_flight, open)?;
+        self.push_op(key);
+        Ok(())
     }
 
     pub(super) fn adopt_as(&mut self, fd: OwnedFd, kind: Kind) -> Result<Handle, Errno> {
@@ -181,6 +185,7 @@ impl UringDriver {
             if open.closing.is_some() {
                 return Err(Errno::BAD_HANDLE);
             }
+            choose_discard(in_flight, open)?;
             open.in_kernel += 1;
             if let Op::Send { parts, .. } = &in_flight.op {
                 assert!(!open.sending, "reactor: two sends in flight on one socket");
@@ -190,11 +195,6 @@ impl UringDriver {
                 self.ring.counters.zero_copy_sends += u64::from(in_flight.zero_copy);
             }
             in_flight.direct = matches!(open.kind, Kind::File { direct: true });
-            in_flight.discard_command = matches!(in_flight.op, Op::Discard { .. })
-                && open.kind
-                    == (Kind::BlockDevice {
-                        discard_command: true,
-                    });
         }
         self.push_op(key);
         Ok(())
@@ -264,6 +264,9 @@ impl UringDriver {
             return;
         };
         in_flight.stopping = true;
+        if in_flight.discard_thread.is_some() {
+            return;
+        }
         let what = types::CancelBuilder::user_data(key.to_u64());
         let cancel = opcode::AsyncCancel2::new(what)
             .build()
@@ -271,4 +274,22 @@ impl UringDriver {
         // SAFETY: a cancel points to no memory.
         unsafe { self.ring.push(&cancel) };
     }
+}
+
+/// If the op is a discard on a block device, selects the kernel's command or starts a thread.
+fn choose_discard(in_flight: &mut InFlightOp, open: &Open) -> Result<(), Errno> {
+    if let Op::Discard {
+        offset_bytes,
+        len_bytes,
+        ..
+    } = in_flight.op
+        && let Kind::BlockDevice { discard_command } = open.kind
+    {
+        in_flight.discard_command = discard_command;
+        if !discard_command {
+            let thread = DiscardThread::start(open.fd.as_fd(), offset_bytes, len_bytes);
+            in_flight.discard_thread = Some(Box::new(thread.map_err(|error| Errno::of(&error))?));
+        }
+    }
+    Ok(())
 }

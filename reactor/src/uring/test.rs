@@ -211,7 +211,7 @@ mod as_root {
 
     #[test]
     #[ignore = "needs root"]
-    fn a_block_device_is_discarded_by_fallocate_where_the_command_is_missing() {
+    fn a_block_device_is_discarded_on_a_thread_where_the_command_is_missing() {
         through_a_block_device(URING, |bench, device| {
             uring(bench).handles.get_mut(device).unwrap().kind = Kind::BlockDevice {
                 discard_command: false,

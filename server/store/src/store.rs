@@ -175,7 +175,7 @@ impl Store {
             volatile_cache: file_info.volatile_cache,
             can_trim: file_info.can_discard,
             // A file keeps the reservation of the space that was never written.
-            can_sweep: file_info.can_discard && !is_file && !file_info.discard_may_write,
+            can_sweep: file_info.can_discard && !is_file,
             trim_blocks_io: is_file,
             checksum_cache_bytes: None,
             check_only: false,

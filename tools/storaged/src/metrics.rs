@@ -292,7 +292,7 @@ fn new_registry() -> Registry {
     registry
 }
 
-fn store_events(c: &store::Counters) -> [(&'static str, u64); 30] {
+fn store_events(c: &store::Counters) -> [(&'static str, u64); 32] {
     [
         ("reads", c.reads),
         ("writes", c.writes),
@@ -312,6 +312,8 @@ fn store_events(c: &store::Counters) -> [(&'static str, u64); 30] {
         ("first_writes", c.core.first_writes),
         ("extents_allocated", c.core.extents_allocated),
         ("extents_recycled", c.core.extents_recycled),
+        ("trims", c.core.trims),
+        ("trims_failed", c.core.trims_failed),
         ("blocks_verified", c.core.blocks_verified),
         ("blocks_unverified", c.core.blocks_unverified),
         ("blocks_rotten", c.core.blocks_corrupt),

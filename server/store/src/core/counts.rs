@@ -20,6 +20,9 @@ pub struct CoreCounts {
     /// Allocated extents that came from the pool of extents recently freed by merges and deletions.
     pub extents_recycled: u64,
     pub extents_freed: u64,
+    pub trims: u64,
+    /// Trims that the device failed. Their extents are reused all the same.
+    pub trims_failed: u64,
     /// Extents that were turned into metadata pages, and those that have returned to the data space.
     pub overflow_extents_added: u64,
     pub overflow_extents_freed: u64,

@@ -368,7 +368,9 @@ impl Core {
             (IoKind::Superblock, result) => self.on_superblock(result, out),
             (IoKind::OpenHistory, result) => self.on_open_history_written(result, out),
             (IoKind::OpenIdAdvance(copy), _) => self.on_advance_written(copy, result, out),
-            (IoKind::Trim { first, count }, _) => self.on_trimmed(first, count, out),
+            (IoKind::Trim { first, count }, _) => {
+                self.on_trimmed(first..first + count, result, out)
+            }
             (IoKind::Open(what), Ok(())) => unreachable!("open read {what} without bytes"),
             (IoKind::Open(number), Err(errno)) => self.on_meta_read_failed(number, errno, out),
             (IoKind::OpenFlush, Err(errno)) => self.open_io_failed(errno, out),

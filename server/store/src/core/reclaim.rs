@@ -8,6 +8,7 @@ use super::{Core, Phase};
 use crate::limits::{TRIM_EXTENTS_MAX, TRIM_SORTED_MAX, TRIMS_MAX};
 use shardmap::units::EXTENT_BYTES;
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 
 /// What happens to a freed extent once no IO can reach it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -198,10 +199,17 @@ impl Core {
         }
     }
 
-    /// Frees the extents of a finished trim. A trim is only a hint, so it does not matter whether it succeeded.
-    pub(super) fn on_trimmed(&mut self, first: u32, count: u32, out: &mut Outbox) {
+    /// Frees the extents of a finished trim. A trim is only a hint, so a failure is merely counted.
+    pub(super) fn on_trimmed(
+        &mut self,
+        extents: Range<u32>,
+        result: Result<(), i32>,
+        out: &mut Outbox,
+    ) {
         self.reclaim.trims -= 1;
-        for extent in first..first + count {
+        self.counts.trims += 1;
+        self.counts.trims_failed += u64::from(result.is_err());
+        for extent in extents {
             self.space.release(extent);
             self.reclaim.waiting -= 1;
         }

@@ -561,6 +561,19 @@ fn free_space_is_trimmed_after_an_open() {
     }
 }
 
+#[test]
+fn a_failed_trim_is_counted_and_frees_its_space() {
+    let mut world = World::without_journal(256 << 20, SIZE, None);
+    world.start();
+    while !world.fail(|it| matches!(it, Pending::Discard { .. })) {
+        assert!(world.complete(0), "the store does not trim");
+    }
+    world.settle();
+    assert_eq!(world.core.counts().trims_failed, 1);
+    let usage = world.core.usage();
+    assert_eq!(usage.free_bytes, usage.capacity_bytes);
+}
+
 /// Counts the blocks of the data area that hold written, untrimmed data.
 fn data_blocks(world: &World) -> usize {
     let first = world.core.sb.geometry.extent_offset(0) / BLOCK;
