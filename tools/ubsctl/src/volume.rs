@@ -3,7 +3,7 @@
 mod accept_stale;
 mod accept_unfinished;
 mod arguments;
-pub(crate) mod attach;
+mod attach;
 mod create;
 mod delete;
 mod detach;
@@ -24,6 +24,7 @@ mod set;
 mod show;
 mod timeout;
 pub(crate) mod top;
+pub(crate) mod udev;
 
 pub(crate) use control_health::text::seconds;
 pub(crate) use create::{Options, check_server, print_plan, until_ready};

@@ -3,7 +3,7 @@
 use super::record::Record;
 use crate::context::{Context, Globals};
 use crate::identity::DaemonConfig;
-use crate::volume::attach::wait_for_udev_link;
+use crate::volume::udev::wait_for_udev_link;
 use control_api::host::{HeldVolume, HostClient, HostState, SOCKET};
 use control_api::{VolumeHealth, VolumeView};
 use control_state::{Content, VolumeChange};

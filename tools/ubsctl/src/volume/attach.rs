@@ -2,6 +2,7 @@
 //! host serves it.
 
 use super::host_status::HostStatus;
+use super::udev::wait_for_udev_link;
 use super::{or_still_running, requested};
 use crate::complete;
 use crate::context::{Context, Globals};
@@ -16,15 +17,8 @@ use operations::attachment::Request;
 use operations::lookup::not_deleted;
 use serde_json::{Value, json};
 use shardmap::device::Via;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// The directory in which clientd records the volume of each device, for udev.
-pub(super) const UDEV_INFO_DIR: &str = "/run/ublkstor/clientd/udev";
-/// This socket exists while udev is running.
-const UDEV: &str = "/run/udev/control";
-/// The timeout for udev to create a device's symbolic links. The device is usable without them.
-const UDEV_TIMEOUT: Duration = Duration::from_secs(10);
 /// A host that is online reports at least every 5 s, so a report that outlasts this is current.
 const REPORT_REPLACED_WITHIN: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -259,30 +253,6 @@ async fn until_attached(
             "volume {name} is not attached on {on} yet{reason}; see `ubsctl volume explain {name}`"
         )
     })
-}
-
-/// Waits until udev has created `/dev/ublkstor/NAME`, if the device is on this machine. A script is likely to use that
-/// name right after `attach --wait`.
-pub(crate) async fn wait_for_udev_link(device: &str, id: &str) {
-    let Some(described) = device.strip_prefix("/dev/") else {
-        return;
-    };
-    let described = std::fs::read_to_string(Path::new(UDEV_INFO_DIR).join(described));
-    let described = described.ok().filter(|text| text.contains(id));
-    let name = described.as_deref().and_then(|text| {
-        let mut lines = text.lines();
-        lines.find_map(|line| line.strip_prefix("UBLKSTOR_NAME="))
-    });
-    let Some(name) = name.filter(|_| Path::new(UDEV).exists()) else {
-        return;
-    };
-    let link = Path::new("/dev/ublkstor").join(name);
-    let end = Instant::now() + UDEV_TIMEOUT;
-    while Instant::now() < end
-        && std::fs::canonicalize(&link).ok().as_deref() != Some(Path::new(device))
-    {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 /// Prints an `Attachment` document for one volume, and an `AttachmentList` for several.

@@ -1,7 +1,7 @@
 //! `ubsctl volume grow`: grows a volume, and reports the devices and clients that keep the old size.
 
-use super::attach::UDEV_INFO_DIR;
 use super::or_still_running;
+use super::udev;
 use crate::complete;
 use crate::context::Context;
 use crate::output::{Format, document, eprint_line, print_success, size, whole_blocks};
@@ -11,7 +11,6 @@ use operations::Failure;
 use operations::lookup::not_deleted;
 use serde_json::json;
 use shardmap::units::BLOCK_BYTES;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// How clientd begins the note about a device that it could not resize.
@@ -144,11 +143,10 @@ async fn device_with_old_size(
     }
 }
 
-/// Returns the size of a ublk device, if it belongs to this volume on this machine.
+/// Returns the size of a block device, if it belongs to this volume on this machine.
 fn local_size(device: &str, id: &str) -> Option<u64> {
     let name = device.strip_prefix("/dev/")?;
-    let description = std::fs::read_to_string(Path::new(UDEV_INFO_DIR).join(name)).ok();
-    description.filter(|text| text.contains(id))?;
+    udev::description(device, id)?;
     let sectors = std::fs::read_to_string(format!("/sys/block/{name}/size")).ok()?;
     sectors.trim().parse::<u64>().ok()?.checked_mul(512)
 }
