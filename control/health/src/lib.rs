@@ -29,6 +29,7 @@ pub mod operations;
 pub mod pools;
 pub mod problem;
 pub mod protection;
+pub mod readiness;
 mod recovery;
 pub mod s3_replica;
 pub mod schedules;

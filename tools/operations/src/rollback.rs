@@ -2,6 +2,8 @@
 
 mod space_check;
 
+pub use space_check::check_space;
+
 use crate::lookup::named;
 use crate::{Confirmation, Failure, Session};
 use control_api::SnapshotView;
@@ -30,7 +32,7 @@ pub async fn prepare(
          a snapshot, and the volume cannot be attached until the rollback is complete",
         full_name(to)
     ))?;
-    let warnings = space_check::check(session, to).await?;
+    let warnings = check_space(session, std::slice::from_ref(to)).await?;
     if let Some(keep_as) = keep_as {
         return Ok(Prepared { keep_as, warnings });
     }

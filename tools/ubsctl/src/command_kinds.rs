@@ -23,6 +23,7 @@ const READING: &[&str] = &[
     "backup verify",
     "backup export",
     "host secret",
+    "host wait",
     "server can-stop",
     "store leftovers",
     "store fsck",

@@ -2,7 +2,8 @@
 //! connects with a standard NVMe/TCP initiator, for which these commands also print the secrets.
 
 use crate::complete;
-use crate::context::Context;
+use crate::context::{Context, Globals};
+use crate::host_wait;
 use crate::idempotent::{Deletions, IfExists};
 use crate::output::{Format, Row, document, print_line, print_list};
 use crate::security::explain_refusal;
@@ -21,6 +22,13 @@ pub(crate) enum Verb {
     /// List the hosts, the machines that use volumes.
     #[command(visible_alias = "list")]
     Ls,
+    /// Wait until a host can attach volumes: metad answers, the host's clientd reports, and each volume has enough
+    /// in-sync replicas online.
+    #[command(
+        after_help = "Example: ubsctl host wait --timeout 5m   # after a boot, before guests start\n\
+        The exit code is 4 if the time runs out."
+    )]
+    Wait(host_wait::Args),
     /// Allow a host to connect with a standard NVMe/TCP initiator to volumes that were created with --open-access. A
     /// host that runs clientd registers itself and does not need this command. If security is enabled, the command
     /// also prints the host's secrets.
@@ -56,9 +64,10 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(verb: Verb, globals: &Globals, context: &Context) -> Result<(), Failure> {
     match verb {
         Verb::Ls => ls(context).await,
+        Verb::Wait(args) => host_wait::run(args, globals, context).await,
         Verb::Add {
             name,
             nqn,

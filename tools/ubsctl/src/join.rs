@@ -1,7 +1,7 @@
 //! `ubsctl join`: exchanges a token for an identity, or for the cluster key if this machine runs a member of metad, and
 //! sets up the daemon of the token's role. `ubsctl init` performs the same steps on the first machine of a cluster.
 
-mod args;
+pub(crate) mod args;
 pub(crate) mod config_file;
 pub(crate) mod init;
 mod kernel;

@@ -22,6 +22,7 @@ mod explain;
 mod follow;
 mod help;
 mod host;
+mod host_wait;
 mod idempotent;
 mod identity;
 mod interrupt;
@@ -201,7 +202,7 @@ impl Noun {
                 | Self::Snapshot(snapshot::Verb::Ls { .. } | snapshot::Verb::Show { .. })
                 | Self::Schedule(schedule::Verb::Ls | schedule::Verb::Show { .. })
                 | Self::Bucket(buckets::Verb::Ls | buckets::Verb::Show { .. })
-                | Self::Host(host::Verb::Ls)
+                | Self::Host(host::Verb::Ls | host::Verb::Wait(_))
                 | Self::Server(
                     server::Verb::Ls | server::Verb::Show { .. } | server::Verb::CanStop { .. }
                 )
@@ -327,7 +328,7 @@ async fn dispatch(globals: &Globals, noun: Noun) -> Result<(), Failure> {
         Noun::Store(verb) => store::run(verb, globals).await,
         Noun::Pool(pool::Verb::Ls) | Noun::Df => pool::ls(&context()?).await,
         Noun::Top(args) => volume::top::run(&context()?, &args).await,
-        Noun::Host(verb) => host::run(verb, &context()?).await,
+        Noun::Host(verb) => host::run(verb, globals, &context()?).await,
         Noun::Volume(mut verb) => {
             verb.default_to_this_host(globals)?;
             let bucket = verb.s3_bucket().map(str::to_owned);

@@ -110,25 +110,12 @@ pub(crate) enum Verb {
         ubsctl volume detach data --wait\n  \
         ubsctl snapshot rollback data@mon --yes --wait --timeout 3600\n  \
         ubsctl snapshot rollback data@mon --keep-as bad --yes\n  \
-        ubsctl snapshot rollback data@bad --yes            # undo it, even while it runs\n\
+        ubsctl snapshot rollback data@bad --yes            # undo it, even while it runs\n  \
+        ubsctl snapshot rollback data@mon log@mon --dry-run   # is there space for both?\n\
         A storaged writes only the blocks that differ, which needs space on the stores. Newer \
         snapshots are kept. The volume cannot be attached until the rollback is complete. To \
         inspect the snapshot first, use `snapshot view`; to use both states, use `snapshot clone`.")]
-    Rollback {
-        /// The snapshot to roll back to. It must not be pending (still being created).
-        #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
-        snapshot: SnapshotName,
-        /// Save the current contents as a snapshot with this name [default: before-rollback- followed by the time in
-        /// UTC]
-        #[arg(long, value_name = "NAME")]
-        keep_as: Option<String>,
-        /// Confirm the rollback.
-        #[arg(long)]
-        yes: bool,
-        /// Wait until the rollback is complete.
-        #[arg(long)]
-        wait: bool,
-    },
+    Rollback(rollback::Args),
     /// List the ranges that changed between two snapshots, without reading their data.
     #[command(after_help = "Examples:\n  \
         ubsctl snapshot diff data@tue --since mon\n  \
@@ -259,12 +246,7 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
             if_not_exists,
         } => view(context, &snapshot, name, if_not_exists).await,
         Verb::Clone(args) => clone(context, args).await,
-        Verb::Rollback {
-            snapshot,
-            keep_as,
-            yes,
-            wait,
-        } => rollback::run(context, &snapshot, keep_as, yes, wait).await,
+        Verb::Rollback(args) => rollback::run(context, args).await,
         Verb::Diff { snapshot, since } => export::diff(context, &snapshot, since.as_deref()).await,
         Verb::Compare {
             snapshot,

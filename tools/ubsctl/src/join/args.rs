@@ -121,7 +121,7 @@ pub(super) fn check_absent(path: &Path, again: bool, remedy: &str) -> Result<(),
     Ok(())
 }
 
-pub(super) fn hostname() -> String {
+pub(crate) fn hostname() -> String {
     rustix::system::uname().nodename().to_string_lossy().into()
 }
 

@@ -1,20 +1,80 @@
 //! `ubsctl snapshot rollback`: starts the rollback of a volume to a snapshot, and optionally waits for its outcome.
 
 use super::{SnapshotName, full_name, snapshot};
+use crate::complete;
 use crate::context::Context;
-use crate::output::{Format, print_detail, print_line};
+use crate::output::{Format, document, print_detail, print_line};
 use control_api::{SnapshotView, VolumeView};
 use control_state::{EventRecord, Phase, Subject};
 use documents::snapshot::Rollback;
 use indicatif::ProgressBar;
 use operations::lookup::deleted_meanwhile;
-use operations::rollback::{Prepared, prepare};
+use operations::rollback::{Prepared, check_space, prepare};
 use operations::{Confirmation, Failure};
 use serde_json::json;
 
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The snapshot to roll back to. It must not be pending (still being created). --dry-run takes one for each of
+    /// several volumes.
+    #[arg(required = true, value_name = "VOLUME@NAME", add = complete::snapshots())]
+    snapshots: Vec<SnapshotName>,
+    /// Save the current contents as a snapshot with this name [default: before-rollback- followed by the time in
+    /// UTC]
+    #[arg(long, value_name = "NAME")]
+    keep_as: Option<String>,
+    /// Confirm the rollback.
+    #[arg(long)]
+    yes: bool,
+    /// Wait until the rollback is complete.
+    #[arg(long)]
+    wait: bool,
+    /// Only check that the stores have space for all the rollbacks together. The volumes may still be attached.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
+    match args.snapshots.as_slice() {
+        all if args.dry_run => check(context, all).await,
+        [only] => start(context, only, args.keep_as, args.yes, args.wait).await,
+        _ => Err(Failure::usage(
+            "only --dry-run takes several snapshots; roll back one volume at a time",
+        )),
+    }
+}
+
+async fn check(context: &Context, wanted: &[SnapshotName]) -> Result<(), Failure> {
+    let mut snapshots: Vec<SnapshotView> = Vec::new();
+    for name in wanted {
+        let to = snapshot(context, name).await?;
+        if snapshots.iter().any(|other| other.volume == to.volume) {
+            return Err(Failure::usage(format!(
+                "volume {} is named twice; give one snapshot of each volume",
+                to.volume_name
+            )));
+        }
+        snapshots.push(to);
+    }
+    let warnings = check_space(context, &snapshots).await?;
+    if !warnings.is_empty() {
+        return Err(Failure::error(warnings.join("; ")));
+    }
+    let names = Vec::from_iter(snapshots.iter().map(full_name));
+    match context.format {
+        Format::Table => print_line(&format!(
+            "the stores have enough free space to roll back to {}",
+            names.join(", ")
+        )),
+        Format::Json => document("RollbackCheck", json!({ "snapshots": names })),
+        Format::Name => names.iter().for_each(|name| print_line(name)),
+    }
+    Ok(())
+}
+
 /// Starts a rollback. `keep_as` names the snapshot that saves the current contents; by default the name is derived from
 /// the time.
-pub(super) async fn run(
+async fn start(
     context: &Context,
     wanted: &SnapshotName,
     keep_as: Option<String>,

@@ -5,6 +5,21 @@ use super::lab::Lab;
 const NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:2cd2c43b-a90a-45c1-a8cd-86b33ab273b5";
 
 #[test]
+fn a_wait_for_a_host_ends_when_it_reports_or_names_what_is_missing() {
+    let lab = Lab::start();
+    lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
+    assert_eq!(lab.json(&["host", "wait", "h1"])["name"], "h1");
+    for (args, code, part) in [
+        (&["absent", "--timeout", "5"][..], 4, "does not report"),
+        (&["h1", "--volume", "typo"], 5, "typo"),
+        (&["typo"], 5, "typo"),
+    ] {
+        let (found, message) = lab.fails(&[&["host", "wait"], args].concat());
+        assert!(found == code && message.contains(part), "{message}");
+    }
+}
+
+#[test]
 fn a_standard_host_is_added_listed_and_removed() {
     let lab = Lab::start();
     let message = lab.ok(&["host", "add", "web1", "--nqn", NQN]);

@@ -112,6 +112,21 @@ fn a_rollback_is_refused_if_unconfirmed_invalid_or_attached() {
 }
 
 #[test]
+fn a_dry_run_fails_if_the_space_is_unknown_and_only_it_takes_several_snapshots() {
+    let lab = with_snapshot();
+    let before = lab.json(&["snapshot", "ls"]);
+    for (args, code, part) in [
+        (&["--dry-run"][..], 1, "cannot check the free space"),
+        (&["v@good", "--dry-run"], 2, "named twice"),
+        (&["w@good"], 2, "only --dry-run"),
+    ] {
+        let (found, message) = lab.fails(&[GOOD, args].concat());
+        assert!(found == code && message.contains(part), "{message}");
+    }
+    assert_eq!(lab.json(&["snapshot", "ls"]), before);
+}
+
+#[test]
 fn script_output_names_the_saved_snapshot_and_a_new_rollback_replaces_the_old() {
     let lab = with_snapshot();
     let printed = lab.json(GOOD);
