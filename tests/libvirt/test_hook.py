@@ -41,6 +41,7 @@ class HookTest(unittest.TestCase):
         hook.subprocess, hook.syslog = mock.Mock(run=self.ubsctl), mock.Mock()
         hook.time = mock.Mock(monotonic=lambda: self.now)
         self.now = 100.0
+        self.cluster_starts_at = 0.0
         self.volumes: dict[str, Any] = {name: {"id": f"id-{name}", "hosts": [], "labels": {}} for name in "abc"}
         self.disks = nbd("a") + nbd("b")
         self.commands: list[str] = []
@@ -48,6 +49,10 @@ class HookTest(unittest.TestCase):
 
     def ubsctl(self, command: list[str], **_: object) -> "subprocess.CompletedProcess[str]":
         self.commands.append(" ".join(command))
+        if "host" in command:
+            return self.wait_for_cluster(command)
+        if self.now < self.cluster_starts_at:
+            return subprocess.CompletedProcess(command, 6, "", json.dumps({"message": "no answer from metad"}))
         verb = command[command.index("volume") + 1]
         if verb == "ls":
             key, value = command[command.index("--label") + 1].split("=")
@@ -66,6 +71,12 @@ class HookTest(unittest.TestCase):
             volume["hosts"] = sorted({*volume["hosts"]} - {command[command.index("--from") + 1]})
         device = f"nbd+unix:///{name}" if f"name='{name}'" in self.disks else f"/dev/ublkstor/{name}"
         return subprocess.CompletedProcess(command, 0, json.dumps({"device": device, **volume}), "")
+
+    def wait_for_cluster(self, command: list[str]) -> "subprocess.CompletedProcess[str]":
+        deadline = self.now + int(command[command.index("--timeout") + 1])
+        self.now = max(self.now, min(deadline, self.cluster_starts_at))
+        code = 4 if self.now < self.cluster_starts_at else 0
+        return subprocess.CompletedProcess(command, code, "", json.dumps({"message": "timed out"}))
 
     def call(self, *operations: str, error: str = "", guest: int = 1) -> None:
         xml = f"<domain><name>vm</name><uuid>{UUID(int=guest)}</uuid><devices>{self.disks}</devices></domain>"
@@ -98,7 +109,7 @@ class HookTest(unittest.TestCase):
         self.check_hosts("here", "here", "")
         self.call("stopped", "release")
         self.check_hosts("", "", "")
-        self.assertEqual(list(hook.STATE_DIR.iterdir()), [])
+        self.assertEqual([path.name for path in hook.STATE_DIR.iterdir()], ["first-start"])
 
     def test_a_cancelled_migration_leaves_the_source_and_no_marker(self) -> None:
         self.run_elsewhere()
@@ -197,12 +208,28 @@ class HookTest(unittest.TestCase):
         self.call("stopped", "release")
         self.check_hosts("here", "", "")
 
-    def test_a_cached_block_device_is_refused(self) -> None:
+    def test_a_cached_block_device_stops_only_a_migration(self) -> None:
         for path, cache in (("/dev/ublkstor/b", ""), ("/dev/disk/by-id/ublkstor-id-b", "cache='writethrough'")):
             self.disks = nbd("a") + block(path, cache)
+            self.call("migrate")
             self.call("prepare", error="set cache='none'")
             self.call("release")
         self.assertEqual(self.commands, [])
+        self.disks = block("/dev/ublkstor/b", "cache='writeback'")
+        self.call("prepare")
+        self.check_hosts("", "here", "")
+
+    def test_a_start_after_a_boot_waits_for_the_cluster(self) -> None:
+        self.cluster_starts_at = self.now + 200
+        self.call("prepare")
+        self.assertIn("--volume=a --volume=b -- here", self.commands[0])
+        self.check_hosts("here", "here", "")
+
+    def test_all_guests_share_one_time_limit(self) -> None:
+        self.cluster_starts_at = self.now + 10_000
+        for guest in (1, 2, 3):
+            self.call("prepare", guest=guest, error="no answer from metad")
+        self.assertEqual(self.now, 100 + hook.BOOT_WAIT_SECONDS)
 
     def test_a_path_that_does_not_lead_to_the_device_is_refused(self) -> None:
         self.disks = block("/dev/disk/by-id/ublkstor-id-a")
