@@ -55,6 +55,9 @@ spec:
             - |
               if [ -e /sys/class/misc/ublk-control ] || modprobe ublk_drv ublks_max=1024; then found=yes; fi
               if [ -e /sys/module/nbd ] || modprobe nbd; then found=yes; fi
+              # Keeps the node from activating the LVM or RAID in a claim. udev notices the new file by itself.
+              install -D -m 644 -t /run/udev/rules.d /usr/share/ublkstor/udev/59-ublkstor-vm.rules ||
+                echo "cannot install the udev rules; copy them to the node if it has LVM or mdadm" >&2
               [ -n "$found" ] || { echo "no block device driver; load the module on the node itself" >&2; exit 1; }
           securityContext:
             privileged: true
@@ -62,6 +65,8 @@ spec:
             - name: modules
               mountPath: /lib/modules
               readOnly: true
+            - name: udev-rules
+              mountPath: /run/udev/rules.d
       containers:
         - name: clientd
           image: registry.example/ublkstor/csi:0.5.0-dev
@@ -119,6 +124,10 @@ spec:
           hostPath:
             path: /lib/modules
             type: Directory
+        - name: udev-rules
+          hostPath:
+            path: /run/udev/rules.d
+            type: DirectoryOrCreate
         - name: data
           hostPath:
             path: /var/lib/ublkstor

@@ -130,6 +130,8 @@ clientd:
   # Whether nodes without ublk use the kernel's NBD client: true, false, or auto for the same value as ublk. Without
   # either, pods need another front end, see extraContainers and csi.node.hostSocket.
   nbdDevices: auto
+  # Installs udev rules in the node's /run, so that it does not activate the LVM or RAID of a guest or a pod.
+  udevRules: true
   # The name under which a node registers with metad: nodeName is its name in Kubernetes, and hostname is its kernel's
   # host name, which the manifests in deploy/kubernetes use.
   hostName: nodeName

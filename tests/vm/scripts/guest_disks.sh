@@ -1,7 +1,7 @@
 #!/bin/sh
 # Tests the block device of a virtual machine on two hosts. udev ignores the guest's partitions and LVM, each host reads
 # what the other has written, and a process that has the device open keeps it across a pending detach and a restart.
-# vm: cluster alone limit=900 tool=udevadm tool=lvm tool=sfdisk tool=dd
+# vm: cluster alone limit=900 tool=udevadm tool=lvm tool=sfdisk tool=dd tool=losetup tool=mountpoint
 # vm: file=deploy/udev/59-ublkstor-vm.rules:/usr/lib/udev/rules.d/59-ublkstor-vm.rules
 # vm: file=deploy/udev/61-ublkstor.rules:/usr/lib/udev/rules.d/61-ublkstor.rules
 # shellcheck disable=SC2154 # cluster.sh sets dir, dev and second
@@ -10,7 +10,7 @@
 
 # Stand-ins with the conditions under which systemd probes a device, and LVM activates a volume group.
 cat > /usr/lib/udev/rules.d/60-test-probe.rules << 'END'
-ACTION!="remove", KERNEL=="ublkb*|nbd*", ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}!="1", IMPORT{builtin}="blkid"
+ACTION!="remove", KERNEL=="ublkb*|nbd*|loop*", ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}!="1", IMPORT{builtin}="blkid"
 END
 cat > /usr/lib/udev/rules.d/69-test-lvm.rules << 'END'
 ENV{DM_UDEV_DISABLE_OTHER_RULES_FLAG}!="1", ENV{ID_FS_TYPE}=="LVM2_member", ENV{TEST_ACTIVATED}="1"
@@ -20,6 +20,17 @@ is_ignored() {
     wait_for 60 "udev to handle $1p1" has_property "$1p1" UBLKSTOR_VM=1
     ! has_property "$1p1" TEST_ACTIVATED || fail "LVM would activate $1p1"
     ! has_property "$1p1" ID_FS_UUID || fail "udev has probed $1p1"
+}
+# loop_over DEVICE: does what kubelet does with a raw block claim, and prints the loop device.
+loop_over() {
+    touch "/tmp/raw block"
+    mount --bind "$1" "/tmp/raw block"
+    losetup --find --show --partscan "/tmp/raw block"
+}
+remove_loop() {
+    udevadm settle
+    losetup --detach "$1"
+    wait_for 20 "the loop device to close its volume" umount "/tmp/raw block"
 }
 # passes FROM TO: writes a block to one device, and reads it from the other.
 passes() {
@@ -54,12 +65,29 @@ ln -sf "$(command -v udevadm)" /tmp/systemd-udevd
 say "without --vm, LVM is activated"
 attach vm dev
 wait_for 60 "the activation" has_property "${dev}p1" TEST_ACTIVATED
-udevadm settle
+modprobe loop
+loop=$(loop_over "$dev")
+wait_for 60 "the activation on the loop device" has_property "${loop}p1" TEST_ACTIVATED
+remove_loop "$loop"
 ubsctl volume detach vm --wait
+
+say "the node probes neither a Kubernetes claim nor its loop device"
+claim=pvc-0b9d1a52-7f0e-4c55-9d3a-5e1f0c6b7a88
+ubsctl volume rename vm $claim
+attach $claim dev
+is_ignored "$dev"
+loop=$(loop_over "$dev")
+is_ignored "$loop"
+remove_loop "$loop"
+ubsctl volume detach $claim --wait
+ubsctl volume rename $claim vm
 
 say "with --vm, neither host probes the disk"
 source=$(ubsctl volume attach vm --on dev --vm --wait --timeout 60)
 is_ignored "$source"
+loop=$(loop_over "$source")
+is_ignored "$loop"
+remove_loop "$loop"
 wait_for 60 "the second host" target_is_online
 target=$(ubsctl volume attach vm --on target --migrate --wait --timeout 60)
 [ "$source" != "$target" ] || fail "both hosts have the device $source"

@@ -9,7 +9,8 @@ metad = {{ include "ublkstor.metadArray" . }}
 {{- if .Values.clientd.enabled }}
 {{- $clientd := .Values.clientd }}
 {{- $nbdDevices := ternary $clientd.nbdDevices $clientd.ublk (kindIs "bool" $clientd.nbdDevices) }}
-{{- $loadsModule := or $clientd.ublk $nbdDevices -}}
+{{- $loadsModule := or $clientd.ublk $nbdDevices }}
+{{- $installsRules := and $loadsModule (dig "udevRules" true $clientd) -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -67,6 +68,11 @@ spec:
               {{- if $nbdDevices }}
               if [ -e /sys/module/nbd ] || modprobe nbd; then found=yes; fi
               {{- end }}
+              {{- if $installsRules }}
+              # Keeps the node from activating the LVM or RAID in a claim. udev notices the new file by itself.
+              install -D -m 644 -t /run/udev/rules.d /usr/share/ublkstor/udev/59-ublkstor-vm.rules ||
+                echo "cannot install the udev rules; copy them to the node if it has LVM or mdadm" >&2
+              {{- end }}
               [ -n "$found" ] || { echo "no block device driver; load the module on the node itself" >&2; exit 1; }
           securityContext:
             privileged: true
@@ -74,6 +80,10 @@ spec:
             - name: modules
               mountPath: /lib/modules
               readOnly: true
+            {{- if $installsRules }}
+            - name: udev-rules
+              mountPath: /run/udev/rules.d
+            {{- end }}
         {{- end }}
         {{- if include "ublkstor.secure" . }}
         {{- include "ublkstor.node.identityContainer" (list . "clientd" "/var/lib/ublkstor") | nindent 8 }}
@@ -131,6 +141,12 @@ spec:
           hostPath:
             path: /lib/modules
             type: Directory
+        {{- end }}
+        {{- if $installsRules }}
+        - name: udev-rules
+          hostPath:
+            path: /run/udev/rules.d
+            type: DirectoryOrCreate
         {{- end }}
         - name: data
           hostPath:
