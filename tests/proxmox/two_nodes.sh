@@ -1,26 +1,8 @@
 #!/bin/sh
 # Two Proxmox nodes, dev and clientd2, use one storage with the role csi.
-. tests/drills/words.sh
+. tests/proxmox/common.sh
 
-pve() { # pve NODE FUNCTION [ARGUMENT...]
-    _node=$1
-    shift
-    UBS_IDENTITY=$identity XDG_CONFIG_HOME=$work/workstation PVE_MIGRATED_FROM=$migrated_from \
-        perl -I deploy/proxmox -I "$PVE_MODULES" tests/proxmox/storage.pl "$_node" "$work/$_node.cfg" "$@"
-}
-configure_node() { # configure_node NODE DAEMON
-    printf 'ublkstor: fast\n\tshared 1\n\tubs-replicas 2\n\tubs-via nbd\n\tubs-nbd-socket %s\n' "$dir/$2/run/nbd.sock" > "$work/$1.cfg"
-}
-writes() { qemu-io -f raw -c "write -q -P $1 512 1M" -c flush "$(pve "$2" path "$3")"; } # writes BYTE NODE DISK
-reads() { qemu-io -r -f raw -c "read -q -P $1 512 1M" "$(pve "$2" path "$3" "${4:--}")"; } # ... [SNAPSHOT]
-refused() { # refused TEXT NODE FUNCTION [ARGUMENT...]
-    _text=$1
-    shift
-    if pve "$@" 2> "$work/refusal"; then fail "$* succeeded"; fi
-    grep -F "$_text" "$work/refusal" || fail "$*: $(cat "$work/refusal")"
-}
 is_online() { ubsctl host ls | grep '^clientd2 .* online'; }
-is_empty() { _names=$(ubsctl "$1" ls -o name) && [ -z "$_names" ]; }
 
 say "qemu-server sets PVE_MIGRATED_FROM before it activates the disks"
 sed -n '/^sub vm_start_nolock/,/::activate_volumes/p' "$PVE_MODULES/PVE/QemuServer.pm" | grep -F 'ENV{PVE_MIGRATED_FROM} =' ||
@@ -28,14 +10,11 @@ sed -n '/^sub vm_start_nolock/,/::activate_volumes/p' "$PVE_MODULES/PVE/QemuServ
 
 create_cluster 1 3 320MiB
 new_machine clientd2 clientd 9020
-identity=none migrated_from=''
 if is_secure; then
     new_token 'ubsctl token storage --for node4' storage=client node4=clientd2
     on clientd2 use_token 'ubsctl join ubs1...'
-    identity=$work/hypervisor.pem
-    new_token 'ubsctl token csi'
-    use_token 'ubsctl join ubs1... --name pve1 --identity /etc/ublkstor/hypervisor.pem' "/etc/ublkstor=$work"
 fi
+join_as_hypervisor
 dev start clientd2
 wait_for 60 "the second host" is_online
 configure_node dev clientd
@@ -74,8 +53,18 @@ wait_for 60 "the guest" grep '^read' "$work/guest"
 refused 'still in use on dev' clientd2 activate_volumes "[$disk]"
 same "the desired host" dev "$(volume_field $volume desiredOn)"
 
-say "live migration"
+say "a live migration is refused while the guest uses the page cache"
+mkdir -p "$etc/nodes/dev/qemu-server"
+echo "scsi0: $disk,cache=writeback,size=64M" > "$etc/nodes/dev/qemu-server/100.conf"
+pve dev activate_volumes "[$disk]"
 migrated_from=dev
+refused 'scsi0 has cache=writeback' clientd2 activate_volumes "[$disk]"
+pve clientd2 deactivate_volumes "[$disk]"
+same "the desired host" dev "$(volume_field $volume desiredOn)"
+same "the migration" null "$(volume_field $volume migration)"
+
+say "live migration"
+echo "scsi0: $disk,size=64M" > "$etc/nodes/dev/qemu-server/100.conf"
 pve clientd2 activate_volumes "[$disk]"
 migrated_from=''
 reads 1 clientd2 "$disk"

@@ -1,6 +1,6 @@
 package PVE::Storage::Custom::UblkstorPlugin;
 
-# The storage plugin for Proxmox VE. It keeps no state, and does all its work through `ubsctl -o json`.
+# The storage plugin for Proxmox VE. It does all its work through `ubsctl -o json`.
 # The disk vm-100-disk-0 of the storage `fast` is the volume fast.vm-100-disk-0.
 # Proxmox's methods end in `@`, because later API versions append arguments.
 
@@ -9,17 +9,19 @@ use v5.36;
 use Cwd qw(realpath);
 use Digest::SHA qw(sha256_hex);
 use Fcntl qw(O_EXCL O_RDONLY SEEK_END);
-use JSON ();
 use List::Util qw(any first max min);
+use POSIX ();
 use PVE::INotify ();
-use PVE::Tools ();
-use Time::HiRes qw(CLOCK_MONOTONIC);
+use PVE::Storage::Ublkstor::ClusterFiles qw($DISK configured_disks);
+use PVE::Storage::Ublkstor::Ownership
+    qw(claim claim_configured_disks cluster_id find_volume is_foreign owner owner_label require_ours show_volume);
+use PVE::Storage::Ublkstor::Rollback qw(check_rollback roll_back);
+use PVE::Storage::Ublkstor::Ubsctl
+    qw($NOT_FOUND $REFUSED $STATUS_TIMEOUT_S $TASK_TIMEOUT_S is_live live_volumes poll run_ubsctl ubsctl);
 
 use parent 'PVE::Storage::Plugin';
 
 my ($API_MIN, $API_MAX) = (12, 15);
-my ($REFUSED, $NOT_FOUND) = (3, 5);    # exit codes of ubsctl
-my $IDENTITY = '/etc/ublkstor/hypervisor.pem';
 my $NBD_SOCKET = '/run/ublkstor/clientd/nbd.sock';
 my $DEFAULT_REPLICAS = 3;
 my $BLOCK_BYTES = 4096;
@@ -27,63 +29,11 @@ my $VOLUME_BYTES_MIN = 4 << 20;
 my $NAME_BYTES_MAX = 63;
 my $TEMPLATE_SNAPSHOT = '__base__';
 my $VIEW_PREFIX = 'pve-view-';
-my $DISK = qr/(vm|base)-(\d+)-[\w-]+/a;
+# The fleecing image of a backup, and the RAM of a hibernated guest.
+my $TEMPORARY_DISK = qr/\Avm-\d+-(?:fleece-\d+|state-suspend-\d{4}-\d\d-\d\d)\z/a;
 
-my $STATUS_TIMEOUT_S = 5;
 my $DEVICE_TIMEOUT_S = 10;
-my $DETACH_TIMEOUT_S = 30;             # longer than metad needs to notice a dead host
-my $ROLLBACK_TIMEOUT_S = 86_400;       # a rollback copies data
-my $POLL_INTERVAL_S = 0.25;
-
-# Running ubsctl
-
-# Returns the JSON document, or nothing for the exit code `tolerate`. Dies with ubsctl's message after other failures.
-sub _run ($arguments, %how) {
-    my @identity = !$ENV{UBS_IDENTITY} && -e $IDENTITY ? ('--identity', $IDENTITY) : ();
-    my ($output, $errors) = ('', '');
-    my $code = PVE::Tools::run_command(
-        ['ubsctl', @$arguments, @identity, qw(-o json)],
-        outfunc => sub ($line) { $output .= "$line\n" },
-        errfunc => sub ($line) { $errors .= "$line\n" },
-        noerr => 1,
-        timeout => $how{timeout},
-    );
-    if ($code == 0) {
-        # pvedaemon runs in taint mode, and the capture allows names from the document in later commands.
-        my ($document) = $output =~ /(\S.*)/s;
-        return JSON::decode_json($document // '{}');
-    }
-    return if $code == ($how{tolerate} // 0);
-    my ($document) = $errors =~ /^(\{.*\})/ms;
-    my $message = eval { JSON::decode_json($document // '{}')->{message} } || $errors || "exit code $code";
-    chomp $message;
-    die "ubsctl @$arguments: $message\n";
-}
-
-sub _ubsctl (@arguments) { return _run(\@arguments) }
-
-# Returns whether the condition became true in time.
-sub _poll ($seconds, $condition) {
-    my $deadline = Time::HiRes::clock_gettime(CLOCK_MONOTONIC) + $seconds;
-    until ($condition->()) {
-        return 0 if Time::HiRes::clock_gettime(CLOCK_MONOTONIC) >= $deadline;
-        Time::HiRes::sleep($POLL_INTERVAL_S);
-    }
-    return 1;
-}
-
-sub _is_live ($shown) { return $shown->{state} !~ /^delet/ }
-
-sub _list () {
-    return grep { _is_live($_) } _ubsctl(qw(volume ls))->{items}->@*;
-}
-
-sub _find ($volume) {
-    my $shown = _run([qw(volume show), $volume], tolerate => $NOT_FOUND);
-    return $shown && _is_live($shown) ? $shown : undef;
-}
-
-sub _show ($volume) { return _find($volume) // die "there is no volume $volume; see `ubsctl volume ls`\n" }
+my $DETACH_TIMEOUT_S = 30;    # longer than metad needs to notice a dead host
 
 # Names and sizes
 
@@ -191,13 +141,17 @@ sub activate_storage (@) { return 1 }
 sub status ($class, $storeid, $scfg, @) {
     my $name = $scfg->{'ubs-pool'} // 'default';
     my $pool = eval {
-        my $pools = _run([qw(pool ls)], timeout => $STATUS_TIMEOUT_S)->{items};
+        my $pools = run_ubsctl([qw(pool ls)], timeout => $STATUS_TIMEOUT_S)->{items};
         (first { $_->{name} eq $name } @$pools) // die "there is no pool $name; see `ubsctl pool ls`\n";
     };
     if (!$pool) {
         warn "storage $storeid is inactive: $@";
         return (0, 0, 0, 0);
     }
+    # pvestatd calls this method every few seconds, so the disks of stopped guests get their label soon after an upgrade.
+    state %is_claimed;
+    eval { $is_claimed{$storeid} ||= claim_configured_disks($storeid); 1 }
+        or warn "the disks on storage $storeid are not all protected from other Proxmox clusters yet: $@";
     my $replicas = $scfg->{'ubs-replicas'} // $DEFAULT_REPLICAS;
     my ($total, $used) = map { int($_ / $replicas) } $pool->@{qw(sizeBytes usedBytes)};
     return ($total, max(0, $total - $used), $used, 1);
@@ -215,11 +169,11 @@ sub volume_has_feature ($class, $scfg, $feature, $storeid, $volname, $snapname =
 
 sub _attach ($scfg, $volume, $mode) {
     my @via = _uses_nbd($scfg) ? qw(--via nbd) : ();
-    my $device = _ubsctl(qw(volume attach), $volume, '--on', PVE::INotify::nodename(), $mode, @via, '--wait')->{device};
+    my $device = ubsctl(qw(volume attach), $volume, '--on', PVE::INotify::nodename(), $mode, @via, '--wait')->{device};
     return if _uses_nbd($scfg);
     # udev creates the link later, and an outdated link may lead to the device of another volume.
     my $link = _path($scfg, $volume);
-    _poll($DEVICE_TIMEOUT_S, sub { -b $device && (realpath($link) // '') eq realpath($device) })
+    poll($DEVICE_TIMEOUT_S, sub { -b $device && (realpath($link) // '') eq realpath($device) })
         or die "$link does not lead to $device; check that clientd provides block devices, and that udev is running\n";
     return;
 }
@@ -227,16 +181,16 @@ sub _attach ($scfg, $volume, $mode) {
 # Detaches a volume from all hosts except those to keep. Only an offline host loses a device that is in use.
 sub _detach_all ($volume, @keep) {
     my %is_kept = map { $_ => 1 } @keep;
-    my $before = _show($volume);
+    my $before = show_volume($volume);
     my @hosts = grep { !$is_kept{$_} } $before->{hosts}->@* or return;
-    _ubsctl(qw(volume detach), $volume, '--from', $_) for @hosts;
+    ubsctl(qw(volume detach), $volume, '--from', $_) for @hosts;
     my $have_left = sub {
-        _run([qw(volume force-detach), $volume, '--from', $_, qw(--if-offline --yes)], tolerate => $REFUSED) for @hosts;
-        my %remains = map { $_ => 1 } _show($volume)->{hosts}->@*;
+        run_ubsctl([qw(volume force-detach), $volume, '--from', $_, qw(--if-offline --yes)], tolerate => $REFUSED) for @hosts;
+        my %remains = map { $_ => 1 } show_volume($volume)->{hosts}->@*;
         @hosts = grep { $remains{$_} } @hosts;
         return !@hosts;
     };
-    return if _poll($DETACH_TIMEOUT_S, $have_left);
+    return if poll($DETACH_TIMEOUT_S, $have_left);
     _cancel_detach($before, $_) for @hosts;
     die "volume $volume is still in use on @hosts; stop the guest or the program that uses it there\n";
 }
@@ -245,20 +199,34 @@ sub _detach_all ($volume, @keep) {
 sub _cancel_detach ($before, $host) {
     return if !$before->{desiredOn};
     my @mode = $before->{migration} ? '--migrate' : $before->{vm} ? '--vm' : ();
-    eval { _ubsctl(qw(volume attach), $before->{name}, '--on', $host, @mode) }
+    eval { ubsctl(qw(volume attach), $before->{name}, '--on', $host, @mode) }
         or warn "the detach from $host stays pending: $@";
     return;
 }
 
+# The target's page cache would keep blocks that the guest overwrites while it still runs on the source.
+sub _require_direct_io ($storeid, $volume, $source) {
+    for my $entry (grep { $_->{volume} eq $volume && $_->{is_current} } configured_disks($storeid, $source)) {
+        my ($cache, $media, $is_read_only) = map { $_ // '' } $entry->{options}->@{qw(cache media ro)};
+        next if $cache =~ /\A(?:|none|directsync)\z/ || $media eq 'cdrom' || $is_read_only =~ /\A(?:1|on|yes|true)\z/i;
+        die "guest $entry->{guest} could read outdated data after a live migration, because its disk $entry->{key} has "
+            . "cache=$cache; set the cache mode to none or directsync and restart the guest, or migrate it offline\n";
+    }
+    return;
+}
+
 sub activate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
+    my $shown = show_volume(_volume($storeid, $volname));
+    claim($shown->{name}) if owner($shown) eq '';
     my ($volume, $snapshot) = _attachable($storeid, $volname, $snapname);
     if ($snapshot) {
-        _ubsctl(qw(snapshot view), $snapshot, $volume, '--if-not-exists');
+        ubsctl(qw(snapshot view), $snapshot, $volume, '--if-not-exists');
         _attach($scfg, $volume, '--vm');
         return 1;
     }
     # qemu-server sets this variable on the target of a live migration. Without it, the guest belongs to this node.
     my $source = $ENV{PVE_MIGRATED_FROM};
+    _require_direct_io($storeid, $volume, $source) if $source;
     _detach_all($volume, PVE::INotify::nodename(), $source || ());
     _attach($scfg, $volume, $source ? '--migrate' : '--vm');
     return 1;
@@ -267,7 +235,7 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
 sub deactivate_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
     my ($volume, $snapshot) = _attachable($storeid, $volname, $snapname);
     return 1 if $snapshot;    # another task on this node may be reading the view
-    _run([qw(volume detach), $volume, '--from', PVE::INotify::nodename(), '--wait'], tolerate => $NOT_FOUND);
+    run_ubsctl([qw(volume detach), $volume, '--from', PVE::INotify::nodename(), '--wait'], tolerate => $NOT_FOUND);
     return 1;
 }
 
@@ -278,9 +246,9 @@ sub map_volume ($class, $storeid, $scfg, $volname, $snapname = undef, @) {
 
 # Deletes the views of all nodes, of one snapshot or of all snapshots of a volume. An operator's views remain.
 sub _delete_views ($origin) {
-    for my $view (grep { $_->{name} =~ /\A$VIEW_PREFIX/ && ($_->{shows} // '') =~ /\A\Q$origin\E(?:\@|\z)/ } _list()) {
+    for my $view (grep { $_->{name} =~ /\A$VIEW_PREFIX/ && ($_->{shows} // '') =~ /\A\Q$origin\E(?:\@|\z)/ } live_volumes()) {
         _detach_all($view->{name});
-        _ubsctl(qw(volume delete), $view->{name}, qw(--now --yes --if-exists));
+        ubsctl(qw(volume delete), $view->{name}, qw(--now --yes --if-exists));
     }
     return;
 }
@@ -288,8 +256,8 @@ sub _delete_views ($origin) {
 # Disks
 
 sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
-    my @images;
-    for my $shown (_list()) {
+    my ($id, @images) = cluster_id();
+    for my $shown (grep { !is_foreign($_, $id) } live_volumes()) {
         my ($disk, undef, $owner) = $shown->{name} =~ /\A\Q$storeid\E\.($DISK)\z/ or next;
         my ($base) = ($shown->{cloneOf} // '') =~ /\A\Q$storeid\E\.((?=base)$DISK)\@/;
         my $volid = "$storeid:" . ($base ? "$base/$disk" : $disk);
@@ -305,10 +273,17 @@ sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
     return \@images;
 }
 
+# The inherited method would choose names that the disks of another Proxmox cluster have, because list_images hides those.
+sub find_free_diskname ($class, $storeid, $scfg, $vmid, @) {
+    my %is_taken = map { $_->{name} =~ /\A\Q$storeid\E\.(?:vm|base)-\Q$vmid\E-disk-(\d+)\z/a ? ($1 => 1) : () } live_volumes();
+    return "vm-$vmid-disk-" . first { !$is_taken{$_} } 0 .. keys %is_taken;
+}
+
 sub volume_size_info ($class, $scfg, $storeid, $volname, $timeout = undef, @) {
     my $volume = _volume($storeid, $volname);
-    my $shown = _run([qw(volume show), $volume], timeout => $timeout);
-    die "volume $volume is deleted; see `ubsctl volume ls --deleted`\n" if !_is_live($shown);
+    my $shown = run_ubsctl([qw(volume show), $volume], timeout => $timeout);
+    die "volume $volume is deleted; see `ubsctl volume ls --deleted`\n" if !is_live($shown);
+    require_ours($shown);
     # Only the storage servers know the used space.
     return wantarray ? ($shown->{sizeBytes}, 'raw', 0, undef) : $shown->{sizeBytes};
 }
@@ -317,8 +292,11 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $disk, $kibibytes, @) 
     die "storage $storeid does not support the format $format; use raw\n" if $format ne 'raw';
     $disk ||= $class->find_free_diskname($storeid, $scfg, $vmid);
     die "'$disk' cannot be a new disk of guest $vmid; begin its name with vm-$vmid-\n" if $disk !~ /\Avm-\Q$vmid\E-/;
-    _ubsctl(
-        qw(volume create), _volume($storeid, $disk),
+    my $volume = _volume($storeid, $disk);
+    find_volume($volume);    # explains a name that another Proxmox cluster has taken
+    ubsctl(
+        qw(volume create), $volume,
+        (map { ('--label', $_) } owner_label()),
         '--size', _volume_bytes($kibibytes * 1024),
         '--replicas', $scfg->{'ubs-replicas'} // $DEFAULT_REPLICAS,
         '--pool', $scfg->{'ubs-pool'} // 'default',
@@ -329,10 +307,11 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $disk, $kibibytes, @) 
 
 sub free_image ($class, $storeid, $scfg, $volname, @) {
     my $volume = _volume($storeid, $volname);
-    return if !_find($volume);
+    return if !find_volume($volume);
     _detach_all($volume);
     _delete_views($volume);
-    _ubsctl(qw(volume delete), $volume, qw(--with-snapshots --yes --if-exists));
+    my @bypass_trash = $volname =~ $TEMPORARY_DISK ? '--now' : ();
+    ubsctl(qw(volume delete), $volume, @bypass_trash, qw(--with-snapshots --yes --if-exists));
     return;
 }
 
@@ -343,20 +322,40 @@ sub _device_bytes ($path) {
 
 sub _is_mounted ($path) { return !sysopen my $device, $path, O_RDONLY | O_EXCL }
 
+# Returns the kernel's name for the device behind a link, or the empty string if this node has no such device.
+sub _device_name ($path) { return -b $path ? realpath($path) =~ s{.*/}{}r : '' }
+
+sub _has_fixed_size ($device) {
+    my ($major, $minor) = (POSIX::uname())[2] =~ /\A(\d+)\.(\d+)/a;
+    return $device =~ /\Aublkb/ && ($major <=> 6 || $minor <=> 16) < 0;
+}
+
+# Proxmox computes a new size from that of the volume. After a failure that has grown the volume, it would add `+SIZE`
+# again, and would neither accept the same absolute size nor grow the file system. So every refusal precedes the growth.
 sub volume_resize ($class, $scfg, $storeid, $volname, $bytes, $running = 0, $snapname = undef, @) {
     my ($volume, $snapshot) = _attachable($storeid, $volname, $snapname);
     die "$snapshot is read-only; resize a clone of it instead\n" if $snapshot;
     die "QEMU cannot grow the NBD export $volume; stop the guest first\n" if $running && _uses_nbd($scfg);
+    my ($shown, $path) = (show_volume($volume), _path($scfg, $volume));
+    my $device = _device_name($path);
+    my $needs_new_device = _has_fixed_size($device) && _device_bytes($path) < $bytes;
+    if ($needs_new_device) {
+        # $running describes only virtual machines reliably. A running container has mounted its disk.
+        die "volume $volume keeps its size, because its device $device cannot grow while it is in use before Linux 6.16; "
+            . "stop the guest and repeat the resize\n"
+            if $running || _is_mounted($path);
+        _detach_all($volume);
+    }
     # A volume can be larger than Proxmox knows, because a rollback does not shrink it.
-    _ubsctl(qw(volume grow), $volume, '--size', _volume_bytes($bytes), '--wait') if _show($volume)->{sizeBytes} < $bytes;
-    my $path = _path($scfg, $volume);
-    return 1 if !-b $path || _poll($DEVICE_TIMEOUT_S, sub { _device_bytes($path) >= $bytes });
-    # $running describes only virtual machines reliably. A running container has mounted its disk.
-    die "volume $volume has grown, but its device cannot before Linux 6.16; stop and start the guest\n"
-        if $running || _is_mounted($path);
-    _detach_all($volume);
-    _attach($scfg, $volume, '--vm');
-    return 1;
+    ubsctl(qw(volume grow), $volume, '--size', _volume_bytes($bytes), qw(--wait --timeout), $TASK_TIMEOUT_S)
+        if $shown->{sizeBytes} < $bytes;
+    my $has_grown = eval {
+        _attach($scfg, $volume, '--vm') if $needs_new_device;
+        !$device || poll($DEVICE_TIMEOUT_S, sub { _device_bytes($path) >= $bytes }) || die "$path keeps its old size\n";
+    };
+    return 1 if $has_grown;
+    die "volume $volume has grown to $bytes bytes, so do not repeat the resize; stop and start the guest, run `qm rescan` "
+        . "or `pct rescan`, and grow the file system yourself. The device has not grown: $@";
 }
 
 # The names of the device and of the views depend on the volume's name, so they are removed first.
@@ -364,7 +363,7 @@ sub _rename ($storeid, $volname, $disk) {
     my ($old, $new) = map { _volume($storeid, $_) } $volname, $disk;
     _detach_all($old);
     _delete_views($old);
-    _ubsctl(qw(volume rename), $old, $new);
+    ubsctl(qw(volume rename), $old, $new);
     return $volname =~ s{[^/]+\z}{$disk}r;
 }
 
@@ -383,7 +382,7 @@ sub create_base ($class, $storeid, $scfg, $volname, @) {
     $class->volume_snapshot_delete($scfg, $storeid, $volname, $TEMPLATE_SNAPSHOT);
     $class->volume_snapshot($scfg, $storeid, $volname, $TEMPLATE_SNAPSHOT);
     my $renamed = _rename($storeid, $volname, $disk);
-    eval { _ubsctl(qw(volume set), $template, qw(--stride max)) }
+    eval { ubsctl(qw(volume set), $template, qw(--stride max)) }
         or warn "the template is usable, but it and its linked clones stay on its current stores: $@";
     return $renamed;
 }
@@ -392,7 +391,9 @@ sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @)
     die "a linked clone needs a template, and $volname is not one; make a full clone\n" if !_is_template($volname);
     my (undef, $snapshot) = _attachable($storeid, $volname, $snapname);
     my $disk = $class->find_free_diskname($storeid, $scfg, $vmid);
-    _ubsctl(qw(snapshot clone), $snapshot, _volume($storeid, $disk), '--wait');
+    show_volume(_volume($storeid, $volname));    # refuses the template of another Proxmox cluster
+    ubsctl(qw(snapshot clone), $snapshot, _volume($storeid, $disk), '--wait');
+    claim(_volume($storeid, $disk));
     return ($class->parse_volname($volname))[1] . "/$disk";
 }
 
@@ -402,24 +403,26 @@ sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @)
 sub volume_snapshot_needs_fsfreeze (@) { return 1 }
 
 sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
-    _ubsctl(qw(snapshot create), _snapshot(_volume($storeid, $volname), $snapname));
+    ubsctl(qw(snapshot create), _snapshot(show_volume(_volume($storeid, $volname))->{name}, $snapname));
     return;
 }
 
 sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snapname, @) {
-    my $snapshot = _snapshot(_volume($storeid, $volname), $snapname);
+    my $shown = find_volume(_volume($storeid, $volname)) // return;
+    my $snapshot = _snapshot($shown->{name}, $snapname);
     _delete_views($snapshot);
-    _ubsctl(qw(snapshot rm), $snapshot, '--if-exists');
+    ubsctl(qw(snapshot rm), $snapshot, '--if-exists');
     return;
+}
+
+sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snapname, @) {
+    return check_rollback(_snapshot(_volume($storeid, $volname), $snapname));
 }
 
 sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $volume = _volume($storeid, $volname);
     _detach_all($volume);
-    my $done = _ubsctl(qw(snapshot rollback), _snapshot($volume, $snapname), qw(--yes --wait --timeout), $ROLLBACK_TIMEOUT_S);
-    # Proxmox does not know the snapshot of the previous contents, and would never free its space.
-    eval { _ubsctl(qw(snapshot rm), $done->{keptAs}) } or warn "the rollback is complete, but its snapshot remains: $@";
-    return;
+    return roll_back(_snapshot($volume, $snapname));
 }
 
 1;
