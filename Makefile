@@ -3,6 +3,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 CARGO ?= cargo
 PROFILE ?= dev
+SHIPPED_PROFILE = $(if $(filter file,$(origin PROFILE)),dist,$(PROFILE))
 SCRIPT ?= tests/vm/scripts/smoke.sh
 export CARGO
 TARGET = $(or $(CARGO_TARGET_DIR),target)
@@ -31,7 +32,15 @@ build: ## Build the programs (PROFILE=release for optimized ones, PROFILE=dist f
 
 .PHONY: packages
 packages: ## Build Debian packages into target/packages (PROFILE=dev for quick ones)
-	@PROFILE=$(if $(filter file,$(origin PROFILE)),dist,$(PROFILE)) deploy/packages.sh
+	@PROFILE=$(SHIPPED_PROFILE) deploy/packages.sh
+
+.PHONY: image
+image: # Build the container image into target/ublkstor-image.tar (BASE= replaces its base image)
+	@PROFILE=$(SHIPPED_PROFILE) deploy/image.sh
+
+.PHONY: dist
+dist: ## Build Debian packages, RPMs, the image and the chart into target/artifacts (PROGRAMS= names a finished build)
+	@PROFILE=$(SHIPPED_PROFILE) deploy/dist.sh
 
 .PHONY: check
 check: ## After an edit: format, layers, and the unit tests of the changed crates (TEST= filters them, BASE= names a commit)

@@ -1,25 +1,27 @@
 #!/usr/bin/env bash
-# Builds Debian packages into target/packages. PROFILE= and CARGO_TARGET_DIR= are passed to cargo.
+# Builds Debian packages. deploy/packaging.sh describes PROFILE= and PROGRAMS=.
+#   deploy/packages.sh [DIRECTORY]    [default: target/packages]
+# The man pages and completions are the output of the programs. For another architecture they come from those in
+# NATIVE_PROGRAMS=, or else from a build with the profile `dev`.
 set -euo pipefail
+packages=${1:+$(realpath -m "$1")}
 cd "$(dirname "$0")/.."
-tests/ci/deps.sh --for build debhelper help2man
+tests/ci/deps.sh debhelper help2man python3
+. deploy/packaging.sh
+packages=${packages:-$target/packages}
 
-# The commit that last changed deploy/debian/changelog has that file's version. The Nth commit after it has VERSION+N.gCOMMIT.
-version=$(dpkg-parsechangelog --file deploy/debian/changelog --show-field Version)
-# Debian marks a prerelease with a tilde (0.5.0~dev), and Cargo with a hyphen (0.5.0-dev).
-grep -qx "version = \"${version/\~/-}\"" Cargo.toml || { echo "packages: deploy/debian/changelog has version $version, but Cargo.toml has a different one" >&2; exit 2; }
-if [ -e .git ] && released=$(git log -1 --format=%H -- deploy/debian/changelog) && [ -n "$released" ]; then
-    later=$(git rev-list --count "$released..HEAD")
-    [ "$later" = 0 ] || version+="+$later.g$(git rev-parse --short=7 HEAD)"
+if [ "$architecture" = "$(dpkg --print-architecture)" ]; then
+    NATIVE_PROGRAMS=$PROGRAMS
+else
+    tests/ci/deps.sh "binutils-${processor/_/-}-linux-gnu" "libc6-$architecture-cross" "libgcc-s1-$architecture-cross"
+    NATIVE_PROGRAMS=${NATIVE_PROGRAMS:-$(build_programs dev)}
+    NATIVE_PROGRAMS=$(realpath "$NATIVE_PROGRAMS")
 fi
+export NATIVE_PROGRAMS PACKAGES=$packages VERSION=$package_version
 
-deploy/build.sh "${PROFILE:-dist}"
-CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-export CARGO_TARGET_DIR
-packages=$CARGO_TARGET_DIR/packages
 mkdir -p "$packages"
 rm -f "$packages"/*.deb
 cd deploy
 debian/rules clean
-PACKAGES=$packages VERSION=$version debian/rules binary
-echo "packages: $version is in $packages"
+dpkg-architecture --host-arch "$architecture" --command debian/rules binary
+echo "packages: $package_version is in $packages"
