@@ -6,7 +6,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/ublkstor/cargo-audit
-# `bitmaps` is unmaintained and unsound. Only libublk depends on it.
+# `bitmaps` is unmaintained and unsound. Only libublk depends on it, and avoids the unsound code (docs/internals/ci.md).
 accepted=(RUSTSEC-2026-0247 RUSTSEC-2025-0167)
 
 unavailable() { echo "$1"; exit 77; }

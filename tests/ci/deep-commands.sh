@@ -39,6 +39,11 @@ storaged_process_tests() {
     fi
 }
 needs_mmdebstrap() { needs_root && tests/ci/deps.sh mmdebstrap; }
+test_dist() {
+    local base
+    needs_mmdebstrap && tests/ci/deps.sh --for demo buildah iproute2 jq rpmlint && base=$(tests/deploy/base-image.sh) &&
+        PROFILE=dev BASE=$base deploy/dist.sh && tests/deploy/artifacts.sh && tests/deploy/rpms.sh
+}
 
 sim_seeds=${UBS_SIM_SEEDS:-300}
 # Only a long series saves more time than the optimized build takes.
@@ -69,6 +74,8 @@ run_part() {
         install) tests/install/run.sh ;;
         plain-cargo) tests/ci/plain-cargo.sh ;;
         advisories) tests/ci/advisories.sh ;;
+        licences) tests/ci/licences.sh ;;
+        dist) test_dist ;;
         postgres) tests/postgres/run.sh native ;;
         long-postgres) tests/postgres/run.sh vm ;;
         long-postgres-restarts) tests/postgres/run.sh vm restarts ;;
@@ -118,7 +125,7 @@ build() { # build PART...
             vm-guest_disks) tests/ci/deps.sh lvm2 fdisk || return ;;
         esac
         case ${part#no-ublk-} in
-            advisories | install | plain-cargo) ;;
+            advisories | install | licences | plain-cargo) ;;
             tla-*) targets["--bin=xtask"]=1 ;;
             sim) is_long_series || targets["--bin=ubs-sim"]=1 ;;
             sim-*) targets["--bin=ubs-sim"]=1 ;;

@@ -48,7 +48,7 @@ want_tests() {
     want_program java default-jre-headless
 }
 want_kubernetes() {
-    packages+=(binutils curl iproute2 mmdebstrap openssl)
+    packages+=(binutils buildah curl iproute2 mmdebstrap openssl)
     want_libclang
     python3 -m pip --version > /dev/null 2>&1 || packages+=(python3-pip)
 }

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Tests the output of `make packages` with lintian. Then it tests installation, upgrade, refused removal, removal and
-# purge in a separate Debian root that is not booted.
-# DEBIAN=TAR: an existing one, with systemd, udev, ca-certificates and tzdata; otherwise mmdebstrap makes one (needs the network).
+# purge in a separate Debian root that is not booted; package-root.sh describes DEBIAN=.
 # Exit code 77: the user is not root, or mmdebstrap is missing.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -18,39 +17,8 @@ else
     echo "packages: lintian is not installed; skipping its checks"
 fi
 
-root=$(mktemp -d)
-trap 'rm -rf "$root"' EXIT
-if [ -n "${DEBIAN:-}" ]; then
-    tar -C "$root" -xf "$DEBIAN" --exclude='./dev/*'
-else
-    mmdebstrap --variant=apt --include=systemd,udev,ca-certificates,tzdata bookworm "$root"
-fi
-mkdir -p "$root/packages" "$root/run/systemd/system" "$root/sys/block"
-[ -c "$root/dev/null" ] || { rm -f "$root/dev/null"; mknod -m 666 "$root/dev/null" c 1 3; }
-cp "${packages[@]}" "$root/packages/"
-inside() { chroot "$root" env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin DEBIAN_FRONTEND=noninteractive "$@"; }
-# A systemctl that only logs commands for running daemons, and executes commands that change files.
-mv "$root"/usr/bin/systemctl{,.real}
-cat > "$root/usr/bin/systemctl" << 'END'
-#!/bin/sh
-case " $* " in
-    *" is-active "* | *" daemon-reload "*) ;;
-    *" start "* | *" stop "* | *" restart "* | *" try-restart "* | *" reload "*) ;;
-    *) exec systemctl.real --root=/ "$@" ;;
-esac
-echo "$*" >> /systemctl.log
-END
-chmod +x "$root/usr/bin/systemctl"
-asked() { # asked WORD: whether systemctl has received WORD since the previous check
-    local found=1
-    grep -qw -- "$1" "$root/systemctl.log" 2> /dev/null && found=0
-    return $found
-}
-forget() { : > "$root/systemctl.log"; }
-there() { for path; do [ -e "$root/$path" ] || fail "$path is missing"; done; }
-gone() { for path; do [ ! -e "$root/$path" ] || fail "$path is still there"; done; }
-daemons="metad storaged clientd"
-tool_units="ubs-backups ubs-api"
+. tests/deploy/package-root.sh
+install -D -t "$root/packages" "${packages[@]}"
 
 echo "== plugins"
 for package in "${plugins[@]}"; do dpkg-deb --extract "$package" "$root/plugins"; done
@@ -64,6 +32,7 @@ there usr/lib/{udev/rules.d/{59-ublkstor-vm,61-ublkstor}.rules,{modules-load,mod
     usr/share/{bash-completion/completions/ubsctl,zsh/vendor-completions/_ubsctl,fish/vendor_completions.d/ubsctl.fish} \
     usr/share/man/man1/{ubsctl,ubsctl-serve,ubsctl-volume-create,ubs-bench,ubs-verify-compare}.1.gz usr/share/man/man8/ubs-rescue{,-map,-store-device}.8.gz
 there usr/share/doc/ublkstor-tools/{README.md,CHANGELOG.md,docs/install.md}
+there usr/share/doc/ublkstor-{metad,storage,client,tools,rescue}/third-party-notices.txt.gz
 for daemon in $daemons; do
     there "usr/lib/systemd/system/$daemon.service" "usr/share/man/man8/$daemon.8.gz"
     inside $daemon --config /etc/ublkstor/$daemon.toml --check-config
