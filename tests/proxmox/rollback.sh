@@ -20,6 +20,7 @@ exits() { # exits CODE COMMAND...
 }
 snapshots() { ubsctl snapshot ls -o name | sort | paste -s -d' ' -; }
 snapshots_are() { [ "$(snapshots)" = "$1" ]; }
+is_server_lost() { ubsctl server ls | grep -E 'suspect|offline'; }
 take_space() { filler=$(pve dev vdisk_alloc fast 200 raw - $(($1 * 1024))) && fill 9 "$filler" "$1"; } # take_space MIB
 
 disks=1 replicas=1 mib=24
@@ -80,7 +81,9 @@ for disk in "$first" "$second"; do pve dev volume_snapshot_rollback "$disk" good
 holds 1 "$first"
 wait_for 60 "the deletion of the saved contents" snapshots_are "$one $two"
 
-say "the space is unknown"
+say "the space is unknown, because the only replica is offline"
 dev kill storaged1
-exits 1 dry_run $one $two --timeout 5
+wait_for 60 "the loss of the server" is_server_lost
+exits 1 dry_run $one $two
+refused 'no in-sync replica online' dev volume_rollback_is_possible "$first" good
 echo "the rollback changed no disk without space for both, and lost nothing when the space was taken"

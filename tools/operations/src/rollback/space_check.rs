@@ -7,6 +7,7 @@ use crate::paged_query;
 use crate::paged_query::{PagedQuery, SliceAnswer};
 use backup::snapshot_reader::Connector;
 use control_api::{SnapshotView, VolumeView};
+use control_health::copies::{fewest_for_io, may_serve};
 use control_health::guards::rollback::{add, lacking, slices_to_check};
 use control_state::Phase;
 use shardmap::units::{Generation, StoreId};
@@ -47,6 +48,7 @@ pub async fn check_space(
     }
     let (mut stores, mut warnings) = (StoreCosts::new(), Vec::new());
     for (volume, to) in volumes.iter().zip(snapshots) {
+        warnings.extend(unavailable(volume));
         warnings.extend(add_costs(session, volume, to, &mut stores).await?);
     }
     let Some(lacking) = lacking(&stores) else {
@@ -74,6 +76,17 @@ pub async fn check_space(
          grow`), or create a clone, which needs no additional space (`ubsctl snapshot clone {} NAME`)",
         back_to[0]
     )))
+}
+
+/// Returns a warning if no store can report the cost of some shard.
+fn unavailable(volume: &VolumeView) -> Option<String> {
+    let name = &volume.name;
+    (fewest_for_io(volume, |slice| may_serve(volume, slice)) == 0).then(|| {
+        format!(
+            "cannot check the free space for the rollback: some data of volume {name} has no in-sync replica \
+             online; see `ubsctl volume explain {name}`"
+        )
+    })
 }
 
 /// Adds the cost of one rollback to that of each of its stores. Returns a warning if a cost is unknown.
