@@ -60,7 +60,7 @@ system() {
     step nbd-clients tests/nbd/clients.sh
     step cost-limits tests/cost/test_check.py
     step libvirt-hook tests/libvirt/test_hook.py
-    step proxmox-plugin prove tests/proxmox/plugin.t
+    step proxmox-plugin prove tests/proxmox
     step layers program xtask layers
     step shared-build tests/ci/shared-build.sh
     step shell-library tests/lib-test.sh
