@@ -83,6 +83,7 @@ WRONG_VALUES: list[tuple[str, Any, str]] = [
     ("storaged.wipe", True, "wipe"),
     ("storaged.metricsPort", 9703, "the same port"),
     ("clientd.updateStrategy", "Recreate", "updateStrategy"),
+    ("clientd.udevRules", "false", "udevRules"),
     ("csi.sidecars.attacher.image", "csi-attacher", "image"),
     ("storageClasses.ublkstor.parameters.replicas", "6", "replicas"),
     ("storageClasses.ublkstor.parameters.replica", "2", "replica"),
@@ -316,6 +317,23 @@ class ChartTest(unittest.TestCase):
             chart = shutil.copytree(CHART, Path(directory) / CHART.name)
             shutil.copy(HERE.parent / "interface/helm/0.4/defaults.yaml", chart / "values.yaml")
             self.assertEqual(render(values, chart)["Deployment/ubs-api"], render(values)["Deployment/ubs-api"])
+
+    def test_the_udev_rules_are_installed_only_on_nodes_with_block_devices(self) -> None:
+        cases: list[tuple[Objects, bool]] = [
+            ({}, True),
+            # The values of release 0.4 lack the key.
+            ({"udevRules": None}, True),
+            ({"ublk": False, "nbdDevices": True}, True),
+            ({"udevRules": False}, False),
+            ({"ublk": False}, False),
+        ]
+        for values, is_installed in cases:
+            with self.subTest(values=values):
+                spec = pod(render(with_value(CLUSTER, "clientd", values)), "DaemonSet/clientd")
+                first = spec["initContainers"][0]
+                self.assertEqual("59-ublkstor-vm.rules" in " ".join(first["command"]), is_installed)
+                for users in [first["volumeMounts"], spec["volumes"]]:
+                    self.assertEqual("/run/udev/rules.d" in json.dumps(users), is_installed)
 
     def test_only_the_named_device_is_wiped(self) -> None:
         servers = config(self.everything, "storaged")["server"]

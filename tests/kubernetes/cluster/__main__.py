@@ -15,7 +15,6 @@ from scenarios import SCENARIOS
 
 from . import machine
 from .common import REPOSITORY, TESTS, Failure, Unsupported, run, say
-from .containerfile import Containerfile
 from .downloads import download
 from .images import write_images
 from .setup import LOOP_DEVICES_PER_NODE, NODES, Setup
@@ -28,8 +27,7 @@ SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 def build_programs() -> Path:
     if "UBS_PROGRAMS" in os.environ:
         return Path(os.environ["UBS_PROGRAMS"]).resolve()
-    names = [f"--bin={name}" for name in [*Containerfile.read().programs, "ubs-verify"]]
-    subprocess.run([os.environ.get("CARGO", "cargo"), "build", "-q", "--workspace", *names], cwd=REPOSITORY, check=True)
+    subprocess.run([os.environ.get("CARGO", "cargo"), "build", "-q", "--workspace", "--bins"], cwd=REPOSITORY, check=True)
     return TARGET / "debug"
 
 

@@ -6,11 +6,9 @@ import shutil
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
-from .common import Failure, Unsupported, run, say
-from .containerfile import Containerfile
+from .common import REPOSITORY, Failure, Unsupported, run, say
 
 # The versions are fixed, so that a new release of one of these programs cannot make the test fail.
 CONDA = [
@@ -25,6 +23,7 @@ ETCD = ["etcd-server"]
 PYPI = ["pycapnp==2.2.4", "grpcio-tools==1.85.1"]
 NODE = ["base-files", "busybox", "containerd", "containernetworking-plugins", "mount", "runc", "util-linux"]
 SIDECAR = ["base-files", "busybox", "python3", "python3-grpcio", "python3-protobuf"]
+SUITE = "trixie"
 TIMEOUT = 1200
 
 
@@ -35,7 +34,7 @@ class Downloads:
     python_packages: Path
     node_root: Path
     sidecar_root: Path
-    product_root: Path
+    base_image: str
 
 
 def cached(name: str, packages: list[str], install: Callable[[Path, list[str]], None]) -> Path:
@@ -65,28 +64,35 @@ def from_pypi(directory: Path, packages: list[str]) -> None:
     run(sys.executable, "-m", "pip", "install", "-q", "--target", directory, *packages, timeout=TIMEOUT)
 
 
-def debian(variant: str, directory: Path, packages: list[str]) -> None:
+def extracted_debian(directory: Path, packages: list[str]) -> None:
     # mmdebstrap mounts /proc and /dev in the new root. In a mount namespace, an interruption cannot leave them there.
-    options = [f"--variant={variant}", f"--include={','.join(packages)}"]
-    run("unshare", "--mount", "mmdebstrap", "--quiet", *options, Containerfile.read().suite, directory, timeout=TIMEOUT)
+    options = ["--variant=extract", f"--include={','.join(packages)}"]
+    run("unshare", "--mount", "mmdebstrap", "--quiet", *options, SUITE, directory, timeout=TIMEOUT)
     for unused in ("doc", "info", "locale", "man"):
         shutil.rmtree(directory / "usr/share" / unused, ignore_errors=True)
 
 
 def unpacked_debian(directory: Path, packages: list[str]) -> None:
     """Unpacks packages without configuring them. BusyBox provides the shell and the basic commands."""
-    debian("extract", directory, packages)
+    extracted_debian(directory, packages)
     run("chroot", directory, "/usr/bin/busybox", "--install", "-s", "/usr/bin")
     if "python3" in packages:
         run("chroot", directory, "/usr/bin/python3", "-m", "compileall", "-q", "/usr/lib", timeout=TIMEOUT)
 
 
+def base_image() -> str:
+    try:
+        return run(REPOSITORY / "tests/deploy/base-image.sh", timeout=TIMEOUT).strip()
+    except Failure as failure:
+        raise Unsupported(f"cannot build the base image: {failure}") from None
+
+
 def download() -> Downloads:
     return Downloads(
         programs=cached("conda", CONDA, from_conda) / "bin",
-        etcd=cached("etcd", ETCD, partial(debian, "extract")) / "usr/bin/etcd",
+        etcd=cached("etcd", ETCD, extracted_debian) / "usr/bin/etcd",
         python_packages=cached(f"python{sys.version_info.minor}", PYPI, from_pypi),
         node_root=cached("node", NODE, unpacked_debian),
         sidecar_root=cached("sidecar", SIDECAR, unpacked_debian),
-        product_root=cached("product", Containerfile.read().packages, partial(debian, "apt")),
+        base_image=base_image(),
     )

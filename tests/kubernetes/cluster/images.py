@@ -1,4 +1,4 @@
-"""Writes the container images into one OCI archive, which every node imports. This needs no container engine."""
+"""Writes the OCI archives that every node imports: the product's image, and one archive with the images of the test."""
 
 import hashlib
 import json
@@ -6,12 +6,13 @@ import platform
 import re
 import shutil
 import sys
+from dataclasses import dataclass
 from pathlib import Path
 
 from sidecars.api import Object
 
-from .common import CHART, REPOSITORY, TESTS, expect, run
-from .containerfile import Containerfile
+from .common import CHART, REPOSITORY, TESTS, expect, run, say
+from .downloads import TIMEOUT
 from .setup import Setup
 
 
@@ -43,6 +44,12 @@ def sidecar_image(name: str) -> str:
     return f"{REGISTRY}/{name}:test"
 
 
+@dataclass(frozen=True)
+class Layer:
+    descriptor: Object
+    uncompressed_digest: str
+
+
 class Archive:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -56,24 +63,42 @@ class Archive:
         blob = (self.blobs / "new").rename(self.blobs / digest)
         return {"mediaType": f"{MEDIA}.{media_type}", "digest": f"sha256:{digest}", "size": blob.stat().st_size}
 
-    def layer(self, root: Path) -> Object:
+    def layer(self, root: Path) -> Layer:
         run("tar", "--create", "--numeric-owner", "--exclude=./dev/*", "--file", self.blobs / "new", "-C", root, ".")
-        return self.add_new_blob("layer.v1.tar")
+        descriptor = self.add_new_blob("layer.v1.tar")
+        return Layer(descriptor, descriptor["digest"])
+
+    def include(self, path: Path) -> Object:
+        """Copies the blobs of an archive with one image, and returns the descriptor of its manifest."""
+        run("tar", "--extract", "--file", path, "-C", self.directory)
+        (manifest,) = json.loads((self.directory / "index.json").read_text())["manifests"]
+        return dict(manifest)
+
+    def read(self, descriptor: Object) -> Object:
+        return dict(json.loads((self.blobs / descriptor["digest"].removeprefix("sha256:")).read_text()))
+
+    def layers_of(self, descriptor: Object) -> list[Layer]:
+        manifest = self.read(descriptor)
+        digests = self.read(manifest["config"])["rootfs"]["diff_ids"]
+        return [Layer(*layer) for layer in zip(manifest["layers"], digests, strict=True)]
 
     def document(self, kind: str, content: Object) -> Object:
         (self.blobs / "new").write_text(json.dumps(content))
         return self.add_new_blob(f"{kind}.v1+json")
 
-    def image(self, name: str, layers: list[Object], entrypoint: list[str], environment: list[str]) -> None:
+    def image(self, name: str, layers: list[Layer], entrypoint: list[str]) -> None:
         config = {
             "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()],
             "os": "linux",
-            "config": {"Entrypoint": entrypoint, "Env": ["PATH=/usr/sbin:/usr/bin", *environment]},
-            "rootfs": {"type": "layers", "diff_ids": [layer["digest"] for layer in layers]},
+            "config": {"Entrypoint": entrypoint, "Env": ["PATH=/usr/sbin:/usr/bin"]},
+            "rootfs": {"type": "layers", "diff_ids": [layer.uncompressed_digest for layer in layers]},
         }
-        manifest = {"schemaVersion": 2, "config": self.document("config", config), "layers": layers}
-        annotations = {"io.containerd.image.name": name}
-        self.manifests.append(self.document("manifest", manifest) | {"annotations": annotations})
+        descriptors = [layer.descriptor for layer in layers]
+        manifest = {"schemaVersion": 2, "config": self.document("config", config), "layers": descriptors}
+        self.name(name, self.document("manifest", manifest))
+
+    def name(self, name: str, manifest: Object) -> None:
+        self.manifests.append(manifest | {"annotations": {"io.containerd.image.name": name}})
 
     def save(self, path: Path) -> None:
         (self.directory / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
@@ -100,28 +125,33 @@ def root_with_stand_ins(root: Path, setup: Setup) -> Path:
     return root
 
 
+def build_product(setup: Setup, programs: Path, tag: str) -> Path:
+    """Builds the Containerfile as `make dist` does."""
+    say(f"building the image {PRODUCT}:{tag}")
+    path = setup.images / f"ublkstor-{tag}.tar"
+    settings = ["PROFILE=dev", f"PROGRAMS={programs}", f"BASE={setup.downloads.base_image}"]
+    run("env", *settings, REPOSITORY / "deploy/image.sh", path, f"{PRODUCT}:{tag}", timeout=TIMEOUT)
+    return path
+
+
 def write_images(setup: Setup, programs: Path, old_programs: Path | None) -> None:
-    archive, containerfile, work = Archive(setup.work / "oci"), Containerfile.read(), setup.work
-    product = [
-        archive.layer(setup.downloads.product_root),
-        archive.layer(root_with_programs(work / "product", programs, containerfile.programs)),
-    ]
-    for tag in TAGS:
-        archive.image(f"{PRODUCT}:{tag}", product, [], containerfile.environment)
+    archive, work = Archive(setup.work / "oci"), setup.work
+    setup.images.mkdir(parents=True)
     if old_programs:
-        old = archive.layer(root_with_programs(work / "old-product", old_programs, containerfile.programs))
-        archive.image(f"{PRODUCT}:{default_tag(setup.old_chart)}", [product[0], old], [], containerfile.environment)
+        build_product(setup, old_programs, default_tag(setup.old_chart))
+    product = archive.include(build_product(setup, programs, TAGS[0]))
+    archive.name(f"{PRODUCT}:{TAGS[1]}", product)
     verifier = archive.layer(root_with_programs(work / "workload", programs, ["ubs-verify"]))
-    archive.image(WORKLOAD, [product[0], verifier], [], [])
+    archive.image(WORKLOAD, [*archive.layers_of(product), verifier], [])
+    root_with_programs(work / "operator", programs, ["ubsctl"])
 
     base = archive.layer(setup.downloads.sidecar_root)
-    archive.image(PAUSE, [base], ["sleep", "infinity"], [])
+    archive.image(PAUSE, [base], ["sleep", "infinity"])
     if setup.real_sidecars:
         layer = archive.layer(root_with_programs(work / "sidecars", setup.real_sidecars, list(SIDECARS.values())))
     else:
         layer = archive.layer(root_with_stand_ins(work / "sidecars", setup))
     for name, program in SIDECARS.items():
         entrypoint = [program] if setup.real_sidecars else ["python3", "-m", "sidecars", name]
-        archive.image(sidecar_image(name), [base, layer], entrypoint, [])
-    setup.shared.mkdir()
-    archive.save(setup.shared / "images.tar")
+        archive.image(sidecar_image(name), [base, layer], entrypoint)
+    archive.save(setup.images / "test.tar")

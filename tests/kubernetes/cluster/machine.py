@@ -20,7 +20,7 @@ KUBELET_SYSCTLS = {
     "kernel/keys/root_maxkeys": 1000000,
     "kernel/keys/root_maxbytes": 25000000,
 }
-PROGRAMS = ["chroot", "curl", "ip", "mmdebstrap", "nsenter", "openssl", "setpriv", "strip", "unshare"]
+PROGRAMS = ["buildah", "chroot", "curl", "ip", "mmdebstrap", "nsenter", "openssl", "setpriv", "strip", "unshare"]
 FILE_SYSTEMS = ["ext4", "overlay", "xfs"]
 NAMESPACES = ["--net", "--mount", "--pid", "--cgroup", "--ipc", "--uts"]
 MEMORY_GIB = 6

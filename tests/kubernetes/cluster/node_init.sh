@@ -12,7 +12,7 @@ bind() { # bind SOURCE PATH_IN_THE_NODE
 }
 
 root=$memory/root
-mkdir -p "$root" "$memory/work" "$memory/containerd" "$disk/containerd"
+mkdir -p "$memory/upper/usr/lib/modules" "$root" "$memory/work" "$memory/containerd" "$disk/containerd"
 mount -t overlay overlay -o "lowerdir=$lower,upperdir=$memory/upper,workdir=$memory/work" "$root"
 bind "$disk" /var/lib
 bind "$memory/containerd" /var/lib/containerd
@@ -53,7 +53,9 @@ mount --make-rshared /
 export PATH=/usr/sbin:/usr/bin
 containerd >> /var/log/containerd.log 2>&1 &
 if [ ! -e /var/lib/containerd/imported ]; then
-    ctr --connect-timeout 60s --namespace k8s.io images import /shared/images.tar
+    for archive in /shared/images/*.tar; do
+        ctr --connect-timeout 60s --namespace k8s.io images import "$archive"
+    done
     touch /var/lib/containerd/imported
 fi
 # kubelet exits if containerd is still loading its state. A service manager would restart it too.

@@ -144,7 +144,7 @@ class Release:
         """Runs ubsctl outside the nodes, where it does not depend on any pod."""
         options: list[Argument] = ["--config", self.setup.work / "ubsctl.toml", "--metad", METAD, "--output", "json"]
         options += ["--identity", self.key_file if self.key_file.exists() else "none"]
-        return dict(json.loads(run(self.setup.work / "product/usr/bin/ubsctl", *options, *arguments) or "{}"))
+        return dict(json.loads(run(self.setup.work / "operator/usr/bin/ubsctl", *options, *arguments) or "{}"))
 
     def volumes(self) -> dict[str, Object]:
         return {volume["name"]: volume for volume in self.ubsctl("volume", "ls")["items"]}

@@ -32,6 +32,10 @@ class Setup:
         return self.work / "shared"
 
     @property
+    def images(self) -> Path:
+        return self.shared / "images"
+
+    @property
     def old_chart(self) -> Path:
         """The chart of release 0.3, if a scenario needs it."""
         return self.work / "old-chart"

@@ -3,6 +3,8 @@
 SCENARIOS = [
     "install",
     "security",
+    "udev-rules",
+    "api",
     "snapshots",
     "growth",
     "trim",
