@@ -10,6 +10,11 @@ tests/ci/deps.sh buildah python3
 archive=${archive:-$target/ublkstor-image.tar}
 name=${2:-$(sed -n 's/^  repository: //p' deploy/helm/ublkstor/values.yaml):$image_tag}
 programs=(metad storaged clientd ubsctl ubs-rescue ubs-csi-controller ubs-csi-node ubs-enroll)
+strip="strip"
+if [ "$processor" != "$(uname -m)" ]; then
+    tests/ci/deps.sh "binutils-${processor/_/-}-linux-gnu"
+    strip=$processor-linux-gnu-strip
+fi
 
 work=$(mktemp -d "${TMPDIR:-/var/tmp}/ublkstor-image.XXXXXX")
 # The build has its own storage, and needs neither overlayfs nor a container runtime, so it also works in a container.
@@ -27,7 +32,7 @@ prepare_context() (
     mkdir -p "$work"/context/{programs,licences}
     for program in "${programs[@]}"; do
         # The symbols stay, so that a backtrace names functions.
-        "$processor-linux-gnu-strip" --strip-debug -o "$work/context/programs/$program" "$PROGRAMS/$program"
+        "$strip" --strip-debug -o "$work/context/programs/$program" "$PROGRAMS/$program"
     done
     chmod 755 "$work"/context/programs/*
     install -m 644 deploy/udev/59-ublkstor-vm.rules "$work/context"
