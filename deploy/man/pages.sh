@@ -14,8 +14,8 @@ page() { # page SECTION PROGRAM [VERB]: reads additional sections from standard 
     version=$("$1" --version)
     help2man --no-info --section="$section" --name="$(about "$@")" --version-string="${version#* }" --include=- \
         --output="$man/man$section/$name.$section" "$*"
-    # `whatis` needs a page name without spaces.
-    sed -i "/^\.SH NAME/{n;s/^$* /$name /}" "$man/man$section/$name.$section"
+    # `whatis` needs a page name without spaces, and so does the title.
+    sed -i -e "s/^\.TH [^\"]* /.TH ${name^^} /" -e "/^\.SH NAME/{n;s/^$* /$name /}" "$man/man$section/$name.$section"
 }
 
 for program in metad storaged clientd; do
@@ -64,3 +64,5 @@ for name in ubs-bench.1 ubs-verify.1 ubs-rescue.8; do
 done
 
 ubsctl man "$man/man1"
+# A synopsis can have more alternatives than fit into a line, and groff cannot justify a line without spaces.
+sed -i '/^\.SH SYNOPSIS/{s/$/\n.ad l/;n;s/|/|\\:/g}' "$man"/man1/ubsctl*.1
