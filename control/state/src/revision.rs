@@ -1,9 +1,8 @@
 //! The precondition of a destructive request, which keeps a delayed or repeated one from destroying newer data.
 
-use crate::command::{Command, VolumeChange};
 use crate::model::Volume;
 use serde::{Deserialize, Serialize};
-use shardmap::units::{Epoch, Generation, VolumeId};
+use shardmap::units::{Epoch, Generation};
 use std::fmt;
 use std::str::FromStr;
 use ubs_capnp::Wire;
@@ -67,40 +66,13 @@ impl FromStr for Revision {
     }
 }
 
-/// A command that [`VolumeChange::IfRevision`] can guard. Append new variants.
+/// A command that [`crate::VolumeChange::IfRevision`] can guard. Append new variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub enum GuardedChange {
-    /// [`Command::DeleteVolume`], with or without the snapshots.
+    /// [`crate::Command::DeleteVolume`], with or without the snapshots.
     Delete(bool),
-    /// [`VolumeChange::Trash`].
+    /// [`crate::VolumeChange::Trash`].
     Trash { with_snapshots: bool, keep_s: u64 },
-    /// [`Command::RollBack`].
+    /// [`crate::Command::RollBack`].
     RollBack { to: Generation, keep_as: String },
-}
-
-impl GuardedChange {
-    /// Returns the same command without a precondition.
-    pub fn into_command(self, volume: VolumeId) -> Command {
-        match self {
-            Self::Delete(with_snapshots) => Command::DeleteVolume {
-                volume,
-                with_snapshots,
-            },
-            Self::Trash {
-                with_snapshots,
-                keep_s,
-            } => Command::ChangeVolume {
-                volume,
-                change: VolumeChange::Trash {
-                    with_snapshots,
-                    keep_s,
-                },
-            },
-            Self::RollBack { to, keep_as } => Command::RollBack {
-                volume,
-                to,
-                keep_as,
-            },
-        }
-    }
 }

@@ -22,7 +22,7 @@ impl DiscardThread {
         offset_bytes: u64,
         len_bytes: u64,
     ) -> std::io::Result<Self> {
-        // The thread has its own descriptor, because it outlives a driver that gives up on a hung device.
+        // The thread has its own descriptor, because it outlives a driver that stops waiting for a hung device.
         let device = device.try_clone_to_owned()?;
         let (ended, running) = std::io::pipe()?;
         let builder = std::thread::Builder::new().name("discard".to_owned());

@@ -2,6 +2,7 @@
 //! comment the summary.
 
 mod backups;
+mod handler;
 mod overview;
 mod schedules;
 mod servers;
@@ -9,12 +10,7 @@ mod snapshots;
 mod trash;
 mod volumes;
 
-use crate::cluster::Handle;
-use operations::Confirmation;
-use utoipa_axum::router::OpenApiRouter;
-
-type Routes = OpenApiRouter<Handle>;
-type Answer<T> = Result<T, crate::error::Refusal>;
+use handler::Routes;
 
 pub(crate) fn all() -> Routes {
     let parts = [
@@ -27,11 +23,4 @@ pub(crate) fn all() -> Routes {
         servers::routes(),
     ];
     parts.into_iter().fold(Routes::new(), Routes::merge)
-}
-
-const fn confirmation(is_given: bool) -> Confirmation {
-    Confirmation {
-        is_given,
-        remedy: "set `confirm` to true",
-    }
 }

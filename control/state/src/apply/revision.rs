@@ -2,11 +2,38 @@
 
 use super::Step;
 use super::change_volume::check_not_deleted;
-use crate::command::Reply;
+use crate::command::{Command, Reply, VolumeChange};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::revision::{GuardedChange, Revision};
 use shardmap::level::Level;
 use shardmap::units::VolumeId;
+
+impl GuardedChange {
+    /// Returns the same command without a precondition.
+    pub fn into_command(self, volume: VolumeId) -> Command {
+        match self {
+            Self::Delete(with_snapshots) => Command::DeleteVolume {
+                volume,
+                with_snapshots,
+            },
+            Self::Trash {
+                with_snapshots,
+                keep_s,
+            } => Command::ChangeVolume {
+                volume,
+                change: VolumeChange::Trash {
+                    with_snapshots,
+                    keep_s,
+                },
+            },
+            Self::RollBack { to, keep_as } => Command::RollBack {
+                volume,
+                to,
+                keep_as,
+            },
+        }
+    }
+}
 
 impl Step<'_> {
     pub(super) fn count_rename(&mut self, id: VolumeId) -> Result<(), Refusal> {

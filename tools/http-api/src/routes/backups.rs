@@ -1,6 +1,6 @@
 //! The route that lists the backups in a bucket.
 
-use super::{Answer, Routes};
+use super::handler::{Answer, Routes};
 use crate::cluster::{Cluster, Handle};
 use crate::extract::Query;
 use crate::responses::BackupList;

@@ -1,6 +1,6 @@
 //! The routes that describe the cluster: its status, findings, pools, hosts, copies and events.
 
-use super::{Answer, Routes};
+use super::handler::{Answer, Routes};
 use crate::cluster::Handle;
 use crate::extract::Query;
 use crate::responses::{

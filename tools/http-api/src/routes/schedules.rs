@@ -1,6 +1,6 @@
 //! The routes of named schedules and their runs.
 
-use super::{Answer, Routes};
+use super::handler::{Answer, Routes};
 use crate::cluster::{Cluster, Handle};
 use crate::extract::{Body, Path};
 use crate::responses::{DeletionDocument, ScheduleDocument, ScheduleList};

@@ -1,6 +1,6 @@
 //! The routes of servers and their stores, maintenance mode and drains.
 
-use super::{Answer, Routes};
+use super::handler::{Answer, Routes};
 use crate::cluster::Handle;
 use crate::extract::{Body, Path};
 use crate::responses::{ServerDocument, ServerList, StoreList};

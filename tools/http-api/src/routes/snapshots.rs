@@ -1,8 +1,8 @@
 //! The routes of snapshots, their clones, and rollbacks to them.
 
+use super::handler::{Answer, Routes, confirmation};
 use super::trash::parse_uuid;
 use super::volumes::{VolumePath, after_change};
-use super::{Answer, Routes, confirmation};
 use crate::cluster::Handle;
 use crate::extract::{Body, Path, Query};
 use crate::responses::{

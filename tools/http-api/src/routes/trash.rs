@@ -1,7 +1,7 @@
 //! The routes that delete volumes, and list and restore those in the trash.
 
+use super::handler::{Answer, Routes, confirmation};
 use super::volumes::after_change;
-use super::{Answer, Routes, confirmation};
 use crate::cluster::Handle;
 use crate::extract::{Body, Path, Query};
 use crate::responses::{DeletionDocument, VolumeDocument, VolumeList};

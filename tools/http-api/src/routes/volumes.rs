@@ -1,6 +1,6 @@
 //! The routes that list, create, change and attach volumes.
 
-use super::{Answer, Routes};
+use super::handler::{Answer, Routes};
 use crate::cluster::Handle;
 use crate::extract::{Body, Path, Query};
 use crate::responses::{VolumeDocument, VolumeList};
