@@ -186,6 +186,19 @@ subtest 'the rollback of a guest' => sub {
     scenario(existing({ %first, revision => '2-2-0' }), 'snapshot rollback' => [$save]);
     $plugin->volume_snapshot_rollback($config, 's', $disk, 'a');
     like($commands[0], qr/^snapshot rollback/, 'a disk that was attached meanwhile is rolled back again');
+
+    scenario(existing({ name => $volume }, { name => $other }), 'snapshot rollback' => [$save]);
+    $plugin->volume_snapshot_rollback($config, 's', $disk, 'a');
+    my @snapshotted = existing({ %first, revision => '1-3-0' }, { name => $other });
+    scenario(@snapshotted, 'snapshot rollback' => [$save]);
+    $plugin->$_($config, 't', 'vm-1-disk-1', 'a') for qw(volume_rollback_is_possible volume_snapshot_rollback);
+    is($commands[0], "snapshot rollback $other\@a --dry-run", 'a scheduled snapshot of a complete disk does not make it count again');
+    is_deeply([@commands[2 .. $#commands]], \@cleanup, 'and does not prevent the cleanup');
+
+    $plugin->volume_snapshot_rollback($config, 's', $disk, 'a');
+    scenario(@snapshotted);
+    $plugin->volume_rollback_is_possible($config, 's', $disk, 'a');
+    is_deeply(\@commands, ["snapshot rollback $volume\@a $other\@a --dry-run"], 'the next rollback counts that disk');
 };
 
 subtest 'the cache mode' => sub {

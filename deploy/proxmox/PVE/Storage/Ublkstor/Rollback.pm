@@ -18,11 +18,16 @@ our @EXPORT_OK = qw(check_rollback roll_back);
 my $SAVED_PREFIX = 'pve.before-rollback-';
 my $ROLLBACK_LABEL = 'pve-rolled-back';
 
-# Returns the value of that label. Each attach, snapshot or rollback changes the revision, which voids the label.
+# The snapshots to which the current rollback has returned their disks. Proxmox runs a rollback in one process and keeps
+# the guest locked, so these disks stay complete even if a scheduled snapshot or a resilver voids their labels.
+my %is_restored;
+
+# Returns the value of the label. Each attach, resilver, snapshot or rollback changes the revision, which voids the label.
 sub _rollback_stamp ($shown, $generation) { return "$generation.$shown->{revision}" }
 
 # Returns the guest's disks that have the snapshot, on all storages of this plugin. The given disk is the first.
 sub _guest_disks ($given_snapshot) {
+    %is_restored = () if $is_restored{$given_snapshot};    # Proxmox returns to a disk only in a new rollback
     my ($name, $snapname) = split /@/, $given_snapshot;
     my ($storeid, $vmid) = $name =~ /\A(.+)\.(?:vm|base)-(\d+)-[\w-]+\z/a;
     my ($given, $id) = (show_volume($name), cluster_id());
@@ -39,12 +44,13 @@ sub _guest_disks ($given_snapshot) {
             die "there is no snapshot $snapshot; see `ubsctl snapshot ls $volume`\n" if $shown == $given;
             next;
         }
+        my $stamp = $shown->{labels}{$ROLLBACK_LABEL} // '';
         push @disks, {
             $shown->%{qw(name headGeneration)},
             snapshot => $snapshot,
             generation => $generation,
-            stamp => $shown->{labels}{$ROLLBACK_LABEL},
-            is_complete => ($shown->{labels}{$ROLLBACK_LABEL} // '') eq _rollback_stamp($shown, $generation),
+            stamp => $stamp,
+            is_complete => $is_restored{$snapshot} || $stamp eq _rollback_stamp($shown, $generation),
             saved => [sort grep { /\@\Q$SAVED_PREFIX\E/ } keys %generations],
         };
     }
@@ -80,9 +86,11 @@ sub roll_back ($snapshot) {
     }
     if (my @remaining = map { $_->{name} } grep { !$_->{is_complete} } @others) {
         say "keeping @{ $disk->{saved} } until the rollback of @remaining is complete";
-        eval { _mark_rolled_back($disk); 1 } or warn "delete @{ $disk->{saved} } yourself after the rollback: $@";
+        $is_restored{$snapshot} = 1;
+        eval { _mark_rolled_back($disk); 1 } or warn "a repeated rollback would need space for $disk->{name} again: $@";
         return;
     }
+    %is_restored = ();
     _clean_up($_) for $disk, @others;
     return;
 }
