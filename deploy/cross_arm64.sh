@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the programs for arm64 on a Debian machine of another architecture (docs/kernels.md).
+# Builds the programs for arm64 on Debian 12 for another architecture (docs/kernels.md#arm64).
 #   deploy/cross_arm64.sh PROFILE [CARGO_OPTION...]
 # Without options, it builds all programs that are shipped. It prints only the directory of the programs to standard
 # output.
@@ -21,7 +21,7 @@ unpack_toolchain() {
     unpack_packages "$toolchain" rustc-web libstd-rust-web-dev libstd-rust-web-dev:arm64 "${libraries[@]}" "$llvm"
 }
 
-tests/ci/deps.sh --for build gcc-aarch64-linux-gnu libc6-dev-arm64-cross libedit2 libxml2 libz3-4 >&2
+tests/ci/deps.sh --for cross >&2
 [ -d "$toolchain" ] || unpack_toolchain >&2
 cat > "$toolchain/rustc" << END
 #!/bin/sh

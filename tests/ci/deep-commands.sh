@@ -74,6 +74,7 @@ run_part() {
         install) tests/install/run.sh ;;
         plain-cargo) tests/ci/plain-cargo.sh ;;
         advisories) tests/ci/advisories.sh ;;
+        arm64) tests/arm64/run.sh ;;
         licences) tests/ci/licences.sh ;;
         dist) test_dist ;;
         postgres) tests/postgres/run.sh native ;;
@@ -119,13 +120,14 @@ build() { # build PART...
     local -A targets=()
     for part; do
         case $part in
+            arm64) tests/ci/deps.sh --for arm64 || return ;;
             cost) tests/ci/deps.sh --for cost && "$cargo" build --release --bin clientd --bin storaged || return ;;
             dashboard | http-api-browser) tests/ci/deps.sh --for browser || return ;;
             http-api-*) tests/ci/deps.sh qemu-utils openssl python3-pip || return ;;
             vm-guest_disks) tests/ci/deps.sh lvm2 fdisk || return ;;
         esac
         case ${part#no-ublk-} in
-            advisories | install | licences | plain-cargo) ;;
+            advisories | arm64 | install | licences | plain-cargo) ;;
             tla-*) targets["--bin=xtask"]=1 ;;
             sim) is_long_series || targets["--bin=ubs-sim"]=1 ;;
             sim-*) targets["--bin=ubs-sim"]=1 ;;

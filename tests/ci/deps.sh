@@ -7,6 +7,8 @@
 #   demo   those of the daemons and ubsctl, and the clients that `make demo` runs
 #   lint   build, and the linters
 #   all    everything that the tests need (the default), except a browser
+#   cross  build, the cross compiler for arm64, and the libraries of Debian's rustc
+#   arm64  cross, and the programs that build and emulate the guest of tests/arm64
 #   browser  the C dependencies of the daemons, and Chromium for the test of the dashboard
 #   cost   build, and the guest of tests/cost
 #   kubernetes  build, and the programs that start the Kubernetes cluster of the tests
@@ -47,6 +49,10 @@ want_tests() {
     )
     want_program java default-jre-headless
 }
+want_cross() {
+    packages+=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross libedit2 libxml2 libz3-4)
+    want_libclang
+}
 want_kubernetes() {
     packages+=(binutils buildah curl iproute2 mmdebstrap openssl)
     want_libclang
@@ -68,13 +74,15 @@ case $set in
     build) want_libclang ;;
     demo) want_demo ;;
     lint) want_lint ;;
+    cross) want_cross ;;
+    arm64) want_cross; packages+=(qemu-system-arm cpio e2fsprogs kmod xz-utils) ;;
     browser) want_program chromium chromium; want_program python3 python3 ;;
     cost) want_libclang; packages+=(qemu-system-x86 busybox-static kmod binutils xz-utils zstd fio iproute2 python3) ;;
     kubernetes) want_kubernetes ;;
     libvirt) want_libvirt ;;
     postgres) want_postgres ;;
     all) want_demo; want_lint; want_tests ;;
-    *) echo "deps: --for '$set': use test, build, demo, lint, browser, cost, kubernetes, libvirt, postgres or all" >&2; exit 2 ;;
+    *) echo "deps: --for '$set': use test, build, demo, lint, cross, arm64, browser, cost, kubernetes, libvirt, postgres or all" >&2; exit 2 ;;
 esac
 
 command -v cargo > /dev/null || { echo "deps: cargo is missing: install Rust (rustup, or a rustc of at least the version in Cargo.toml)" >&2; exit 2; }
