@@ -22,8 +22,8 @@ is_deeply($unit{Before}, \@starters, 'the unit precedes both services that start
 is_deeply($unit{Type}, ['oneshot'], 'and they wait for the end of its command');
 is_deeply(
     [map { (split)[1] } lines_of('deploy/debian/ublkstor-proxmox.links')],
-    [map { "usr/lib/systemd/system/$_.wants/$name" } @starters],
-    'they want it, but do not require it',
+    [map { "usr/lib/systemd/system/$_.wants/$name" } qw(pve-guests.service multi-user.target)],
+    'a boot wants it but does not require it, and a restart of pve-ha-lrm does not start it',
 );
 is_deeply($unit{After}, [qw(network-online.target pve-cluster.service)], 'it follows only what Proxmox waits for anyway');
 is_deeply($unit{RemainAfterExit}, ['yes'], 'it runs once in a boot');

@@ -9,7 +9,7 @@ use std::io::PipeReader;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::thread::JoinHandle;
 
-/// One discard in progress. Discards are large and few, so each has a thread of its own.
+/// One discard in progress. Each has a thread of its own, whose start takes far less time than the discard.
 pub(super) struct DiscardThread {
     thread: JoinHandle<Result<(), Errno>>,
     /// The thread closes the other end when the discard has ended.
