@@ -16,7 +16,7 @@ use std::fmt;
 use std::ptr::NonNull;
 use std::rc::Rc;
 
-/// Slot sizes, ascending, in bytes. Each is a multiple of 4 KiB, so every slot is page-aligned.
+/// Slot sizes, ascending, in bytes. Each is a multiple of 4 KiB, so every slot is aligned to 4 KiB.
 pub const SLOT_BYTES: [u32; 3] = [4 * 1024, 16 * 1024, 128 * 1024];
 const _: () = assert!(SLOT_BYTES[SLOT_BYTES.len() - 1] / BLOCK_BYTES <= u32::BITS);
 

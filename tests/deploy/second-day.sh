@@ -319,6 +319,7 @@ check_is_reset() {
         fail "node$1 still has the daemons, units or files above"
     is_erased "$1" sdb || fail "node$1 still has a store"
 }
+on 4 'mkdir -p /var/lib/ublkstor/api && touch /var/lib/ublkstor/api/identity.pem'
 expect 4 'ubsctl reset' 3 --yes
 interrupt_reset() {
     interrupt 4 'ubsctl reset --yes'

@@ -2,8 +2,8 @@
 
 use crate::complete;
 use crate::context::{Context, Globals};
-use crate::identity::DaemonConfig;
 use crate::join::args::hostname;
+use crate::join::config_file::read_unless_example;
 use crate::output::{Format, document, print_line};
 use control_api::HostView;
 use control_health::readiness::awaited;
@@ -61,7 +61,7 @@ pub(crate) async fn run(args: Args, globals: &Globals, context: &Context) -> Res
 }
 
 fn this_host(globals: &Globals) -> Result<String, Failure> {
-    let config = DaemonConfig::read(&globals.daemon_config("clientd"))?;
+    let config = read_unless_example(&globals.daemon_config("clientd"))?;
     Ok(config.and_then(|it| it.name).unwrap_or_else(hostname))
 }
 

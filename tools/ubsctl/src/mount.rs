@@ -286,7 +286,7 @@ fn print(context: &Context, record: &Record, volume: &VolumeView, mounted: &Moun
     let directory = record.directory.display().to_string();
     let remark = match mounted.is_persistent {
         true => ", now and at every boot".to_owned(),
-        false if record.is_copy() => format!("; `ubsctl volume unmount {directory}` deletes it"),
+        false if record.is_copy() => format!("; `ubsctl snapshot unmount {directory}` deletes it"),
         false => ", until the next boot".to_owned(),
     };
     match context.format {

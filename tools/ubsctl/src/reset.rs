@@ -251,7 +251,7 @@ fn removed(path: &Path, result: std::io::Result<()>) -> Result<bool, Failure> {
 }
 
 fn delete_files(globals: &Globals) -> Result<(), Failure> {
-    for dir in ["storaged", "clientd", "backup", "metad"].map(data_dir) {
+    for dir in ["storaged", "clientd", "api", "backup", "metad"].map(data_dir) {
         note_changed(removed(&dir, std::fs::remove_dir_all(&dir))?);
     }
     for path in
@@ -293,7 +293,7 @@ pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
             "this erases {disks}the identities and the metadata on this machine; add --yes to confirm"
         )));
     }
-    for program in [systemd::SCHEDULER, "clientd", "storaged"] {
+    for program in [systemd::API, systemd::SCHEDULER, "clientd", "storaged"] {
         stop(context, program).await?;
     }
     if answer.is_ok() {
@@ -335,7 +335,7 @@ pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
     removed(marker, std::fs::remove_file(marker))?;
     print_success(
         context.format,
-        "this machine belongs to no cluster; `ubsctl init` or `ubsctl join` sets it up again",
+        "this machine was reset, and belongs to no cluster; `ubsctl init` or `ubsctl join` sets it up again",
     );
     Ok(())
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 
 /// This directory exists if systemd manages the machine.
 const RUNTIME_DIR: &str = "/run/systemd/system";
+pub(crate) const API: &str = "ubs-api";
 pub(crate) const SCHEDULER: &str = "ubs-backups";
 
 pub(crate) fn is_running() -> bool {

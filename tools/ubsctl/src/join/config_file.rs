@@ -4,6 +4,7 @@ use super::kernel::FrontEnd;
 use super::network;
 use super::store_option::StoreOption;
 use crate::context::{Globals, listed_members, personal_config};
+use crate::identity::DaemonConfig;
 use operations::Failure;
 use std::fs::{File, Permissions};
 use std::io::{self, Write as _};
@@ -24,6 +25,17 @@ pub(super) const UNFINISHED_FILE: &str = "join.unfinished";
 /// Returns true if the file is a package's example that the operator has not changed.
 pub(crate) fn is_example(path: &Path) -> bool {
     std::fs::read_to_string(path).is_ok_and(|text| EXAMPLES.contains(&text.as_str()))
+}
+
+/// Returns the daemon's configuration, unless there is only the package's example, with which no daemon has registered.
+pub(crate) fn read_unless_example(path: &Path) -> Result<Option<DaemonConfig>, Failure> {
+    let config = DaemonConfig::read(path)?;
+    let data_dir = config.as_ref().and_then(|c| c.data_dir.as_deref());
+    let Some(data_dir) = data_dir.filter(|_| is_example(path)) else {
+        return Ok(config);
+    };
+    let identity = daemon::identity::Identity::load(data_dir)?;
+    Ok(config.filter(|_| identity.is_some_and(|identity| identity.cluster.is_some())))
 }
 
 pub(super) fn header(program: &str) -> String {

@@ -36,17 +36,6 @@ struct Plan {
     is_resumed: bool,
 }
 
-/// Returns the daemon's configuration, unless there is only the package's example, with which no daemon has registered.
-fn read_config(path: &Path) -> Result<Option<DaemonConfig>, Failure> {
-    let config = DaemonConfig::read(path)?;
-    let data_dir = config.as_ref().and_then(|c| c.data_dir.as_deref());
-    let Some(data_dir) = data_dir.filter(|_| config_file::is_example(path)) else {
-        return Ok(config);
-    };
-    let identity = daemon::identity::Identity::load(data_dir)?;
-    Ok(config.filter(|_| identity.is_some_and(|identity| identity.cluster.is_some())))
-}
-
 /// Returns true if the daemon has an identity from a join that has finished.
 fn has_joined(data_dir: &Path) -> bool {
     data_dir.join(IDENTITY_FILE).exists() && !data_dir.join(UNFINISHED_FILE).exists()
@@ -193,7 +182,7 @@ impl Plan {
         let config = if is_identity_only {
             None
         } else {
-            read_config(&path)?
+            config_file::read_unless_example(&path)?
         };
         let is_new = config.is_none() && !is_identity_only;
         match &config {

@@ -30,7 +30,7 @@ pub(crate) struct Args {
     #[arg(long)]
     wait: bool,
     /// Only check that the stores have space for all the rollbacks together. The volumes may still be attached.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "keep_as")]
     dry_run: bool,
 }
 

@@ -6,7 +6,7 @@ use super::udev::wait_for_udev_link;
 use super::{or_still_running, requested};
 use crate::complete;
 use crate::context::{Context, Globals};
-use crate::identity::DaemonConfig;
+use crate::join::config_file::read_unless_example;
 use crate::output::{Format, document, eprint_line, or_dash, print_line, print_success};
 use clap::ValueEnum;
 use control_api::{Filter, VolumeHealth, VolumeReport, VolumeView};
@@ -71,7 +71,7 @@ pub(crate) struct Attach {
 impl Attach {
     pub(super) fn default_to_this_host(&mut self, globals: &Globals) -> Result<(), Failure> {
         if self.on.is_none() {
-            let config = DaemonConfig::read(&globals.daemon_config("clientd"))?;
+            let config = read_unless_example(&globals.daemon_config("clientd"))?;
             self.on = config.and_then(|config| config.name);
         }
         Ok(())
@@ -81,7 +81,7 @@ impl Attach {
 pub(super) async fn run(context: &Context, args: &Attach) -> Result<(), Failure> {
     let on = args.on.as_deref().ok_or_else(|| {
         Failure::usage(
-            "this machine has no clientd.toml with a `name`; name the host with --on HOST (see `ubsctl host ls`)",
+            "this machine has no clientd.toml of its own with a `name`; name the host with --on HOST (see `ubsctl host ls`)",
         )
     })?;
     let volumes = context.volumes(&args.volumes).await?;

@@ -20,6 +20,20 @@ fn a_wait_for_a_host_ends_when_it_reports_or_names_what_is_missing() {
 }
 
 #[test]
+fn the_example_of_the_package_does_not_make_this_machine_a_host() {
+    let lab = Lab::start();
+    lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
+    let dir = tempfile::tempdir().unwrap();
+    let example = include_str!("../../../../../../deploy/etc/clientd.toml");
+    std::fs::write(dir.path().join("clientd.toml"), example).unwrap();
+    let config = dir.path().join("ubsctl.toml");
+    std::fs::write(&config, "").unwrap();
+    let config = config.to_str().unwrap();
+    let (code, message) = lab.fails(&["volume", "attach", "v", "--config", config]);
+    assert!(code == 2 && message.contains("--on HOST"), "{message}");
+}
+
+#[test]
 fn a_standard_host_is_added_listed_and_removed() {
     let lab = Lab::start();
     let message = lab.ok(&["host", "add", "web1", "--nqn", NQN]);

@@ -119,6 +119,7 @@ fn a_dry_run_fails_if_the_space_is_unknown_and_only_it_takes_several_snapshots()
         (&["--dry-run"][..], 1, "cannot check the free space"),
         (&["v@good", "--dry-run"], 2, "named twice"),
         (&["w@good"], 2, "only --dry-run"),
+        (&["--dry-run", "--keep-as", "x"], 2, "--keep-as"),
     ] {
         let (found, message) = lab.fails(&[GOOD, args].concat());
         assert!(found == code && message.contains(part), "{message}");
