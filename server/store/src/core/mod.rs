@@ -336,6 +336,11 @@ impl Core {
                 self.release_drained(out);
             }
             (IoKind::Copy(copy), Err(_)) if self.is_salvaging(copy) => self.read_source(copy, out),
+            (IoKind::Copy(copy), _)
+                if sums.is_ok_and(|it| self.has_copied_unmarked_damage(copy, it)) =>
+            {
+                self.replace_with_filler(copy, out);
+            }
             (IoKind::Copy(copy), _) => self.on_copy_io(copy, sums.ok(), out),
             (IoKind::SalvageRead(copy), _) => self.on_source_unreadable(copy, out),
             (IoKind::SalvageFiller(copy), _) => self.on_source_replaced(copy, result, out),

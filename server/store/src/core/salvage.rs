@@ -5,8 +5,13 @@
 //! checksum. It is then lost on this store, and can still be healed.
 //!
 //! The store never does that to the only in-sync copy, because its disk may recover.
+//!
+//! A block that is known to be corrupt, and whose checksum is lost, gets the filler at once. Only a finding marks it as
+//! bad, and a finding cannot move atomically with its block, so a plain copy could be guessed after a crash.
 
-use super::checksum_cache::Span;
+use super::block_states::VerifiedBlocks;
+use super::checksum_cache::{Check, Requester, Span};
+use super::format::checksums::UNKNOWN;
 use super::io::{CopyIo, Effect, IoKind, Outbox};
 use super::relocation::Move;
 use super::slice::Slice;
@@ -14,6 +19,7 @@ use super::status::BadBlock;
 use super::{Core, Phase};
 use crate::limits::{SALVAGE_BLOCKS_MAX, SALVAGE_WAIT_MS};
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, Lba, Moment};
+use slice::recovery::BlockState;
 use std::collections::BTreeMap;
 
 /// The blocks of the data area that salvages have failed to read, with the times of the first and the last failure.
@@ -82,16 +88,35 @@ impl Core {
             && slice.has_other_replica(self.lba_of(nsid, it, block))
             && (!is_unchecked || slice.incomplete)
         {
-            return out.push(Effect::WriteMeta {
-                io: self.ios.start(IoKind::SalvageFiller(copy)),
-                offset_bytes: self.block_offset(copy.to.first),
-                bytes: self.filler(),
-                durable: false, // like the copies, it is flushed before the map refers to it
-            });
+            return self.replace_with_filler(copy, out);
         }
         let bad = self.bad_block_of(nsid, it, block).filter(|_| !is_unchecked);
         out.extend(bad.map(|bad| Effect::Corrupt(vec![bad])));
         self.on_copy_io(copy, None, out);
+    }
+
+    /// Returns whether a salvage has copied a corrupt block that no stored checksum would mark as bad in its new place.
+    pub(super) fn has_copied_unmarked_damage(&self, copy: CopyIo, sums: &[u32]) -> bool {
+        let is_cached = self
+            .checksums
+            .as_ref()
+            .is_some_and(|it| it.is_resident(copy.from));
+        if !self.is_salvaging(copy) || !self.may_rely_on_filler() || !is_cached {
+            return false;
+        }
+        let check = Check::new(Requester::Copy { to: copy.to }, copy.from, copy.since);
+        let mut blocks = VerifiedBlocks::new();
+        self.verify_blocks(self.copying_slice(), check, sums, &mut blocks);
+        matches!(blocks[..], [block] if block.state == BlockState::Corrupt && block.stored == Some(UNKNOWN))
+    }
+
+    pub(super) fn replace_with_filler(&mut self, copy: CopyIo, out: &mut Outbox) {
+        out.push(Effect::WriteMeta {
+            io: self.ios.start(IoKind::SalvageFiller(copy)),
+            offset_bytes: self.block_offset(copy.to.first),
+            bytes: self.filler(),
+            durable: false, // like the copies, it is flushed before the map refers to it
+        });
     }
 
     /// Continues as if the copy had read the filler. It is then a bad block that moves with its stored checksum.

@@ -488,7 +488,7 @@ fn with_lost_checksums(slots: u64) -> World {
     world
 }
 
-fn lose_checksums(world: &mut World) {
+pub(super) fn lose_checksums(world: &mut World) {
     restart(world);
     let block = world.core.sb.geometry.checksums_block_offset(0) / BLOCK;
     world.device.write(block, vec![0; 4096], true);

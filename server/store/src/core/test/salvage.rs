@@ -2,6 +2,7 @@
 
 use super::checksums::corrupt_block;
 use super::corrupt_block_repair::{correct_content, heal};
+use super::doubtful_blocks::{lose_checksums, power_cycle};
 use super::packing::{read_extents, with_packed_head};
 use super::world::{Pending, World, read, write};
 use crate::core::errors::StoreFault;
@@ -71,6 +72,25 @@ fn corrupt_cells_make_way_for_an_unreadable_one() {
     assert_eq!(world.device_block(18, 0), location);
     assert_eq!(world.inspect(1, 0, 1, 1)[0].state, BlockState::Corrupt);
     world.ok(1, read(17, 32));
+    world.check_space();
+}
+
+#[test]
+fn a_known_corrupt_block_without_a_checksum_moves_as_lost() {
+    let mut world = with_in_sync(0b11);
+    for lba in [1, 18] {
+        corrupt_block(&mut world, lba);
+        assert!(world.run(1, read(lba, 1)).is_err());
+    }
+    world.run_timers();
+    lose_checksums(&mut world);
+    assert!(write_despite(&mut world, |_| false));
+    for _ in 0..2 {
+        let states = [1, 18].map(|lba| world.inspect(1, 0, lba, 1)[0].state);
+        assert_eq!(states, [BlockState::Corrupt, BlockState::Lost]);
+        world.ok(1, read(17, 1));
+        power_cycle(&mut world);
+    }
     world.check_space();
 }
 
