@@ -3,6 +3,8 @@
 use super::Fault;
 use control_api::client::MetadClient;
 use control_api::{Filter, SliceView, VolumeView};
+use control_state::SliceHold;
+use control_state::desired_state::UNREACHABLE_ADDRESS;
 use shardmap::map::{FREE_SLOT, VolumeMap};
 use shardmap::units::{Generation, OpenId, ReplicaId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,14 +35,7 @@ impl Location {
                 let name = &slice.server_name;
                 Fault::StorageServers(format!("server {name} was just removed; try again"))
             })?;
-            let path = SlicePath {
-                nsid: slice.nsid,
-                address: slice.address,
-                subsystem_nqn: server.subsystem_nqn.clone(),
-                open_id: OpenId::default(),
-                leaving: false,
-            };
-            Ok((slice.store, path))
+            Ok((slice.store, path_for_reads(slice, &server.subsystem_nqn)))
         };
         Ok(Self {
             map: map_for_reads(&volume.map, &volume.slices),
@@ -50,6 +45,20 @@ impl Location {
                 .map(path)
                 .collect::<Result<_, Fault>>()?,
         })
+    }
+}
+
+/// Returns the path to a slice. A read that the other replicas have failed does not wait for one without an address.
+pub fn path_for_reads(slice: &SliceView, subsystem_nqn: &str) -> SlicePath {
+    SlicePath {
+        nsid: slice.nsid,
+        address: match slice.hold.is_some_and(SliceHold::awaits_discard) {
+            true => UNREACHABLE_ADDRESS,
+            false => slice.address,
+        },
+        subsystem_nqn: subsystem_nqn.to_owned(),
+        open_id: OpenId::default(),
+        leaving: false,
     }
 }
 

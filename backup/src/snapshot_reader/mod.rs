@@ -14,7 +14,7 @@ pub mod volume_thread;
 
 pub use connector::Connector;
 pub use incremental_set::{ChangedBlocks, list_changed_blocks, runs};
-pub use location::map_for_reads;
+pub use location::{map_for_reads, path_for_reads};
 
 use control_api::client::{MetadClient, MetadError};
 use control_api::{SnapshotView, VolumeView};

@@ -51,6 +51,12 @@ pub struct SliceHold {
 }
 
 impl SliceHold {
+    /// Returns whether the image only waits to be discarded. It serves no block while a newer copy exists, so no
+    /// read or repair waits for it (rule B22).
+    pub const fn awaits_discard(self) -> bool {
+        matches!(self.state, HoldState::NewerCopy | HoldState::Clones)
+    }
+
     pub fn is_undecided(self) -> bool {
         self.state != HoldState::Kept
     }

@@ -470,11 +470,10 @@ async fn replicas(client: &MetadClient, volume: VolumeId) -> Result<Option<Repli
         return Ok(None);
     };
     let servers = client.servers(named(String::new())).await?.list;
-    // A divergent replica may have other contents in a snapshot (rule T17).
-    let sources = view
-        .slices
-        .iter()
-        .filter(|s| s.recreation_obstacle.is_empty());
+    // A divergent replica may have other contents in a snapshot (rule T17), and a held one may never answer (rule B22).
+    let sources = view.slices.iter().filter(|s| {
+        s.recreation_obstacle.is_empty() && !s.hold.is_some_and(|it| it.awaits_discard())
+    });
     let slices = sources.filter_map(|slice| {
         let server = servers.iter().find(|s| s.id == slice.server)?;
         Some(Replica {

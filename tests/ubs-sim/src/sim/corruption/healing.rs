@@ -61,7 +61,13 @@ impl Sim {
     fn replicas_to_heal_from(&self, id: VolumeId) -> Option<Replicas> {
         let volume = self.metad.state.volumes.get(&id)?;
         let sources = volume.slices_by_slot();
-        let sources = sources.filter(|(_, store, _)| !volume.divergent.contains(store));
+        let sources = sources.filter(|(_, store, _)| {
+            !volume.divergent.contains(store)
+                && !volume
+                    .holds
+                    .get(store)
+                    .is_some_and(|it| it.awaits_discard())
+        });
         let slices = sources.map(|(position, store, nsid)| {
             let state = &self.metad.state;
             let store = state

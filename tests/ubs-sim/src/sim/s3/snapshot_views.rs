@@ -15,7 +15,7 @@ use crate::sim::task::{S3Task, Task};
 use crate::sim::workload::runs_of;
 use backup::format::BackupSource;
 use backup::jobs::JobError;
-use backup::snapshot_reader::{Fault, list_changed_blocks, map_for_reads};
+use backup::snapshot_reader::{Fault, list_changed_blocks, map_for_reads, path_for_reads};
 use control_leader::Page;
 use control_state::{Role, reader_host_nqn};
 use futures::channel::oneshot;
@@ -23,16 +23,13 @@ use futures::stream::{Stream, TryStreamExt as _};
 use reactor::sim::NodeId;
 use reactor::{App, Completion, Driver};
 use shardmap::dirty::BlockSet;
-use shardmap::units::{
-    BLOCK_BYTES, BlockRange, Blocks, Generation, Lba, OpenId, RegionIndex, VolumeId,
-};
+use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba, RegionIndex, VolumeId};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use uuid::Uuid;
 use volume::{
-    HostBuffer, HostFault, HostOp, HostRequest, PresentBlocks, SlicePath, ViewGrant, VolumeEvent,
-    Volumes,
+    HostBuffer, HostFault, HostOp, HostRequest, PresentBlocks, ViewGrant, VolumeEvent, Volumes,
 };
 
 const BACKUP_MACHINE: Uuid = Uuid::from_u128(0xc1_fffe);
@@ -266,14 +263,8 @@ impl Sim {
             .unwrap_or_default();
         let slices = found.slices.iter().map(|slice| {
             let server = servers.iter().find(|server| server.id == slice.server);
-            let path = SlicePath {
-                nsid: slice.nsid,
-                address: slice.address,
-                subsystem_nqn: server.expect("no server is removed").subsystem_nqn.clone(),
-                open_id: OpenId::default(),
-                leaving: false,
-            };
-            (slice.store, path)
+            let nqn = &server.expect("no server is removed").subsystem_nqn;
+            (slice.store, path_for_reads(slice, nqn))
         });
         let grant = ViewGrant {
             slices: slices.collect(),
