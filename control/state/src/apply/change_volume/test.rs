@@ -78,7 +78,7 @@ fn labels_are_added_changed_and_removed() {
 #[test]
 fn a_volume_in_the_trash_cannot_be_used_and_is_restored_unchanged() {
     let mut it = lab();
-    let before = it.state.volumes[&VOL].clone();
+    let mut before = it.state.volumes[&VOL].clone();
     assert_eq!(it.run(trash(60)), Reply::Done);
     let kept = it.state.volumes[&VOL].trash.unwrap();
     assert_eq!(kept.until_unix_ms - kept.since_unix_ms, 60_000);
@@ -95,6 +95,7 @@ fn a_volume_in_the_trash_cannot_be_used_and_is_restored_unchanged() {
         assert_eq!(it.refused(command), RefusalCode::NotReady);
     }
     assert_eq!(it.run(restore("")), Reply::Done);
+    before.renames += 1; // a repeated deletion must not apply to the restored volume
     assert_eq!(it.state.volumes[&VOL], before);
     it.run(trash(60));
     let mut second = crate::test::volume(&name);
