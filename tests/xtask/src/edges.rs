@@ -166,20 +166,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "http-api",
-        &[
-            "shardmap",
-            "bucket",
-            "backup",
-            "control-api",
-            "control-state",
-            "dashboard",
-            "documents",
-            "operations",
-            "interface",
-        ],
-    ),
-    (
         "operations",
         &[
             "shardmap",
@@ -194,6 +180,20 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "control-api",
             "control-health",
             "control-state",
+            "interface",
+        ],
+    ),
+    (
+        "http-api",
+        &[
+            "shardmap",
+            "bucket",
+            "backup",
+            "control-api",
+            "control-state",
+            "dashboard",
+            "documents",
+            "operations",
             "interface",
         ],
     ),
