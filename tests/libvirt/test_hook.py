@@ -5,6 +5,7 @@ import contextlib
 import io
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -37,6 +38,7 @@ class HookTest(unittest.TestCase):
         self.dir = Path(directory.name)
         hook.CLIENTD_CONFIG, hook.IDENTITY = self.dir / "clientd.toml", self.dir / "hypervisor.pem"
         hook.STATE_DIR, hook.QEMU_PID_DIR = self.dir / "state", self.dir
+        hook.SAVED_RECORD_DIR, hook.MANAGED_SAVE_DIR = self.dir / "saved", self.dir
         hook.CLIENTD_CONFIG.write_text('name = "here" # a comment\n')
         hook.subprocess, hook.syslog = mock.Mock(run=self.ubsctl), mock.Mock()
         hook.time = mock.Mock(monotonic=lambda: self.now)
@@ -66,7 +68,7 @@ class HookTest(unittest.TestCase):
         if (verb, name) in self.failing:
             return subprocess.CompletedProcess(command, 4, "", json.dumps({"message": f"{verb} timed out"}))
         if verb == "label":
-            volume["labels"].update([command[-1].split("=")])
+            volume["labels"].update(label.split("=") for label in command[command.index("--") + 2 :])
         if verb == "detach":
             volume["hosts"] = sorted({*volume["hosts"]} - {command[command.index("--from") + 1]})
         device = f"nbd+unix:///{name}" if f"name='{name}'" in self.disks else f"/dev/ublkstor/{name}"
@@ -78,20 +80,40 @@ class HookTest(unittest.TestCase):
         code = 4 if self.now < self.cluster_starts_at else 0
         return subprocess.CompletedProcess(command, code, "", json.dumps({"message": "timed out"}))
 
-    def call(self, *operations: str, error: str = "", guest: int = 1) -> None:
+    def call(self, *operations: str, error: str = "", guest: int = 1) -> str:
         xml = f"<domain><name>vm</name><uuid>{UUID(int=guest)}</uuid><devices>{self.disks}</devices></domain>"
         for operation in operations:
             with contextlib.redirect_stdout(io.StringIO()) as out, contextlib.redirect_stderr(io.StringIO()) as err:
                 code = hook.main(["vm", operation, "begin", "-"], xml.encode())
             self.assertEqual((code, out.getvalue()), (1 if error else 0, ""), err.getvalue())
             self.assertIn(error, err.getvalue())
+        return err.getvalue()
 
     def check_hosts(self, *expected: str) -> None:
         self.assertEqual(tuple(" ".join(volume["hosts"]) for volume in self.volumes.values()), expected)
 
     def run_elsewhere(self) -> None:
+        self.call("prepare", "release")
         for name in "ab":
             self.volumes[name]["hosts"] = ["there"]
+
+    def run_confirming_command(self, error: str) -> None:
+        """Runs the last command that an error suggests."""
+        self.ubsctl(["ubsctl", "volume", "label", "--", *error.split("`")[-2].split()[3:]])
+
+    def save(self) -> None:
+        """Does what `virsh managedsave` does, and then reboots the host."""
+        (self.dir / "vm.save").touch()
+        self.call("release")
+        shutil.rmtree(hook.STATE_DIR)
+
+    def check_refused(self, operation: str, error: str) -> str:
+        hosts = [" ".join(volume["hosts"]) for volume in self.volumes.values()]
+        self.call(operation)
+        message = self.call("prepare", error=error)
+        self.call("release")
+        self.check_hosts(*hosts)
+        return message
 
     def start_incoming_qemu(self, error: str = "", flags: int = 0x101) -> None:
         (self.dir / "vm.xml").write_text(f"<domstatus><job async='migration in' flags='{flags:#x}'/></domstatus>")
@@ -155,11 +177,70 @@ class HookTest(unittest.TestCase):
         self.call("prepare")
         self.check_hosts("here", "here", "")
 
+    def test_a_guest_migrates_onto_a_hot_plugged_disk_only_after_the_operator_has_labelled_it(self) -> None:
+        self.run_elsewhere()
+        self.disks += nbd("c")
+        self.volumes["c"]["hosts"] = ["there"]
+        self.run_confirming_command(self.check_refused("migrate", "volume c lacks the guest's labels"))
+        self.call("migrate", "prepare")
+        self.start_incoming_qemu()
+
+    def test_a_guest_does_not_migrate_onto_the_disk_of_another_guest(self) -> None:
+        self.disks = nbd("a")
+        self.call("prepare", "release", guest=2)
+        self.volumes["a"]["hosts"] = ["there"]
+        self.check_refused("migrate", "volume a lacks the guest's labels")
+
+    def test_a_guest_does_not_migrate_onto_a_volume_that_only_the_target_has_attached(self) -> None:
+        self.run_elsewhere()
+        self.volumes["b"] = {"id": "id-new", "hosts": ["here"], "labels": {}}
+        self.call("migrate", "prepare")
+        self.start_incoming_qemu(error="volume b is not attached on the source")
+        self.assertEqual(self.volumes["b"]["labels"], {})
+
+    def test_a_saved_guest_does_not_resume_on_the_successor_of_a_deleted_volume(self) -> None:
+        self.call("prepare", "release")
+        # A volume that is restored from a backup has the labels of the original.
+        for labels in ({}, self.volumes["b"]["labels"]):
+            self.volumes["b"] = {"id": "id-new", "hosts": [], "labels": labels}
+            self.check_refused("restore", "volume b lacks the guest's labels")
+
+    def test_a_restored_backup_beside_the_disk_does_not_stop_a_saved_guest(self) -> None:
+        self.call("prepare", "release")
+        self.volumes["c"]["labels"] = dict(self.volumes["b"]["labels"])
+        self.call("restore", "prepare")
+
+    def test_a_managed_save_needs_no_labels_but_the_same_volumes(self) -> None:
+        self.call("prepare")
+        self.call("prepare", "release", guest=2)  # takes the labels of the shared volumes
+        self.save()
+        original, self.volumes["b"] = self.volumes["b"], {"id": "id-new", "hosts": [], "labels": {}}
+        self.check_refused("restore", "volume b lacks the guest's labels")
+        self.volumes["b"] = original
+        self.call("restore", "prepare")
+        (self.dir / "vm.save").unlink()
+        self.call("release")
+        self.assertEqual(list(hook.SAVED_RECORD_DIR.iterdir()), [])
+
+    def test_an_upgrade_labels_the_volumes_that_running_guests_have_opened(self) -> None:
+        hook.STATE_DIR.mkdir()
+        (hook.STATE_DIR / f"{UUID(int=1)}.volumes").write_text(json.dumps({"a": "id-a", "b": "id-b"}))
+        self.volumes["b"], self.volumes["c"] = self.volumes["c"], self.volumes["b"]
+        self.failing = {("label", "a")}
+        with contextlib.redirect_stderr(io.StringIO()) as err:
+            self.assertEqual(hook.label_running_guests(), 1)
+        self.assertIn("label timed out", err.getvalue())
+        self.failing = set()
+        self.assertEqual(hook.label_running_guests(), 0)
+        self.check_refused("restore", "disk b was renamed to c")
+        self.volumes["b"], self.volumes["c"] = self.volumes["c"], self.volumes["b"]
+        self.call("restore", "prepare")
+
     def test_a_guest_starts_although_its_volume_cannot_be_labelled(self) -> None:
         self.failing = {("label", "a")}
         self.call("prepare")
         self.check_hosts("here", "here", "")
-        self.assertIn("rename of a", hook.syslog.syslog.call_args.args[1])
+        self.assertIn("cannot label volume a", hook.syslog.syslog.call_args.args[1])
 
     def test_a_migration_does_not_copy_a_volume_onto_itself(self) -> None:
         self.run_elsewhere()
@@ -205,6 +286,7 @@ class HookTest(unittest.TestCase):
     def test_a_start_after_an_offline_migration_fails_only_if_another_host_has_the_volumes(self) -> None:
         (self.dir / "vm.pid").write_text(str(os.getpid()))
         self.call("migrate", "prepare", "started", "release")
+        self.call("restore", "prepare", "release")  # that start has labelled the volumes
         self.run_elsewhere()
         self.call("migrate", "prepare")
         self.call("started", error="another host")
