@@ -107,7 +107,7 @@ run_part() {
         long-nbd_device_*) UBS_VM_SUITE=${UBS_VM_SUITE:-6.1} program vmtest run --script "tests/vm/long/${1#long-}.sh" ;;
         vm-guest_disks) UBS_VM_SUITE=${UBS_VM_SUITE:-6.12} vm_tests guest_disks ;;
         vm-*) vm_tests "${1#vm-}" ;;
-        long-csi_shutdown | long-backups_under_systemd | long-mounts_under_systemd)
+        long-csi_shutdown | long-clientd_pod_shutdown | long-backups_under_systemd | long-mounts_under_systemd)
             needs_mmdebstrap && program vmtest run --script "tests/vm/long/${1#long-}.sh" ;;
         long-*) program vmtest run --script "tests/vm/long/${1#long-}.sh" ;;
         *) echo "test-deep: tests/ci/deep-commands.sh has no command for the part '$1'" >&2; return 2 ;;

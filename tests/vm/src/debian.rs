@@ -10,14 +10,16 @@ use crate::kernel::{cache_home, output};
 
 const SUITE: &str = "bookworm";
 /// The packages that booting and the scripts need in addition to the minimal system.
-const PACKAGES: &str = "--include=systemd-sysv,udev,kmod,e2fsprogs,iproute2,cryptsetup-bin";
+const PACKAGES: &str = "--include=systemd-sysv,udev,kmod,e2fsprogs,iproute2,cryptsetup-bin,dbus";
+/// Part of the archive's name. Raise it when `PACKAGES` changes, so that no machine uses its cached archive.
+const REVISION: u32 = 2;
 
 /// Returns the path of the cached tar archive.
 ///
 /// # Errors
 /// The user has no cache directory.
 pub(crate) fn cached() -> Result<PathBuf> {
-    Ok(cache_home()?.join(format!("ublkstor/vm/{SUITE}.tar")))
+    Ok(cache_home()?.join(format!("ublkstor/vm/{SUITE}-{REVISION}.tar")))
 }
 
 /// Builds the archive if `tar` is the path in the cache and does not exist yet.

@@ -16,6 +16,7 @@ use crate::channels::{ControlReceiver, Reactors, TO_CONTROL_MAX};
 use crate::config::ClientdConfig;
 use crate::control::Control;
 use crate::reactors::ReactorSetup;
+use crate::shutdown::HostPhase;
 use anyhow::{Context, Result};
 use clap::Parser as _;
 use clientd_front_ends::{DeviceNumbers, SharedState};
@@ -25,6 +26,7 @@ use daemon::identity::Identity;
 use daemon::{Cli, service};
 use host::FrontEndPolicy;
 use reactor_tls::Credentials;
+use std::cell::Cell;
 use std::path::Path;
 use std::process::ExitCode;
 use std::thread;
@@ -47,6 +49,9 @@ struct Args {
     /// shutdown, then exit. The systemd unit runs this after clientd has stopped
     #[arg(long)]
     after_stop: bool,
+    /// Make the remaining block devices return IO errors, then exit. clientd passes this to itself at a shutdown
+    #[arg(long, hide = true)]
+    fail_devices: bool,
 }
 
 fn main() -> ExitCode {
@@ -54,6 +59,7 @@ fn main() -> ExitCode {
     let Args {
         common: cli,
         after_stop,
+        fail_devices,
     } = Args::parse();
     let config: ClientdConfig = match daemon::config::load_or_exit(&cli) {
         Ok(config) => config,
@@ -61,9 +67,10 @@ fn main() -> ExitCode {
     };
     match service::init_logging(&cli.log)
         .map_err(anyhow::Error::msg)
-        .and_then(|()| match after_stop {
-            true => shutdown::after_stop(&config),
-            false => serve(config),
+        .and_then(|()| match (after_stop, fail_devices) {
+            (true, _) => shutdown::after_stop(&config),
+            (false, true) => shutdown::fail_devices(&config),
+            (false, false) => serve(config),
         }) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -178,7 +185,7 @@ fn run_control(
     local.block_on(&runtime, async {
         let metrics_listen = config.metrics_listen;
         let control = Control::new(
-            config,
+            config.clone(),
             identity,
             certificate,
             numbers,
@@ -200,26 +207,47 @@ fn run_control(
             }
         };
         let (stop, stop_requested) = oneshot::channel();
-        tokio::select! {
+        let phase = Cell::new(HostPhase::Running);
+        let ended = tokio::select! {
             ended = control.run(stop_requested) => ended,
             ended = scraped => ended,
-            ended = handle_signals(stop) => ended,
+            ended = handle_signals(&config, &phase, stop) => ended,
+        };
+        if phase.get() == HostPhase::Running {
+            return ended;
         }
+        if let Err(error) = ended {
+            tracing::error!("{error:#}");
+        }
+        Err(shutdown::exec_fail_devices())
     })
 }
 
 /// Requests a planned stop at the first signal. Returns when the process must exit without waiting for that stop.
-async fn handle_signals(stop: oneshot::Sender<()>) -> Result<()> {
+async fn handle_signals(
+    config: &ClientdConfig,
+    phase: &Cell<HostPhase>,
+    stop: oneshot::Sender<()>,
+) -> Result<()> {
     let signal = service::stop_requested().await?;
-    tracing::info!(signal, "leaving the devices to the next clientd");
+    phase.set(shutdown::query_host(config).await);
+    let limit = if phase.get() == HostPhase::Running {
+        tracing::info!(signal, "leaving the devices to the next clientd");
+        // The control loop applies the timeout itself, unless it is blocked on the full mailbox of a reactor.
+        Duration::from_millis(host::STOP_TIMEOUT_MS) + Duration::from_secs(1)
+    } else {
+        tracing::info!(signal, phase = ?phase.get(), "the host is shutting down, so the devices will stop");
+        shutdown::let_users_finish(config, phase.get()).await;
+        shutdown::STOP_TIMEOUT
+    };
     service::notify_stopping();
     stop.send(())
         .map_err(|()| anyhow::anyhow!("the control loop has ended"))?;
-    // The control loop applies the timeout itself, unless it is blocked on the full mailbox of a reactor.
-    let limit = Duration::from_millis(host::STOP_TIMEOUT_MS) + Duration::from_secs(1);
     match tokio::time::timeout(limit, service::stop_requested()).await {
         Ok(signal) => tracing::warn!(signal = signal?, "second signal; exiting at once"),
-        Err(_) => tracing::warn!("the stop timed out, because a reactor does not respond"),
+        Err(_) => tracing::warn!(
+            "the stop timed out, because a reactor or a storage server does not respond"
+        ),
     }
     Ok(())
 }
