@@ -58,7 +58,7 @@ class HookTest(unittest.TestCase):
         verb = command[command.index("volume") + 1]
         if verb == "ls":
             key, value = command[command.index("--label") + 1].split("=")
-            items = [{"name": name, **v} for name, v in self.volumes.items() if v["labels"].get(key) == value]
+            items = [{"name": name, "state": "online", **v} for name, v in self.volumes.items() if v["labels"].get(key) == value]
             return subprocess.CompletedProcess(command, 0, json.dumps({"items": items}), "")
         operand = command[command.index("--") + 1]
         name, volume = next((name, v) for name, v in self.volumes.items() if operand in (name, v["id"]))
@@ -209,6 +209,13 @@ class HookTest(unittest.TestCase):
         self.call("prepare", "release")
         self.volumes["c"]["labels"] = dict(self.volumes["b"]["labels"])
         self.call("restore", "prepare")
+
+    def test_a_deleted_disk_that_is_still_listed_does_not_stop_a_guest_that_has_booted_on_its_successor(self) -> None:
+        self.call("prepare", "release")
+        self.volumes["c"] = {**self.volumes["b"], "state": "deleted"}
+        self.volumes["b"] = {"id": "id-new", "hosts": [], "labels": {}}
+        self.failing = {("label", "c")}
+        self.call("prepare", "release", "restore", "prepare")
 
     def test_a_managed_save_needs_no_labels_but_the_same_volumes(self) -> None:
         self.call("prepare")
