@@ -38,7 +38,7 @@ class HookTest(unittest.TestCase):
         self.dir = Path(directory.name)
         hook.CLIENTD_CONFIG, hook.IDENTITY = self.dir / "clientd.toml", self.dir / "hypervisor.pem"
         hook.STATE_DIR, hook.QEMU_PID_DIR = self.dir / "state", self.dir
-        hook.SAVED_RECORD_DIR, hook.MANAGED_SAVE_DIR = self.dir / "saved", self.dir
+        hook.SAVED_RECORD_DIR = self.dir / "saved"
         hook.CLIENTD_CONFIG.write_text('name = "here" # a comment\n')
         hook.subprocess, hook.syslog = mock.Mock(run=self.ubsctl), mock.Mock()
         hook.time = mock.Mock(monotonic=lambda: self.now)
@@ -102,8 +102,7 @@ class HookTest(unittest.TestCase):
         self.ubsctl(["ubsctl", "volume", "label", "--", *error.split("`")[-2].split()[3:]])
 
     def save(self) -> None:
-        """Does what `virsh managedsave` does, and then reboots the host."""
-        (self.dir / "vm.save").touch()
+        """Does what `virsh save` does, and then reboots the host."""
         self.call("release")
         shutil.rmtree(hook.STATE_DIR)
 
@@ -177,19 +176,21 @@ class HookTest(unittest.TestCase):
         self.call("prepare")
         self.check_hosts("here", "here", "")
 
-    def test_a_guest_migrates_onto_a_hot_plugged_disk_only_after_the_operator_has_labelled_it(self) -> None:
+    def test_a_guest_migrates_and_resumes_with_a_hot_plugged_disk(self) -> None:
         self.run_elsewhere()
         self.disks += nbd("c")
         self.volumes["c"]["hosts"] = ["there"]
-        self.run_confirming_command(self.check_refused("migrate", "volume c lacks the guest's labels"))
         self.call("migrate", "prepare")
         self.start_incoming_qemu()
+        for volume in self.volumes.values():
+            volume["hosts"] = ["here"]
+        self.save()
+        self.call("restore", "prepare")
 
-    def test_a_guest_does_not_migrate_onto_the_disk_of_another_guest(self) -> None:
-        self.disks = nbd("a")
-        self.call("prepare", "release", guest=2)
-        self.volumes["a"]["hosts"] = ["there"]
-        self.check_refused("migrate", "volume a lacks the guest's labels")
+    def test_a_guest_does_not_migrate_onto_a_restored_backup_of_its_disk(self) -> None:
+        self.run_elsewhere()
+        self.volumes["b"]["id"] = "id-new"
+        self.check_refused("migrate", "volume b lacks the guest's labels")
 
     def test_a_guest_does_not_migrate_onto_a_volume_that_only_the_target_has_attached(self) -> None:
         self.run_elsewhere()
@@ -203,7 +204,9 @@ class HookTest(unittest.TestCase):
         # A volume that is restored from a backup has the labels of the original.
         for labels in ({}, self.volumes["b"]["labels"]):
             self.volumes["b"] = {"id": "id-new", "hosts": [], "labels": labels}
-            self.check_refused("restore", "volume b lacks the guest's labels")
+            error = self.check_refused("restore", "volume b lacks the guest's labels")
+        self.run_confirming_command(error)
+        self.call("restore", "prepare")
 
     def test_a_restored_backup_beside_the_disk_does_not_stop_a_saved_guest(self) -> None:
         self.call("prepare", "release")
@@ -217,7 +220,7 @@ class HookTest(unittest.TestCase):
         self.failing = {("label", "c")}
         self.call("prepare", "release", "restore", "prepare")
 
-    def test_a_managed_save_needs_no_labels_but_the_same_volumes(self) -> None:
+    def test_a_guest_that_was_saved_here_needs_no_labels_but_the_same_volumes(self) -> None:
         self.call("prepare")
         self.call("prepare", "release", guest=2)  # takes the labels of the shared volumes
         self.save()
@@ -225,9 +228,6 @@ class HookTest(unittest.TestCase):
         self.check_refused("restore", "volume b lacks the guest's labels")
         self.volumes["b"] = original
         self.call("restore", "prepare")
-        (self.dir / "vm.save").unlink()
-        self.call("release")
-        self.assertEqual(list(hook.SAVED_RECORD_DIR.iterdir()), [])
 
     def test_an_upgrade_labels_the_volumes_that_running_guests_have_opened(self) -> None:
         hook.STATE_DIR.mkdir()
