@@ -40,6 +40,7 @@ CONSTANTS
   FCheckpoint,   \* J3: a checkpoint stores the checksums whose entries it frees
   FKeep,         \* I1: a crash discards no checksum
   FNoHeal,       \* I2: a doubtful block is not healed
+  FHealSettled,  \* I9: nor is a block that is recent on either store
   FChecked,      \* I3: a block that is proven, confirmed or written stops being unchecked
   FStop,         \* I3: a slice stays unchecked across a clean stop
   FFinding,      \* I4: replay restores the findings
@@ -220,7 +221,12 @@ Checkpoint(s, b) ==
 
 Scrub(s, b) == State(Copy(s, b)) = "corrupt" /\ Local(s, b, Verified(Copy(s, b)))
 
-\* ADR 0011: any copy with the right checksum will do, even from a store that is out of sync.
+\* ADR 0011: a copy with the right checksum is a guess, unless the healer trusts its source. Such a guess is always
+\* right if the versions have different checksums. With OneChecksum the healer does not guess.
+IsTrusted(s, t, b) ==
+  \/ ~Copy(s, b).changed /\ ~Copy(t, b).changed
+  \/ /\ \E member \in isr : t \in st[member].stamp
+     /\ FHealSettled => Copy(s, b).recent = 0 /\ Copy(t, b).recent = 0
 MayHeal(x, v) == (State(x) = "corrupt" \/ (State(x) = "doubtful" /\ ~FNoHeal)) /\ Crc(v) = x.sum.crc
 Heal(s, b, v) == MayHeal(Copy(s, b), v) /\ Local(s, b, [Copy(s, b) EXCEPT !.data = v, !.older = {}, !.sum = Entry(v)])
 
@@ -589,7 +595,7 @@ OfCopy(s, b) ==
   \/ s \in isr \cup (IF isr \subseteq op[b].done THEN Consulted(b) ELSE {}) /\ Inspect(s, b)
   \/ \E t \in cl.target : b \in rep[t].missed \ rep[t].kept /\ StartCopy("resilver", s, b, {t})
   \/ /\ "heal" \in Optional /\ ~IsProven(s, b)
-     /\ \E t \in Stores : \/ Heal(s, b, Copy(t, b).data)
+     /\ \E t \in Stores : \/ (OneChecksum => IsTrusted(s, t, b)) /\ Heal(s, b, Copy(t, b).data)
                           \/ s \in Readers(b) /\ StartCopy("repair", t, b, {s})
 
 OfStore(s) ==

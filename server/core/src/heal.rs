@@ -22,7 +22,7 @@ pub use self::evidence::PeerAnswer;
 pub use self::replicas::{BlockLocation, Replica, Replicas};
 pub use self::steps::{FetchResult, Inspection, Step};
 
-use self::evidence::{BUSY, OTHER_GUESSES, UNREADABLE, Waited};
+use self::evidence::{BUSY, OTHER_GUESSES, UNREADABLE, UNSETTLED, Waited};
 use self::repair::{Repair, Results};
 use control_state::CorruptSlice;
 use shardmap::canary::{Mechanism, enabled};
@@ -53,6 +53,8 @@ const LOOKUP_TIMEOUT_MS: u64 = 60_000;
 const REPLICAS_AGE_MS: u64 = 30_000;
 /// How long a bad block waits for an in-sync replica before a stale copy may be used.
 const IN_SYNC_WAIT_MS: u64 = 60_000;
+/// How long a bad block waits for its last write to be settled. An offline resilver does that for a detached volume.
+const SETTLE_WAIT_MS: u64 = 300_000;
 /// How long a bad block waits for an offline, out-of-sync replica before it is reported as lost. Until then no replica
 /// with that block is usable, which holds up the moves that would replace the offline one.
 const STALE_WAIT_MS: u64 = 1_200_000;
@@ -174,6 +176,7 @@ impl Finding {
         let has_outlasted = |since: Moment| now >= since.plus_ms(UNREADABLE_WAIT_MS.1);
         Waited {
             for_in_sync: now >= self.found_at.plus_ms(IN_SYNC_WAIT_MS),
+            for_settle: now >= self.found_at.plus_ms(SETTLE_WAIT_MS),
             for_disk: self.peer_unreadable_since.is_some_and(has_outlasted),
         }
     }
@@ -709,9 +712,14 @@ impl Healing {
         } else {
             finding.backoff_ms
         });
+        // A write is normally settled before the first retry, so that wait is no error.
+        let is_expected = reason == UNSETTLED && finding.backoff_ms == BACKOFF_MS.0;
         finding.backoff_ms = (finding.backoff_ms * 2).min(BACKOFF_MS.1);
         self.counters.failed += u64::from(scope == Scope::Block);
-        if std::mem::replace(&mut finding.reason, reason) != reason && scope == Scope::Block {
+        if !is_expected
+            && std::mem::replace(&mut finding.reason, reason) != reason
+            && scope == Scope::Block
+        {
             self.log(location.lba, Outcome::Postponed(reason));
         }
         self.keep_finding(now)

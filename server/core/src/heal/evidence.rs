@@ -130,6 +130,8 @@ pub(super) const OTHER_GUESSES: &str = "another replica must guess the block fir
 pub(super) struct Waited {
     /// A stale copy may be used, although a better one may become available.
     pub(super) for_in_sync: bool,
+    /// An in-sync copy may be used as a guess, although its last write is not settled.
+    pub(super) for_settle: bool,
     /// The block may be guessed, although a disk fails to read another copy.
     pub(super) for_disk: bool,
 }
@@ -261,7 +263,7 @@ impl Evidence {
     pub(super) fn source(&self, peer: &Peer, nth: usize) -> HealSource {
         let (local, is_in_sync) = (&self.local, self.is_in_sync(peer));
         let Some(report) = peer.report() else {
-            return if is_in_sync {
+            return if is_in_sync && !self.is_unsettled(peer, nth) {
                 HealSource::InSync
             } else {
                 HealSource::MaybeStale
@@ -290,11 +292,17 @@ impl Evidence {
             || (are_members || is_tracked) && are_complete && !may_differ
         {
             HealSource::Current
-        } else if is_in_sync && !may_have_lost_a_write {
+        } else if is_in_sync && !may_have_lost_a_write && !self.is_unsettled(peer, nth) {
             HealSource::InSync
         } else {
             HealSource::MaybeStale
         }
+    }
+
+    /// Returns whether a client may still be writing the block to the local slice or to the peer (rule I9).
+    fn is_unsettled(&self, peer: &Peer, nth: usize) -> bool {
+        let mut reports = peer.report().into_iter().chain([&self.local]);
+        !self.local.is_snapshot && reports.any(|report| report.blocks[nth].is_recent)
     }
 
     fn is_current(&self, peer: &Peer, nth: usize) -> bool {
@@ -342,7 +350,7 @@ impl Evidence {
                 .or_else(|| self.ask_next())
                 .unwrap_or(Verdict::Wait(NO_COPY));
         }
-        let verdict = self.verdict_without_content(nth, waited.for_in_sync);
+        let verdict = self.verdict_without_content(nth, waited);
         if matches!(verdict, Verdict::Wait(NO_COPY)) && self.may_try_inherited(nth) {
             return Verdict::TryInherited;
         }
@@ -358,7 +366,7 @@ impl Evidence {
     }
 
     /// Chooses the next copy for a corrupt, unreadable or lost block. The store compares it with the checksum.
-    fn verdict_without_content(&self, nth: usize, has_waited: bool) -> Verdict {
+    fn verdict_without_content(&self, nth: usize, waited: Waited) -> Verdict {
         // Only all stamps together show which replicas are in sync, because the local one may be outdated too.
         let verdict = self
             .copy_from(nth, |peer| self.is_current(peer, nth))
@@ -380,8 +388,14 @@ impl Evidence {
         } else {
             NO_COPY
         };
+        let may_settle = |peer: &Peer| peer.may_supply(nth) && self.is_unsettled(peer, nth);
+        // A slice that is out of sync gets no Settle before it joins, and no read needs its block until then.
+        let may_guess = waited.for_settle && self.is_local_in_sync();
+        if !may_guess && in_sync.clone().any(may_settle) {
+            return Verdict::Wait(UNSETTLED);
+        }
         match in_sync.find(|peer| is_offline(peer) || peer.may_supply(nth)) {
-            Some(peer) if !has_waited => {
+            Some(peer) if !waited.for_in_sync => {
                 Verdict::Wait(if is_offline(peer) { OFFLINE } else { UNSETTLED })
             }
             Some(_) | None => self

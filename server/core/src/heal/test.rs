@@ -297,10 +297,31 @@ fn a_stale_copy_with_the_same_checksum_loses_to_an_in_sync_one() {
     let mut it = Rig::new(blocks).degraded(0b100);
     it.slices[0].blocks[0].is_recent = true;
     it.slices[0].blocks[0].is_changed = true;
-    assert_eq!(it.run(0), Copied(2, InSync));
+    assert_eq!([it.run(0), it.run(SETTLE_WAIT_MS)], [Nothing, Nothing]);
     let mut it = Rig::new(blocks).degraded(0b101);
     it.answers = [1, 2].map(|at| (at, PeerAnswer::Unsupported)).into();
     assert_eq!(it.run(0), Copied(2, InSync));
+}
+
+#[test]
+fn a_block_is_not_healed_while_a_write_is_unsettled_on_either_replica() {
+    for at in [0, 1] {
+        let unsettled = || {
+            let mut it = Rig::new([(Corrupt, 11), (Proven, 10), (Lost, 0)]);
+            it.slices[at].blocks[0].is_recent = true;
+            assert_eq!(
+                (it.run(0), it.outcomes()),
+                (Nothing, vec![]),
+                "no error yet"
+            );
+            assert_eq!(it.run(IN_SYNC_WAIT_MS), Nothing);
+            it
+        };
+        let mut it = unsettled();
+        it.slices = [(Corrupt, 11), (Proven, 11), (Lost, 0)].map(report);
+        assert_eq!(it.run(2 * IN_SYNC_WAIT_MS), Copied(1, Current));
+        assert_eq!(unsettled().run(SETTLE_WAIT_MS), Copied(1, MaybeStale));
+    }
 }
 
 #[test]

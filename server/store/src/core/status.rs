@@ -224,7 +224,7 @@ impl std::fmt::Display for MetadataDamage {
 pub enum HealSource {
     /// It is certainly the version that the slice should have, so it may also replace a block without a checksum.
     Current,
-    /// It comes from an in-sync replica, but the block may have been written recently.
+    /// It comes from an in-sync replica, and no write of the block is in flight. This slice may have missed one.
     InSync,
     /// It may be an older version. The store records a guess before it writes the data.
     MaybeStale,
