@@ -144,6 +144,16 @@ impl Core {
         }
     }
 
+    /// Returns whether a host's write must keep its new extents through a crash (rule Y7). Other slices could otherwise
+    /// take them before the host has sent the write again.
+    pub(super) fn is_space_scarce(&mut self, id: CommandId) -> bool {
+        let nsid = self.active_mut(id).nsid;
+        let slice = &self.slices[&nsid];
+        !slice.spec.s3
+            && self.space_left(Some(slice)) != StoreSpace::Ample
+            && self.use_of(id) == Use::Host
+    }
+
     /// Returns whether a command can allocate what it needs now. Otherwise the command has been parked or refused.
     pub(super) fn obtain_space(
         &mut self,

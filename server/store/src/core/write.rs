@@ -232,6 +232,7 @@ impl Core {
         } else {
             self.counts.overwrites += 1;
         }
+        let fua = fua || needs.extents > 0 && self.is_space_scarce(id);
         let commit = fua && needs.commit();
         // A write-through device ignores FUA. It is set anyway, because the cache may be enabled during the write.
         let durable = fua && !commit;

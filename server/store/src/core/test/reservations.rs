@@ -43,6 +43,18 @@ fn capacity(world: &World) -> u64 {
 }
 
 #[test]
+fn a_crash_frees_no_space_that_a_nearly_full_store_has_given_to_unflushed_writes() {
+    let mut world = World::new(32 << 20, BLOCKS);
+    let extents = capacity(&world);
+    for extent in 0..extents {
+        world.ok(1, write(extent * 16, 1, false));
+    }
+    world.cut(|| false);
+    assert_eq!(fill(&mut world, 2), 0);
+    assert_eq!(fill(&mut world, 1), extents, "the host sends them again");
+}
+
+#[test]
 fn a_neighbour_cannot_take_reserved_space_and_freed_space_returns_to_the_reservation() {
     let mut world = World::new(32 << 20, BLOCKS);
     world.ok(1, write(0, 32, true));
