@@ -224,6 +224,10 @@ impl Core {
             .iter()
             .filter(|b| matches!(b.state, BlockState::Proven | BlockState::Corrupt));
         self.mark_checked(nsid, checked.map(|block| block.number));
+        if !self.integrity.findings.is_empty() {
+            let proven = blocks.iter().filter(|b| b.state == BlockState::Proven);
+            proven.for_each(|block| self.remove_reminder(block.number));
+        }
     }
 
     /// Continues a read or a scrub whose blocks from `lba` on were compared with their checksums.
@@ -255,6 +259,7 @@ impl Core {
                 );
             } else if block.state == BlockState::ChecksumLost {
                 self.suspect(nsid, lba, block.number, Suspicion::Unrepaired, out);
+                self.add_reminder(nsid, lba, block.number);
             } else if block.state == BlockState::Lost && block.has_checksum() {
                 self.suspect(nsid, lba, block.number, Suspicion::Unreadable, out);
             } else if learn && block.lacks_checksum() && self.checksum_log.mode == Mode::Off {

@@ -4,12 +4,16 @@
 //! A *finding* makes the stored checksum authoritative, so the healer restores whatever version that checksum names.
 //! A finding is therefore recorded only after the block's checksum is journaled, and is durably removed before the
 //! store acknowledges a write of the very content that was bad.
+//!
+//! A *reminder* is a finding without content, for a block that is unreadable or has lost its checksum. It decides
+//! nothing, and only makes the [recheck](super::recheck) read its extent after a restart.
 
 use super::checksum_cache::Span;
 use super::format::checksum_changes::BlockChecksum;
+use super::format::checksums::UNKNOWN;
 use super::format::integrity_record::CORRUPT_BLOCKS_MAX;
 use super::journal::Ticket;
-use super::{Core, Waiter};
+use super::{Core, Phase, Waiter};
 use crate::limits::FINDINGS_MAX;
 use shardmap::units::{Generation, Lba, Nsid};
 use std::collections::BTreeMap;
@@ -27,7 +31,7 @@ enum Stage {
 struct Finding {
     /// The slice whose integrity record lists the block.
     nsid: u32,
-    /// The checksum of the bad content.
+    /// The checksum of the bad content, or `UNKNOWN` in a reminder.
     checksum: u32,
     stage: Stage,
 }
@@ -83,9 +87,23 @@ impl Findings {
         self.by_block.retain(|_, finding| finding.nsid != nsid);
     }
 
+    fn is_full_for(&self, nsid: u32) -> bool {
+        self.by_block.values().filter(|f| f.nsid == nsid).count() >= CORRUPT_BLOCKS_MAX
+    }
+
     fn has_space_for(&self, nsid: u32) -> bool {
-        let of_slice = self.by_block.values().filter(|f| f.nsid == nsid);
-        self.by_block.len() < FINDINGS_MAX && of_slice.count() < CORRUPT_BLOCKS_MAX
+        self.by_block.len() < FINDINGS_MAX && !self.is_full_for(nsid)
+    }
+
+    /// Returns the block of a reminder that takes the space which a slice needs for a finding.
+    fn displaced_reminder(&self, nsid: u32) -> Option<u64> {
+        if self.has_space_for(nsid) {
+            return None;
+        }
+        let is_full = self.is_full_for(nsid);
+        let mut all = self.by_block.iter();
+        let reminder = all.find(|(_, f)| f.checksum == UNKNOWN && (f.nsid == nsid || !is_full));
+        reminder.map(|(block, _)| *block)
     }
 }
 
@@ -100,16 +118,41 @@ impl Core {
             return;
         }
         self.remove_finding(block);
+        if let Some(reminder) = self.integrity.findings.displaced_reminder(nsid) {
+            self.remove_finding(reminder);
+        }
+        self.add_finding(nsid, block, checksum);
+    }
+
+    /// Records a reminder for a block that a slice reads at `lba`, unless its extent has a finding.
+    pub(super) fn add_reminder(&mut self, nsid: u32, lba: Lba, block: u64) {
+        let extent = *Span::of_block(block).extents().start();
+        if matches!(self.phase, Phase::Serving)
+            && self.checksum_log.is_active()
+            && self.has_checksums()
+            && !self.integrity.findings.has(extent)
+            && let Some(owner) = self.location_of_block(nsid, lba, block)
+        {
+            self.add_finding(owner.nsid.0, block, UNKNOWN);
+        }
+    }
+
+    /// Removes the reminder of a block that has matched its checksum.
+    pub(super) fn remove_reminder(&mut self, block: u64) {
+        if self.integrity.findings.is_bad_content(block, UNKNOWN) {
+            self.remove_finding(block);
+        }
+    }
+
+    fn add_finding(&mut self, nsid: u32, block: u64, checksum: u32) {
         if self.integrity.findings.has_space_for(nsid) {
             let stage = Stage::Found(self.checksum_log.end());
-            self.set_finding(
-                block,
-                Finding {
-                    nsid,
-                    checksum,
-                    stage,
-                },
-            );
+            let finding = Finding {
+                nsid,
+                checksum,
+                stage,
+            };
+            self.set_finding(block, finding);
         }
     }
 
@@ -168,7 +211,7 @@ impl Core {
     pub(crate) fn is_known_corrupt(&self, nsid: Nsid, lba: Lba, generation: Generation) -> bool {
         let block = self.own_block(nsid, lba, generation);
         let finding = block.and_then(|block| self.integrity.findings.by_block.get(&block));
-        finding.is_some_and(|f| f.stage == Stage::Recorded)
+        finding.is_some_and(|f| f.stage == Stage::Recorded && f.checksum != UNKNOWN)
             && self.journal.is_durable(self.integrity.ticket)
     }
 }

@@ -1,5 +1,5 @@
 //! The recheck, with which the scrub of an opened store begins. It finds the cells whose blocks were already known to be
-//! corrupt or lost, so that a restart does not make their volumes appear healthy until the pass reaches them.
+//! corrupt, unreadable or lost, so that a restart does not make their volumes appear healthy until the pass reaches them.
 //!
 //! The findings and the failed-block list name physical blocks, so the recheck walks the maps in memory, and the scrub
 //! reads only the cells that match.

@@ -119,6 +119,9 @@ impl Core {
             .numbers()
             .map(|block| self.unverifiable(block, result.is_ok()))
             .collect();
+        if result.is_err() {
+            self.add_reminder(nsid.0, lba, span.first);
+        }
         self.on_blocks_read(id, lba, &blocks, medium("read"), out);
     }
 

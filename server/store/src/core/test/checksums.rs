@@ -589,6 +589,27 @@ pub(super) fn scrub_pass(world: &mut World) -> Vec<Scrubbed> {
 }
 
 #[test]
+fn an_unreadable_block_is_read_first_after_a_restart_until_it_recovers() {
+    let mut world = world();
+    world.ok(1, write(0, 32, true));
+    let id = world.submit(1, read(20, 1));
+    assert!(world.fail(|p| matches!(p, Pending::Read { .. })));
+    world.settle();
+    assert!(world.take_response(id).is_err());
+    let restart = |world: &mut World| {
+        world.step(Event::Stop);
+        world.settle();
+        world.reopen();
+        world.core.begin_recheck();
+    };
+    restart(&mut world);
+    let first = scrub_pass(&mut world)[0].extent;
+    assert_eq!(first.map(|block| block.lba), Some(Lba(16)));
+    restart(&mut world);
+    assert!(!world.core.is_rechecking());
+}
+
+#[test]
 fn a_doubtful_block_that_newer_data_hides_does_not_become_corrupt() {
     let mut world = world();
     world.ok(1, write(0, 2, true));
