@@ -108,6 +108,17 @@ pub struct Equal {
     pub resume_point: Option<ResumePoint>,
 }
 
+impl Equal {
+    /// Returns the part of the report that stays true after another grant.
+    #[must_use]
+    pub fn only_open_ids(&self) -> Self {
+        Self {
+            open_ids: self.open_ids.clone(),
+            ..Self::default()
+        }
+    }
+}
+
 /// How far the target of an interrupted resilver equals the in-sync stores (rule S11).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResumePoint {

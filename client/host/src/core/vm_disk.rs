@@ -92,6 +92,10 @@ pub(crate) struct VmDisk {
     backoff: Backoff,
     pending: Option<PendingGrant>,
     release: Option<Release>,
+    /// The open IDs of the last release or grant, until an attach has presented them (rule Z7).
+    open_ids: Option<Equal>,
+    /// They are from a grant. Those of a release may predate a revert that the other host has since repaired.
+    has_granted_open_ids: bool,
     /// The host has asked for the volume since it last gave way. A return that metad declines is thus not repeated.
     has_asked: bool,
 }
@@ -125,6 +129,8 @@ impl VmDisk {
             backoff: ATTACH_BACKOFF,
             pending: None,
             release: None,
+            open_ids: None,
+            has_granted_open_ids: false,
             has_asked: false,
         }
     }
@@ -202,11 +208,14 @@ impl VmDisk {
     }
 
     pub(crate) fn take_confirmed_grant(&mut self) -> Option<Box<AttachGrant>> {
-        Some(
-            self.pending
-                .take_if(|pending| pending.expires.is_none())?
-                .grant,
-        )
+        let mut pending = self.pending.take_if(|pending| pending.expires.is_none())?;
+        // metad passes a report on only once, and a restored metad has none.
+        if pending.grant.equal.is_none() && (self.has_granted_open_ids || pending.is_reclaimed) {
+            pending.grant.equal = self.open_ids.take();
+        }
+        self.open_ids = pending.grant.equal.as_ref().map(Equal::only_open_ids);
+        self.has_granted_open_ids = true;
+        Some(pending.grant)
     }
 
     /// Returns when the attachment under this epoch should release the volume.
@@ -305,7 +314,7 @@ impl VmDisk {
 
     pub(crate) fn on_resumed(&mut self) {
         self.not_before.clear();
-        self.is_interrupted = false;
+        (self.is_interrupted, self.open_ids) = (false, None);
         if self.is_ordinary() {
             self.needed_since = None; // the reactor no longer reports that
         }
@@ -315,6 +324,8 @@ impl VmDisk {
     /// Permits a `SwitchOver` under the previous epoch. The reactor has written the "released" record.
     pub(crate) fn on_released(&mut self, equal: Option<Equal>) {
         self.has_asked = false;
+        self.open_ids = equal.as_ref().map(Equal::only_open_ids);
+        self.has_granted_open_ids = false;
         self.release = self.previous.as_ref().map(|(epoch, _)| Release {
             epoch: *epoch,
             equal,
@@ -341,7 +352,7 @@ impl VmDisk {
             .insert(PairCall::Attach, now.plus_ms(REATTACH_MS));
         let vm = desired.and_then(|d| d.vm.as_ref());
         if let Some(vm) = vm.filter(|vm| vm.role == PairRole::Holder) {
-            self.on_released(None);
+            self.on_released(self.open_ids.clone());
             if vm.is_target {
                 let due = self.backoff.end_of_next(now);
                 self.not_before.insert(PairCall::RequestSwitchover, due);

@@ -4,6 +4,7 @@ use super::*;
 use crate::GiveWay;
 use control_state::{PairRole, VmAttachment};
 use shardmap::grant::Equal;
+use shardmap::units::{MembershipSeq, OpenId, ReplicaId};
 
 const ASSIGNMENT: u64 = 40;
 const ATTACH: Effect = Effect::RequestAttach(VOLUME);
@@ -212,6 +213,62 @@ fn a_target_attaches_on_the_reactor_of_its_device_and_returns_the_volume_after_a
     assert_eq!(calls(fixture.send_role(PairRole::Standby, None)), []);
     assert_eq!(fixture.pause(250), []);
     assert_eq!(fixture.pause(250), [ASK]);
+}
+
+fn report_of_release() -> Equal {
+    Equal {
+        seq: MembershipSeq(1),
+        open_ids: [(ReplicaId(1), OpenId(7))].into(),
+        resume_point: None,
+    }
+}
+
+fn grant_with(epoch: u64, equal: Equal) -> Box<AttachGrant> {
+    let equal = Some(equal);
+    Box::new(AttachGrant {
+        equal,
+        ..*grant(epoch)
+    })
+}
+
+#[test]
+fn the_open_ids_of_the_previous_holder_outlast_a_failed_attach() {
+    let open_ids = report_of_release().only_open_ids();
+    for role in [PairRole::Holder, PairRole::Sole] {
+        let mut fixture = Fixture::target();
+        fixture.on(VolumeEvent::NeedsVolume(true));
+        fixture.reply(PairCall::RequestSwitchover);
+        fixture.send_role(role, None);
+        fixture.on(VolumeEvent::Granted(grant_with(2, report_of_release())));
+        fixture.send_role(role, Some(2));
+        let sent = calls(fixture.on(VolumeEvent::NotResumed("no store".into())));
+        if role == PairRole::Holder {
+            let returned = Effect::SwitchOver(VOLUME, Epoch(2), Some(open_ids.clone()));
+            assert_eq!(sent, [returned]);
+            continue;
+        }
+        fixture.pause(250);
+        assert_eq!(calls(fixture.pause(750)), [ATTACH]);
+        fixture.on(VolumeEvent::Granted(grant(3)));
+        let resume = Request::Resume(grant_with(3, open_ids.clone()), ASSIGNMENT);
+        assert!(has(&fixture.send_role(role, Some(3)), resume));
+    }
+}
+
+#[test]
+fn a_disk_presents_its_own_open_ids_after_a_restore_of_metad() {
+    let mut fixture = Fixture::holder(PairRole::Sole);
+    fixture.step(Event::Desired(Vec::new()));
+    fixture.on(VolumeEvent::DetachRefused("in use".into()));
+    fixture.on(VolumeEvent::Granted(grant(9)));
+    fixture.send_role(PairRole::Sole, Some(9));
+    assert_eq!(
+        fixture.requests(VolumeEvent::GaveWay(Some(report_of_release())))[0],
+        Request::Resume(
+            grant_with(9, report_of_release().only_open_ids()),
+            ASSIGNMENT
+        )
+    );
 }
 
 #[test]
