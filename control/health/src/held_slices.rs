@@ -18,6 +18,61 @@ pub fn in_state(volume: &VolumeView, state: HoldState) -> impl Iterator<Item = &
         .filter(move |it| it.hold.is_some_and(|hold| hold.state == state))
 }
 
+/// Returns the replicas that are out of sync, were not reverted, and may be newer than an image that waits for consent.
+pub fn rivals_of_images(volume: &VolumeView) -> Vec<&SliceView> {
+    let is_rival = |it: &&SliceView| {
+        let mut images = in_state(volume, HoldState::Operator);
+        !it.in_sync
+            && !it.joining
+            && !is_held(it)
+            && !it.layer.is_s3()
+            && images.any(|image| share_shard(volume, image, it))
+    };
+    volume.slices.iter().filter(is_rival).collect()
+}
+
+fn share_shard(volume: &VolumeView, one: &SliceView, other: &SliceView) -> bool {
+    let has = |shard, slice: &SliceView| volume.map.stores_of(shard).any(|it| it == slice.store);
+    let mut shards = volume.map.existing_period();
+    one.store != other.store && shards.any(|shard| has(shard, one) && has(shard, other))
+}
+
+/// Says what the consent to the waiting images would destroy (rule B24).
+pub fn dangers_of_consent(volume: &VolumeView) -> String {
+    let rivals = rivals_of_images(volume);
+    let is_mixed = in_state(volume, HoldState::Operator).any(|image| {
+        let mut members = volume.slices.iter().filter(|it| it.in_sync || is_held(it));
+        members.any(|it| share_shard(volume, image, it))
+    });
+    let mix = (is_mixed || rivals.is_empty()).then(|| {
+        "its old data can replace newer data in the parts of which it is not the last copy"
+            .to_owned()
+    });
+    let overwritten = rivals.iter().map(|it| {
+        let (store, server) = (it.store.real_id(), &it.server_name);
+        format!("it would overwrite the replica on {store} on {server}, which is out of sync but may be newer")
+    });
+    Vec::from_iter(mix.into_iter().chain(overwritten)).join(", and ")
+}
+
+fn consent_problem(volume: &VolumeView, slice: &SliceView) -> Problem {
+    let (name, store, server) = (&volume.name, slice.store.real_id(), &slice.server_name);
+    let accept = format!("continue with the old data: `ubsctl volume accept-reverted {name}`");
+    Problem::new(
+        format!(
+            "{store} on {server} was reverted to an old image, and its replica is held, because {}",
+            dangers_of_consent(volume)
+        ),
+        match rivals_of_images(volume).is_empty() {
+            true => accept,
+            false => format!(
+                "start all servers and run `ubsctl volume accept-stale {name}`; if the other replica is older or \
+                 permanently lost, {accept}"
+            ),
+        },
+    )
+}
+
 /// Says what a held replica waits for, or that the volume has lost writes.
 pub(crate) fn problem(volume: &VolumeView, slice: &SliceView) -> Option<Problem> {
     let (name, store) = (&volume.name, slice.store.real_id());
@@ -35,10 +90,7 @@ pub(crate) fn problem(volume: &VolumeView, slice: &SliceView) -> Option<Problem>
             "its replica is held until all stores have reported and the volume is verified",
             "start all servers, or run `ubsctl store give-up` for the stores that are permanently lost".into(),
         ),
-        HoldState::Operator => (
-            "its replica is held, because it is the last copy of only a part of its data",
-            format!("continue with the old data: `ubsctl volume accept-reverted {name}`"),
-        ),
+        HoldState::Operator => return Some(consent_problem(volume, slice)),
         HoldState::Clones => (
             "its replica is held while a clone on that store reads from it",
             "if this lasts, run `ubsctl volume flatten` for the clone, or see `ubsctl store leftovers`".into(),

@@ -32,7 +32,7 @@ pub enum HoldState {
     NewerCopy,
     /// The verification of the volume after a restore of metad.
     Verification,
-    /// `ubsctl volume accept-reverted`, because it is the last copy of only some of its shards.
+    /// `ubsctl volume accept-reverted`, because another replica may have newer data in some of its shards.
     Operator,
     /// The end of the clones' slices that read from it.
     Clones,

@@ -15,7 +15,7 @@ use crate::{Failure, Session};
 use control_api::VolumeView;
 use control_health::copies::fewest_copies;
 use control_health::guards::reverted::{Acceptance, check_all_answer};
-use control_health::held_slices::{in_state, is_held};
+use control_health::held_slices::{dangers_of_consent, in_state, is_held, rivals_of_images};
 use control_state::{Command, HoldState, VolumeChange};
 use shardmap::units::Generation;
 use std::collections::BTreeSet;
@@ -97,9 +97,16 @@ async fn keep_held(
             .iter()
             .filter(|s| !s.pending && s.generation >= head);
         let deleted = list_or_none(&Vec::from_iter(lost.map(|s| s.name.as_str())));
+        let danger = dangers_of_consent(&volume);
+        let advice = match rivals_of_images(&volume).is_empty() {
+            true => String::new(),
+            false => {
+                format!(" Start all servers, and try `ubsctl volume accept-stale {name}` first.")
+            }
+        };
         return Err(Failure::Unsafe(format!(
-            "a reverted replica has the last copy of a part of volume {name}, and its old data can also replace newer \
-             data in its other parts. Snapshots that would be deleted: {deleted}. Add --yes to continue with the older data"
+            "a reverted replica has the last in-sync copy of data of volume {name}, and {danger}.{advice} Snapshots that \
+             would be deleted: {deleted}. Add --yes to continue with the older data"
         )));
     }
     let command = Command::ChangeVolume {

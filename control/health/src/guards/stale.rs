@@ -1,10 +1,10 @@
 //! Chooses the out-of-sync replicas with which a volume continues after its last in-sync replica was lost (rule D14).
 
 use super::reverted::{lacks_snapshot, stale_head};
-use crate::held_slices::is_held;
+use crate::held_slices::{in_state, is_held, rivals_of_images};
 use crate::problem::Problem;
 use control_api::{Liveness, SliceView, VolumeView};
-use control_state::{Phase, StaleAcceptance};
+use control_state::{HoldState, Phase, StaleAcceptance};
 use shardmap::generations::VolumeGenerations;
 use shardmap::unfinished::Unfinished;
 use shardmap::units::{Generation, Lba, Nsid, REGION_BLOCKS, RegionIndex, ReplicaId, ShardIndex};
@@ -22,6 +22,12 @@ impl Found {
     /// Returns whether the slice was in the middle of a resilver, so that its data belongs to no single moment.
     pub fn is_partial(&self) -> bool {
         self.status.incomplete || self.status.unfinished == Unfinished::Resilver
+    }
+
+    /// Returns whether the slice was still in sync when the image of a held replica was taken, or later.
+    fn is_newer_than(&self, held: &SliceView) -> bool {
+        let image = held.hold.filter(|hold| hold.state != HoldState::Report);
+        !self.is_partial() && image.is_some_and(|it| self.status.stamp_seq >= it.image.stamp_seq)
     }
 
     /// A greater value means better data.
@@ -121,13 +127,11 @@ pub fn check(volume: &VolumeView, all: &[VolumeView]) -> Result<(), String> {
             slice.server_name
         ));
     }
+    let asks = in_state(volume, HoldState::Operator).next().is_some();
     let needs_image =
         |shard| slices_of(volume, shard).any(is_held) && !slices_of(volume, shard).any(serves);
-    if volume.map.existing_period().any(needs_image) {
-        return Err(format!(
-            "a reverted store holds a replica of volume {name}, which may be newer than the stale ones; `ubsctl volume \
-             explain {name}` says how to continue with it"
-        ));
+    if !asks && volume.map.existing_period().any(needs_image) {
+        return Err(image_may_be_newer(volume));
     }
     // The replicas of a clone are recreated together with those of its parent.
     let is_clone = |it: &&VolumeView| it.begins_with.is_some_and(|of| of.volume == volume.id);
@@ -167,6 +171,10 @@ pub fn choose(
         let best = candidates
             .filter_map(read)
             .max_by_key(|(store, found)| (found.rank(), accepted.contains_key(store)));
+        let mut images = slices_of(volume, shard).filter(|it| is_held(it));
+        if images.any(|image| best.is_none_or(|(_, found)| !found.is_newer_than(image))) {
+            return Err(image_may_be_newer(volume));
+        }
         accepted.extend([best.ok_or_else(|| no_replica(volume))?]);
     }
     if accepted.is_empty() {
@@ -211,6 +219,23 @@ fn is_current(volume: &VolumeView, replica: ReplicaId, found: &Found) -> bool {
     let head = Generation(volume.head.0 - u32::from(!volume.pending_snapshot.is_empty()));
     let is_behind = !volume.map.is_s3_store(replica) && stale_head(&found.has, head).is_some();
     !(found.status.incomplete || volume.reverted && is_behind)
+}
+
+fn image_may_be_newer(volume: &VolumeView) -> String {
+    let (name, rivals) = (&volume.name, rivals_of_images(volume));
+    match rivals.iter().find(|it| it.liveness != Liveness::Online) {
+        Some(SliceView {
+            store, server_name, ..
+        }) => format!(
+            "{} on {server_name} is offline, and may have the newest data of volume {name}; start it, or, if it is \
+             permanently lost, run `ubsctl volume accept-reverted {name}`",
+            store.real_id()
+        ),
+        None => format!(
+            "a reverted store holds a replica of volume {name}, which may be newer than the stale ones; `ubsctl volume \
+             explain {name}` says how to continue with it"
+        ),
+    }
 }
 
 fn no_replica(volume: &VolumeView) -> String {

@@ -27,6 +27,7 @@ impl Step<'_> {
         }
         for volume in concerned {
             self.remove_lost_store(id, volume);
+            self.release_images_from(id, volume);
         }
         if self.state.level() >= Level(14) && self.state.lineage() > 1 {
             self.recovery_mut().lost_stores.insert(id);
@@ -71,6 +72,17 @@ impl Step<'_> {
         }
         self.retry_offline_resilver(id);
         Ok(Reply::Done)
+    }
+
+    /// Discards the out-of-sync replicas of a lost store, so that no held image waits for their newer data (rule B24).
+    fn release_images_from(&mut self, store: StoreId, id: VolumeId) {
+        let volume = &self.state.volumes[&id];
+        if volume.verified && !volume.held_members().is_empty() {
+            let lost = volume
+                .out_of_sync()
+                .filter(|it| it.real_id() == store && !volume.is_held(*it));
+            self.mark_divergent(id, lost.collect());
+        }
     }
 
     fn remove_lost_store(&mut self, store: StoreId, id: VolumeId) {

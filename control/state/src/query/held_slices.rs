@@ -98,6 +98,21 @@ impl Volume {
         })
     }
 
+    /// Returns whether a replica that is not reverted may have left the in-sync set after this image was taken.
+    fn may_have_newer_stale_copy(&self, image: ReplicaId) -> bool {
+        let mut stale = BTreeSet::from_iter(self.out_of_sync());
+        stale.retain(|it| {
+            !self.is_held(*it)
+                && !self.joining.contains(it)
+                && !self.divergent.contains(it)
+                && !self.map.is_s3_store(*it)
+        });
+        let mut shards = self.shards_of(image);
+        self.verified
+            && self.holds[&image].image.stamp_seq < self.seq
+            && shards.any(|shard| self.has_other_copy(shard, image, &stale))
+    }
+
     fn awaits_held_reports(&self) -> bool {
         self.held_members()
             .iter()
@@ -220,7 +235,8 @@ impl State {
         let needs_consent = |it: &ReplicaId| {
             let mut shards = volume.shards_of(*it);
             !volume.holds[it].accepted
-                && shards.any(|shard| volume.has_other_copy(shard, *it, &members))
+                && (shards.any(|shard| volume.has_other_copy(shard, *it, &members))
+                    || volume.may_have_newer_stale_copy(*it))
         };
         match (kept.iter().any(needs_consent), kept.contains(&replica)) {
             (false, _) => Decision::Keep(kept),

@@ -21,6 +21,8 @@ pub(super) type Samples<'a> = (&'a [(u64, u64)], &'a [(u64, u64)]);
 #[derive(Default)]
 struct Outcome {
     kept: BTreeSet<ReplicaId>,
+    has_consented: bool,
+    /// The consent concerned a replica that shares a shard with another member.
     has_accepted_mix: bool,
 }
 
@@ -120,7 +122,7 @@ impl Sim {
                     .any(|it| !outcome.kept.contains(it))
             };
             let asks = |sim: &Self| {
-                !outcome.has_accepted_mix && !sim.replicas_in(HoldState::Operator).is_empty()
+                !outcome.has_consented && !sim.replicas_in(HoldState::Operator).is_empty()
             };
             self.await_step("metad decides on the held slices", |sim| {
                 has_kept_more(sim) || asks(sim) || is_decided(sim)
@@ -129,8 +131,8 @@ impl Sim {
                 // A storaged may attach the volume while other slices are still held.
                 self.note_kept_images(map, outcome, samples);
             } else if asks(self) {
+                (outcome.has_consented, outcome.has_accepted_mix) = (true, self.asks_for_mix(map));
                 self.change_main_volume(VolumeChange::KeepHeld);
-                outcome.has_accepted_mix = true;
                 self.rare.note(Rare::HeldSliceAccepted);
             } else {
                 break;
@@ -141,6 +143,15 @@ impl Sim {
             outcome.kept, outcome.has_accepted_mix
         ));
         Some(())
+    }
+
+    /// Returns whether a replica that waits for consent shares a shard with another member.
+    fn asks_for_mix(&self, map: &VolumeMap) -> bool {
+        let (volume, waiting) = (self.main_volume(), self.replicas_in(HoldState::Operator));
+        map.existing_period().any(|shard| {
+            let members = map.stores_of(shard).filter(|it| volume.isr.contains(it));
+            members.count() > 1 && map.stores_of(shard).any(|it| waiting.contains(&it))
+        })
     }
 
     fn note_kept_images(&mut self, map: &VolumeMap, outcome: &mut Outcome, samples: Samples<'_>) {

@@ -266,7 +266,13 @@ fn the_last_copy_of_a_clone_is_kept_beside_its_held_parent() {
     revert(&mut it, &[1]);
     assert_eq!(ask(&mut it, VOL, 1, |it| it.has_clones = true), None);
     assert!(it.state.volumes[&VOL].divergent.is_empty());
-    assert_eq!(ask(&mut it, CLONE, 1, |_| ()), KEPT);
+    assert_eq!(
+        ask(&mut it, CLONE, 1, |_| ()),
+        None,
+        "the others have left since the image"
+    );
+    let later = |it: &mut HeldReport| it.image.as_mut().unwrap().stamp_seq = MembershipSeq(2);
+    assert_eq!(ask(&mut it, CLONE, 1, later), KEPT);
     assert_eq!(ask(&mut it, VOL, 1, |it| it.has_clones = true), None);
     assert_eq!(it.state.volumes[&VOL].divergent, replicas(&[1]));
 }

@@ -149,6 +149,7 @@ fn a_wide_volume_recovers_after_a_revert_of_all_or_most_stores() {
                 .await;
             let (code, text) = output(&it, "volume accept-reverted wide").await;
             assert!(code == 3 && text.contains("deleted: lost."), "{text}");
+            assert!(text.contains("can replace newer data"), "{text}");
             it.ctl("volume accept-reverted wide --yes").await;
             settled(&it, "wide").await;
             it.ctl("snapshot create wide@end").await;
@@ -196,6 +197,47 @@ fn the_only_replica_of_a_clone_survives_whether_or_not_it_was_flattened_since() 
             it.ctl("snapshot create parent@end").await;
             it.ctl("snapshot compare parent@end").await;
             assert!(content(&it, "clone").await == old);
+        });
+    }
+}
+
+#[test]
+fn an_image_does_not_overwrite_a_replica_that_has_left_since() {
+    for accepts_image in [false, true] {
+        run_in_dir(async |dir| {
+            let mut it = start(dir).await;
+            let pair = create(&it, "pair", "--replicas 2 --stride 2").await;
+            write(&it, pair, 1).await;
+            let (old, servers) = (content(&it, "pair").await, servers_of(&it, "pair").await);
+            take_images(&mut it, &servers[..1]).await;
+            write(&it, pair, 2).await;
+            let newer = content(&it, "pair").await;
+            settled(&it, "pair").await;
+            stop(&mut it, &servers[1..]);
+            write(&it, pair, 3).await;
+            stop(&mut it, &servers[..1]);
+            start_on_images(&mut it, &servers[..1]);
+            until_held(&it, "pair", HoldState::Operator).await;
+            let is_offline = |s: &StoreView| s.liveness == control_api::Liveness::Offline;
+            it.metad
+                .stores_until(|all| all.iter().any(is_offline))
+                .await;
+            let (code, text) = output(&it, "volume accept-stale pair --yes").await;
+            assert!(code == 1 && text.contains("may have the newest"), "{text}");
+            it.start_server(servers[1]);
+            let is_online = |s: &StoreView| s.liveness == control_api::Liveness::Online;
+            it.metad.stores_until(|all| all.iter().all(is_online)).await;
+            let (code, text) = output(&it, "volume accept-reverted pair").await;
+            assert!(code == 3 && text.contains("accept-stale pair"), "{text}");
+            let (verb, expected) = match accepts_image {
+                true => ("accept-reverted", old),
+                false => ("accept-stale", newer),
+            };
+            it.ctl(&format!("volume {verb} pair --yes")).await;
+            settled(&it, "pair").await;
+            assert!(content(&it, "pair").await == expected);
+            it.ctl("snapshot create pair@end").await;
+            it.ctl("snapshot compare pair@end").await;
         });
     }
 }
