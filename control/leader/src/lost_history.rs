@@ -102,9 +102,12 @@ fn describe(state: &State, daemon: Reporter) -> String {
 mod test {
     use super::*;
     use crate::fixtures::{server_report, with_volume_in_trash};
-    use control_state::fixtures::VOL;
-    use control_state::{Command, VolumeChange};
-    use shardmap::units::ServerId;
+    use control_state::fixtures::{TestCluster, VOL};
+    use control_state::{
+        Command, Reply, Retention, Schedule, ScheduleAction, Selector, SnapshotOwner, Timing,
+        VolumeChange,
+    };
+    use shardmap::units::{Generation, ServerId};
 
     fn watch(check: &mut HistoryCheck, state: &State, server: u32, ahead: u64) {
         let id = ServerId(server);
@@ -135,17 +138,67 @@ mod test {
         assert!(HistoryCheck::is_report_ahead(&state, &report));
     }
 
-    #[test]
-    fn every_server_of_a_volume_reveals_a_lost_restore_from_the_trash() {
-        let mut it = with_volume_in_trash();
-        let (old, change) = (it.state.clone(), VolumeChange::Restore(String::new()));
-        it.run(Command::ChangeVolume {
-            volume: VOL,
-            change,
-        });
+    fn assert_revealed(it: &mut TestCluster, command: Command) {
+        let old = it.state.clone();
+        assert_eq!(it.run(command), Reply::Done);
         for (id, server) in it.state.servers.iter() {
             let daemon = Reporter::Server(*id);
             assert!(HistoryCheck::is_ahead(&old, daemon, server.desired_index));
         }
+    }
+
+    #[test]
+    fn every_server_of_a_volume_reveals_a_lost_command_that_protects_data() {
+        let mut it = with_volume_in_trash();
+        let change = |change| Command::ChangeVolume {
+            volume: VOL,
+            change,
+        };
+        assert_revealed(&mut it, change(VolumeChange::Restore(String::new())));
+        let (name, owner) = ("a".into(), SnapshotOwner::Schedule("hourly".into()));
+        it.run(change(VolumeChange::OwnedSnapshot { name, owner }));
+        let (generation, owner) = (Generation(1), SnapshotOwner::User);
+        assert_revealed(
+            &mut it,
+            change(VolumeChange::SnapshotOwner { generation, owner }),
+        );
+        let (bucket, every_s, keep) = ("site".into(), 3600, 30);
+        assert_revealed(
+            &mut it,
+            change(VolumeChange::Schedule {
+                bucket,
+                every_s,
+                keep,
+            }),
+        );
+        let hourly = |last| Schedule {
+            name: "hourly".into(),
+            action: ScheduleAction::Snapshot,
+            selector: Selector::Volume(VOL),
+            timing: Timing::Every(3600),
+            time_zone: "UTC".into(),
+            retention: Retention {
+                last,
+                ..Retention::default()
+            },
+            paused: false,
+        };
+        it.run(Command::SetSchedule {
+            schedule: hourly(1),
+            update: false,
+        });
+        assert_revealed(
+            &mut it,
+            Command::SetSchedule {
+                schedule: hourly(9),
+                update: true,
+            },
+        );
+        assert_revealed(
+            &mut it,
+            Command::DeleteSchedule {
+                name: "hourly".into(),
+            },
+        );
     }
 }

@@ -44,6 +44,7 @@ impl Step<'_> {
         if before != (every_s, keep) {
             let event = VolumeEvent::Scheduled(bucket, every_s > 0);
             self.emit(Change::VolumeChanged(id, event));
+            self.leave_evidence(id);
         }
         Ok(Reply::Done)
     }

@@ -21,7 +21,6 @@ use super::volume::check_min_in_sync;
 use crate::query::not_ready;
 use crate::reservation::Reservation;
 use crate::wording::text;
-use shardmap::level::Level;
 use shardmap::units::{ReplicaId, StoreId, VolumeId};
 use std::collections::BTreeMap;
 
@@ -290,9 +289,7 @@ impl Step<'_> {
         self.ensure_s3_schedule(id);
         self.emit(Change::VolumeChanged(id, VolumeEvent::Restored));
         self.count_rename(id)?;
-        if self.state.level() >= Level(15) {
-            self.wake_stores(id); // their newer lists reveal a metad that has lost this command (rule T25)
-        }
+        self.leave_evidence(id);
         Ok(Reply::Done)
     }
 

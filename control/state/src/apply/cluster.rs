@@ -94,6 +94,9 @@ impl Step<'_> {
             let cluster = self.state.cluster.as_mut();
             cluster.expect("it has an identity").space = wanted;
             self.emit(Change::SpaceLimits(wanted));
+            if wanted.keep_deleted_s > now.keep_deleted_s && self.state.level() >= Level(15) {
+                self.wake_servers(); // their newer lists reveal a metad that has lost this command (rule T25)
+            }
         }
         Ok(Reply::Done)
     }

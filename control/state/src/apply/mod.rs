@@ -409,6 +409,14 @@ impl Step<'_> {
         }
     }
 
+    /// Gives the volume's storageds newer lists, which reveal a metad that has lost this command (rule T25). Every
+    /// command that keeps a volume's data from being deleted automatically calls this.
+    fn leave_evidence(&mut self, volume: VolumeId) {
+        if self.state.level() >= Level(15) {
+            self.wake_stores(volume);
+        }
+    }
+
     /// Wakes the storageds of all of the volume's stores, and of those that keep a dropped slice (rule V23).
     fn wake_stores(&mut self, volume: VolumeId) {
         let stores = self

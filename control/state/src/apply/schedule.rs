@@ -96,6 +96,9 @@ impl Step<'_> {
     fn update_run_records(&mut self, name: &str, restart: bool) {
         let all: Vec<VolumeId> = self.state.volumes.iter().map(|(id, _)| *id).collect();
         for id in all {
+            if self.state.volumes[&id].runs.contains_key(name) {
+                self.leave_evidence(id); // the schedule may now retain more
+            }
             self.update_run_record(id, name, restart);
         }
     }
@@ -113,6 +116,7 @@ impl Step<'_> {
             (record.schedule, record.since_unix_ms) = (name.to_owned(), self.at_unix_ms);
         } else {
             runs.remove(name);
+            self.leave_evidence(id);
         }
     }
 

@@ -40,6 +40,7 @@ impl Step<'_> {
             snapshot.owner = owner.clone();
             let event = VolumeEvent::SnapshotOwner(snapshot.name.clone(), owner);
             self.emit(Change::VolumeChanged(id, event));
+            self.leave_evidence(id);
         }
         Ok(Reply::Done)
     }
