@@ -105,6 +105,8 @@ struct ServerView @0xa527bf5bb07b8ebb {
   stores @8 :UInt32;
   pausedUntilUnixMs @9 :UInt64;  # when maintenance mode expires; 0: not in maintenance mode
   bootId @10 :Uuid;          # from its last report to this leader; nil: not known
+  listIndex @11 :UInt64;     # of its newest desired state
+  reportedListIndex @12 :UInt64;  # of the desired state that its last report follows; 0: not known
 }
 
 struct StoreView @0xde7b7fc3e3ddb721 {

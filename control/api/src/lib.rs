@@ -516,6 +516,12 @@ pub struct ServerView {
     /// The [boot ID](machine::boot_id) in its last report to this leader, or nil.
     #[serde(skip)]
     pub boot_id: Uuid,
+    /// The index of its newest desired state.
+    #[serde(skip)]
+    pub list_index: u64,
+    /// Its last report was gathered after it had received the desired state with this index. 0 if that is not known.
+    #[serde(skip)]
+    pub reported_list_index: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]

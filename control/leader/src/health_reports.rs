@@ -29,6 +29,7 @@ struct LastReport {
     boot_id: Uuid,
     run: Uuid,
     seen_level: Level,
+    list_index: u64,
     /// When this process first reported.
     began: Moment,
     client: Option<ClientId>,
@@ -120,6 +121,12 @@ impl HealthReports {
         last.map_or(Uuid::nil(), |last| last.boot_id)
     }
 
+    /// Returns the index of the desired state that a server's last report follows, or 0.
+    pub(crate) fn list_index(&self, server: ServerId) -> u64 {
+        let last = self.reports.get(&Reporter::Server(server));
+        last.map_or(0, |last| last.list_index)
+    }
+
     /// Returns what the wall clocks of the online daemons show at `now`.
     pub(crate) fn clocks(&self, now: Moment) -> impl Iterator<Item = (Reporter, u64)> {
         self.reports.iter().filter_map(move |(daemon, last)| {
@@ -186,7 +193,7 @@ impl HealthReports {
                 return (false, events);
             };
             (last.at, last.unix_ms) = (now, unix_ms);
-            last.connection = connection;
+            (last.connection, last.list_index) = (connection, history.list_index);
             if last.liveness != Liveness::Online {
                 last.liveness = Liveness::Online;
                 events.push(Event::Liveness(from, Liveness::Online));
@@ -219,6 +226,7 @@ impl HealthReports {
                 run,
                 began,
                 seen_level: history.level,
+                list_index: history.list_index,
                 client,
                 version,
                 contents,

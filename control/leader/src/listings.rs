@@ -138,6 +138,8 @@ impl LeaderView<'_> {
             stores: stores.get(&id).copied().unwrap_or(0),
             maintenance_until_unix_ms: s.maintenance_until_unix_ms,
             boot_id: self.health.boot_id(id),
+            list_index: s.desired_index,
+            reported_list_index: self.health.list_index(id),
         });
         Some((views.collect(), next))
     }

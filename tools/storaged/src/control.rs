@@ -386,7 +386,6 @@ impl Control {
                         continue;
                     }
                     saved_state::extend_history(&self.config.data_dir, self.cluster, &mut seen, desired.index, desired.level);
-                    reporter.set_history(seen);
                     if let Some(address) = desired.address {
                         self.step(Event::RecordedAddresses(address, desired.store_addresses)).await?;
                     }
@@ -415,6 +414,7 @@ impl Control {
                 }
             }
             self.report(&reporter, &resilver_control);
+            reporter.set_history(seen);
         }
     }
 

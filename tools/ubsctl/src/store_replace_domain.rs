@@ -120,6 +120,8 @@ mod test {
             stores: 1,
             maintenance_until_unix_ms: 0,
             boot_id: uuid::Uuid::nil(),
+            list_index: 0,
+            reported_list_index: 0,
         };
         (1..).zip(racks).map(server).collect()
     }

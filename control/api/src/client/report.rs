@@ -38,9 +38,11 @@ impl ReportHandle {
         self.shared.changed.notify_one();
     }
 
-    /// Sets what the following reports and heartbeats say about metad's history.
+    /// Sets what the following reports and heartbeats say about metad's history. The contents must not be older.
     pub fn set_history(&self, history: SeenHistory) {
-        self.shared.history.set(history);
+        if self.shared.history.replace(history) != history {
+            self.shared.changed.notify_one();
+        }
     }
 
     /// Changes part of the report's contents.

@@ -26,6 +26,8 @@ fn server(id: u32) -> ServerView {
         stores: 1,
         maintenance_until_unix_ms: 0,
         boot_id: Uuid::nil(),
+        list_index: 0,
+        reported_list_index: 0,
     }
 }
 

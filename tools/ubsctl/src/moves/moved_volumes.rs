@@ -8,7 +8,7 @@ use control_health::copies::lost_blocks;
 use control_state::Phase;
 use operations::Failure;
 use operations::lookup::named;
-use shardmap::units::VolumeId;
+use shardmap::units::{ServerId, VolumeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -48,15 +48,25 @@ impl MovedVolumes {
         Ok(())
     }
 
-    /// Returns whether the counts of an in-sync replica are incomplete, because its storaged or metad's leader has just
-    /// started. A store that has failed or is offline does not count.
-    async fn lacks_counts(&self, context: &Context) -> Result<bool, Failure> {
+    /// Returns whether the counts of an in-sync replica predate the `lists` that its storaged got for the end of the
+    /// moves, or are incomplete because that storaged or metad's leader has just started. A store that has failed or is
+    /// offline does not count.
+    async fn lacks_counts(
+        &self,
+        context: &Context,
+        lists: &BTreeMap<ServerId, u64>,
+    ) -> Result<bool, Failure> {
+        let mut behind = context.client.servers(named("")).await?.list;
+        behind.retain(|server| {
+            lists
+                .get(&server.id)
+                .is_some_and(|index| (1..*index).contains(&server.reported_list_index))
+        });
         let mut stores = context.client.stores(named("")).await?.list;
         stores.retain(|store| {
-            store
-                .report
-                .as_ref()
-                .is_none_or(|report| report.scrub.rechecking)
+            let report = store.report.as_ref();
+            report.is_none_or(|report| report.scrub.rechecking)
+                || behind.iter().any(|server| server.id == store.server)
         });
         if stores.is_empty() {
             return Ok(false);
@@ -74,14 +84,16 @@ impl MovedVolumes {
 
     /// Waits until metad has the counts of unreadable blocks from the in-sync stores of the volumes.
     async fn until_counted(&self, context: &Context) -> Result<(), Failure> {
-        if !self.lacks_counts(context).await? {
+        let servers = context.client.servers(named("")).await?.list;
+        let lists = servers.iter().map(|it| (it.id, it.list_index)).collect();
+        if !self.lacks_counts(context, &lists).await? {
             return Ok(());
         }
         if context.format == Format::Table {
-            eprint_line("waiting for the stores to report corrupt blocks after a restart");
+            eprint_line("waiting for the stores to report corrupt blocks");
         }
         let poll = async {
-            while self.lacks_counts(context).await? {
+            while self.lacks_counts(context, &lists).await? {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(())

@@ -2,8 +2,8 @@
 
 use control_api::client::{ClientConfig, IsrResponse, MetadClient, ReportHandle};
 use control_api::{
-    ExportClient, Reporter, ResilverOutcome, ResilverReport, StoreReport, VolumeHealth,
-    VolumeRates, VolumeReport,
+    ExportClient, Reporter, ResilverOutcome, ResilverReport, SeenHistory, StoreReport,
+    VolumeHealth, VolumeRates, VolumeReport,
 };
 use control_node::{Node, NodeConfig};
 use control_state::{CorruptSlice, Rollback};
@@ -24,8 +24,7 @@ use uuid::Uuid;
 pub(super) struct Lab {
     pub(super) address: String,
     pub(super) dir: TempDir,
-    /// While this is true, the corrupt server reports a recheck instead of its lost blocks.
-    pub(super) rechecking: watch::Sender<bool>,
+    pub(super) delay: watch::Sender<Delay>,
     stop: Option<tokio::sync::oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
@@ -68,7 +67,7 @@ impl Lab {
         let data = dir.path().join("metad");
         let (sender, address) = std::sync::mpsc::channel();
         let (stop, stopped) = tokio::sync::oneshot::channel();
-        let (rechecking, is_rechecking) = watch::channel(false);
+        let (delay, delays) = watch::channel(Delay::None);
         let thread = std::thread::spawn(move || {
             block_on(Box::pin(async {
                 // The port stays bound while metad restarts, because binding it again could fail.
@@ -107,7 +106,7 @@ impl Lab {
                         client.clone(),
                         server,
                         store,
-                        is_rechecking,
+                        delays,
                     ));
                 }
                 mock::register_host(&client, 9, "absent").await;
@@ -128,7 +127,7 @@ impl Lab {
         Self {
             address,
             dir,
-            rechecking,
+            delay,
             stop: Some(stop),
             thread: Some(thread),
         }
@@ -233,13 +232,13 @@ async fn report_lost_blocks(
     client: MetadClient,
     server: ServerId,
     store: StoreId,
-    mut rechecking: watch::Receiver<bool>,
+    mut delay: watch::Receiver<Delay>,
 ) {
     let reports = client.reporter(Reporter::Server(server));
     let mut after = 0;
     while let Ok(desired) = tokio::select! {
         desired = client.watch_slices(server, after) => desired,
-        Ok(()) = rechecking.changed() => client.watch_slices(server, 0).await,
+        Ok(()) = delay.changed() => client.watch_slices(server, 0).await,
     } {
         after = desired.index;
         let mut report = StoreReport {
@@ -262,10 +261,16 @@ async fn report_lost_blocks(
                 lost_blocks: 3,
             });
         }
-        if *rechecking.borrow() {
-            (report.scrub.rechecking, report.corrupt_slices) = (true, Vec::new());
-        }
+        let delay = *delay.borrow();
+        report.scrub.rechecking = delay == Delay::Rechecking;
+        report.corrupt_slices.retain(|_| delay == Delay::None);
         reports.change(|contents| contents.stores = vec![report]);
+        if delay != Delay::Unreported {
+            reports.set_history(SeenHistory {
+                list_index: desired.index,
+                ..SeenHistory::default()
+            });
+        }
     }
 }
 
@@ -356,4 +361,13 @@ fn report(event: HostEvent<'_>, reports: &ReportHandle) {
         }),
         HostEvent::Detaching(_) | HostEvent::Followed(_) => {}
     }
+}
+
+/// Why the corrupt server does not report its lost blocks yet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Delay {
+    None,
+    Rechecking,
+    /// Its report is older than its list.
+    Unreported,
 }

@@ -1,6 +1,6 @@
 //! Tests that a command which waits for a move exits with code 1 if the moved volume has unreadable blocks.
 
-use super::lab::Lab;
+use super::lab::{Delay, Lab};
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
@@ -57,7 +57,7 @@ fn wait_for_drain<const N: usize>(lab: &Lab, number: u32, lines: [&str; N]) -> [
         for line in stderr.lines() {
             text += &line.unwrap();
             if text.contains("to report corrupt blocks") {
-                lab.rechecking.send_replace(false);
+                lab.delay.send_replace(Delay::None);
             }
         }
         (child.wait().unwrap().code().unwrap(), text)
@@ -97,13 +97,15 @@ fn a_move_fails_if_only_the_replica_that_left_reported_lost_blocks() {
 }
 
 #[test]
-fn a_drain_waits_until_a_restarted_store_has_found_its_lost_blocks_again() {
-    let lab = lab_with_volume(2, "s2");
-    until_blocks_are_lost(&lab);
-    lab.rechecking.send_replace(true);
-    lab.until(|| !ok(&lab, "volume show v -o json").contains(r#""lostBlocks": 3"#));
-    let [result] = wait_for_drain(&lab, 1, ["server drain s1 --wait"]);
-    assert_reports_blocks(result);
+fn a_drain_waits_for_the_counts_of_a_store_that_has_restarted_or_not_reported_since() {
+    for delay in [Delay::Rechecking, Delay::Unreported] {
+        let lab = lab_with_volume(2, "s2");
+        until_blocks_are_lost(&lab);
+        lab.delay.send_replace(delay);
+        lab.until(|| !ok(&lab, "volume show v -o json").contains(r#""lostBlocks": 3"#));
+        let [result] = wait_for_drain(&lab, 1, ["server drain s1 --wait"]);
+        assert_reports_blocks(result);
+    }
 }
 
 #[test]
