@@ -44,6 +44,11 @@ pub(crate) struct MetadConfig {
     /// The name of the cluster, if this member creates it.
     #[serde(default = "default_cluster_name")]
     pub(crate) cluster_name: String,
+    /// Says that the cluster has been created. A member with an empty data directory then waits for the other members
+    /// or for a [restore](../operating/metadata-backups.md#restore-metad), instead of creating another cluster.
+    /// `ubsctl init` and `ubsctl join` set this.
+    #[serde(default)]
+    pub(crate) cluster_exists: bool,
     /// The `ip:port` for [metrics, probes and the dashboard](../operating/monitoring.md), which cannot be disabled.
     /// Members on the same machine need different ports.
     #[serde(default = "default_metrics_listen")]
@@ -346,7 +351,7 @@ impl MetadConfig {
             state_map_bytes: bytes(self.raft.state_map_mib),
             suspect_after_ms: self.liveness.suspect_after_ms,
             offline_after_ms: self.liveness.offline_after_ms,
-            bootstrap_needs_permission: self.bucket.is_some(),
+            bootstrap_needs_permission: self.bucket.is_some() || self.cluster_exists,
             cluster_key: self.cluster_key.clone(),
             allows_plaintext: self.allows_plaintext(),
             ..NodeConfig::new(self.node_id, &self.data_dir, members)

@@ -238,7 +238,13 @@ async fn run(config: &MetadConfig, buckets: &MetadataBuckets) -> Result<(), Fail
 
 /// Checks the bucket before a cluster is created, and then uploads metadata backups. Never returns.
 async fn run_metadata_backups(config: &MetadConfig, node: &Rc<Node>, buckets: &MetadataBuckets) {
-    if config.creates_the_cluster()
+    if config.cluster_exists {
+        node.allow_bootstrap(Err(format!(
+            "the data directory is empty, and cluster_exists is set, so this member waits until the others admit it; if \
+             all have lost their data, restore cluster {} with `metad --restore`",
+            config.cluster_name
+        )));
+    } else if config.creates_the_cluster()
         && let Some(backups) = &buckets.configured
     {
         backups

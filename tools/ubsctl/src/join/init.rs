@@ -1,8 +1,8 @@
 //! `ubsctl init`: creates a cluster on this machine, and prints the commands with which the other members join.
 //!
 //! metad starts as the only member, and the others are recorded as `ubsctl meta add` would record them. Each machine's
-//! command can therefore finish before the next one begins. Once the cluster exists, `metad.toml` lists all members, so
-//! that this one never creates another cluster after the loss of its data directory.
+//! command can therefore finish before the next one begins. Once the cluster exists, `metad.toml` lists all members and
+//! says so, and this member never creates another cluster after the loss of its data directory.
 
 use super::args::{Args, MachineArgs};
 use super::metad_setup::{self, NewMember, addresses};
@@ -187,7 +187,7 @@ pub(crate) async fn run(init: InitArgs, globals: &Globals) -> Result<(), Failure
     }
     let config = globals.daemon_config("metad");
     if Member::read(data_dir)?.is_none() {
-        config_file::write(&config, &new.text(first))?;
+        config_file::write(&config, &new.text(first, recovery.is_some()))?;
         recovery
             .iter()
             .try_for_each(|file| restore::run(file, &config, data_dir))?;
@@ -199,7 +199,7 @@ pub(crate) async fn run(init: InitArgs, globals: &Globals) -> Result<(), Failure
         Ok(context.client.cluster().await?)
     })
     .await?;
-    config_file::write(&config, &new.text(&members))?;
+    config_file::write(&config, &new.text(&members, true))?;
     (joined.config, joined.metrics) = (Some(config), Some(new.metrics));
     for member in others {
         context

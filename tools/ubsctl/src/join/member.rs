@@ -119,7 +119,7 @@ pub(super) async fn join(
     write_key_ring(&local.key, &ring)?;
     if let Some(new) = new {
         let path = globals.daemon_config("metad");
-        config_file::write(&path, &new.text(&members))?;
+        config_file::write(&path, &new.text(&members, true))?;
         (joined.config, joined.metrics) = (Some(path), Some(new.metrics));
     }
     let context = metad_setup::connect(&local.key, issuer, globals)?;

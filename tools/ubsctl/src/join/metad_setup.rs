@@ -81,7 +81,7 @@ impl NewMember {
     }
 
     /// The file must list an odd number of members, so one of four is omitted. The recorded membership has them all.
-    pub(super) fn text(&self, members: &[MemberAddress]) -> String {
+    pub(super) fn text(&self, members: &[MemberAddress], cluster_exists: bool) -> String {
         let last_other = members.iter().rfind(|m| m.id != self.id);
         let omitted = last_other.filter(|_| members.len().is_multiple_of(2));
         let mut text = format!(
@@ -92,6 +92,7 @@ impl NewMember {
             self.listen,
             self.metrics
         );
+        text.extend(cluster_exists.then_some("cluster_exists = true\n"));
         for member in members.iter().filter(|m| Some(*m) != omitted) {
             let address = Value::from(member.address.as_str());
             text += &format!("\n[[member]]\nid = {}\naddress = {address}\n", member.id);
@@ -238,7 +239,8 @@ mod test {
             };
             let members: Vec<MemberAddress> = (1..=count).map(member).collect();
             let new = NewMember::new(id, &members, "c", &MachineArgs::default())?;
-            let config: toml::Table = new.text(&members).parse().unwrap();
+            let config: toml::Table = new.text(&members, true).parse().unwrap();
+            assert_eq!(config["cluster_exists"], Value::from(true));
             let entries = config["member"].as_array().unwrap().iter();
             Ok::<Vec<i64>, Failure>(entries.map(|m| m["id"].as_integer().unwrap()).collect())
         };

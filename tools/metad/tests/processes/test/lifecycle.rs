@@ -1,5 +1,6 @@
 //! Tests the lifecycle of a metad process: kill -9, restarts, clean stops, the dashboard and configuration errors.
 
+use super::members::says;
 use std::path::Path;
 use tempfile::TempDir;
 use testcluster::metad_processes::{Cluster, metad, note};
@@ -125,6 +126,13 @@ fn committed_commands_are_visible_after_all_members_were_killed() {
             assert!(events.iter().any(|e| e.text == text), "{text} is missing");
         }
     });
+}
+
+#[test]
+fn an_empty_member_of_an_existing_cluster_creates_no_other() {
+    let mut cluster = Cluster::lay_out(1, "cluster_exists = true\n");
+    cluster.start(0);
+    run(says(&cluster.addresses[0], "restore cluster"));
 }
 
 #[test]

@@ -91,11 +91,11 @@ fn votes(members: &[MemberView], id: u64, address: &str) -> bool {
 }
 
 /// Waits until the status note of a replaced or removed member contains `what`.
-async fn says(address: &str, what: &str) {
+pub(super) async fn says(address: &str, what: &str) {
     let client = MetadClient::new(ClientConfig::new(vec![address.to_owned()], "test"));
     loop {
         let (_, status) = client.member_statuses().await.swap_remove(0);
-        if status.unwrap().note.contains(what) {
+        if status.is_ok_and(|it| it.note.contains(what)) {
             return;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
