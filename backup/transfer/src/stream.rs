@@ -52,7 +52,7 @@ pub struct Header {
 
 /// A block of the base snapshot that the stream does not change. If the target has other data there, the import cannot
 /// produce the snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct BaseSample {
     pub(crate) lba: Lba,
     checksum: u64,

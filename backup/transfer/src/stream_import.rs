@@ -1,6 +1,7 @@
 //! Applies a full or incremental snapshot stream to a block device or an image file.
 
 mod base;
+mod device_record;
 mod start_last;
 
 pub use crate::target_name::refuse_volume;
@@ -11,6 +12,7 @@ use crate::stream::{Frame, StreamReader, Summary};
 use crate::target::Target;
 use backup::format::UnreadableBlocks;
 use backup::jobs::JobError;
+use device_record::DeviceRecord;
 use shardmap::units::BLOCK_BYTES;
 use start_last::StartLast;
 use std::fs::File;
@@ -41,9 +43,17 @@ pub fn run(
         base::check(to, &begin, overwrite, observer)?;
     }
     let target = Target::open(to, &begin, overwrite)?;
+    let mut record =
+        (!to.is_file()).then(|| DeviceRecord::new(&device_record::directory(), to, &begin));
     if begin.since != 0 && !is_image {
+        record
+            .iter()
+            .try_for_each(|it| it.check(to, &begin, overwrite, observer))?;
         base::check(to, &begin, overwrite, observer)?;
     }
+    record
+        .iter()
+        .for_each(|it| it.save(&begin, false, observer));
     base::record_start(to, &begin, observer);
     let bar = observer.begin(to.display().to_string(), begin.size_blocks);
     let mut writer = StartLast::new(&target, begin.since == 0 && !to.is_file())?;
@@ -54,6 +64,7 @@ pub fn run(
             Frame::Data(lba, bytes) => {
                 writer.write(&bytes, lba.0 * u64::from(BLOCK_BYTES))?;
                 bar.set_position(lba.0);
+                record.iter_mut().for_each(|it| it.on_written(lba, &bytes));
             }
             Frame::Zeroes(lba, blocks) => {
                 let unit = u64::from(BLOCK_BYTES);
@@ -66,6 +77,7 @@ pub fn run(
     bar.finish();
     writer.finish()?;
     base::record_end(to, &begin, observer);
+    record.iter().for_each(|it| it.save(&begin, true, observer));
     Ok(Summary {
         header: begin,
         totals,

@@ -1,7 +1,7 @@
 //! Checks that an incremental stream is applied to the snapshot that it was made from.
 //!
 //! An image file cannot say which snapshot it holds, so each import records that in `IMAGE.ubs-import`, together with
-//! the size and the modification time of the image. A block device has no record, so it is compared with the
+//! the size and the modification time of the image. A block device has no such proof, so it is compared with the
 //! stream's samples of the base.
 
 use crate::file_io::cannot;
@@ -78,7 +78,10 @@ fn compare(stream: &Header, record: Option<Record>, image: Option<Fingerprint>) 
 }
 
 /// Returns the offset of a sampled block that the device does not have.
-fn first_difference(device: &Path, samples: &[BaseSample]) -> Result<Option<u64>, JobError> {
+pub(super) fn first_difference(
+    device: &Path,
+    samples: &[BaseSample],
+) -> Result<Option<u64>, JobError> {
     let file = File::open(device).map_err(|e| cannot("open", device, e))?;
     let mut block = [0; BLOCK_BYTES as usize];
     for sample in samples {
