@@ -34,6 +34,8 @@ const VISIT_NS: u64 = 60_000_000_000;
 const DEATH_NS: (u64, u64) = (1_000_000, 2_000_000_000);
 /// The interval at which the end of a visit is reported again while metad is offline.
 const RETRY_NS: u64 = 500_000_000;
+/// The interval at which a visit that outlasts the faults learns of new replicas.
+const SLICES_NS: u64 = 5_000_000_000;
 /// The number of requests in one visit, after the initial reads. `DEPTH` limits those that are outstanding.
 const REQUESTS: (u64, u64) = (4, 60);
 const DEPTH: usize = 4;
@@ -259,10 +261,25 @@ impl Sim {
     /// visit must end by itself.
     pub(crate) fn on_visit_time(&mut self, number: u32) {
         let is_over = self.faults_ended;
-        let visit = self.visits().current(number);
-        if visit.is_some_and(|visit| !is_over || visit.final_commands.is_some()) {
-            self.end_visit();
+        let Some(visit) = self.visits().current(number) else {
+            return;
+        };
+        if !is_over || visit.final_commands.is_some() {
+            return self.end_visit();
         }
+        self.pass_slices_to_visitor();
+        self.schedule(SLICES_NS, Task::EndVisit(number));
+    }
+
+    /// Tells the visitor of new replicas, as clientd does. A write below the in-sync minimum waits for one of them.
+    fn pass_slices_to_visitor(&mut self) {
+        let host = self.visits().host.expect("registered at the start");
+        let desired = attachments_of_host(&self.metad.state, host);
+        self.as_visitor(|io, client| {
+            for it in desired {
+                client.volumes_mut().set_slices(io, it.volume, it.slices);
+            }
+        });
     }
 
     /// Kills the visitor if it is still running, and reports the end of the visit to metad.
