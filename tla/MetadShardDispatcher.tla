@@ -117,8 +117,8 @@ HasSlot(v) ==
 
 \* A store is assigned to replace n. An earlier target that is no longer usable is dropped, together
 \* with the clones that followed it. If those have no other replica, it stays until they have moved
-\* on. A member of a family may also get a third store while it is in sync on two, and a clone
-\* follows its parent for any reason.
+\* on. A volume may get a third store while it is in sync on two that are both to be emptied. A
+\* member of a family may do so in any case, and a clone follows its parent for any reason.
 Place(v, n, t) ==
   LET heirs == Heirs(v, n)
       last  == {h \in heirs : \A o \in heirs : o <= h}
@@ -129,7 +129,7 @@ Place(v, n, t) ==
   /\ sl[n].s \in want \/ v = "c" \/ ("c" \in Vols /\ heirs # {})
   /\ \A m \in Seats(sl, v) \ lv[v] : sl[m].s # t
   /\ ~b.new /\ Cardinality({o \in Vols \ {v} : HasSlot(o)}) < Slots
-  /\ "c" \in Vols \/ (~third /\ \A h \in last : sl[h].s \in want)
+  /\ "c" \in Vols \/ \A h \in (IF third THEN heirs ELSE last) : sl[h].s \in want
   /\ v = "c" /\ FFamily => \E m \in isr["v"] \ lv["v"] : sl[m].s = t /\ sl[m].p = sl[n].p
   /\ Len(sl) < MaxSlices
   /\ sl' = Append(Drop(sl, gone), [v |-> v, s |-> t, p |-> sl[n].p, st |-> "seat"])
