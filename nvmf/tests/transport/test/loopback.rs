@@ -4,7 +4,7 @@ use super::both_ends::{BLOCKS, BothEnds, HOST, NQN, WATCHDOG};
 use crate::ram::NSID;
 use nvmf::initiator::{AssociationId, Failure, InitiatorEvent, Reply, Request};
 use nvmf::proto::fabrics::{CNTLID_DYNAMIC, ConnectCommand, ConnectData};
-use nvmf::proto::host::LostReason;
+use nvmf::proto::host::{LostReason, QueueId};
 use nvmf::proto::pdu::{Digests, Fes, Framing, HEADER_BYTES_MAX, Header, IcReq, Role, term_req};
 use nvmf::proto::sqe::{Sgl, Sqe, io as opcode};
 use nvmf::proto::status::Status;
@@ -248,6 +248,7 @@ fn every_byte_arrives_with_and_without_digests() {
 fn write_at_depth(world: &mut World, on: &[AssociationId], depth: u64, writes: u64) {
     let mut begun = 0;
     let mut done = 0;
+    let slots = world.inside.initiator.free_slots(on[0], QueueId::Io) as u64;
     while done < writes {
         while begun < writes && begun < done + depth {
             let request = request(world, false, begun % BLOCKS, 1).unwrap();
@@ -255,8 +256,9 @@ fn write_at_depth(world: &mut World, on: &[AssociationId], depth: u64, writes: u
             // The writes accumulate on the slowest association, which may fill its queue.
             if !world.try_submit(on[at], begun, request) {
                 assert!(
-                    begun - done >= 127,
-                    "a queue that is not full refused a write"
+                    begun - done >= slots,
+                    "a queue of {slots} refused a write with {} in flight",
+                    begun - done
                 );
                 break;
             }
