@@ -84,7 +84,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: driver
-          image: registry.example/ublkstor/csi:0.5.0-dev
+          image: registry.example/ublkstor/csi:0.5.0
           imagePullPolicy: IfNotPresent
           command:
             - ubs-csi-controller

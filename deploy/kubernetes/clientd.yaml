@@ -46,7 +46,7 @@ spec:
         - operator: Exists
       initContainers:
         - name: module
-          image: registry.example/ublkstor/csi:0.5.0-dev
+          image: registry.example/ublkstor/csi:0.5.0
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -69,7 +69,7 @@ spec:
               mountPath: /run/udev/rules.d
       containers:
         - name: clientd
-          image: registry.example/ublkstor/csi:0.5.0-dev
+          image: registry.example/ublkstor/csi:0.5.0
           imagePullPolicy: IfNotPresent
           command:
             - clientd

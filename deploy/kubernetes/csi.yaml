@@ -72,7 +72,7 @@ spec:
                     app: ubs-csi-controller
       containers:
         - name: driver
-          image: registry.example/ublkstor/csi:0.5.0-dev
+          image: registry.example/ublkstor/csi:0.5.0
           imagePullPolicy: IfNotPresent
           command:
             - ubs-csi-controller
@@ -215,7 +215,7 @@ spec:
         - operator: Exists
       containers:
         - name: driver
-          image: registry.example/ublkstor/csi:0.5.0-dev
+          image: registry.example/ublkstor/csi:0.5.0
           imagePullPolicy: IfNotPresent
           command:
             - ubs-csi-node
