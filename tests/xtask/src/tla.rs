@@ -18,6 +18,7 @@ mod checker;
 mod checkpoint;
 mod checks;
 mod generator;
+mod long_runs;
 mod outcome;
 mod pairs;
 mod recording;
@@ -51,9 +52,9 @@ pub(crate) struct TlaArgs {
     /// Check the large configurations instead of the small ones. Resume interrupted runs, and reuse passed ones.
     #[arg(long)]
     long: bool,
-    /// Check only configurations whose module or name contains this text.
-    #[arg(long, value_name = "TEXT")]
-    only: Option<String>,
+    /// Check only configurations whose module or name contains one of these texts.
+    #[arg(long, value_name = "TEXT", value_delimiter = ',')]
+    only: Vec<String>,
     /// Check this many configurations in parallel.
     #[arg(long, value_name = "N", default_value_t = JOBS_MAX)]
     jobs: usize,
@@ -72,12 +73,9 @@ pub(crate) fn run(root: &Path, args: &TlaArgs) -> Result<bool> {
     let mut checks = checks::read(root)?;
     pairs::check(root, &checks)?;
     checks.retain(|c| c.set == set);
-    if let Some(only) = &args.only {
-        checks.retain(|c| {
-            [&c.module, &c.name]
-                .iter()
-                .any(|n| n.contains(only.as_str()))
-        });
+    if !args.only.is_empty() {
+        let matches = |c: &Check, text: &String| c.module.contains(text) || c.name.contains(text);
+        checks.retain(|c| args.only.iter().any(|text| matches(c, text)));
     }
     ensure!(
         !checks.is_empty(),
@@ -91,14 +89,13 @@ pub(crate) fn run(root: &Path, args: &TlaArgs) -> Result<bool> {
     let cores = std::thread::available_parallelism()?.get();
     let workers = args.workers.map_or(cores / jobs, NonZeroUsize::get);
     let checker = Checker::find(root, heap_mb, Duration::from_secs(limit_s))?;
-    let table = Mutex::new(output_dir(root).join("long.md"));
     println!("{}", Report::HEADING);
     let reports = run_in_parallel(jobs, &checks, |check| {
-        let report = run_one(root, &checker, check, workers)?;
+        let report = match set {
+            Set::Small => run_one(root, &checker, check, workers)?,
+            Set::Long => run_unless_recorded(root, &checker, check, workers)?,
+        };
         println!("{report}");
-        if args.long {
-            write_table(root, &table.lock().expect(NO_PANIC))?;
-        }
         Ok(report)
     })?;
     let failed: Vec<_> = reports.iter().filter(|r| !r.as_expected()).collect();
@@ -111,23 +108,25 @@ pub(crate) fn run(root: &Path, args: &TlaArgs) -> Result<bool> {
         failed.len()
     );
     if args.long {
-        let path = table.into_inner().expect(NO_PANIC);
-        println!("the table of the finished runs is in {}", path.display());
+        println!("the finished runs are in {}; commit it", long_runs::PATH);
     }
     Ok(failed.is_empty())
 }
 
-/// Writes the table of all long configurations that have passed with their current model and constants.
-fn write_table(root: &Path, path: &Path) -> Result<()> {
-    let mut reports = Vec::new();
-    for check in checks::read(root)?.iter().filter(|c| c.set == Set::Long) {
-        if let Some(run) = earlier_run(root, check)? {
-            let dir = output_dir(root).join(check.dir_name());
-            reports.push(Report::new(check, &dir, &run));
-        }
-    }
-    std::fs::write(path, outcome::markdown_table(&reports))
-        .with_context(|| path.display().to_string())
+fn run_unless_recorded(
+    root: &Path,
+    checker: &Checker,
+    check: &Check,
+    workers: usize,
+) -> Result<Report> {
+    // The model may be edited during the run, which must then not count for the new text.
+    let input = long_runs::Input::of(root, check)?;
+    let report = match long_runs::find(root, &input)? {
+        Some(figures) => Report::passed(check, &output_dir(root).join(check.dir_name()), figures),
+        None => run_one(root, checker, check, workers)?,
+    };
+    long_runs::update(root, input, report.finished())?;
+    Ok(report)
 }
 
 /// Returns the finished or interrupted run of a configuration, unless its model or constants have changed since.

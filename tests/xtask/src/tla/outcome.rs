@@ -51,16 +51,22 @@ pub(super) fn outcome_of(done: &TlcRun) -> Outcome {
     }
 }
 
+/// The size and the cost of a run.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Figures {
+    pub(super) states: u64,
+    pub(super) distinct: u64,
+    pub(super) depth: String,
+    pub(super) seconds: f64,
+}
+
 #[derive(Debug)]
 pub(super) struct Report {
     module: String,
     name: String,
     expected: Expected,
     outcome: Outcome,
-    states: u64,
-    distinct: u64,
-    depth: String,
-    seconds: f64,
+    figures: Figures,
     dir: PathBuf,
     tail: Vec<String>,
 }
@@ -72,18 +78,34 @@ impl Report {
     pub(super) fn new(check: &Check, dir: &Path, done: &TlcRun) -> Self {
         let (states, distinct) = counts(&done.output);
         let lines: Vec<_> = done.output.lines().map(str::to_owned).collect();
-        Self {
-            module: check.module.clone(),
-            name: check.name.clone(),
-            expected: check.expected.clone(),
-            outcome: outcome_of(done),
+        let figures = Figures {
             states,
             distinct,
             depth: depth(&done.output),
             seconds: done.seconds,
-            dir: dir.to_owned(),
+        };
+        Self {
+            outcome: outcome_of(done),
             tail: lines[lines.len().saturating_sub(30)..].to_vec(),
+            ..Self::passed(check, dir, figures)
         }
+    }
+
+    pub(super) fn passed(check: &Check, dir: &Path, figures: Figures) -> Self {
+        Self {
+            module: check.module.clone(),
+            name: check.name.clone(),
+            expected: check.expected.clone(),
+            outcome: Outcome::Passed,
+            figures,
+            dir: dir.to_owned(),
+            tail: Vec::new(),
+        }
+    }
+
+    /// Returns the figures of a run that has explored all its states.
+    pub(super) fn finished(&self) -> Option<&Figures> {
+        (self.outcome == Outcome::Passed).then_some(&self.figures)
     }
 
     pub(super) fn as_expected(&self) -> bool {
@@ -117,51 +139,12 @@ impl fmt::Display for Report {
             self.name,
             self.expected,
             self.outcome,
-            self.states,
-            self.distinct,
-            self.depth,
-            self.seconds,
+            self.figures.states,
+            self.figures.distinct,
+            self.figures.depth,
+            self.figures.seconds,
             if self.as_expected() { "" } else { "  FAILED" }
         )
-    }
-}
-
-/// Formats the runs that explored all their states, and their total, as a table for the manual.
-pub(super) fn markdown_table(reports: &[Report]) -> String {
-    let mut finished: Vec<_> = reports
-        .iter()
-        .filter(|r| r.outcome == Outcome::Passed)
-        .collect();
-    finished.sort_by_key(|r| (r.module.clone(), r.states));
-    let mut table = String::from(
-        "| model | configuration | states | distinct states | depth | CPU seconds |\n",
-    );
-    table.push_str("|---|---|---|---|---|---|\n");
-    for run in &finished {
-        table.push_str(&format!(
-            "| `{}` | `{}` | {} | {} | {} | {:.0} |\n",
-            run.module,
-            run.name,
-            grouped(run.states),
-            grouped(run.distinct),
-            run.depth,
-            run.seconds
-        ));
-    }
-    table.push_str(&format!(
-        "| total | | {} | {} | | {:.0} |\n",
-        grouped(finished.iter().map(|r| r.states).sum()),
-        grouped(finished.iter().map(|r| r.distinct).sum()),
-        finished.iter().map(|r| r.seconds).sum::<f64>()
-    ));
-    table
-}
-
-/// Formats a number in groups of three digits.
-fn grouped(number: u64) -> String {
-    match number / 1_000 {
-        0 => number.to_string(),
-        thousands => format!("{} {:03}", grouped(thousands), number % 1_000),
     }
 }
 
@@ -257,23 +240,6 @@ mod test {
                     Recovery completed. 200 states examined. 9 states on queue.\n\
                     700 states generated, 300 distinct states found, 0 states left on queue.\n";
         assert_eq!(counts(text), (1_500, 300));
-    }
-
-    #[test]
-    fn the_table_counts_only_finished_runs() {
-        let checks = crate::tla::checks::parse("M long pass one").unwrap();
-        let progress = "1002003 states generated, 40 distinct states found";
-        let passed = format!("Model checking completed. No error has been found.\n{progress}");
-        let runs = [
-            done(&passed, false),
-            done(progress, true),
-            done(&passed, false),
-        ];
-        let table = markdown_table(&runs.map(|run| Report::new(&checks[0], Path::new(""), &run)));
-        assert!(
-            table.ends_with("| total | | 2 004 006 | 80 | | 0 |\n"),
-            "{table}"
-        );
     }
 
     #[test]
