@@ -146,6 +146,8 @@ pub enum Command<R, W, L = Infallible> {
     /// Reads how far the store and the slice have advanced.
     ReadHistory {
         with_lists: bool,
+        /// The client waits for the pending advances, so the store must not delay them.
+        is_urgent: bool,
     },
     /// Leaves the open IDs of the volume's other stores in the store's memory, for the next client.
     SetPeerOpenIds(Vec<IssuedOpenId>),

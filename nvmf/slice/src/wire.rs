@@ -186,7 +186,7 @@ commands! {
     /// Leaves the open IDs of the volume's other stores on the slice.
     0xf9 SET_PEER_OPEN_IDS record SetPeerOpenIds(peers);
     /// Reads the newest open ID and the slice's count of writes.
-    0xfa READ_HISTORY words ReadHistory { with_lists } -> history::history_bytes(*with_lists);
+    0xfa READ_HISTORY words ReadHistory { with_lists, is_urgent } -> history::history_bytes(*with_lists);
     others:
     /// Like [`READ_PRESENCE`], but includes the blocks that a clone inherits from its parents.
     0xd6 READ_SHOWN;

@@ -150,6 +150,9 @@ impl Replicator {
 
     fn establish(&mut self, step: &mut Step) {
         let (mut regions, mut blocks) = (RegionSet::new(), BlockSet::new());
+        for at in self.membership.isr().iter() {
+            blocks.merge(&self.recover_last_writes(at));
+        }
         for at in self.layout.occupied().iter() {
             let (marks, recent) = self.replicas[at].end_attach();
             if self.membership.isr().has(at) {
@@ -164,6 +167,7 @@ impl Replicator {
             blocks.clear();
         }
         self.phase = Phase::Serving;
+        self.inherit_uncovered(&regions);
         if self.attach.is_takeover {
             self.inherit_unflushed(&regions, step);
         }

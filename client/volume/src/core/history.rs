@@ -4,8 +4,10 @@
 //! The numbered rules are in `docs/internals/replication-history.md`.
 
 use super::replicas::Replica;
+use super::store_history::StoreHistory;
 use super::{Command, Members, Phase, Position, Purpose, Replicator, Step, Timer};
-use crate::limits::SETTLE_PERIOD_MS;
+use crate::limits::{OPEN_ID_POLL_MS, SETTLE_PERIOD_MS};
+use shardmap::dirty::{BlockSet, RegionSet};
 use slice::history::{HISTORY_LIST_MAX, History, IssuedOpenId};
 use slice::wire::KnownOpenIds;
 use std::collections::BTreeMap;
@@ -76,16 +78,86 @@ impl Replicator {
     }
 
     pub(super) fn on_history_timer(&mut self, step: &mut Step) {
-        self.histories.is_armed = false;
         self.share_open_ids(step);
         self.poll_histories(step);
+        self.histories.is_armed = self.marks.awaits_open_ids();
+        if self.histories.is_armed {
+            step.arm(Timer::History, step.now.plus_ms(OPEN_ID_POLL_MS));
+            step.wake_waiting = true;
+        }
         self.arm_history(step);
+    }
+
+    /// Returns the members whose open IDs the other members can keep.
+    fn witnessed(&self, matches: impl Fn(&Replica) -> bool) -> Members {
+        let isr = self.membership.isr();
+        let has_peers = |at: &Position| {
+            self.layout
+                .uncovered_replica_set(isr.without(*at))
+                .is_none()
+        };
+        let advancing = self.followed(|r| r.history.advances && matches(r));
+        advancing.and(isr).iter().filter(has_peers).collect()
+    }
+
+    /// Asks for the IDs that cover the writes which a flush has just made durable (rule Z8).
+    pub(super) fn request_last_open_ids(&mut self, step: &mut Step) {
+        for at in self.witnessed(|_| true).iter() {
+            let replica = &mut self.replicas[at];
+            replica.history.on_durable(&replica.unsettled.blocks());
+        }
+        if self.lacks_last_open_ids() {
+            self.on_history_timer(step);
+        }
+    }
+
+    /// Treats the marked regions as uncovered, because they contain the last writes of the previous client (rule Z9).
+    pub(super) fn inherit_uncovered(&mut self, marked: &RegionSet) {
+        let blocks = self.layout.blocks_of(marked);
+        for at in self.witnessed(|_| true).iter() {
+            self.replicas[at].history.on_durable(&blocks);
+        }
+    }
+
+    /// Returns whether a member could lose a durable write without the other members noticing it.
+    pub(super) fn lacks_last_open_ids(&self) -> bool {
+        let is_behind =
+            |h: &StoreHistory| h.has_uncovered_writes() || h.needs_peers || h.is_sharing;
+        !self.witnessed(|r| is_behind(&r.history)).is_empty()
+    }
+
+    /// Returns the blocks that a member may have lost in a revert to an image of the previous client's last seconds,
+    /// and lets their votes prefer the other members (rule Z9). Its own marked regions are recent if it has crashed.
+    pub(super) fn recover_last_writes(&mut self, at: Position) -> BlockSet {
+        let (replica, peers) = (&self.replicas[at], self.membership.isr().without(at));
+        if !replica.history.advances
+            || self.attach.equal.contains(replica)
+            || !self.has_intact_peers(at)
+        {
+            return BlockSet::new();
+        }
+        let mut regions = RegionSet::new();
+        peers
+            .iter()
+            .for_each(|peer| regions.merge(self.replicas[peer].marks()));
+        regions.retain(|region| {
+            !replica.marks().contains(region)
+                && self.layout.region_range(region).is_some()
+                && self.layout.replica_set_of_region(region).has(at)
+        });
+        if replica.status().unchecked || !regions.is_empty() {
+            self.replicas[at].distrust_last_writes();
+        }
+        self.layout.blocks_of(&regions)
     }
 
     pub(super) fn poll_histories(&mut self, step: &mut Step) {
         for at in self.followed(|r| r.history.wants_poll()).iter() {
             self.replicas[at].history.begin_poll();
-            let what = Command::ReadHistory { with_lists: false };
+            let what = Command::ReadHistory {
+                with_lists: false,
+                is_urgent: self.marks.awaits_open_ids(),
+            };
             self.replicas.send(at, Purpose::History, what, step);
         }
     }

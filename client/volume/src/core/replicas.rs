@@ -26,7 +26,7 @@ use super::purpose::{Purpose, SessionStep};
 use super::retained_writes::Resending;
 use super::step::Step;
 use super::store_history::StoreHistory;
-use super::unsettled::Unsettled;
+use super::unsettled::{SETTLE_ROUNDS, Unsettled};
 use crate::core::latency::Latencies;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::{BlockSet, RegionSet};
@@ -312,6 +312,17 @@ impl Replica {
     /// incarnation.
     pub(super) fn inherit(&mut self, incarnation: Option<Incarnation>) {
         (self.inherited, self.incarnation) = (true, incarnation);
+    }
+
+    /// Returns the write-intent bits that the attach has read.
+    pub(super) const fn marks(&self) -> &RegionSet {
+        &self.marks
+    }
+
+    /// Makes the votes prefer the copies of the other members, until the next Settle.
+    pub(super) const fn distrust_last_writes(&mut self) {
+        self.history.is_compared = true;
+        self.unsettled.rounds_left = SETTLE_ROUNDS;
     }
 
     /// Ends the attach, and returns the write-intent bits and the recent blocks that it read. The caller records

@@ -6,13 +6,12 @@
 //! The numbered rules are in `docs/internals/replication-integrity.md`.
 
 use super::replicas::Replica;
+use super::unsettled::SETTLE_ROUNDS;
 use super::{Command, Members, Phase, Position, Purpose, Replicator, Step, Timer};
 use crate::limits::SETTLE_PERIOD_MS;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::units::BlockRange;
 use std::mem::take;
-
-const ROUNDS: u8 = 2;
 
 impl Replicator {
     /// Records a write that a store has completed.
@@ -20,7 +19,7 @@ impl Replicator {
         let replica = &mut self.replicas[at];
         if replica.status().tracks_blocks {
             replica.unsettled.current.insert(range);
-            replica.unsettled.rounds_left = ROUNDS;
+            replica.unsettled.rounds_left = SETTLE_ROUNDS;
             if replica.history.on_change() {
                 self.arm_history(step);
             }
@@ -36,7 +35,7 @@ impl Replicator {
         let unsettled = &mut replica.unsettled;
         unsettled.barrier = self.host.last_start();
         let has_work = status.unchecked || status.mark_count > 0 || !unsettled.current.is_empty();
-        unsettled.rounds_left = if has_work { ROUNDS } else { 0 };
+        unsettled.rounds_left = if has_work { SETTLE_ROUNDS } else { 0 };
         let mut blocks = take(&mut unsettled.at_restart);
         let uncovered = take(&mut replica.history.at_restart);
         let is_trusted = self.membership.ack_set().has(at) && !replica.is_suspect();
@@ -48,7 +47,7 @@ impl Replicator {
         if compares && is_trusted {
             blocks.merge(&uncovered);
             if !blocks.is_empty() {
-                (replica.history.is_compared, replica.unsettled.rounds_left) = (true, ROUNDS);
+                replica.distrust_last_writes();
             }
         }
         if !(status.unchecked || compares) || !enabled(Mechanism::UnsettledBlocks) {
@@ -66,7 +65,7 @@ impl Replicator {
 
     /// Returns whether each shard has another member that has not crashed. Without one, a vote on a settled block could
     /// turn its corruption into a guess.
-    fn has_intact_peers(&self, at: Position) -> bool {
+    pub(super) fn has_intact_peers(&self, at: Position) -> bool {
         let is_intact = |r: &Replica| r.is_usable() && !r.status().unchecked;
         let peers = self
             .replicas
@@ -77,7 +76,7 @@ impl Replicator {
     /// Settles every member again after a join, so that they can forget what the store had missed.
     pub(super) fn settle_after_join(&mut self) {
         for at in self.membership.isr().iter() {
-            self.replicas[at].unsettled.rounds_left = ROUNDS;
+            self.replicas[at].unsettled.rounds_left = SETTLE_ROUNDS;
         }
     }
 

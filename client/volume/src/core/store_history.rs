@@ -59,10 +59,20 @@ impl StoreHistory {
 
     pub(super) fn on_settled(&mut self, blocks: &BlockSet) {
         self.is_compared = false;
+        self.on_durable(blocks);
+    }
+
+    pub(super) fn on_durable(&mut self, blocks: &BlockSet) {
         if self.seen.is_some() && !blocks.is_empty() {
             self.settled.merge(blocks);
             self.has_changes = true;
         }
+    }
+
+    /// Returns whether the newest ID does not cover some durable write.
+    pub(super) fn has_uncovered_writes(&self) -> bool {
+        let sets = self.uncovered.values().chain(&self.polled);
+        sets.chain([&self.settled]).any(|blocks| !blocks.is_empty())
     }
 
     pub(super) fn wants_poll(&self) -> bool {

@@ -3,6 +3,9 @@
 use shardmap::dirty::BlockSet;
 use std::mem::take;
 
+/// The number of Settles that it takes to settle a write.
+pub(super) const SETTLE_ROUNDS: u8 = 2;
+
 /// The blocks whose checksums a store may not have journaled yet.
 #[derive(Debug, Default)]
 pub(super) struct Unsettled {
@@ -19,6 +22,13 @@ pub(super) struct Unsettled {
 }
 
 impl Unsettled {
+    pub(super) fn blocks(&self) -> BlockSet {
+        let mut blocks = self.settling.clone().unwrap_or_default();
+        blocks.merge(&self.previous);
+        blocks.merge(&self.current);
+        blocks
+    }
+
     /// Handles the end of a session. The first Settle of the next one settles nothing.
     pub(super) fn on_session_ended(&mut self) {
         self.current.merge(&take(&mut self.previous));

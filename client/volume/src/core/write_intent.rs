@@ -11,7 +11,7 @@ use super::{
     Command, Config, FlushFor, Members, Phase, Position, Purpose, Replicator, Step, Timer,
     TraceEvent,
 };
-use crate::limits::CLEAR_INTERVAL_MIN_MS;
+use crate::limits::{CLEAR_INTERVAL_MIN_MS, OPEN_ID_WAIT_MS};
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::dirty::RegionSet;
 use shardmap::units::{BlockRange, Moment, REGION_BYTES, WriteTick};
@@ -22,6 +22,8 @@ enum PassStage {
     /// Waits for the writes that were in flight when the ticks were taken.
     Draining,
     Flushing,
+    /// Until this time, a pass that clears every bit waits for the open IDs of the last writes (rule Z8).
+    AwaitingOpenIds(Moment),
     Clearing,
 }
 
@@ -77,6 +79,11 @@ impl Marks {
 
     pub(super) fn is_clearing(&self) -> bool {
         self.pass.is_some()
+    }
+
+    pub(super) fn awaits_open_ids(&self) -> bool {
+        let pass = self.pass.as_ref();
+        pass.is_some_and(|p| matches!(p.stage, PassStage::AwaitingOpenIds(_)))
     }
 
     /// Returns whether the periodic passes have cleared the bits of all writes.
@@ -215,26 +222,47 @@ impl Replicator {
     }
 
     pub(super) fn advance_marks(&mut self, step: &mut Step) {
-        let draining = |p: &&mut Pass| p.stage == PassStage::Draining;
-        let Some(pass) = self.marks.pass.as_mut().filter(draining) else {
+        let Some(pass) = self.marks.pass.as_mut() else {
             return;
         };
-        if !self.host.has_writes_up_to(pass.barrier) {
-            pass.stage = PassStage::Flushing;
-            self.start_flush(FlushFor::Marks, self.stores_to_clear(), false, step);
+        match pass.stage {
+            PassStage::Draining if !self.host.has_writes_up_to(pass.barrier) => {
+                pass.stage = PassStage::Flushing;
+                self.start_flush(FlushFor::Marks, self.stores_to_clear(), false, step);
+            }
+            PassStage::AwaitingOpenIds(deadline) => {
+                if !self.clears_all_marks() || !self.lacks_last_open_ids() {
+                    self.send_clears(step);
+                } else if step.now >= deadline {
+                    self.abort_clearing(step);
+                }
+            }
+            PassStage::Ticking
+            | PassStage::Draining
+            | PassStage::Flushing
+            | PassStage::Clearing => {}
         }
     }
 
     pub(super) fn on_clearing_flushed(&mut self, step: &mut Step) {
+        let Some(pass) = self.marks.pass.as_mut() else {
+            return;
+        };
+        assert_eq!(pass.stage, PassStage::Flushing);
+        pass.stage = PassStage::AwaitingOpenIds(step.now.plus_ms(OPEN_ID_WAIT_MS));
+        if self.clears_all_marks() {
+            self.request_last_open_ids(step);
+        }
+        self.advance_marks(step);
+    }
+
+    fn send_clears(&mut self, step: &mut Step) {
         let (idle_ticks, keep_max) = if self.clears_all_marks() {
             (0, 0)
         } else {
             (HOT_TICKS, self.marks.limit)
         };
-        let Some(pass) = self.marks.pass.as_mut() else {
-            return;
-        };
-        assert_eq!(pass.stage, PassStage::Flushing);
+        let pass = self.marks.pass.as_mut().expect("the pass has flushed");
         pass.stage = PassStage::Clearing;
         pass.awaiting = pass.ticks.iter().map(|(at, _)| *at).collect();
         for (at, tick) in &pass.ticks {

@@ -107,9 +107,12 @@ fn commands_encode_to_the_expected_bytes() {
         ),
         (Command::SetIncomplete, 0xd0, [0; 4], "", 0),
         (
-            Command::ReadHistory { with_lists: false },
+            Command::ReadHistory {
+                with_lists: false,
+                is_urgent: true,
+            },
             0xfa,
-            [0; 4],
+            [0, 1, 0, 0],
             "",
             56,
         ),

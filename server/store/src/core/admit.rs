@@ -126,7 +126,13 @@ impl Core {
                 upto,
                 with_parents,
             } => self.read_presence(id, nsid, after, upto, with_parents, (from, regions), out),
-            Command::ReadHistory { with_lists } => {
+            Command::ReadHistory {
+                with_lists,
+                is_urgent,
+            } => {
+                if is_urgent {
+                    self.advance.hurry();
+                }
                 out.push(Effect::respond(id, Ok(self.read_history(nsid, with_lists))));
                 Ok(())
             }

@@ -48,6 +48,13 @@ impl OpenIdAdvance {
         self.has_changes = self.is_active();
     }
 
+    /// Lets the next advance begin without waiting for its period (rule Z8).
+    pub(super) fn hurry(&mut self) {
+        if self.has_changes {
+            self.next_at = Moment::default();
+        }
+    }
+
     /// Makes the next ID begin a new run (rule Z2). A server that resumes from an image of its memory loses its
     /// connections, and must not issue the IDs of the lost history again.
     pub(super) const fn on_association_gone(&mut self) {

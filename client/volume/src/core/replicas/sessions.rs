@@ -165,7 +165,10 @@ impl Replicator {
             self.on_incomplete(at);
         }
         if status.reports_history {
-            let what = Command::ReadHistory { with_lists: true };
+            let what = Command::ReadHistory {
+                with_lists: true,
+                is_urgent: false,
+            };
             return self.ask_session(at, SessionStep::History, what, step);
         }
         // The server may have returned to an earlier release.

@@ -1,4 +1,4 @@
-//! Tests of stores that are reverted to an image of their running server (rules Z3, Z4, Z6 and Z7).
+//! Tests of stores that are reverted to an image of their running server (rules Z3, Z4 and Z6 to Z9).
 
 use super::cluster::{Cluster, NEW, REGIONS};
 use super::script::{at, grant, members};
@@ -149,4 +149,81 @@ fn a_release_passes_on_the_newest_open_ids_even_if_the_members_may_differ() {
         assert_eq!(report.seq == MembershipSeq(0), may_differ);
         assert_eq!(Vec::from_iter(report.open_ids.into_values()), [newest; 2]);
     }
+}
+
+/// Returns a volume whose last write no open ID covers, and an image of a store from before that write.
+fn with_uncovered_write(imaged: usize, is_idle: bool) -> (Cluster, FakeStore) {
+    let mut it = cluster();
+    let mut image = it.stores[imaged].clone();
+    if is_idle {
+        image.marks.clear();
+    }
+    it.write(3, NEW);
+    for store in &mut it.stores {
+        store.history.as_mut().unwrap().pending = 1;
+    }
+    (it, image)
+}
+
+#[test]
+fn a_detach_or_an_exit_leaves_the_open_ids_of_the_last_writes_on_the_other_replicas() {
+    for (reverted, end) in [(0, Event::Detach), (1, Event::PrepareExit)] {
+        let (mut it, image) = with_uncovered_write(reverted, false);
+        it.step(end);
+        it.pass_ms(100);
+        let is_urgent = |what: &Command| {
+            matches!(
+                what,
+                Command::ReadHistory {
+                    is_urgent: true,
+                    ..
+                }
+            )
+        };
+        assert!(it.sent_to(reverted).any(is_urgent));
+        advance(&mut it);
+        assert!(it.stores.iter().all(|store| store.marks.is_empty()));
+        it.crash_host();
+        it.stores[reverted] = image;
+        it.attach();
+        assert_eq!(
+            (it.metad.isr, it.read(3)),
+            (members(&[1 - reverted]), Ok(NEW))
+        );
+    }
+}
+
+#[test]
+fn a_new_client_repairs_the_last_writes_of_the_previous_one_from_the_member_that_has_not_restarted()
+{
+    for (reverted, is_idle) in [(0, false), (0, true), (1, false), (1, true)] {
+        // A detach gives up on a store whose ID does not advance, and keeps the write-intent bits.
+        for detaches in [false, true] {
+            let (mut it, image) = with_uncovered_write(reverted, is_idle);
+            if detaches {
+                it.step(Event::Detach);
+            }
+            it.pass_ms(3000);
+            assert_eq!(it.client.machine.is_established(), !detaches);
+            it.crash_host();
+            it.stores[reverted] = image;
+            it.crash_and_start(&[reverted]);
+            it.attach();
+            assert_eq!(it.read(3), Ok(NEW), "{reverted} {is_idle} {detaches}");
+            advance(&mut it);
+            it.assert_recovers(3, NEW);
+        }
+    }
+}
+
+#[test]
+fn a_revert_directly_after_a_switchover_loses_no_write_of_the_previous_holder() {
+    let (mut it, image) = with_uncovered_write(0, true);
+    it.step(Event::Release);
+    it.attach();
+    it.stores[0] = image;
+    it.crash_and_start(&[0]);
+    assert_eq!(it.read(3), Ok(NEW));
+    advance(&mut it);
+    it.assert_recovers(3, NEW);
 }

@@ -39,6 +39,13 @@ fn write_and_rest(world: &mut World) -> OpenId {
     world.core.open_id()
 }
 
+fn read_history(is_urgent: bool) -> Command {
+    Command::ReadHistory {
+        with_lists: true,
+        is_urgent,
+    }
+}
+
 #[test]
 fn an_image_of_a_running_store_lacks_the_open_id_of_later_writes() {
     let mut world = advancing();
@@ -95,10 +102,21 @@ fn a_burst_of_writes_is_counted_and_leaves_an_advance_pending() {
     let mut world = advancing();
     let before = world.core.open_id();
     (0..20).for_each(|_| _ = world.ok(1, write(0, 1, true)));
-    let Response::History(history) = world.ok(1, Command::ReadHistory { with_lists: true }) else {
+    let Response::History(history) = world.ok(1, read_history(false)) else {
         panic!("not a history");
     };
     assert!(history.current.open_id.number() <= before.number() + 1);
     assert_eq!((history.writes, history.pending), (21, 1));
     assert!(history.runs.iter().any(|run| run.contains(before)));
+}
+
+#[test]
+fn only_an_urgent_request_lets_the_open_id_advance_before_its_period_has_passed() {
+    let mut world = advancing();
+    (0..2).for_each(|_| _ = world.ok(1, write(0, 1, true)));
+    for (is_urgent, pending) in [(false, 1), (true, 0)] {
+        world.ok(1, read_history(is_urgent));
+        world.settle();
+        assert_eq!(world.core.pending_advances(), pending);
+    }
 }
