@@ -19,11 +19,11 @@ CONSTANTS
   FPeers,     \* Z6: the next holder presents the ID that the other replica keeps
   FHandOver,  \* Z7: a switchover passes the holder's ID on
   FClearWait, \* Z8: the write-intent bits stay until the other replica has an ID that covers all writes
-  FPeerBits,  \* Z9: the next holder compares the regions that the other replica has marked
+  FPeerBits,  \* Z9: after a crash of the store, the next holder compares all marked regions
   FInherit    \* Z9: the next holder treats the marked regions as uncovered
 
 VARIABLES
-  store,      \* `ids`, `data`, `marked` and `unchecked` are on the disk, and the other fields are in memory
+  store,      \* `ids` and `data` are on the disk, and the other fields are in memory
   image,
   stage,      \* "start", "imaged", "reverted" or "detected"
   host,
@@ -49,7 +49,7 @@ NewHost == [open |-> FALSE, id |-> First, opening |-> 0, count |-> 0, start |-> 
 
 Init ==
   /\ store = [ids |-> {First}, data |-> 0, id |-> First, opening |-> 1, count |-> 0,
-              changed |-> FALSE, newRun |-> FALSE, marked |-> FALSE, unchecked |-> FALSE]
+              changed |-> FALSE, newRun |-> FALSE]
   /\ image = store /\ stage = "start" /\ other = FALSE /\ metad = First /\ peer = First
   /\ acked = 0 /\ cleared = 0 /\ isCold = FALSE /\ promised = 0 /\ crashes = 0 /\ hostEnds = 0
   /\ host = NewHost
@@ -57,7 +57,7 @@ Init ==
 Reopened(s) ==
   LET id == NextId(s, TRUE)
   IN [s EXCEPT !.ids = @ \cup {id}, !.id = id, !.opening = id.number, !.count = 0,
-               !.changed = FALSE, !.newRun = FALSE, !.unchecked = s.marked]
+               !.changed = FALSE, !.newRun = FALSE]
 
 WithSession(s) == [s EXCEPT !.changed = TRUE, !.newRun = FNewRun]
 
@@ -81,8 +81,8 @@ Open ==
         \/ FCount /\ host.opening = store.opening /\ store.count < host.count
      THEN stage' = "detected" /\ UNCHANGED <<store, host>>
      ELSE LET repairs == \/ FCompare /\ host.opening \notin {0, store.opening} /\ store.data >= host.covered
-                         \/ FPeerBits /\ host.opening = 0 /\ (store.unchecked \/ ~store.marked) /\ store.data >= cleared
-          IN /\ store' = [WithSession(store) EXCEPT !.data = IF repairs THEN acked ELSE @, !.unchecked = FALSE]
+                         \/ FPeerBits /\ host.opening = 0 /\ peer.number < store.opening /\ store.data >= cleared
+          IN /\ store' = [WithSession(store) EXCEPT !.data = IF repairs THEN acked ELSE @]
              /\ host' = [host EXCEPT !.open = TRUE, !.id = store.id, !.opening = store.opening, !.count = store.count,
                                      !.sure = IF host.opening = 0 THEN Max(@, promised) ELSE @]
              /\ UNCHANGED stage
@@ -91,7 +91,7 @@ Open ==
 Write ==
   /\ host.open /\ acked < MaxWrites
   /\ acked' = acked + 1
-  /\ store' = [store EXCEPT !.data = @ + 1, !.count = @ + 1, !.changed = TRUE, !.marked = TRUE]
+  /\ store' = [store EXCEPT !.data = @ + 1, !.count = @ + 1, !.changed = TRUE]
   /\ host' = [host EXCEPT !.count = @ + 1]
   /\ UNCHANGED <<image, stage, other, metad, peer, promised, crashes, hostEnds, cleared, isCold>>
 
@@ -113,8 +113,8 @@ Share ==
 \* A detach, a planned stop or an idle volume clears all bits.
 ClearBits ==
   /\ host.open /\ (FClearWait => host.covered = acked /\ peer = host.id)
-  /\ cleared' = acked /\ store' = [store EXCEPT !.marked = FALSE]
-  /\ UNCHANGED <<image, stage, host, other, metad, peer, acked, promised, crashes, hostEnds, isCold>>
+  /\ cleared' = acked
+  /\ UNCHANGED <<store, image, stage, host, other, metad, peer, acked, promised, crashes, hostEnds, isCold>>
 
 Record ==
   /\ IF FCheck /\ ~Knows(metad)

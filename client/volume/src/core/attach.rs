@@ -150,9 +150,6 @@ impl Replicator {
 
     fn establish(&mut self, step: &mut Step) {
         let (mut regions, mut blocks) = (RegionSet::new(), BlockSet::new());
-        for at in self.membership.isr().iter() {
-            blocks.merge(&self.recover_last_writes(at));
-        }
         for at in self.layout.occupied().iter() {
             let (marks, recent) = self.replicas[at].end_attach();
             if self.membership.isr().has(at) {
@@ -162,6 +159,7 @@ impl Replicator {
             }
         }
         regions.retain(|r| self.layout.region_range(r).is_some());
+        blocks.merge(&self.recover_last_writes(&regions));
         self.layout.clip(&mut blocks);
         if !enabled(Mechanism::AttachMarks) {
             blocks.clear();

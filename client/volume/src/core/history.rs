@@ -126,29 +126,31 @@ impl Replicator {
         !self.witnessed(|r| is_behind(&r.history)).is_empty()
     }
 
-    /// Returns the blocks that a member may have lost in a revert to an image of the previous client's last seconds,
-    /// and lets their votes prefer the other members (rule Z9). Its own marked regions are recent if it has crashed.
-    pub(super) fn recover_last_writes(&mut self, at: Position) -> BlockSet {
-        let (replica, peers) = (&self.replicas[at], self.membership.isr().without(at));
-        if !replica.history.advances
-            || self.attach.equal.contains(replica)
-            || !self.has_intact_peers(at)
-        {
-            return BlockSet::new();
-        }
+    /// Returns the marked blocks of the members that may have been reverted to an image of the previous client's last
+    /// seconds, and lets their votes prefer the other members (rule Z9).
+    pub(super) fn recover_last_writes(&mut self, marked: &RegionSet) -> BlockSet {
         let mut regions = RegionSet::new();
-        peers
-            .iter()
-            .for_each(|peer| regions.merge(self.replicas[peer].marks()));
-        regions.retain(|region| {
-            !replica.marks().contains(region)
-                && self.layout.region_range(region).is_some()
-                && self.layout.replica_set_of_region(region).has(at)
-        });
-        if replica.status().unchecked || !regions.is_empty() {
-            self.replicas[at].distrust_last_writes();
+        for at in self.membership.isr().iter() {
+            if self.has_crashed_unwitnessed(at) && self.has_intact_peers(at) {
+                let mut own = marked.clone();
+                own.retain(|region| self.layout.replica_set_of_region(region).has(at));
+                if !own.is_empty() {
+                    self.replicas[at].distrust_last_writes();
+                }
+                regions.merge(&own);
+            }
         }
         self.layout.blocks_of(&regions)
+    }
+
+    /// Returns whether a store may have crashed since the previous client last compared it with the others.
+    fn has_crashed_unwitnessed(&self, at: Position) -> bool {
+        let replica = &self.replicas[at];
+        let seen = replica.history.seen;
+        let kept = seen.and_then(|seen| self.histories.inherited.get(&seen.store));
+        replica.may_be_live_image()
+            && !self.attach.equal.contains(replica)
+            && !kept.is_some_and(|kept| kept.open_id.continues(replica.status().open_id))
     }
 
     pub(super) fn poll_histories(&mut self, step: &mut Step) {
@@ -193,7 +195,14 @@ impl Replicator {
     /// Returns the IDs to leave on a store. The inherited ones stay until this client has reached every store.
     fn open_ids_for(&self, at: Position) -> Vec<IssuedOpenId> {
         let others = self.layout.occupied().without(at);
-        let evidence = |at: Position| self.replicas[at].history.evidence();
+        // A new ID would tell the next client that the store's last writes have been compared (rule Z9).
+        let evidence = |at: Position| {
+            let replica = &self.replicas[at];
+            let is_opening = replica.has_session() && !replica.is_open();
+            let awaits_votes = is_opening || replica.is_suspect() || replica.history.is_compared;
+            let is_shared = !awaits_votes || replica.history.claim.is_some();
+            replica.history.evidence().filter(|_| is_shared)
+        };
         let mut peers: Vec<_> = others.iter().filter_map(evidence).collect();
         if others.iter().any(|at| evidence(at).is_none()) {
             let mut unreached = self.histories.inherited.clone();

@@ -314,9 +314,9 @@ impl Replica {
         (self.inherited, self.incarnation) = (true, incarnation);
     }
 
-    /// Returns the write-intent bits that the attach has read.
-    pub(super) const fn marks(&self) -> &RegionSet {
-        &self.marks
+    /// Returns whether the store last opened after a crash, which looks like a revert to an image of its last seconds.
+    pub(super) const fn may_be_live_image(&self) -> bool {
+        self.history.advances && (!self.status.clean || self.status.unchecked)
     }
 
     /// Makes the votes prefer the copies of the other members, until the next Settle.

@@ -36,7 +36,10 @@ impl Replicator {
     }
 
     fn ask_changed(&mut self, number: u64, at: Position, from: RegionIndex, step: &mut Step) {
-        let what = match self.replicas[at].status().tracks_blocks {
+        // An image may lack writes that were settled with every store in sync. Only their bits remain (rule Z9).
+        let query = self.transfer.changed.expect("a query is running");
+        let is_exact = !self.replicas[query.target].may_be_live_image();
+        let what = match is_exact && self.replicas[at].status().tracks_blocks {
             true => Command::ReadWritten {
                 from,
                 set: WrittenSet::Changed,

@@ -31,8 +31,12 @@ pub(super) fn cluster() -> Cluster {
 /// Advances the open IDs of all stores, and lets the client learn them. Returns the new ID.
 pub(super) fn advance(it: &mut Cluster) -> OpenId {
     let mut newest = OpenId(0);
-    for history in it.stores.iter_mut().filter_map(|s| s.history.as_mut()) {
-        newest = OpenId(history.current.open_id.0 + (1 << 32));
+    for store in &mut it.stores {
+        let opening = store.restarts + 1;
+        let Some(history) = &mut store.history else {
+            continue;
+        };
+        newest = OpenId((history.current.open_id.number() + 1) << 32 | opening);
         (history.current.open_id, history.pending) = (newest, 0);
         history.runs.push(OpenIdRun::single(newest));
     }
@@ -226,4 +230,46 @@ fn a_revert_directly_after_a_switchover_loses_no_write_of_the_previous_holder() 
     assert_eq!(it.read(3), Ok(NEW));
     advance(&mut it);
     it.assert_recovers(3, NEW);
+}
+
+#[test]
+fn a_resilver_by_a_new_client_finds_the_last_writes_that_an_image_lacks() {
+    let (mut it, image) = with_uncovered_write(0, true);
+    it.pass_ms(3000);
+    it.crash_host();
+    it.stores[0] = image;
+    it.crash(&[0]);
+    it.attach();
+    assert_eq!(it.metad.isr, members(&[1]));
+    it.start(&[0]);
+    it.pass_ms(15_000);
+    advance(&mut it);
+    it.assert_recovers(3, NEW);
+}
+
+#[test]
+fn the_next_client_repeats_a_comparison_of_the_last_writes_that_was_interrupted() {
+    let (mut it, image) = with_uncovered_write(0, true);
+    it.pass_ms(3000);
+    it.crash_host();
+    it.stores[0] = image;
+    it.crash_and_start(&[0]);
+    it.hold(|_, what| matches!(what, Command::Inspect(..) | Command::Hash(..)));
+    it.attach();
+    // A repair has set the store's bit again, and the IDs are due to be shared.
+    it.stores[0].marks = it.stores[1].marks.clone();
+    advance(&mut it);
+    it.crash_host();
+    it.attach();
+    assert_eq!(it.read(3), Ok(NEW));
+}
+
+#[test]
+fn an_attach_compares_no_settled_write_if_no_store_has_restarted() {
+    let (mut it, _) = with_uncovered_write(0, false);
+    it.pass_ms(3000);
+    it.crash_host();
+    it.stores[1].marks.clear(); // as on the source of a resilver
+    it.attach();
+    assert_eq!((it.compared(0), it.compared(1)), (vec![], vec![]));
 }
