@@ -497,13 +497,21 @@ impl Replicator {
 
     /// Returns the complete snapshots that a store has dropped although it has later generations. They were deleted
     /// before metad was restored from a backup, and the in-sync stores had not learned of the deletion (rule T8).
+    ///
+    /// A snapshot that is pending on the store below a complete one counts as dropped. A catch-up skips only deleted
+    /// snapshots, and it cannot copy one after its successor (rule N7).
     pub(super) fn dropped_at(&self, at: Position) -> Vec<Generation> {
         if self.epoch.lineage() <= 1 {
             return Vec::new();
         }
         let slice = &self.replicas[at].generations;
         let known = self.snapshots.known.complete();
-        let dropped = known.filter(|s| *s < slice.head && !slice.snapshots.contains_key(s));
+        let newest_complete = slice.complete().next_back().unwrap_or_default();
+        let dropped = known.filter(|s| match slice.snapshots.get(s) {
+            None => *s < slice.head,
+            Some(SnapshotState::Pending) => *s < newest_complete,
+            Some(SnapshotState::Complete) => false,
+        });
         dropped.collect()
     }
 

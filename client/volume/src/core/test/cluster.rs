@@ -31,6 +31,8 @@ pub(super) struct Cluster {
     pub(super) metad: Grant,
     pub(super) config: Config,
     pub(super) is_running: bool,
+    /// Whether the storage servers learn of deleted snapshots, and drop them.
+    pub(super) drops_snapshots: bool,
     is_held: Filter,
     pub(super) held: Vec<(CommandId, usize, Command)>,
     effects: VecDeque<Effect>,
@@ -57,6 +59,7 @@ impl Cluster {
             metad,
             config,
             is_running: false,
+            drops_snapshots: true,
             is_held: |_, _| false,
             held: Vec::new(),
             effects: VecDeque::new(),
@@ -279,6 +282,22 @@ impl Cluster {
                 let verdict = Verdict::Committed { seq, isr };
                 return Some(Event::Metad { request, verdict });
             }
+            Effect::AskVerify {
+                request,
+                found,
+                isr,
+                ..
+            } => {
+                let seq = MembershipSeq(self.metad.epoch.lineage() << 48);
+                (self.metad.seq, self.metad.isr, self.metad.verified) = (seq, isr, true);
+                self.metad.generations = self.metad.generations.merge_found(&found.generations);
+                let verdict = Verdict::Committed { seq, isr };
+                return Some(Event::Metad { request, verdict });
+            }
+            Effect::Snapshot(snapshot, SnapshotStep::Deleted) => {
+                self.metad.generations.snapshots.remove(&snapshot);
+                return Some(Event::Generations(self.metad.generations.clone()));
+            }
             Effect::Snapshot(snapshot, SnapshotStep::Complete { .. }) => {
                 self.metad.generations.set_complete(snapshot)
             }
@@ -317,7 +336,7 @@ impl Cluster {
         let message = Message { what, data };
         let result =
             self.stores[to].perform(self.metad.epoch.0, &message, self.metad.map.size_blocks);
-        if matches!(message.what, Command::CompleteSlice(_)) {
+        if self.drops_snapshots && matches!(message.what, Command::CompleteSlice(_)) {
             self.stores[to].drop_deleted(&self.metad.generations); // as storaged does
         }
         if let (Command::Read { range, into, .. }, Ok((_, data))) = (message.what, &result) {

@@ -10,6 +10,7 @@ mod blank_s3_slices;
 mod cluster;
 mod commits;
 mod degraded;
+mod deleted_snapshots;
 mod digest_votes;
 mod empty_ranges;
 mod full_stores;
