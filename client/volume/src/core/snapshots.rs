@@ -501,17 +501,25 @@ impl Replicator {
     /// A snapshot that is pending on the store below a complete one counts as dropped. A catch-up skips only deleted
     /// snapshots, and it cannot copy one after its successor (rule N7).
     pub(super) fn dropped_at(&self, at: Position) -> Vec<Generation> {
+        let slice = &self.replicas[at].generations;
+        let is_skipped = |s: &Generation| {
+            slice.snapshots.get(s) == Some(&SnapshotState::Pending)
+                && slice
+                    .complete()
+                    .next_back()
+                    .is_some_and(|newest| *s < newest)
+        };
+        let known = self.snapshots.known.complete();
         if self.epoch.lineage() <= 1 {
+            debug_assert_eq!(
+                known.filter(is_skipped).count(),
+                0,
+                "only a deleted snapshot is skipped"
+            );
             return Vec::new();
         }
-        let slice = &self.replicas[at].generations;
-        let known = self.snapshots.known.complete();
-        let newest_complete = slice.complete().next_back().unwrap_or_default();
-        let dropped = known.filter(|s| match slice.snapshots.get(s) {
-            None => *s < slice.head,
-            Some(SnapshotState::Pending) => *s < newest_complete,
-            Some(SnapshotState::Complete) => false,
-        });
+        let is_missing = |s: &Generation| *s < slice.head && !slice.snapshots.contains_key(s);
+        let dropped = known.filter(|s| is_missing(s) || is_skipped(s));
         dropped.collect()
     }
 
