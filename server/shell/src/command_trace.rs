@@ -2,7 +2,7 @@
 
 use shardmap::units::{BlockRange, Epoch, Generation, Lba, Nsid};
 use std::collections::BTreeMap;
-use store::{AcceptedBlock, MovedBadBlock, StoreFault, StoreOp, StoreRequest};
+use store::{AcceptedBlock, GuessedBlock, MovedBadBlock, StoreFault, StoreOp, StoreRequest};
 
 /// A command that a store has executed, and whose reply is about to be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +30,8 @@ pub enum StoreAction {
     /// A block got a checksum without a write. The client, the healer or the store itself has decided that.
     Accepted(AcceptedBlock),
     MovedBadBlock(MovedBadBlock),
+    /// The store has recorded a guess.
+    Guessed(GuessedBlock),
     /// A command has failed, because this block is bad. A read also names its generation.
     FailedRead(Lba, Option<Generation>),
     /// A command has failed, because an instant restore has not fetched its blocks in time.

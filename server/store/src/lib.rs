@@ -39,7 +39,9 @@ mod sysfs_entry;
 mod test;
 mod torn_writes;
 
-pub use crate::core::block_decisions::{AcceptedBlock, BlockDecisions, MovedBadBlock};
+pub use crate::core::block_decisions::{
+    AcceptedBlock, BlockDecisions, GuessedBlock, MovedBadBlock,
+};
 pub use crate::core::block_locations::BlockFault;
 pub use crate::core::data_cursor::Cursor;
 pub use crate::core::errors::{OffloadRefusal, OpenFault, StoreFault};

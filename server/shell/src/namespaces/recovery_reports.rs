@@ -41,14 +41,21 @@ impl Slices {
 
     fn trace_block_decisions(&mut self) {
         for store in self.stores.iter_mut().flatten() {
-            let store::BlockDecisions { accepted, moved } = store.take_block_decisions();
+            let store::BlockDecisions {
+                accepted,
+                guessed,
+                moved,
+            } = store.take_block_decisions();
             let accepted = accepted
                 .into_iter()
                 .map(|it| (it.location.nsid, StoreAction::Accepted(it)));
+            let guessed = guessed
+                .into_iter()
+                .map(|it| (it.nsid, StoreAction::Guessed(it)));
             let moved = moved
                 .into_iter()
                 .map(|it| (it.nsid, StoreAction::MovedBadBlock(it)));
-            for (nsid, action) in accepted.chain(moved) {
+            for (nsid, action) in guessed.chain(accepted).chain(moved) {
                 self.app_events
                     .push_back(AppEvent::Executed(ExecutedCommand {
                         nsid,

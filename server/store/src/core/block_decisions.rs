@@ -1,10 +1,10 @@
-//! Lists the blocks that get a checksum without being written, and the bad blocks that move, so that the simulator can
-//! compare each of these decisions with the damage that it has done.
+//! Lists the blocks that get a checksum without being written, the guesses, and the bad blocks that move, so that the
+//! simulator can compare each of these decisions with the damage that it has done.
 
 use super::Core;
 use super::format::geometry::Geometry;
 use super::status::BadBlock;
-use shardmap::units::Nsid;
+use shardmap::units::{Lba, Nsid, VolumeId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AcceptedBlock {
@@ -13,6 +13,15 @@ pub struct AcceptedBlock {
     pub is_guess: bool,
     /// The block had a checksum, and did not match it.
     pub was_doubtful: bool,
+}
+
+/// A guess that the store has recorded. The content may come from a heal, and a crash may keep it from being used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GuessedBlock {
+    pub nsid: Nsid,
+    pub volume: VolumeId,
+    pub lba: Lba,
+    pub checksum: u32,
 }
 
 /// A bad block that was copied together with its stored checksum, and its two offsets on the device.
@@ -26,6 +35,7 @@ pub struct MovedBadBlock {
 #[derive(Debug, Default)]
 pub struct BlockDecisions {
     pub accepted: Vec<AcceptedBlock>,
+    pub guessed: Vec<GuessedBlock>,
     pub moved: Vec<MovedBadBlock>,
 }
 

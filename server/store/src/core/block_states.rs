@@ -207,7 +207,7 @@ impl Core {
                 self.accept_content(nsid, lba, block, true);
                 (block.state, block.stored) = (BlockState::Unverified, Some(block.read));
             } else {
-                self.record_guess(nsid, lba, block.number);
+                self.record_guess(nsid, lba, block);
                 check.guessed |= 1 << nth;
             }
         }

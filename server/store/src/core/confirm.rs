@@ -88,7 +88,7 @@ impl Core {
         } else if is_doubtful || block.stored == Some(UNKNOWN) && block.state != BlockState::Corrupt
         {
             if is_guess && check.guessed == 0 && self.checksum_log.is_active() {
-                self.record_guess(nsid, lba, block.number);
+                self.record_guess(nsid, lba, block);
                 check.guessed = 1;
                 return false;
             }

@@ -197,7 +197,7 @@ impl Core {
             && check.guessed == 0
             && self.checksum_log.is_active();
         if is_new_guess {
-            self.record_guess(nsid, healing.lba, block.number);
+            self.record_guess(nsid, healing.lba, block);
             check.guessed = 1;
         }
         !is_new_guess

@@ -8,6 +8,8 @@
 //!
 //! That record has a fixed size and becomes approximate, so the exact blocks also go to the log.
 
+use super::block_decisions::GuessedBlock;
+use super::block_states::VerifiedBlock;
 use super::checksum_cache::{Check, Sums};
 use super::errors::StoreFault;
 use super::format::integrity_record::{
@@ -116,8 +118,8 @@ impl Core {
     }
 
     /// Records the guess of a block that a slice reads. The guess belongs to the parent if the block does.
-    pub(super) fn record_guess(&mut self, nsid: u32, lba: Lba, block: u64) {
-        let location = self.location_of_block(nsid, lba, block);
+    pub(super) fn record_guess(&mut self, nsid: u32, lba: Lba, block: &VerifiedBlock) {
+        let location = self.location_of_block(nsid, lba, block.number);
         let head = Generation(self.slices[&nsid].generations.head());
         let (nsid, generation) = location.map_or((nsid, head), |at| (at.nsid.0, at.generation));
         let run = GuessedRun {
@@ -126,8 +128,16 @@ impl Core {
             blocks: 1,
         };
         self.add_unreported_guess(nsid, run);
-        self.guessing
-            .add_to_batch(self.slices[&nsid].spec.volume, lba);
+        let volume = self.slices[&nsid].spec.volume;
+        self.guessing.add_to_batch(volume, lba);
+        if let Some(decisions) = &mut self.decisions {
+            decisions.guessed.push(GuessedBlock {
+                nsid: Nsid(nsid),
+                volume,
+                lba,
+                checksum: block.read,
+            });
+        }
         self.counts.blocks_guessed += 1;
         self.touch_integrity_record(nsid);
     }

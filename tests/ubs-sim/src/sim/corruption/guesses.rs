@@ -26,10 +26,8 @@ impl Sim {
         {
             return self.note_guess_in_leftover(block);
         }
-        if let StoreAction::Accepted(block) = command.action
-            && block.is_guess
-        {
-            let key = (block.location.volume, block.location.lba.0);
+        if let StoreAction::Guessed(block) = command.action {
+            let key = (block.volume, block.lba.0);
             self.guesses
                 .checksums
                 .entry(key)
@@ -57,6 +55,7 @@ impl Sim {
             StoreAction::Accepted(block) => self.check_accepted(block),
             StoreAction::MovedBadBlock(block) => self.follow_damage(bay, block),
             StoreAction::Wrote(_)
+            | StoreAction::Guessed(_)
             | StoreAction::Flushed
             | StoreAction::Stamped
             | StoreAction::RecordedResilver

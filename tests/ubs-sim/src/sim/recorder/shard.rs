@@ -383,6 +383,7 @@ impl Sim {
             | StoreAction::Settled
             | StoreAction::RecordedResilver
             | StoreAction::Accepted(_)
+            | StoreAction::Guessed(_)
             | StoreAction::MovedBadBlock(_)
             | StoreAction::FailedRead(..)
             | StoreAction::NotRestored => {}
