@@ -113,8 +113,8 @@ impl Replicator {
 
     /// Treats the marked regions as uncovered, because they contain the last writes of the previous client (rule Z9).
     pub(super) fn inherit_uncovered(&mut self, marked: &RegionSet) {
-        let blocks = self.layout.blocks_of(marked);
         for at in self.witnessed(|_| true).iter() {
+            let blocks = self.layout.blocks_on(at, marked);
             self.replicas[at].history.on_durable(&blocks);
         }
     }
@@ -129,18 +129,17 @@ impl Replicator {
     /// Returns the marked blocks of the members that may have been reverted to an image of the previous client's last
     /// seconds, and lets their votes prefer the other members (rule Z9).
     pub(super) fn recover_last_writes(&mut self, marked: &RegionSet) -> BlockSet {
-        let mut regions = RegionSet::new();
+        let mut blocks = BlockSet::new();
         for at in self.membership.isr().iter() {
             if self.has_crashed_unwitnessed(at) && self.has_intact_peers(at) {
-                let mut own = marked.clone();
-                own.retain(|region| self.layout.replica_set_of_region(region).has(at));
+                let own = self.layout.blocks_on(at, marked);
                 if !own.is_empty() {
                     self.replicas[at].distrust_last_writes();
                 }
-                regions.merge(&own);
+                blocks.merge(&own);
             }
         }
-        self.layout.blocks_of(&regions)
+        blocks
     }
 
     /// Returns whether a store may have crashed since the previous client last compared it with the others.

@@ -202,6 +202,12 @@ impl Layout {
         blocks
     }
 
+    /// Returns the blocks of these regions that lie in the shards of this store.
+    pub(super) fn blocks_on(&self, at: Position, regions: &RegionSet) -> BlockSet {
+        let is_own = |region: &RegionIndex| self.replica_set_of_region(*region).has(at);
+        self.blocks_of(&regions.iter().filter(is_own).collect())
+    }
+
     /// Removes the blocks beyond the end of the volume, which a slice has if it grew first.
     pub(super) fn clip(&self, blocks: &mut BlockSet) {
         while let Some(run) = blocks.first_run(Lba(self.map.size_blocks), REGION_BLOCKS) {

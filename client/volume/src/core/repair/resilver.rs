@@ -451,6 +451,12 @@ impl Replicator {
         // In-flight writes that the target has completed need no copy, and they still hold their locks.
         let taken = self.host.completed_on(rs.target);
         taken.for_each(|range| missed.todo.remove(range));
+        let is_own = |region| self.layout.replica_set_of_region(region).has(rs.target);
+        debug_assert!(
+            missed.todo.blocks.regions().all(is_own)
+                && missed.todo.to_compare.regions().all(is_own),
+            "a resilver plans blocks of a shard that its target does not hold"
+        );
         missed.is_known = true;
         rs.blocks_missed = missed.todo.len_blocks();
         rs.phase = ResilverPhase::Copying;

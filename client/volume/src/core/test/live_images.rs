@@ -6,9 +6,15 @@ use super::store::FakeStore;
 use crate::core::{Command, Event};
 use shardmap::units::{MembershipSeq, OpenId};
 use slice::history::{History, IssuedOpenId, OpenIdRun};
+use std::collections::BTreeSet;
 
 /// Returns an idle volume with two replicas, whose open IDs cover all writes.
 pub(super) fn cluster() -> Cluster {
+    cluster_of(2)
+}
+
+/// Like [`cluster`], with the two replicas of each shard spread over this many stores.
+fn cluster_of(stores: u8) -> Cluster {
     let store = |index| {
         let mut store = FakeStore::new();
         store.history = Some(History {
@@ -23,7 +29,9 @@ pub(super) fn cluster() -> Cluster {
         });
         store
     };
-    let mut it = Cluster::with(grant(2, REGIONS), vec![store(1), store(2)]).fill();
+    let mut grant = grant(stores.into(), REGIONS);
+    grant.map.shape.replicas = 2;
+    let mut it = Cluster::with(grant, (1..=stores).map(store).collect()).fill();
     advance(&mut it);
     it
 }
@@ -272,4 +280,27 @@ fn an_attach_compares_no_settled_write_if_no_store_has_restarted() {
     it.stores[1].marks.clear(); // as on the source of a resilver
     it.attach();
     assert_eq!((it.compared(0), it.compared(1)), (vec![], vec![]));
+}
+
+#[test]
+fn a_store_that_crashes_directly_after_an_attach_is_compared_only_in_its_own_shards() {
+    for is_removed in [false, true] {
+        let mut it = cluster_of(3);
+        it.crash_host();
+        it.attach();
+        it.crash(&[0]);
+        if is_removed {
+            it.submit(super::script::write(9, true), NEW);
+            it.pass_ms(10_000);
+            assert_eq!(it.metad.isr, members(&[1, 2]));
+        }
+        it.client.sent.clear();
+        it.start(&[0]);
+        it.pass_ms(15_000);
+        assert_eq!(it.metad.isr, members(&[0, 1, 2]));
+        // Store 0 does not hold shard 1, and a real store would refuse a copy of it.
+        let compared = (0..3).flat_map(|store| it.compared(store));
+        let shards: BTreeSet<_> = compared.map(|block| block / 1024).collect();
+        assert_eq!(Vec::from_iter(shards), [0, 2], "{is_removed}");
+    }
 }
