@@ -61,11 +61,11 @@ impl Sim {
     }
 
     /// Waits for the operator's commands. A detach waits for the volume's writes, and below the minimum of in-sync
-    /// replicas those wait until the lost store has been replaced.
+    /// replicas those wait for a resilver, which may first need a replacement for the lost store.
     fn wait_for_operator(&mut self) {
         let what = "the operator's commands are done";
         let is_done = |sim: &Self| sim.operator.todo.is_empty();
-        if self.writes_await_replacement() {
+        if self.writes_await_resilver() {
             let seconds = self.repair_limit_s();
             self.wait_for(seconds, what, is_done);
         } else {
@@ -73,12 +73,13 @@ impl Sim {
         }
     }
 
-    /// Returns whether a shard of the main volume has fewer replicas on the remaining servers than a write needs.
-    fn writes_await_replacement(&self) -> bool {
+    /// Returns whether a shard of the main volume has fewer in-sync replicas on the remaining servers than a write needs.
+    fn writes_await_resilver(&self) -> bool {
         let volume = self.main_volume();
         volume.map.period().any(|shard| {
             let stores = volume.map.stores_of(shard);
-            let remaining = stores.filter(|store| !self.is_on_lost_server(*store));
+            let in_sync = stores.filter(|store| volume.isr.contains(store));
+            let remaining = in_sync.filter(|store| !self.is_on_lost_server(*store));
             remaining.count() < usize::from(volume.min_in_sync)
         })
     }
