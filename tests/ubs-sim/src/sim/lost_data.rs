@@ -26,7 +26,7 @@ impl Sim {
     }
 
     /// Checks that every in-sync store of some shard has lost writes that the client cannot send again. The in-sync
-    /// set is the client's, or metad's if the client has already closed the volume.
+    /// set is the client's. If the client has already closed the volume, it is the last that metad has verified.
     pub(crate) fn check_cause_of_loss(
         &mut self,
         client: &str,
@@ -34,9 +34,10 @@ impl Sim {
         origin: DeviceOrigin,
         status: Option<VolumeStatus>,
     ) {
-        let Some(isr) = self.metad.state.volumes.get(&id).map(|it| it.isr.clone()) else {
+        let Some(record) = self.last_verified_record(id) else {
             return; // the volume was deleted with its slices
         };
+        let isr = record.isr.clone();
         // A flush of the application covers the writes of the earlier client.
         let has_flushed = status.as_ref().is_some_and(|it| it.counters.flushes > 0);
         let lacks_writes = origin.is_takeover && !has_flushed;

@@ -270,9 +270,12 @@ impl Sim {
 
     /// Returns whether some shard of a volume is in sync only on its S3 slice.
     pub(crate) fn depends_on_s3_replica(&self, id: VolumeId) -> bool {
-        let Volume { map, isr, .. } = &self.metad.state.volumes[&id];
+        let volume = &self.metad.state.volumes[&id];
+        let map = &volume.map;
+        // A held slice stays in the in-sync set, but counts as no copy (rule B20).
+        let is_copy = |store: &ReplicaId| volume.isr.contains(store) && !volume.is_held(*store);
         map.existing_period().any(|shard| {
-            let mut in_sync = map.stores_of(shard).filter(|store| isr.contains(store));
+            let mut in_sync = map.stores_of(shard).filter(is_copy);
             in_sync.all(|store| map.is_s3_store(store))
         })
     }

@@ -110,6 +110,17 @@ impl Sim {
         }
     }
 
+    /// Returns the record of a volume, or its record from before a restore of metad while it is unverified.
+    pub(crate) fn last_verified_record(&self, id: VolumeId) -> Option<&Volume> {
+        let record = self.metad.state.volumes.get(&id)?;
+        let before = self.backups.as_ref().and_then(|it| it.before.get(&id));
+        Some(
+            before
+                .filter(|_| record.awaits_verification())
+                .unwrap_or(record),
+        )
+    }
+
     /// If the command is an adoption, checks that it counts no stale slice as in sync, and returns its volume.
     pub(crate) fn check_adoption(&mut self, command: &Command) -> Option<VolumeId> {
         let Command::Recovery(RecoveryChange::Adopt(adoption)) = command else {
@@ -195,7 +206,9 @@ impl Sim {
                 .iter()
                 .all(|nsid| self.metad.state.slices.contains_key(nsid));
             let blockers = self.volume_view(volume).and_then(|view| view.unverified);
-            if is_recorded && blockers.is_some_and(|it| it.adoption.contains("--accept-stale")) {
+            let advice = blockers.map(|it| it.adoption).unwrap_or_default();
+            if is_recorded && advice.contains("--accept-stale") {
+                self.log(format_args!("operator: reads about {volume}: {advice}"));
                 self.accept_stale(volume);
             }
         }
