@@ -65,11 +65,7 @@ pub(crate) fn adopt_volumes(view: LeaderView<'_>) -> (Vec<Command>, AdoptionStat
                     approvals.push(new);
                 }
             }
-            (Err(hold), Some(record)) => {
-                status
-                    .holds
-                    .insert(id, (hold, record.inventory_check.clone()));
-            }
+            (Err(hold), Some(record)) => status.hold_back(id, record, hold),
             (Ok(None), _) | (Err(_), None) => {}
         }
     }

@@ -3,8 +3,8 @@
 use control_api::{Report, Reporter, StoreHealth};
 use control_rebuild::{Hold, Holdings};
 use control_state::inventory::{InventoryPage, Slice};
-use control_state::{FoundMembers, InventoryCheck, State};
-use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
+use control_state::{FoundMembers, InventoryCheck, State, Volume};
+use shardmap::units::{MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
@@ -24,8 +24,8 @@ pub(crate) struct Inventories {
 /// What the last planning has found, for the listings.
 #[derive(Debug, Default)]
 pub(crate) struct AdoptionStatus {
-    /// The recorded volumes that are held back, each with the check that its record had at the time.
-    pub(crate) holds: BTreeMap<VolumeId, (Hold, InventoryCheck)>,
+    /// The recorded volumes that are held back, each with the state that its record had at the time.
+    holds: BTreeMap<VolumeId, (Hold, PlannedRecord)>,
     /// The held volumes whose slices have changed since the planning.
     outdated: BTreeSet<VolumeId>,
     /// See [`Holdings::absent_members`].
@@ -36,7 +36,21 @@ pub(crate) struct AdoptionStatus {
     pub(crate) pending: BTreeMap<StoreId, BTreeSet<VolumeId>>,
 }
 
+/// The parts of a volume's record that an adoption or a decision of the operator changes.
+#[derive(Debug, PartialEq, Eq)]
+struct PlannedRecord(InventoryCheck, MembershipSeq);
+
+impl PlannedRecord {
+    fn of(volume: &Volume) -> Self {
+        Self(volume.inventory_check.clone(), volume.seq)
+    }
+}
+
 impl AdoptionStatus {
+    pub(crate) fn hold_back(&mut self, id: VolumeId, record: &Volume, hold: Hold) {
+        self.holds.insert(id, (hold, PlannedRecord::of(record)));
+    }
+
     /// Counts the recorded volumes about which the operator must decide.
     pub(crate) fn blocked(&self) -> usize {
         self.holds
@@ -48,8 +62,8 @@ impl AdoptionStatus {
     /// Returns why a volume is held back, unless its slices have changed or the operator has decided about it since the
     /// planning.
     pub(crate) fn hold(&self, state: &State, id: VolumeId) -> Option<&Hold> {
-        let (hold, check) = self.holds.get(&id)?;
-        let is_undecided = state.volumes.get(&id)?.inventory_check == *check;
+        let (hold, planned) = self.holds.get(&id)?;
+        let is_undecided = PlannedRecord::of(state.volumes.get(&id)?) == *planned;
         (is_undecided && !self.outdated.contains(&id)).then_some(hold)
     }
 
