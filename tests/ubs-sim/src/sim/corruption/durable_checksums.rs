@@ -62,6 +62,13 @@ impl Sim {
         }
     }
 
+    /// Returns whether the store of a copy has learned that its volume has durable checksums.
+    pub(crate) fn has_durable_checksums(&self, copy: super::BlockCopy) -> bool {
+        let is_on = |it: &store::Store| Some(it.slice(copy.nsid)?.spec.durable_checksums);
+        let store = self.disk(copy.bay).store;
+        store.and_then(|store| self.with_store(store, is_on)?) == Some(true)
+    }
+
     pub(super) fn observe_durable_checksums(&mut self, bay: Bay, nsid: Nsid) {
         let is_enabled = |it: &store::Store| {
             it.all_checksummed()

@@ -269,6 +269,11 @@ impl Sim {
             self.fill(first..first + 8)?;
             self.run_for(SETTLED_S);
         }
+        // Like `ubsctl volume set --wait`. A server that has just rebooted may not be registered yet.
+        self.wait_until("the stores have durable checksums", |sim| {
+            let mut copies = sim.copies_of(first).into_iter();
+            copies.all(|copy| sim.has_durable_checksums(copy))
+        })?;
         for _ in 0..3 {
             self.fill(first..first + 4)?;
             self.change_blocks(WRITE, &[first + 3, first + 4, first + 5])?;
