@@ -16,7 +16,8 @@ use volume::{HostFault, VolumeStatus};
 #[derive(Debug)]
 pub(crate) struct SplitRead {
     seq: MembershipSeq,
-    isr: BTreeSet<ReplicaId>,
+    /// The members whose removal the client had not requested (rule D3).
+    read_set: BTreeSet<ReplicaId>,
 }
 
 impl Sim {
@@ -43,9 +44,16 @@ impl Sim {
     pub(super) fn track_split_read(&mut self, target: Target, id: u64, op: &InFlight) {
         if self.is_partial(target.volume, op)
             && self.blocks_of(target.volume, op).count() > 1
-            && let Some(VolumeStatus { seq, isr, .. }) = self.client_status(target)
+            && let Some(status) = self.client_status(target)
         {
-            self.split_reads.insert(id, SplitRead { seq, isr });
+            let (seq, mut read_set) = (status.seq, status.isr);
+            read_set.retain(|store| {
+                !status
+                    .stores
+                    .get(store)
+                    .is_some_and(|it| it.removal_requested)
+            });
+            self.split_reads.insert(id, SplitRead { seq, read_set });
         }
     }
 
@@ -181,8 +189,8 @@ impl Sim {
         }
     }
 
-    /// Omits the members that may have joined after one part of a read had failed. A store that has left and joined
-    /// again has a new session.
+    /// Omits the members that may have joined the read set after one part of a read had failed. A store that has left
+    /// and joined again has a new session.
     fn omit_joined_members(
         &self,
         id: VolumeId,
@@ -195,7 +203,7 @@ impl Sim {
             return;
         };
         for (_, store, nsid) in volume.slices_by_slot() {
-            if !read.isr.contains(&store)
+            if !read.read_set.contains(&store)
                 || self.corruption.answers.was_opened_since(nsid, issued_ns)
             {
                 status.stores.remove(&store);
