@@ -22,6 +22,7 @@ struct Opened {
     /// `None` if the slice is incomplete.
     image: Option<HeldImage>,
     parent: Option<Nsid>,
+    is_deleted_on_discard: bool,
     is_held: bool,
 }
 
@@ -59,6 +60,7 @@ impl HeldSlices {
                 volume: slice.spec.volume,
                 image: (!slice.incomplete).then_some(image),
                 parent: slice.spec.parent.map(|it| it.nsid),
+                is_deleted_on_discard: slice.spec.is_deleted_on_discard(),
                 is_held: slice.held,
             };
             if let Some(parent) = opened.parent {
@@ -193,10 +195,10 @@ impl HeldSlices {
         }
         slice.is_held = false;
         slice.image = slice.image.filter(|_| keep);
-        Some(match (keep, slice.parent) {
+        Some(match (keep, slice.is_deleted_on_discard) {
             (true, _) => Released::Kept,
-            (false, None) => Released::Incomplete,
-            (false, Some(_)) => Released::Removed,
+            (false, false) => Released::Incomplete,
+            (false, true) => Released::Removed,
         })
     }
 

@@ -180,6 +180,16 @@ impl Offloads {
         }
     }
 
+    /// Records that a reverted store has deleted a held slice (rule B22). The pins stay, because the recreated slice
+    /// needs them.
+    pub(crate) fn on_discarded(&mut self, store_index: usize, nsid: Nsid) {
+        if let Some(slice) = self.slices.get_mut(&nsid)
+            && slice.local.is_some_and(|l| l.store_index == store_index)
+        {
+            slice.set_local(None);
+        }
+    }
+
     pub(crate) fn on_offloaded(&mut self, now: Moment, nsid: Nsid, result: Result<(), String>) {
         let slice = self.slices.get_mut(&nsid).expect("a busy slice is kept");
         slice.on_offloaded(now, result);

@@ -390,6 +390,9 @@ impl Server {
                 result,
             } => {
                 out.extend(self.slices.on_released((store_index, nsid), result));
+                if !self.slices.exists(store_index, nsid) {
+                    self.offloads.on_discarded(store_index, nsid);
+                }
             }
             SliceUpdate::CloneWaits => self.slices.wait_for_parent(nsid),
             SliceUpdate::Changed => self.slices.parent_changed(nsid),

@@ -93,7 +93,7 @@ pub enum LocalOp {
     /// Ends the restore, after which the slice is an ordinary one. Fails until all blocks of the backup are durable.
     FinishRestore,
     /// Ends the hold on a slice of a reverted store. A kept slice gets all write-intent bits. Any other becomes
-    /// incomplete, or is deleted if it is a clone.
+    /// incomplete, or is deleted if it is a clone or an S3 slice.
     Release { keep: bool },
     /// Performs one bounded step of making a clone's slice independent of its parent. The response is
     /// `LocalResponse::Flattened`, and the caller repeats the request until that reports completion. A store accepts one

@@ -477,3 +477,14 @@ fn a_missing_record_is_damage_from_the_third_probe_until_a_probe_reads_it() {
     it.opened(summary(4, &[2]));
     it.assert_idle_at(4);
 }
+
+#[test]
+fn a_slice_that_a_reverted_store_has_discarded_keeps_its_pins_and_offloads_again() {
+    let mut it = Fixture::offloaded();
+    it.offloads.on_discarded(0, N);
+    assert_eq!(it.work(), []);
+    it.offloads.on_created(0, N, VOLUME);
+    assert_eq!(it.work(), [open(4)]);
+    assert_eq!(it.opened(summary(4, &[2])), [pin(&[2, 4])]);
+    assert_eq!(it.done(), [offload(&[2, 4])]);
+}

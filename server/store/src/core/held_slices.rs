@@ -44,7 +44,7 @@ impl Core {
         }
     }
 
-    /// Applies metad's decision. A discarded clone is deleted, because its parent may have to become incomplete too.
+    /// Applies metad's decision. A discarded slice becomes incomplete or is deleted.
     pub(super) fn release_slice(
         &mut self,
         id: CommandId,
@@ -56,14 +56,10 @@ impl Core {
             .slices
             .get(&nsid.0)
             .filter(|it| it.held && it.removing.is_none());
-        let is_clone = slice
-            .ok_or(StoreFault::UnknownSlice { nsid })?
-            .spec
-            .parent
-            .is_some();
+        let spec = slice.ok_or(StoreFault::UnknownSlice { nsid })?.spec;
         let ticket = if keep {
             self.mark_all_regions(nsid)?
-        } else if is_clone {
+        } else if spec.is_deleted_on_discard() {
             return self.remove_slice(id, nsid, out);
         } else {
             self.check_no_clones(nsid, None)?;

@@ -130,8 +130,7 @@ impl Core {
     }
 
     /// Marks every slice that can be resilvered from other replicas as incomplete, and returns the ticket to wait for.
-    /// A clone must not read through an incomplete parent, so its slice is deleted instead, and is recreated once the
-    /// parent is complete.
+    /// An S3 slice or the slice of a clone is deleted instead, and storaged recreates it.
     pub(super) fn invalidate_slices(&mut self) -> Result<Option<Ticket>, NoPages> {
         if self.config.revert_check.holds {
             return Ok(self.hold_slices());
@@ -141,13 +140,13 @@ impl Core {
             .slices
             .iter()
             .filter(|(n, _)| !retained.contains(&Nsid(**n)));
-        let slices = slices.map(|(nsid, slice)| (*nsid, slice.spec.parent.is_some()));
+        let slices = slices.map(|(nsid, slice)| (*nsid, slice.spec));
         // Clones have higher IDs than their parents, so they are handled first.
         let slices: Vec<_> = slices.rev().collect();
         let mut ticket = self.mark_retained_slices(&retained)?;
-        for (nsid, is_clone) in slices {
+        for (nsid, spec) in slices {
             let nsid = Nsid(nsid);
-            if is_clone {
+            if spec.is_deleted_on_discard() {
                 ticket = Some(self.drop_slice(nsid));
                 continue;
             }

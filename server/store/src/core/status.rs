@@ -42,6 +42,15 @@ pub struct SliceSpec {
     pub durable_checksums: bool,
 }
 
+impl SliceSpec {
+    /// Returns whether a reverted store discards this slice by deleting it, instead of marking it as incomplete
+    /// (rule B22). A clone must not read through an incomplete parent. An S3 slice would still trust its old backups,
+    /// which its gateway may have unpinned since the image was taken.
+    pub const fn is_deleted_on_discard(&self) -> bool {
+        self.parent.is_some() || self.s3
+    }
+}
+
 /// Identifies the job that made a backup, and thereby the backup's objects in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BackupJob {

@@ -1,5 +1,6 @@
 //! Tests of the open history, which detects that a store was reverted to an older image.
 
+use super::commands::{offload, s3_spec};
 use super::world::{Pending, STORE, World, clone_of, create, spec, write};
 use crate::core::errors::StoreFault;
 use crate::core::format::open_history::{OPEN_HISTORY_OFFSETS, OpenIdMatch};
@@ -169,6 +170,28 @@ fn a_held_slice_is_neither_served_nor_changed_until_it_is_released() {
         (vec![2], vec![3])
     );
     assert_eq!(world.core.slices().count(), 3, "the clone is deleted");
+}
+
+/// The backup that the image refers to may be unpinned, so the slice must not join before its next offload.
+#[test]
+fn a_discarded_s3_slice_is_deleted() {
+    for holds in [true, false] {
+        let mut world = World::new(32 << 20, 8192);
+        world.ok(9, create(s3_spec(9, 4096)));
+        world.ok(9, offload(&[1]));
+        world.step(Event::Stop);
+        world.settle();
+        if holds {
+            world.begin_holding();
+            world.settle();
+            world.ok(9, release(false));
+        } else {
+            world.open_store(&[FOREIGN_ID]);
+        }
+        world.lose_power(|| false);
+        world.open_store(&[FOREIGN_ID]);
+        assert!(world.core.slice(Nsid(9)).is_none(), "holds: {holds}");
+    }
 }
 
 #[test]
