@@ -60,6 +60,8 @@ pub(crate) struct Clones {
     chains: Option<Chains>,
     /// Present in runs that flatten clones, if they also have chains.
     flattens: Option<Flattens>,
+    /// The name of each clone whose flatten was requested.
+    flattened: BTreeSet<String>,
 }
 
 impl Clones {
@@ -75,6 +77,7 @@ impl Clones {
             visits: are_made.then(|| Visits::new(seed, world)),
             chains: Chains::draw(seed),
             flattens: Flattens::draw(seed),
+            flattened: BTreeSet::new(),
         }
     }
 
@@ -245,8 +248,8 @@ impl Sim {
         image
     }
 
-    /// Deletes the clones that keep a divergent replica from being recreated, as `ubsctl volume explain` advises.
-    pub(crate) fn delete_clones_of_divergent_replicas(&mut self) {
+    /// Returns the clones that metad advises to flatten or delete, so that it can recreate a divergent replica.
+    fn clones_named_as_obstacles(&self) -> impl Iterator<Item = VolumeId> {
         let state = &self.metad.state;
         let mut obstacles = Vec::new();
         for (id, volume) in state.volumes.iter() {
@@ -260,19 +263,27 @@ impl Sim {
                     .map(|text| (*id, text)),
             );
         }
-        let named = self.clones.all.keys().copied().find(|id| {
+        self.clones.all.keys().copied().filter(move |id| {
             let name = format!("volume {} on ", state.volume_name(*id));
             obstacles
                 .iter()
                 .any(|(of, text)| of != id && text.contains(&name))
-        });
+        })
+    }
+
+    /// Deletes the clones that keep a divergent replica from being recreated, as `ubsctl volume explain` advises.
+    pub(crate) fn delete_clones_of_divergent_replicas(&mut self) {
+        let state = &self.metad.state;
+        let named = self.clones_named_as_obstacles().next();
         let child_of = |parent: &VolumeId| {
             let mut all = self.clones.all.iter();
             all.find_map(|(id, clone)| (clone.origin.volume == *parent).then_some(*id))
         };
         let youngest = std::iter::successors(named, child_of).last();
         if let Some(id) = youngest.filter(|id| state.clones_of(*id, None).next().is_none()) {
-            self.log(format_args!("operator: deletes {id}: {obstacles:?}"));
+            self.log(format_args!(
+                "operator: deletes {id}, because {named:?} blocks a divergent replica"
+            ));
             self.delete_clone(id);
         }
     }

@@ -301,6 +301,7 @@ impl Sim {
         );
         self.check_recovery_from_losses();
         self.clear_unreadable_blocks();
+        self.flatten_clones_kept_on_held_parents();
         if self.plan.recovers_detached && self.main_volume().verified {
             self.check_recovery_while_detached();
             self.clear_unreadable_blocks(); // the replaced disk may have had the last good copy of a block

@@ -6,10 +6,10 @@ use crate::plan::index;
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::metad::Refused;
-use control_state::{Command, RefusalCode, Reply, Volume, VolumeChange};
+use control_state::{Command, HoldState, RefusalCode, Reply, Volume, VolumeChange};
 use reactor::sim::Prng;
 use shardmap::units::VolumeId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use store::SliceSpec;
 
 /// A salt that gives flattens a random stream of their own.
@@ -23,8 +23,6 @@ pub(super) struct Flattens {
     prng: Prng,
     /// The flattens that have not been seen to end.
     running: BTreeSet<VolumeId>,
-    /// The name of each clone whose flatten was requested.
-    requested: BTreeMap<VolumeId, String>,
 }
 
 impl Flattens {
@@ -34,7 +32,6 @@ impl Flattens {
         prng.chance(1, 2).then(|| Self {
             prng,
             running: BTreeSet::new(),
-            requested: BTreeMap::new(),
         })
     }
 }
@@ -42,8 +39,7 @@ impl Flattens {
 impl Clones {
     /// Returns whether a volume is or was a clone, and so may have blocks that another volume wrote.
     pub(crate) fn has_inherited(&self, volume: &Volume) -> bool {
-        let mut names = self.flattens.iter().flat_map(|f| f.requested.values());
-        volume.clone_of.is_some() || names.any(|name| *name == volume.name)
+        volume.clone_of.is_some() || self.flattened.contains(&volume.name)
     }
 }
 
@@ -86,13 +82,63 @@ impl Sim {
         }
         let volume = clones[index(&mut flattens.prng, clones.len())];
         flattens.running.insert(volume);
-        let name = volumes[&volume].name.clone();
-        flattens.requested.insert(volume, name);
+        self.request_flatten(volume);
+    }
+
+    fn request_flatten(&mut self, volume: VolumeId) {
+        let name = self.metad.state.volumes[&volume].name.clone();
+        self.clones.flattened.insert(name);
         let change = VolumeChange::Flatten;
         let reply = self.execute(Command::ChangeVolume { volume, change });
         // `NotReady` is expected while the clone waits for its slices.
         if reply != Reply::Done && !reply.is_refused(&[RefusalCode::NotReady]) {
             self.fail(format!("cannot flatten a clone: {reply:?}"));
+        }
+    }
+
+    /// Returns whether metad has kept a clone's reverted slice as its last copy, while the slice from which it reads
+    /// waits to be discarded (rule B22).
+    fn is_kept_on_held_parent(&self, id: VolumeId) -> bool {
+        let volumes = &self.metad.state.volumes;
+        let family = volumes
+            .get(&id)
+            .and_then(|clone| Some((clone, volumes.get(&clone.clone_of?.volume)?)));
+        let Some((clone, parent)) = family else {
+            return false;
+        };
+        clone.holds.iter().any(|(kept, hold)| {
+            let mut theirs = parent.holds.iter();
+            hold.state == HoldState::Kept
+                && clone.isr.contains(kept)
+                && theirs.any(|(it, hold)| it.real_id() == kept.real_id() && hold.awaits_discard())
+        })
+    }
+
+    /// Flattens the kept clones that block the recreation of a held slice, as `ubsctl volume explain` advises (rule
+    /// T17). No disk with a last copy is reverted, but a clone can be created on a disk before its revert is detected.
+    pub(crate) fn flatten_clones_kept_on_held_parents(&mut self) {
+        let is_blocked = |sim: &Self| {
+            let mut clones = sim.clones.all.keys();
+            clones.any(|id| sim.is_kept_on_held_parent(*id))
+        };
+        let named = |sim: &Self| {
+            sim.clones_named_as_obstacles()
+                .find(|id| sim.is_kept_on_held_parent(*id))
+        };
+        for _ in 0..self.clones.count() {
+            if self.finding.is_some() || !is_blocked(self) {
+                return;
+            }
+            let what = "metad names the clone that blocks a held slice";
+            self.wait_for(FLATTEN_S, what, |sim| {
+                !is_blocked(sim) || named(sim).is_some()
+            });
+            if let Some(id) = named(self) {
+                self.log(format_args!("operator: flattens the kept clone {id}"));
+                self.request_flatten(id);
+                let what = "the kept clone no longer blocks a held slice";
+                self.wait_for(FLATTEN_S, what, |sim| !sim.is_kept_on_held_parent(id));
+            }
         }
     }
 }
