@@ -209,7 +209,7 @@ fn a_detach_or_an_exit_leaves_the_open_ids_of_the_last_writes_on_the_other_repli
 fn a_new_client_repairs_the_last_writes_of_the_previous_one_from_the_member_that_has_not_restarted()
 {
     for (reverted, is_idle) in [(0, false), (0, true), (1, false), (1, true)] {
-        // A detach gives up on a store whose ID does not advance, and keeps the write-intent bits.
+        // A detach stops waiting for an ID that does not advance, and keeps the write-intent bits.
         for detaches in [false, true] {
             let (mut it, image) = with_uncovered_write(reverted, is_idle);
             if detaches {

@@ -271,7 +271,7 @@ impl Sim {
         }
         // Like `ubsctl volume set --wait`. A server that has just rebooted may not be registered yet.
         self.wait_until("the stores have durable checksums", |sim| {
-            let mut copies = sim.copies_of(first).into_iter();
+            let mut copies = sim.copies_of(first);
             copies.all(|copy| sim.has_durable_checksums(copy))
         })?;
         for _ in 0..3 {
