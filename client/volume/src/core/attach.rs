@@ -174,6 +174,7 @@ impl Replicator {
         });
         self.resume_snapshot(step);
         self.reconcile_blocks(&blocks, step);
+        self.witness_crashes(step);
         if blocks.is_empty() && !regions.is_empty() {
             self.marks.note_marks(step);
         }

@@ -142,6 +142,15 @@ impl Replicator {
         blocks
     }
 
+    /// Shares the IDs without delay after a store's crash, or the successor of a short attachment would compare all
+    /// regions that it has marked.
+    pub(super) fn witness_crashes(&mut self, step: &mut Step) {
+        let isr = self.membership.isr();
+        if isr.iter().any(|at| self.has_crashed_unwitnessed(at)) {
+            self.share_open_ids(step);
+        }
+    }
+
     /// Returns whether a store may have crashed since the previous client last compared it with the others.
     fn has_crashed_unwitnessed(&self, at: Position) -> bool {
         let replica = &self.replicas[at];
@@ -198,7 +207,8 @@ impl Replicator {
         let evidence = |at: Position| {
             let replica = &self.replicas[at];
             let is_opening = replica.has_session() && !replica.is_open();
-            let awaits_votes = is_opening || replica.is_suspect() || replica.history.is_compared;
+            let is_compared = replica.history.is_compared && !self.reconcile.is_empty();
+            let awaits_votes = is_opening || replica.is_suspect() || is_compared;
             let is_shared = !awaits_votes || replica.history.claim.is_some();
             replica.history.evidence().filter(|_| is_shared)
         };

@@ -304,3 +304,18 @@ fn a_store_that_crashes_directly_after_an_attach_is_compared_only_in_its_own_sha
         assert_eq!(Vec::from_iter(shards), [0, 2], "{is_removed}");
     }
 }
+
+#[test]
+fn a_crash_before_a_short_attachment_does_not_make_its_successor_compare_whole_regions() {
+    let mut it = cluster();
+    it.step(Event::Detach);
+    it.crash_host();
+    it.crash_and_start(&[0]);
+    // The store's new opening has another ID.
+    advance(&mut it);
+    it.attach();
+    it.write(3, NEW);
+    it.crash_host();
+    it.attach();
+    assert_eq!(it.compared(0), [3]);
+}

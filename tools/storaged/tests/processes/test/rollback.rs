@@ -1,11 +1,11 @@
 //! Tests that a storaged rolls a volume back to a snapshot, even if a store is offline or the storaged is killed
 //! (ADR 0015).
 
-use super::client::Client;
+use super::client::{CHUNK_BLOCKS, Client, content};
 use super::offline_resilver::{CHUNKS, Cluster, VOLUME};
 use control_api::VolumeView;
 use control_state::Phase;
-use shardmap::units::Generation;
+use shardmap::units::{BlockRange, Blocks, Generation, Lba};
 use std::collections::BTreeMap;
 use testcluster::run_in_dir;
 
@@ -30,6 +30,21 @@ async fn written_since(dir: &std::path::Path) -> (Cluster, BTreeMap<u64, u64>) {
     host.detach().await;
     it.metad.one_until("v", "whole", is_idle).await;
     (it, monday)
+}
+
+/// Checks that the host reads these versions of the chunks, and zeroes in all others.
+async fn check_reads(host: &mut Client, written: &BTreeMap<u64, u64>) {
+    for chunk in 0..CHUNKS {
+        let first = chunk * u64::from(CHUNK_BLOCKS);
+        let range = BlockRange::new(Lba(first), Blocks(CHUNK_BLOCKS)).unwrap();
+        let data = host.read(range).await;
+        for (block, lba) in data.chunks(4096).zip(first..) {
+            let expected = written
+                .get(&chunk)
+                .map_or([0; 4096], |version| content(lba, *version));
+            assert!(block == expected, "block {lba}");
+        }
+    }
 }
 
 fn is_idle(v: &VolumeView) -> bool {
@@ -77,6 +92,8 @@ fn a_rollback_completes_after_its_storaged_is_killed() {
         }
         it.metad.one_until("v", "ready", is_rolled_back).await;
         let mut host = Client::attach(&it.metad, VOLUME, "h3").await;
+        // The reads also finish the comparison after the crash, without which the detach would keep the bits.
+        check_reads(&mut host, &monday).await;
         it.written.clone_from(&monday);
         it.write(&mut host, 5..9, 3).await;
         host.detach().await;
