@@ -94,8 +94,11 @@ dev() { env ubsctl dev "$@" --dir "$dir" > /dev/null; }
 daemons() { env ubsctl dev status --dir "$dir" -o name; }
 pid_of() { env ubsctl dev status --dir "$dir" -o json | tr -d '\n' | tr '}' '\n' | grep "\"name\": *\"$1\"" | field pid; }
 address_of() { sed -n 's/^listen = "\(.*\)"/\1/p' "$dir/$1.toml"; }
+metrics_page() { # metrics_page DAEMON
+    curl -fsS --noproxy '*' "http://$(sed -n 's/^metrics_listen = "\(.*\)"/\1/p' "$dir/$1.toml")/metrics"
+}
 metric() { # metric DAEMON PATTERN [FORMAT]: the sum of the matching samples
-    curl -fsS --noproxy '*' "http://$(sed -n 's/^metrics_listen = "\(.*\)"/\1/p' "$dir/$1.toml")/metrics" |
+    metrics_page "$1" |
         LC_ALL=C awk -v pattern="^$2" -v format="${3:-%.0f}" \
             '$0 ~ pattern { sum += $2; found = 1 } END { if (!found) exit 1; printf format "\n", sum }'
 }

@@ -4,6 +4,10 @@
 . tests/drills/shared_cluster/common.sh
 export UBS_CLIENTD__REACTORS=1
 create_cluster 1 1 320MiB
+# clientd also retains the buffers of completed writes until their flush.
+request_buffer_bytes() {
+    metrics_page clientd | awk '/^ubs_host_buffer_bytes/ { sum += $2 } /^ubs_volume_retained_bytes/ { sum -= $2 } END { printf "%.0f\n", sum }'
+}
 shape=(--size 4MiB --shard 4MiB --replicas 1 --stride 1 --wait)
 uris=()
 for n in {1..32}; do
@@ -22,7 +26,7 @@ start_fio free "$uri" $((seconds + 10)) --bs=128k --rate_iops=50
 from=$(($(now_ms) + 9000))
 to=$((from + seconds * 1000))
 sleep 9
-bytes=$(for _ in $(seq "$seconds"); do metric clientd ubs_host_buffer_bytes; sleep 1; done | sort -n | sed -n "$((seconds / 2 + 1))p")
+bytes=$(for _ in $(seq "$seconds"); do request_buffer_bytes; sleep 1; done | sort -n | sed -n "$((seconds / 2 + 1))p")
 wait_for_background
 
 rates=$(for n in {1..32}; do iops_between "v$n" $from $to; done | sort -n)
@@ -31,7 +35,7 @@ say "the volume without a limit: $iops of 50 IOPS"
 # The machine must be able to transfer 256 MiB/s.
 check_near "IOPS of the fastest volume" "$(tail -n 1 <<< "$rates")" 64 5
 check_near "IOPS of the slowest volume" "$(head -n 1 <<< "$rates")" 64 5
-say "the median of the buffers in use: $((bytes >> 10)) KiB"
+say "the median of the buffers of requests: $((bytes >> 10)) KiB"
 # Each connection holds up to 144 KiB, and each volume may have one admitted request.
 [ "$bytes" -le $((33 * (144 + 128) << 10)) ] || fail "waiting requests hold buffers"
 [ "$iops" -ge 40 ] || fail "the throttled volumes delay the volume without a limit"

@@ -12,6 +12,10 @@ volumes=${UBS_TEST_VOLUMES:-32}
 new_cluster --metads 1 --storageds 1
 page=$(sed -n 's/^metrics_listen = "\(.*\)"/\1/p' "$dir/clientd.toml")
 metric() { wget -q -O - "http://$page/metrics" | awk -v name="$1" 'index($1, name) == 1 {sum += $2; n++} END {if (n) print int(sum)}'; }
+# clientd also retains the buffers of completed writes until their flush.
+request_buffer_bytes() {
+    wget -q -O - "http://$page/metrics" | awk '/^ubs_host_buffer_bytes/ {sum += $2} /^ubs_volume_retained_bytes/ {sum -= $2} END {print int(sum)}'
+}
 add_volume() { # add_volume NUMBER
     ubsctl volume create "v$1" --size 16MiB --shard 4MiB --replicas 1 --iops-max 100 --bytes-per-s-max 8MiB > /dev/null || fail "create v$1"
     attach "v$1" dev
@@ -41,7 +45,7 @@ start_load 1 15 4k
 # A sample counts only while the queue is full, because a volume holds no buffers after its load either.
 for _ in $(seq 60); do
     sleep 1
-    throttled=$(metric ubs_volume_throttled_seconds_total) held=$(($(metric ubs_host_buffer_bytes) - idle))
+    throttled=$(metric ubs_volume_throttled_seconds_total) held=$(($(request_buffer_bytes) - idle))
     queued=$(awk '{print $1 + $2}' "/sys/block/${dev##*/}/inflight")
     echo "throttled for $throttled s; $queued requests hold $held bytes"
     if [ "$throttled" -ge 3 ] && [ "$queued" -ge 100 ] && [ "$held" -le 32768 ]; then
