@@ -225,8 +225,13 @@ fn an_image_does_not_overwrite_a_replica_that_has_left_since() {
             let (code, text) = output(&it, "volume accept-stale pair --yes").await;
             assert!(code == 1 && text.contains("may have the newest"), "{text}");
             it.start_server(servers[1]);
-            let is_online = |s: &StoreView| s.liveness == control_api::Liveness::Online;
-            it.metad.stores_until(|all| all.iter().all(is_online)).await;
+            // A replica is online only after its server has reported the store.
+            let are_online = |v: &VolumeView| {
+                v.slices
+                    .iter()
+                    .all(|s| s.liveness == control_api::Liveness::Online)
+            };
+            it.metad.one_until("pair", "online", are_online).await;
             let (code, text) = output(&it, "volume accept-reverted pair").await;
             assert!(code == 3 && text.contains("accept-stale pair"), "{text}");
             let (verb, expected) = match accepts_image {
