@@ -12,7 +12,9 @@ fn requested(v: &VolumeView) -> impl PartialEq + '_ {
     let device = (v.sector_size, v.iops_max, v.bytes_per_s_max);
     let stores = (v.keep_slow_replicas, v.reservation, v.durable_checksums);
     let pair = v.pair.as_ref().map(|it| (&it.target, &it.leaving));
-    let attachment = (&v.desired_on, v.via, v.vm, pair);
+    // The options of an attachment remain until its detach has finished, but are no longer requested.
+    let options = (!v.desired_on.is_empty()).then_some((v.via, v.vm));
+    let attachment = (&v.desired_on, options, pair);
     let bucket = s3_replica.map(|it| &it.bucket);
     (replicas, stride, device, stores, attachment, bucket)
 }
