@@ -29,6 +29,8 @@ pub(super) struct Detach {
     began: Moment,
     closing: Members,
     is_release: bool,
+    /// The pass that should have cleared the write-intent bits was aborted.
+    keeps_marks: bool,
     /// A pending snapshot delays the flush until this time.
     snapshot_deadline: Moment,
     /// The progress of the resilver when the last flush began.
@@ -52,6 +54,13 @@ impl Detach {
     pub(super) fn on_flushed(&mut self, step: &mut Step) {
         self.stage = DetachStage::Flushed;
         step.wake_waiting = true;
+    }
+
+    /// Makes the detach settle the writes whose bits remain.
+    pub(super) fn on_clearing_aborted(&mut self) {
+        if self.stage == DetachStage::Clearing {
+            (self.stage, self.keeps_marks) = (DetachStage::Flushed, true);
+        }
     }
 }
 
@@ -123,12 +132,13 @@ impl Replicator {
             DetachStage::Flushed if self.detach.is_release => self.finish_release(step),
             DetachStage::Flushed => {
                 // The healers cannot restore a lost block while it is recent, and no client may follow this one.
-                if self.detach.is_settling() && !self.may_clear_marks() && self.settle_now(step) {
+                let clears = self.may_clear_marks() && !self.detach.keeps_marks;
+                if !clears && self.settle_now(step) {
                     return;
                 }
                 self.detach.stage = DetachStage::Clearing;
                 step.wake_waiting = true;
-                if self.may_clear_marks() {
+                if clears {
                     self.clear_marks(step);
                 }
             }

@@ -310,6 +310,7 @@ impl Replicator {
             return;
         }
         self.flushes.cancel(FlushFor::Marks);
+        self.detach.on_clearing_aborted();
         step.wake_waiting = true;
         if self.phase == Phase::Serving {
             self.marks.note_marks(step);
