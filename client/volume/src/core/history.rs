@@ -8,6 +8,7 @@ use super::store_history::StoreHistory;
 use super::{Command, Members, Phase, Position, Purpose, Replicator, Step, Timer};
 use crate::limits::{OPEN_ID_POLL_MS, SETTLE_PERIOD_MS};
 use shardmap::dirty::{BlockSet, RegionSet};
+use shardmap::units::OpenId;
 use slice::history::{HISTORY_LIST_MAX, History, IssuedOpenId};
 use slice::wire::KnownOpenIds;
 use std::collections::BTreeMap;
@@ -129,15 +130,20 @@ impl Replicator {
     /// Returns the marked blocks of the members that may have been reverted to an image of the previous client's last
     /// seconds, and lets their votes prefer the other members (rule Z9).
     pub(super) fn recover_last_writes(&mut self, marked: &RegionSet) -> BlockSet {
+        let isr = self.membership.isr();
+        let crashed: Members = (isr.iter())
+            .filter(|at| self.has_crashed_unwitnessed(*at) && self.has_intact_peers(*at))
+            .collect();
+        // A store that restarts forgets the IDs of the others, so a missing ID may be the result of another's crash.
+        let is_proven = |at: &Position| self.kept_open_id(*at).is_some();
+        let proven: Members = crashed.iter().filter(is_proven).collect();
         let mut blocks = BlockSet::new();
-        for at in self.membership.isr().iter() {
-            if self.has_crashed_unwitnessed(at) && self.has_intact_peers(at) {
-                let own = self.layout.blocks_on(at, marked);
-                if !own.is_empty() {
-                    self.replicas[at].distrust_last_writes();
-                }
-                blocks.merge(&own);
+        for at in crashed.iter() {
+            let own = self.layout.blocks_on(at, marked);
+            if !own.is_empty() && (proven.has(at) || proven.is_empty()) {
+                self.replicas[at].distrust_last_writes();
             }
+            blocks.merge(&own);
         }
         blocks
     }
@@ -154,11 +160,25 @@ impl Replicator {
     /// Returns whether a store may have crashed since the previous client last compared it with the others.
     fn has_crashed_unwitnessed(&self, at: Position) -> bool {
         let replica = &self.replicas[at];
-        let seen = replica.history.seen;
-        let kept = seen.and_then(|seen| self.histories.inherited.get(&seen.store));
+        let kept = self.kept_open_id(at);
         replica.may_be_live_image()
             && !self.attach.equal.contains(replica)
-            && !kept.is_some_and(|kept| kept.open_id.continues(replica.status().open_id))
+            && !kept.is_some_and(|kept| kept.continues(replica.status().open_id))
+    }
+
+    /// Returns the newest ID of a store that earlier clients have left on the others.
+    fn kept_open_id(&self, at: Position) -> Option<OpenId> {
+        let store = self.replicas[at].history.seen?.store;
+        Some(self.histories.inherited.get(&store)?.open_id)
+    }
+
+    /// Shares the IDs that [`Self::open_ids_for`] has withheld during the votes.
+    pub(super) fn on_last_writes_compared(&mut self) {
+        let stores = self.layout.occupied();
+        let compared = self.replicas.filter(stores, |r| r.history.is_compared);
+        for at in compared.iter() {
+            self.outdate_peers(stores.without(at));
+        }
     }
 
     pub(super) fn poll_histories(&mut self, step: &mut Step) {

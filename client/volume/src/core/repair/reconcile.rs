@@ -447,6 +447,7 @@ impl Replicator {
             ..Reconcile::default()
         };
         step.trace(TraceEvent::Reconciled);
+        self.on_last_writes_compared();
         self.marks.note_marks(step);
         step.wake_waiting = true;
     }

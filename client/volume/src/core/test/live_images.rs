@@ -273,6 +273,37 @@ fn the_next_client_repeats_a_comparison_of_the_last_writes_that_was_interrupted(
 }
 
 #[test]
+fn the_new_open_id_of_a_crashed_store_is_shared_once_its_last_writes_have_been_compared() {
+    let (mut it, _) = with_uncovered_write(0, false);
+    it.pass_ms(3000);
+    it.crash_host();
+    it.crash_and_start(&[0]);
+    it.hold(|_, what| matches!(what, Command::Inspect(..) | Command::Hash(..)));
+    it.attach();
+    advance(&mut it);
+    let newest = it.stores[0].history.as_ref().unwrap().current.open_id;
+    let kept = |it: &Cluster| it.stores[1].history.as_ref().unwrap().peers[0].open_id;
+    assert_ne!(kept(&it), newest);
+    it.release();
+    it.pass_ms(3000);
+    assert_eq!(kept(&it), newest);
+}
+
+#[test]
+fn a_detach_that_keeps_the_write_intent_bits_settles_its_last_writes() {
+    let (mut it, _) = with_uncovered_write(0, false);
+    it.client.sent.clear();
+    it.step(Event::Detach);
+    it.pass_ms(3000);
+    assert!(!it.client.machine.is_established());
+    for store in [0, 1] {
+        assert!(!it.stores[store].marks.is_empty());
+        let is_settle = |what: &&Command| matches!(what, Command::Settle { .. });
+        assert_eq!(it.sent_to(store).filter(is_settle).count(), 2);
+    }
+}
+
+#[test]
 fn an_attach_compares_no_settled_write_if_no_store_has_restarted() {
     let (mut it, _) = with_uncovered_write(0, false);
     it.pass_ms(3000);

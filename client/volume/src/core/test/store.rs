@@ -293,6 +293,9 @@ impl FakeStore {
     }
 
     fn stop(&mut self) {
+        if let Some(history) = &mut self.history {
+            history.peers.clear();
+        }
         self.up = false;
         self.restarts += 1;
         self.session = None;
