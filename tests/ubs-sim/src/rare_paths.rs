@@ -272,6 +272,7 @@ rare! {
     LastReplicaLost = "the operator accepted a stale replica", true;
     RevertAccepted = "the operator accepted a reverted last replica", true;
     HeldSliceAccepted = "the operator accepted the last copy of only some shards", false;
+    RevertedToRecentImage = "a server was rolled back by only its last writes", true;
     HeldAcrossRestore = "metad was restored between a revert and its repair", false;
     LeftoversDeleted = "the operator deleted leftover slices", true;
     UntrashLost = "a restore put a volume that is in use back into the trash", true;

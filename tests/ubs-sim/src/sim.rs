@@ -41,6 +41,7 @@ mod open_device;
 mod pools;
 mod probe;
 mod rate_limits;
+mod recent_image;
 pub(crate) mod recorder;
 mod recovery_host;
 mod reports;
@@ -563,7 +564,11 @@ impl Sim {
     }
 
     /// Like `run_to`, with a point in virtual time as the limit.
-    fn run_until_ns(&mut self, until_ns: u64, mut done: impl FnMut(&Self) -> bool) -> bool {
+    pub(crate) fn run_until_ns(
+        &mut self,
+        until_ns: u64,
+        mut done: impl FnMut(&Self) -> bool,
+    ) -> bool {
         while self.finding.is_none() {
             while let Some(item) = self.inbox.take() {
                 self.on_inbox_event(item);

@@ -22,6 +22,7 @@ pub(crate) struct Disasters {
     pub(crate) reverts_last_replica: bool,
     pub(crate) reverts_any_disks: bool,
     pub(crate) loses_last_replica: bool,
+    pub(crate) reverts_last_writes: bool,
 }
 
 impl Disasters {
@@ -33,6 +34,7 @@ impl Disasters {
             reverts_last_replica: prng.chance(1, 8),
             reverts_any_disks: prng.chance(1, 4),
             loses_last_replica: prng.chance(1, 4),
+            reverts_last_writes: prng.chance(1, 2),
         }
     }
 }

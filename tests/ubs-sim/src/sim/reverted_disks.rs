@@ -221,8 +221,7 @@ impl Sim {
 
     fn revert_to_image(&mut self, bay: Bay, image: &SavedImage, with_directory: bool) {
         if with_directory {
-            let uuid = self.disk(bay).uuid;
-            self.servers[bay.server].saved_state.open_ids.remove(&uuid);
+            self.revert_data_directory(bay);
             self.rare
                 .add(Rare::RevertedToLiveImage, image.live_at_ns.is_some().into());
         }
@@ -232,6 +231,12 @@ impl Sim {
         self.rare.note(Rare::StoreReverted);
         self.wiped_at_seq = Some(self.main_volume().seq);
         self.revert_disk(bay, &image.content);
+    }
+
+    /// Makes a stopped server forget the last open ID of a disk.
+    pub(crate) fn revert_data_directory(&mut self, bay: Bay) {
+        let uuid = self.disk(bay).uuid;
+        self.servers[bay.server].saved_state.open_ids.remove(&uuid);
     }
 
     /// Reverts a disk of a stopped server.

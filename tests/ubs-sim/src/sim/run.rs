@@ -178,6 +178,7 @@ fn run_and_check(sim: &mut Sim, disasters: Disasters) {
     sim.recover_if(disasters.loses_last_replica, Sim::check_accept_stale);
     sim.recover_if(disasters.reverts_last_replica, Sim::check_accept_reverted);
     sim.recover_if(disasters.reverts_any_disks, Sim::check_held_slices);
+    sim.recover_if(disasters.reverts_last_writes, Sim::check_recent_images);
     sim.note_handshakes();
     sim.bays().into_iter().for_each(|bay| sim.note_counts(bay));
     (0..sim.servers.len()).for_each(|server| sim.note_healing(server));
