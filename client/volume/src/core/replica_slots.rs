@@ -147,6 +147,7 @@ impl Replicator {
         }
         let stay = self.replicas.usable(isr).minus(leaving);
         let stay = stay.minus(self.replicas.evicted(stay));
+        let stay = stay.minus(self.members_awaiting_votes());
         let desired = usize::from(self.layout.map().replicas());
         let (layout, remaining) = (&self.layout, self.layout.occupied().minus(leaving));
         for at in leaving.iter() {

@@ -324,6 +324,16 @@ impl Replicator {
         self.replicas.open(self.out_of_sync())
     }
 
+    /// Returns the members that have crashed, while the votes that need the other members' copies are running.
+    pub(in crate::core) fn members_awaiting_votes(&self) -> Members {
+        if self.reconcile.is_idle() {
+            return Members::EMPTY;
+        }
+        let usable = self.replicas.usable(self.membership.isr());
+        self.replicas
+            .filter(usable, |r| r.status().unchecked || r.history.is_compared)
+    }
+
     pub(in crate::core) fn reconcile_allows_resilver(&self) -> bool {
         self.reconcile.is_idle() && !self.is_blocked_by_deferred()
     }

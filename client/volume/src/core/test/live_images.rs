@@ -290,6 +290,29 @@ fn the_new_open_id_of_a_crashed_store_is_shared_once_its_last_writes_have_been_c
 }
 
 #[test]
+fn a_leaving_store_stays_until_the_last_writes_of_the_remaining_one_have_been_compared() {
+    let (mut it, image) = with_uncovered_write(0, true);
+    it.pass_ms(3000);
+    it.crash_host();
+    it.stores[0] = image;
+    it.crash_and_start(&[0]);
+    it.hold(|_, what| matches!(what, Command::Inspect(..) | Command::Hash(..)));
+    it.attach();
+    let mut map = it.metad.map.clone();
+    map.desired_replicas = 1;
+    it.step(Event::ReplicaSlots {
+        map,
+        leaving: members(&[1]),
+        min_in_sync: 0,
+    });
+    it.pass_ms(1000);
+    assert_eq!(it.metad.isr, members(&[0, 1]));
+    it.release();
+    it.pass_ms(1000);
+    assert_eq!((it.metad.isr, it.read(3)), (members(&[0]), Ok(NEW)));
+}
+
+#[test]
 fn a_detach_that_keeps_the_write_intent_bits_settles_its_last_writes() {
     let (mut it, _) = with_uncovered_write(0, false);
     it.client.sent.clear();
