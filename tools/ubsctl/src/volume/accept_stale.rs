@@ -5,7 +5,7 @@
 //! metad reports the volume as unavailable until the end.
 
 use crate::context::Context;
-use crate::output::{Format, document, print_success};
+use crate::output::{Format, document, note_changed, print_success};
 use control_api::VolumeView;
 use control_health::guards::stale::{self, Choice};
 use control_state::{Command, Phase, VolumeChange};
@@ -68,6 +68,7 @@ pub(super) async fn run(context: &Context, options: &AcceptStale) -> Result<(), 
             print_result(context, &volume, &sentence, (&BTreeSet::new(), &[]));
             return Ok(());
         }
+        note_changed(false);
         let sentence =
             format!("all data of volume {name} has an in-sync replica; nothing was changed");
         print_result(context, &volume, &sentence, (&BTreeSet::new(), &[]));

@@ -241,6 +241,9 @@ fn an_image_does_not_overwrite_a_replica_that_has_left_since() {
             it.ctl(&format!("volume {verb} pair --yes")).await;
             settled(&it, "pair").await;
             assert!(content(&it, "pair").await == expected);
+            let (_, text) = output(&it, "volume accept-stale pair --yes --json").await;
+            let repeated: serde_json::Value = serde_json::from_str(&text).unwrap();
+            assert_eq!(repeated["changed"], false);
             it.ctl("snapshot create pair@end").await;
             it.ctl("snapshot compare pair@end").await;
         });
