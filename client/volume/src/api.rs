@@ -335,6 +335,12 @@ pub fn explain_attach(
         );
     }
     let stores: Vec<String> = stores.iter().map(ToString::to_string).collect();
+    if let AttachFault::Outdated(_) = reason {
+        return format!(
+            "{reason} ({}); if a disk was reverted to an image, run `ubsctl volume accept-reverted {volume}`",
+            stores.join(", ")
+        );
+    }
     format!(
         "{reason}; bring at least one of these stores online: {}",
         stores.join(", ")

@@ -397,6 +397,7 @@ fn end_of_attach(
         AttachFault::Fenced => AttachmentEnd::Fenced,
         AttachFault::Detached => AttachmentEnd::Detached,
         AttachFault::StoresNeeded(_)
+        | AttachFault::Outdated(_)
         | AttachFault::UnknownStores(_)
         | AttachFault::MembersOffline(_)
         | AttachFault::Membership

@@ -121,7 +121,9 @@ impl Replicator {
     fn missing_members_fault(&self, usable: Members) -> Option<AttachFault> {
         let isr = self.membership.isr();
         let offline = isr.minus(usable);
-        if let Some(set) = self.layout.uncovered_replica_set(usable) {
+        if let Some(members) = self.members_of_lost_shard() {
+            Some(AttachFault::Outdated(members))
+        } else if let Some(set) = self.layout.uncovered_replica_set(usable) {
             Some(AttachFault::StoresNeeded(set.and(isr)))
         } else if offline.is_empty() {
             None
@@ -134,12 +136,19 @@ impl Replicator {
         }
     }
 
-    /// Returns whether every in-sync replica of some shard has lost acknowledged writes.
-    fn is_data_lost(&self) -> bool {
+    /// Returns the in-sync replicas of a shard, if all of them have lost acknowledged writes.
+    fn members_of_lost_shard(&self) -> Option<Members> {
         let isr = self.membership.isr();
         let suspects = self.replicas.suspects(isr);
-        let lost = |members: Members| !members.is_empty() && suspects.covers(members);
-        !suspects.is_empty() && self.layout.replica_sets().any(|set| lost(set.and(isr)))
+        if suspects.is_empty() {
+            return None;
+        }
+        let mut shards = self.layout.replica_sets().map(|set| set.and(isr));
+        shards.find(|members| !members.is_empty() && suspects.covers(*members))
+    }
+
+    fn is_data_lost(&self) -> bool {
+        self.members_of_lost_shard().is_some()
     }
 
     pub(super) fn fail_if_lost(&mut self, step: &mut Step) {

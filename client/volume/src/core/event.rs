@@ -403,6 +403,9 @@ pub enum AttachFault {
     /// Some shard has no in-sync store that answers. At least one of these stores is needed.
     #[error("no in-sync store answers; at least one of the stores at positions {0} is needed")]
     StoresNeeded(Members),
+    /// These are all in-sync stores of some shard, and each has lost acknowledged writes.
+    #[error("every in-sync store of a shard is blank, or has older data than metad has recorded")]
+    Outdated(Members),
     /// Members do not answer and may not be removed ([`super::Config::may_shrink`]).
     #[error("the in-sync stores at positions {0} do not answer, and the attach must wait for them")]
     MembersOffline(Members),

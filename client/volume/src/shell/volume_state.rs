@@ -455,9 +455,9 @@ impl VolumeState {
 
     fn stores_needed(&self, reason: AttachFault) -> BTreeSet<ReplicaId> {
         match reason {
-            AttachFault::StoresNeeded(members) | AttachFault::UnknownStores(members) => {
-                self.stores(members)
-            }
+            AttachFault::StoresNeeded(members)
+            | AttachFault::Outdated(members)
+            | AttachFault::UnknownStores(members) => self.stores(members),
             AttachFault::Fenced
             | AttachFault::MembersOffline(_)
             | AttachFault::Membership

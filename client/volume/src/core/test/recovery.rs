@@ -132,6 +132,20 @@ fn a_member_that_is_missing_from_the_takeover_state_is_not_trusted() {
 }
 
 #[test]
+fn an_attach_does_not_ask_for_a_store_that_answers_but_has_lost_its_data() {
+    let mut script = Script::new(1);
+    script.stores[0].incomplete = true;
+    script.step(Event::Start);
+    script.open(0);
+    script.now += 3_000 * MS;
+    let outdated = AttachFault::Outdated(members(&[0]));
+    assert_eq!(
+        script.timer(Timer::Attach),
+        [Effect::AttachFailed(outdated)]
+    );
+}
+
+#[test]
 fn an_offline_store_that_may_have_all_writes_is_waited_for_and_named() {
     let mut script = takeover(2, &[(0, 1), (1, 1)]);
     script.stores[0].incarnation = 2;

@@ -197,6 +197,7 @@ impl World {
                     self.faults_stopped && !self.metad.verified && needed.iter().any(blank);
             }
             AttachFault::Fenced
+            | AttachFault::Outdated(_)
             | AttachFault::UnknownStores(_)
             | AttachFault::Membership
             | AttachFault::MetadBehind
