@@ -60,9 +60,10 @@ pub(super) struct Membership {
     unfinished: Unfinished,
     /// See [`Grant::declared_lost`].
     declared_lost: Members,
-    /// The members whose failure was detected, and the first command sent after that. Answers to earlier commands do
-    /// not prove that the remaining members are alive (rule D2).
+    /// The members whose failure was detected, those that the others could replace, and the first command sent after
+    /// either set grew. Answers to earlier commands do not prove that the remaining members are alive (rule D2).
     failed: Members,
+    removable: Members,
     failed_since: CommandId,
     next_request: u64,
     /// See [`Config::min_in_sync`](super::Config::min_in_sync).

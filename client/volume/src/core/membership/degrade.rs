@@ -13,13 +13,14 @@ use crate::core::replicas::{Eviction, Replica, Replicas};
 use crate::core::{Members, Phase, Position, Replicator, Step, TraceEvent};
 
 impl super::Membership {
-    /// Records new failures. Answers to commands sent before a failure do not count towards that member's removal.
-    fn note_failures(&mut self, replicas: &Replicas) {
-        let failed = replicas.evicted(self.isr);
-        if !self.failed.covers(failed) {
+    /// Discounts all earlier answers if a member has failed, or if its removal has become possible. That can be long
+    /// after the failure, when a member of another shard returns.
+    fn note_failures(&mut self, replicas: &Replicas, wanted: Members) {
+        let (failed, removable) = (replicas.evicted(self.isr), self.isr.minus(wanted));
+        if !self.failed.covers(failed) || !self.removable.covers(removable) {
             self.failed_since = replicas.next_command();
         }
-        self.failed = failed;
+        (self.failed, self.removable) = (failed, removable);
     }
 }
 
@@ -85,30 +86,29 @@ impl Replicator {
                 self.layout.count_independent(set.and(usable)) >= self.membership.min_in_sync
             })
         };
-        let (wanted, _) = self.removal_candidates();
+        let (wanted, _) = self.wanted_removal();
         wanted != self.membership.isr && meets_minimum(wanted) && !meets_minimum(requested)
     }
 
     /// Returns a smaller in-sync set that is safe to request now. If there is none only because the remaining members
     /// have not yet proved that they are alive, pings them.
     fn safe_removal(&mut self, step: &mut Step) -> Option<Members> {
-        self.membership.note_failures(&self.replicas);
-        let isr = self.membership.isr;
-        let (wanted, safe) = self.removal_candidates();
+        let (wanted, trusted) = self.wanted_removal();
+        self.membership.note_failures(&self.replicas, wanted);
+        let (isr, since) = (self.membership.isr, self.membership.failed_since);
+        let safe = self.shrunk(self.replicas.responded(trusted, since));
         if safe != isr {
             step.trace(TraceEvent::Propose { isr: safe });
             return Some(safe);
         }
         if wanted != isr {
-            self.replicas
-                .ping(wanted, self.membership.failed_since, step);
+            self.replicas.ping(wanted, since, step);
         }
         None
     }
 
-    /// Returns two sets: the in-sync set without as many evicted members as possible, and the one that is safe now,
-    /// given which of the remaining members have answered.
-    fn removal_candidates(&self) -> (Members, Members) {
+    /// Returns the in-sync set without as many evicted members as possible, and the members on which that relies.
+    fn wanted_removal(&self) -> (Members, Members) {
         // At first, do not rely on a member that failed a write which others completed. If no removal is possible then,
         // rely on such members too: the writes that they lack were never acknowledged, and will fail.
         let diverged = |r: &Replica| r.eviction() == Some(Eviction::Diverged);
@@ -119,8 +119,7 @@ impl Replicator {
             trusted = usable;
             wanted = self.shrunk(trusted);
         }
-        let since = self.membership.failed_since;
-        (wanted, self.shrunk(self.replicas.responded(trusted, since)))
+        (wanted, trusted)
     }
 
     /// Returns whether this member may be removed when it does not answer.

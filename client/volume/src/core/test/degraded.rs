@@ -90,7 +90,8 @@ fn the_last_member_that_lost_nothing_is_kept_however_late_it_is() {
     assert_eq!(script.open(1), []);
     assert_eq!(script.machine.store_state(at(1)), StoreState::Suspect);
     assert_eq!(script.host(2, HostOpKind::Read(range(5, 1))), []);
-    let after = script.open(0);
+    let opened = script.open(0);
+    let after = script.answer_pings(opened);
     command_to(&after, 0, is_read);
     assert!(after.contains(&ask(0, 0, &[0])), "{after:?}");
 }

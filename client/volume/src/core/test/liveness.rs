@@ -3,7 +3,7 @@
 //!
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
-use super::script::{MS, Script, ask, at, command_to, is_read, members, range};
+use super::script::{MS, Script, ask, at, command_to, config, grant, is_read, members, range};
 use crate::core::{
     Answer, Command, Effect, Event, Fault, HostOpKind, Members, RequestId, StoreState, Timer,
     Verdict,
@@ -43,6 +43,27 @@ fn an_answer_to_a_command_sent_before_the_failure_proves_nothing() {
     script.timer(Timer::Grace(at(1)));
     let done = script.answer(command_to(&read, 0, is_read), Answer::Done);
     assert_eq!(done, [super::script::done(1)]);
+}
+
+#[test]
+fn an_answer_from_before_a_removal_became_possible_proves_nothing() {
+    // Store 0 shares one shard with store 1, and another with store 2.
+    let mut grant = grant(3, 3);
+    grant.map.shape.replicas = 2;
+    let mut script = Script::with(config(1), grant).attach();
+    script.step(Event::PathLost(members(&[0, 2])));
+    script.now += 300 * MS;
+    script.timer(Timer::Grace(at(0)));
+    script.run(1, HostOpKind::Read(range(0, 1)));
+    // Store 1 may have been lost since that read.
+    let pings = script.open(2);
+    let ping = command_to(&pings, 1, is_ping);
+    let status = script.stores[2].status();
+    let early = script.answer(command_to(&pings, 2, is_ping), Answer::Status(status));
+    assert_eq!(early, []);
+    let status = script.stores[1].status();
+    let asked = script.answer(ping, Answer::Status(status));
+    assert_eq!(asked, [ask(0, 0, &[1, 2])]);
 }
 
 #[test]

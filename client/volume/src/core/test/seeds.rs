@@ -437,7 +437,7 @@ fn seeds_that_once_found_something_stay_clean() {
 }
 
 /// Prints one-block runs for `cargo xtask trace`, which replays them in `tla/TraceResilver.tla`.
-fn record_runs(seeds: std::ops::Range<u64>, stores: u16) {
+fn record_runs(seeds: impl Iterator<Item = u64> + Clone, stores: u16) {
     let (mut runs, mut text) = (0, String::new());
     for seed in seeds.clone() {
         let mut world = World::new(Plan {
@@ -475,7 +475,8 @@ fn record_runs(seeds: std::ops::Range<u64>, stores: u16) {
 
 #[test]
 fn runs_with_two_stores_are_recorded() {
-    record_runs(0..72, 2);
+    // Only one seed in a hundred aborts a resilver, as the last three do.
+    record_runs((0..72).chain([145, 301, 304]), 2);
 }
 
 #[test]
