@@ -194,7 +194,13 @@ impl Ballot {
         }
         // Without a checksum, the member that failed a write is as good a source as any.
         let unverified = self.in_state(BlockState::Unverified).and(among);
-        self.best(self.proven().and(among), voters)
+        let mut sound = self.proven().and(among);
+        if !sound.is_empty() && voters.restarted.covers(sound) {
+            // A read would return an unverified copy too, and a checksum does not show that a copy is current.
+            let intact = voters.members.minus(voters.restarted.or(voters.unchecked));
+            sound = sound.or(unverified.and(intact));
+        }
+        self.best(sound, voters)
             .or_else(|| self.best(unverified.and(voters.failed.or(voters.refused)), voters))
             .or_else(|| self.best(readable.iter().filter(is_agreed).collect(), voters))
             .or_else(|| self.best(unverified, voters))

@@ -127,6 +127,10 @@ impl Checksums {
 }
 
 impl FakeStore {
+    pub(in crate::core::test) fn forget_checksums(&mut self) {
+        self.checksums = Checksums::default();
+    }
+
     pub(in crate::core::test) const fn is_unchecked(&self) -> bool {
         self.checksums.unchecked.is_some()
     }
