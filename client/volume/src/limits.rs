@@ -115,7 +115,7 @@ pub const S3_NO_SPACE_WAIT_MS: u64 = 30_000;
 pub const S3_NO_SPACE_POLL_MS: u64 = 1_000;
 /// How long a view waits for a full replica to answer before it reads from an S3 slice, in milliseconds.
 pub const VIEW_FULL_REPLICA_WAIT_MS: u64 = 1_000;
-/// How long the clearing of all write-intent bits waits for the open IDs that cover the last writes.
+/// How long the clearing of write-intent bits waits for the open IDs that cover the last writes.
 pub const OPEN_ID_WAIT_MS: u64 = 2_000;
 /// The interval at which it asks for them.
 pub const OPEN_ID_POLL_MS: u64 = 10;

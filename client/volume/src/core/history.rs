@@ -105,7 +105,9 @@ impl Replicator {
     pub(super) fn request_last_open_ids(&mut self, step: &mut Step) {
         for at in self.witnessed(|_| true).iter() {
             let replica = &mut self.replicas[at];
-            replica.history.on_durable(&replica.unsettled.blocks());
+            replica
+                .history
+                .await_covering_id(&replica.unsettled.blocks());
         }
         if self.lacks_last_open_ids() {
             self.on_history_timer(step);
@@ -120,10 +122,9 @@ impl Replicator {
         }
     }
 
-    /// Returns whether a member could lose a durable write without the other members noticing it.
+    /// Returns whether a member could lose a write of the running pass without the other members noticing it.
     pub(super) fn lacks_last_open_ids(&self) -> bool {
-        let is_behind =
-            |h: &StoreHistory| h.has_uncovered_writes() || h.needs_peers || h.is_sharing;
+        let is_behind = |h: &StoreHistory| h.awaits_covering_id() || h.needs_peers || h.is_sharing;
         !self.witnessed(|r| is_behind(&r.history)).is_empty()
     }
 
@@ -183,10 +184,11 @@ impl Replicator {
 
     pub(super) fn poll_histories(&mut self, step: &mut Step) {
         for at in self.followed(|r| r.history.wants_poll()).iter() {
-            self.replicas[at].history.begin_poll();
+            let history = &mut self.replicas[at].history;
+            history.begin_poll();
             let what = Command::ReadHistory {
                 with_lists: false,
-                is_urgent: self.marks.awaits_open_ids(),
+                is_urgent: self.marks.awaits_open_ids() && history.awaits_covering_id(),
             };
             self.replicas.send(at, Purpose::History, what, step);
         }

@@ -9,6 +9,17 @@ use slice::wire::KnownOpenIds;
 use std::collections::BTreeMap;
 use std::mem::take;
 
+/// The ID for which a pass waits before it clears write-intent bits (rule Z8).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum AwaitedId {
+    #[default]
+    None,
+    /// The next poll will tell its number.
+    Unasked,
+    Asked,
+    Number(u64),
+}
+
 #[derive(Debug, Default)]
 pub(super) struct StoreHistory {
     /// The newest ID that the store has reported.
@@ -31,6 +42,7 @@ pub(super) struct StoreHistory {
     polled: Option<BlockSet>,
     /// Settled blocks, by the number of the first ID that covers them. A store is at most two advances behind.
     uncovered: BTreeMap<u64, BlockSet>,
+    awaited: AwaitedId,
     /// The settled blocks that no ID covered when the store crashed, until its session is ready.
     pub(super) at_restart: BlockSet,
     /// The store has crashed or was reverted, and its last writes are being compared with intact members.
@@ -69,10 +81,20 @@ impl StoreHistory {
         }
     }
 
-    /// Returns whether the newest ID does not cover some durable write.
-    pub(super) fn has_uncovered_writes(&self) -> bool {
+    /// Starts to wait for an ID that covers the writes that are durable now, unless the newest one does.
+    pub(super) fn await_covering_id(&mut self, unsettled: &BlockSet) {
         let sets = self.uncovered.values().chain(&self.polled);
-        sets.chain([&self.settled]).any(|blocks| !blocks.is_empty())
+        let is_covered = (sets.chain([&self.settled, unsettled])).all(BlockSet::is_empty);
+        self.awaited = if is_covered {
+            AwaitedId::None
+        } else {
+            AwaitedId::Unasked
+        };
+        self.has_changes |= !is_covered;
+    }
+
+    pub(super) fn awaits_covering_id(&self) -> bool {
+        self.awaited != AwaitedId::None
     }
 
     pub(super) fn wants_poll(&self) -> bool {
@@ -81,15 +103,24 @@ impl StoreHistory {
 
     pub(super) fn begin_poll(&mut self) {
         self.is_polling = true;
+        if self.awaited == AwaitedId::Unasked {
+            self.awaited = AwaitedId::Asked;
+        }
         self.polled = take(&mut self.has_changes).then(|| take(&mut self.settled));
     }
 
     /// Forgets the blocks that the reported ID covers (rule Z3). Returns whether the other stores should learn the ID.
     pub(super) fn on_polled(&mut self, history: &History) -> bool {
         let number = history.current.open_id.number();
+        let covering = number + u64::from(history.pending);
         if let Some(blocks) = self.polled.take() {
-            let covering = number + u64::from(history.pending);
             self.uncovered.entry(covering).or_default().merge(&blocks);
+        }
+        if self.awaited == AwaitedId::Asked {
+            self.awaited = AwaitedId::Number(covering);
+        }
+        if matches!(self.awaited, AwaitedId::Number(awaited) if awaited <= number) {
+            self.awaited = AwaitedId::None;
         }
         self.uncovered.retain(|covering, _| *covering > number);
         (self.is_polling, self.advances) = (false, history.advances);

@@ -22,7 +22,7 @@ enum PassStage {
     /// Waits for the writes that were in flight when the ticks were taken.
     Draining,
     Flushing,
-    /// Until this time, a pass that clears every bit waits for the open IDs of the last writes (rule Z8).
+    /// Until this time, the pass waits for the open IDs that cover the flushed writes (rule Z8).
     AwaitingOpenIds(Moment),
     Clearing,
 }
@@ -231,7 +231,7 @@ impl Replicator {
                 self.start_flush(FlushFor::Marks, self.stores_to_clear(), false, step);
             }
             PassStage::AwaitingOpenIds(deadline) => {
-                if !self.clears_all_marks() || !self.lacks_last_open_ids() {
+                if !self.lacks_last_open_ids() {
                     self.send_clears(step);
                 } else if step.now >= deadline {
                     self.abort_clearing(step);
@@ -250,9 +250,7 @@ impl Replicator {
         };
         assert_eq!(pass.stage, PassStage::Flushing);
         pass.stage = PassStage::AwaitingOpenIds(step.now.plus_ms(OPEN_ID_WAIT_MS));
-        if self.clears_all_marks() {
-            self.request_last_open_ids(step);
-        }
+        self.request_last_open_ids(step);
         self.advance_marks(step);
     }
 

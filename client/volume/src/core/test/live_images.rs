@@ -4,7 +4,7 @@ use super::cluster::{Cluster, NEW, REGIONS};
 use super::script::{at, grant, members};
 use super::store::FakeStore;
 use crate::core::{Command, Event};
-use shardmap::units::{MembershipSeq, OpenId};
+use shardmap::units::{MembershipSeq, OpenId, REGION_BYTES};
 use slice::history::{History, IssuedOpenId, OpenIdRun};
 use std::collections::BTreeSet;
 
@@ -38,6 +38,12 @@ fn cluster_of(stores: u8) -> Cluster {
 
 /// Advances the open IDs of all stores, and lets the client learn them. Returns the new ID.
 pub(super) fn advance(it: &mut Cluster) -> OpenId {
+    let newest = advance_stores(it);
+    it.pass_ms(4000);
+    newest
+}
+
+fn advance_stores(it: &mut Cluster) -> OpenId {
     let mut newest = OpenId(0);
     for store in &mut it.stores {
         let opening = store.restarts + 1;
@@ -48,7 +54,6 @@ pub(super) fn advance(it: &mut Cluster) -> OpenId {
         (history.current.open_id, history.pending) = (newest, 0);
         history.runs.push(OpenIdRun::single(newest));
     }
-    it.pass_ms(4000);
     newest
 }
 
@@ -226,6 +231,48 @@ fn a_new_client_repairs_the_last_writes_of_the_previous_one_from_the_member_that
             it.assert_recovers(3, NEW);
         }
     }
+}
+
+#[test]
+fn a_member_without_checksums_repairs_the_last_writes_of_one_that_has_restarted() {
+    let (mut it, image) = with_uncovered_write(0, false);
+    it.pass_ms(3000);
+    it.stores[1].forget_checksums();
+    it.stores[0] = image;
+    it.crash_and_start(&[0]);
+    assert_eq!(it.read(3), Ok(NEW));
+    assert_eq!((it.copied(0), it.copied(1)), (vec![3], vec![]));
+}
+
+#[test]
+fn a_pass_beside_writes_clears_no_bit_before_the_other_replica_has_an_open_id_for_it() {
+    let mut it = cluster();
+    it.crash_host();
+    (it.config.stable_period_ms, it.config.write_intent_bytes_max) = (60_000, REGION_BYTES);
+    it.attach();
+    advance(&mut it);
+    let set_pending = |it: &mut Cluster| {
+        for store in &mut it.stores {
+            store.history.as_mut().unwrap().pending = 1;
+        }
+    };
+    let has_cleared = |it: &Cluster| {
+        let is_clear = |what: &Command| matches!(what, Command::ClearMarks { .. });
+        it.sent_to(1).any(is_clear)
+    };
+    set_pending(&mut it);
+    it.write(3, NEW);
+    it.write(1024, NEW);
+    it.pass_ms(100);
+    assert!(!has_cleared(&it));
+    let covering = advance_stores(&mut it);
+    // The pass does not wait for the IDs of later writes.
+    set_pending(&mut it);
+    it.write(4, NEW);
+    it.pass_ms(100);
+    assert!(has_cleared(&it));
+    let kept = &it.stores[1].history.as_ref().unwrap().peers;
+    assert_eq!(kept[0].open_id, covering);
 }
 
 #[test]
