@@ -140,7 +140,8 @@ def end_round(run, cut):
         run.note(cut, volume, "crashes")
         report_wrong_reads(run, cut, volume, guessed)
         errors = [what for what in volume.counts if what.startswith("requests with error")]
-        if errors and cut.startswith("server") and not (run.options.full or run.options.tears or run.options.damage):
+        may_fail = run.options.full or run.options.tears or run.options.damage or site.runs_old_release
+        if errors and cut.startswith("server") and not may_fail:
             run.fault("request failed", f"{volume.name}: {', '.join(errors)}")
         run.counts.update(volume.counts)
         volume.counts.clear()

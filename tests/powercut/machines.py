@@ -165,6 +165,7 @@ class Site:
 
     def use_programs(self, directory):
         """Programs that start from now on come from this directory, or from PATH if it is None."""
+        self.runs_old_release = directory is not None
         self.env["PATH"] = os.pathsep.join(filter(None, [directory, os.environ["PATH"]]))
 
     def enable_security(self):

@@ -78,7 +78,10 @@ def reconnect(run, volume, cut, victims):
         volume.lose_cache()
         run.wait("export of " + volume.name, volume.connect)
     elif volume.crashed or volume.nbd.call(FLUSH):
-        run.fault("device failed", f"{volume.name} needs a new attach, although its host has survived")
+        if run.site.runs_old_release:  # release 0.4 does not resend unflushed writes
+            run.note(cut, volume, "needed a manual detach and attach")
+        else:
+            run.fault("device failed", f"{volume.name} needs a new attach, although its host has survived")
         volume.lose_cache()
         run.detach(volume)
         run.attach(volume)
