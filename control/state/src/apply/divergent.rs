@@ -9,7 +9,7 @@ use super::Step;
 use super::recreate::plan_recreation;
 use crate::command::{Change, Subject};
 use crate::model::{Phase, State, Volume};
-use crate::query::family;
+use crate::query::{family, has_clones_on, successor};
 use crate::refusal::RefusalCode;
 use shardmap::level::Level;
 use shardmap::units::{ReplicaId, VolumeId};
@@ -84,9 +84,25 @@ impl Step<'_> {
                 if recreation_obstacle(self.state, id, store).is_none() {
                     let result = self.recreate_with_clones(id, store, reason(self.state.level()));
                     result.expect("it has no obstacle");
+                } else if self.should_remove(id, store) {
+                    self.remove_replica(id, store);
+                    self.recheck_stores(id);
                 }
             }
         }
+    }
+
+    /// Returns whether a divergent replica lacks only a free slot, and was merely being added or moved to its store.
+    /// It gives up its own slot then, because all others may belong to divergent replicas too.
+    fn should_remove(&self, id: VolumeId, store: ReplicaId) -> bool {
+        let (state, volume) = (&*self.state, &self.state.volumes[&id]);
+        let is_source =
+            |from| !volume.leaving.contains(&from) && successor(volume, from) == Some(store);
+        let is_target = volume.map.slots().any(|(_, from)| is_source(from));
+        state.level() >= Level(15)
+            && (is_target || volume.joining.contains(&store))
+            && !has_clones_on(state, id, store)
+            && plan_recreation(state, id, store).is_err_and(|it| it.code == RefusalCode::Limit)
     }
 }
 

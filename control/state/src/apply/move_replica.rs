@@ -425,7 +425,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    fn remove_replica(&mut self, id: VolumeId, store: ReplicaId) {
+    pub(super) fn remove_replica(&mut self, id: VolumeId, store: ReplicaId) {
         self.keep_until_stamped(id, store);
         self.free_slot_of(id, store);
         self.emit(Change::VolumeChanged(id, VolumeEvent::Moved(store)));

@@ -402,6 +402,25 @@ mod test {
     }
 
     #[test]
+    fn the_divergent_target_of_a_move_is_removed_if_no_slot_is_free_for_it() {
+        let (mut it, _) = with_snapshot();
+        it.run(crate::test::server(4));
+        it.run(crate::test::store(4, 4));
+        let (volume, from, to) = (VOL, ReplicaId(3), ReplicaId(4));
+        let change = VolumeChange::Move { from, to };
+        it.run(Command::ChangeVolume { volume, change });
+        // No store deletes its slices, so each recreation occupies another slot.
+        for lineage in 2..66 {
+            it.run(Command::BeginLineage { lineage });
+            it.run(Command::DeclareStoreLost { store: StoreId(3) });
+            it.verify(VOL, &[1, 2]);
+        }
+        let stores = it.state.volumes[&VOL].map.slots();
+        let stores = Vec::from_iter(stores.map(|(_, store)| store.real_id().0));
+        assert_eq!(stores, [1, 2, 3]);
+    }
+
+    #[test]
     fn clones_leave_a_divergent_replica_that_a_move_has_replaced() {
         let (mut it, _) = with_snapshot();
         add_clone(&mut it);
