@@ -84,6 +84,9 @@ impl Sim {
         }
         self.rare.note(Rare::RevertedToRecentImage);
         self.await_open_disks(&[bay].into())?;
+        self.await_step("the operator's commands are done", |sim| {
+            sim.operator.todo.is_empty()
+        })?;
         self.attach_and_read()?;
         self.check_replicas_equal();
         self.finding.is_none().then_some(())

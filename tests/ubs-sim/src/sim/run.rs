@@ -316,9 +316,7 @@ impl Sim {
 
     /// Checks that the volume becomes fully replicated while it is detached. Then requests it on a host again.
     fn check_recovery_while_detached(&mut self) {
-        self.wait_briefly("the operator's commands are done", |s| {
-            s.operator.todo.is_empty()
-        });
+        self.wait_for_operator();
         let command = control_state::Command::ClearDesiredAttachment { volume: VOLUME };
         self.operator.todo.push_back(command);
         self.operate();

@@ -62,7 +62,7 @@ impl Sim {
 
     /// Waits for the operator's commands. A detach waits for the volume's writes, and below the minimum of in-sync
     /// replicas those wait for a resilver, which may first need a replacement for the lost store.
-    fn wait_for_operator(&mut self) {
+    pub(crate) fn wait_for_operator(&mut self) {
         let what = "the operator's commands are done";
         let is_done = |sim: &Self| sim.operator.todo.is_empty();
         if self.writes_await_resilver() {
@@ -85,9 +85,10 @@ impl Sim {
     }
 
     /// Returns the time within which the leader must have replaced the lost stores and refilled their replicas.
-    fn repair_limit_s(&mut self) -> u64 {
+    fn repair_limit_s(&self) -> u64 {
         let copies_s = self.plan.resilver_s() * (1 + self.snapshot_count());
-        WAIT_FACTOR * self.losses().replace_after_s + REPAIR_S + copies_s
+        let replace_after_s = self.losses.as_ref().map_or(0, |it| it.replace_after_s);
+        WAIT_FACTOR * replace_after_s + REPAIR_S + copies_s
     }
 
     fn live_volume_ids(&self) -> Vec<VolumeId> {
