@@ -24,7 +24,7 @@ def identities(cluster: Cluster) -> dict[tuple[str, str], Object]:
 
 def wait_for_identities(cluster: Cluster, wanted: set[tuple[str, str]] = IDENTITIES) -> None:
     def probe() -> None:
-        states = {name: one["state"] for name, one in identities(cluster).items()}
+        states = {name: one["state"] for name, one in identities(cluster).items() if one["state"] != "revoked"}
         require(states == dict.fromkeys(wanted, "valid"), f"the identities are {states}")
 
     # kubelet needs more than a minute to update a mounted Secret, and the pod another one to read it.

@@ -41,3 +41,4 @@ def run(cluster: Cluster, _workload: Workload) -> None:
 
     cluster.release.upgrade("api.enabled=false")
     kubectl("delete", "secret", "ubs-api", "ubs-api-tls")
+    cluster.release.ubsctl("security", "revoke", "api", "--role", "admin")
