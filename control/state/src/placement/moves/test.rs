@@ -3,7 +3,7 @@
 use super::traffic::CONCURRENT_MOVES_MAX;
 use super::*;
 use crate::test::{TestCluster, VOL, server, store, stores, volume};
-use crate::{AdminState, Command, Domain, NewVolume, RefusalCode, VolumeChange};
+use crate::{AdminState, Command, Domain, NewVolume, RefusalCode, Slice, VolumeChange};
 use shardmap::units::{Nsid, ServerId};
 
 fn drain(it: &mut TestCluster, server: u32) {
@@ -555,6 +555,35 @@ fn the_usage_of_a_volume_decides_where_it_fits() {
         "{reason}"
     );
     assert!(reason.contains("lacks 1.0 GiB of space"), "{reason}");
+}
+
+#[test]
+fn a_slice_with_only_a_short_last_shard_does_not_inflate_the_estimate_for_its_neighbours() {
+    let mut it = TestCluster::with_servers(4);
+    let mut new = volume("v");
+    (new.replicas, new.stride, new.size_bytes) = (2, Some(3), new.shard_bytes + 4096);
+    it.run(Command::CreateVolume(new));
+    it.confirm_all();
+    let usage = |(nsid, slice): (&Nsid, &Slice)| {
+        let held = vec![(*nsid, 1 << 20)];
+        (
+            slice.store.real_id(),
+            Usage {
+                held,
+                ..Usage::default()
+            },
+        )
+    };
+    let input = PlanInput {
+        usage: it.state.slices.iter().map(usage).collect(),
+        ..PlanInput::default()
+    };
+    let estimator = UsageEstimator::new(&it.state, &input, it.state.provisioned_bytes());
+    let volume = &it.state.volumes[&VOL];
+    for (slot, _) in volume.map.slots() {
+        let need = estimator.need(volume, volume.map.group_of_slot(slot));
+        assert!(need.space < 2 << 20, "slot {slot} needs {}", need.space);
+    }
 }
 
 /// The target is drained too, before the source has become empty.

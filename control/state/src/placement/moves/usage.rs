@@ -7,7 +7,7 @@ use crate::model::{State, Volume};
 use crate::query::replica_bytes;
 use crate::reservation::Reservation;
 use shardmap::map::ShardGroup;
-use shardmap::units::{Nsid, ReplicaId, StoreId};
+use shardmap::units::{BLOCK_BYTES, Nsid, ReplicaId, StoreId};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -87,7 +87,17 @@ impl<'a> UsageEstimator<'a> {
         let in_sync = parts().filter(|(_, store, _)| volume.isr.contains(store));
         let reported = in_sync.filter_map(|(_, store, nsid)| self.reported(store, nsid));
         let average = || parts().filter_map(|(_, store, _)| self.rest(store));
-        let most = reported.map(|part| part.scale(bytes)).max();
+        // A slice with only a short last shard occupies whole extents, which says nothing about larger slices.
+        let least = bytes.min(u64::from(map.shape.shard_blocks) * u64::from(BLOCK_BYTES));
+        let scale = |part: Ratio| {
+            let provisioned = part.provisioned.max(least);
+            Ratio {
+                provisioned,
+                ..part
+            }
+            .scale(bytes)
+        };
+        let most = reported.map(scale).max();
         most.or_else(|| average().map(|part| part.scale(bytes)).max())
     }
 
