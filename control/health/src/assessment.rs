@@ -409,6 +409,7 @@ pub fn state(v: &VolumeView) -> String {
             None => "unknown",
             Some(report) => match report.health {
                 VolumeHealth::Attaching => "attaching",
+                VolumeHealth::Online if report.device.is_empty() => "attaching",
                 VolumeHealth::Online if degraded => "degraded",
                 VolumeHealth::Online => "online",
                 VolumeHealth::Degraded => "degraded",

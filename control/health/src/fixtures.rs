@@ -87,7 +87,7 @@ pub fn volume(in_sync: [bool; 3]) -> VolumeView {
         report: Some(VolumeReport {
             volume: VolumeId([1; 16]),
             health: VolumeHealth::Online,
-            device: String::new(),
+            device: "/dev/ublkb0".into(),
             note: String::new(),
             full_stores: [].into(),
             rates: None,
