@@ -30,6 +30,8 @@ const REPAIR_S: u64 = 900;
 const WAIT_FACTOR: u64 = 8;
 /// Within this time a new leader knows which servers are offline, and has a report from all others.
 const REPORTS_S: u64 = 45;
+/// The longest pause of a storaged that could not yet heal a block.
+const HEAL_BACKOFF_S: u64 = 300;
 /// Added to the identity of a lost machine or disk to make that of its replacement.
 const NEW_IDENTITY: u128 = 1 << 64;
 
@@ -232,9 +234,12 @@ impl Sim {
                 (reported != Some(expected)).then_some((id, expected, reported))
             })
         };
-        for _ in 0..REPORTS_S / POLL_S {
-            if self.finding.is_some() || first_wrong(self).is_none() {
+        for poll in 0..(REPORTS_S + HEAL_BACKOFF_S) / POLL_S {
+            let Some((id, ..)) = first_wrong(self).filter(|_| self.finding.is_none()) else {
                 return;
+            };
+            if poll * POLL_S >= REPORTS_S && !self.storaged_reports_corruption(id) {
+                break;
             }
             self.run_for(POLL_S);
         }
