@@ -145,12 +145,13 @@ impl Sim {
         Some(())
     }
 
-    /// Returns whether a replica that waits for consent shares a shard with another member.
+    /// Returns whether a held replica shares a shard with another member. The consent covers all of them, also those
+    /// whose reports have not asked for it yet.
     fn asks_for_mix(&self, map: &VolumeMap) -> bool {
-        let (volume, waiting) = (self.main_volume(), self.replicas_in(HoldState::Operator));
+        let volume = self.main_volume();
         map.existing_period().any(|shard| {
             let members = map.stores_of(shard).filter(|it| volume.isr.contains(it));
-            members.count() > 1 && map.stores_of(shard).any(|it| waiting.contains(&it))
+            members.count() > 1 && map.stores_of(shard).any(|it| volume.is_held(it))
         })
     }
 
