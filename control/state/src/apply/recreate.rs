@@ -105,7 +105,8 @@ pub(super) fn plan_recreation(
     Ok((shard_group, replicas))
 }
 
-/// Checks that a replica is out of sync, that other stores have all data of its volume, and that no move replaces it.
+/// Checks that a replica is out of sync, that other stores have all data of its volume, and that no move leads away
+/// from it.
 fn check_may_discard(
     state: &State,
     id: VolumeId,
@@ -130,7 +131,10 @@ fn check_may_discard(
         .collect();
     let newest = group.iter().max_by_key(|(.., nsid)| *nsid);
     let is_newest = newest.is_some_and(|(_, newest, _)| *newest == store);
-    if volume.leaving.contains(&store) || !is_newest {
+    // A family that returns to this store waits for the recreation, which makes the replica the newest.
+    let first = &state.volumes[&state.first_parent(id)];
+    let is_destination = first.destination(shard_group) == Some(store.real_id());
+    if volume.leaving.contains(&store) || !(is_newest || is_destination) {
         return Err(Refusal::new(
             RefusalCode::NotReady,
             format!("the replica of volume {name} on {on} is being moved, and is not recreated"),
@@ -144,6 +148,7 @@ fn check_may_discard(
 mod test {
     use crate::apply::clone::test::create;
     use crate::desired_state::{UNREACHABLE_ADDRESS, slice_addresses};
+    use crate::model::Destination;
     use crate::placement::moves::{MoveStatus, PlanInput, moves};
     use crate::test::{TestCluster, VOL, replicas, requests};
     use crate::{Command, RefusalCode, Reply, VolumeChange};
@@ -455,6 +460,29 @@ mod test {
             .filter(|m| m.change().is_some());
         let next: Vec<_> = next.map(|m| (m.volume, m.from, m.step)).collect();
         assert_eq!(next, [(VOL, to, MoveStatus::Next(ReplicaId(5)))]);
+    }
+
+    #[test]
+    fn a_divergent_replica_is_recreated_if_its_family_returns_to_its_store() {
+        let (mut it, _) = with_snapshot();
+        add_clone(&mut it);
+        it.run(crate::test::server(4));
+        it.run(crate::test::store(4, 4));
+        let (volume, from, to) = (VOL, ReplicaId(3), ReplicaId(4));
+        let change = VolumeChange::Move { from, to };
+        it.run(Command::ChangeVolume { volume, change });
+        it.confirm_all();
+        set_isr(&mut it, VOL, &[1, 2, 3, 4]);
+        set_isr(&mut it, VOL, &[1, 2, 4]);
+        let record = it.state.volumes.get_mut(&VOL).unwrap();
+        record.divergent = replicas(&[3]);
+        let (shard_group, store) = (record.map.group_of_store(from).unwrap(), StoreId(3));
+        it.state.volumes.get_mut(&CLONE).unwrap().isr = replicas(&[1, 2]);
+        let old = slice_on_store_3(&it, VOL);
+        let change = VolumeChange::SetDestination(Destination { shard_group, store });
+        it.run(Command::ChangeVolume { volume, change });
+        assert!(it.state.slices[&old].dropped);
+        assert!(it.state.volumes[&VOL].divergent.is_empty());
     }
 
     #[test]
