@@ -598,6 +598,28 @@ fn a_clone_follows_a_parent_that_has_no_free_slot_for_its_former_store() {
     assert!(lab.it.state.volumes[&NEW].slices.contains(&Nsid(21)));
 }
 
+#[test]
+fn a_clone_leaves_a_shard_group_in_which_its_adopted_parent_has_no_slice() {
+    let mut lab = with_clone_beside_reused_slot();
+    ALL.into_iter().for_each(|store| lab.send(store, |_| ()));
+    let planned = plan(&lab.view().holdings(), VOL, Consent::Adopt);
+    let mut adoption = planned.unwrap().unwrap();
+    let slots = Vec::from_iter(adoption.map.slots().enumerate());
+    for (index, (slot, store)) in slots.into_iter().rev() {
+        if [StoreId(1), StoreId(4)].contains(&store.real_id()) {
+            adoption.map.free_slot(slot);
+            adoption.slices.remove(index);
+        }
+    }
+    adoption.map.trim();
+    let adopt = Command::Recovery(RecoveryChange::Adopt(Box::new(adoption)));
+    assert_eq!(lab.it.run(adopt), Reply::Done);
+    let clone = &lab.it.state.volumes[&NEW];
+    let stores = clone.map.slots().map(|(_, store)| store.real_id().0);
+    assert_eq!(Vec::from_iter(stores), [2, 3]);
+    assert_eq!(clone.isr.len(), 2);
+}
+
 fn move_clone_to_store_4(lab: &mut Lab) {
     lab.put(NEW, 1, &[(1, 4, 0)]);
     lab.put(NEW, 9, &[(4, 21, 0), (2, 5, 1), (3, 6, 2)]);

@@ -5,19 +5,19 @@
 
 use super::Step;
 use crate::model::{Phase, State, Volume};
-use crate::query::family;
+use crate::query::{family, shard_without};
 use shardmap::level::Level;
 use shardmap::map::ShardGroup;
 use shardmap::units::{Nsid, ReplicaId, StoreId, VolumeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the recorded slices of clones that read from a slice which `adopted` lacks, each with the store on which its
-/// record continues. Parents come first.
+/// record continues, unless `adopted` has left that shard group. Parents come first.
 pub(super) fn outdated_clone_slices(
     state: &State,
     id: VolumeId,
     adopted: &Volume,
-) -> Vec<(Nsid, StoreId)> {
+) -> Vec<(Nsid, Option<StoreId>)> {
     let Some(record) = state
         .volumes
         .get(&id)
@@ -30,9 +30,11 @@ pub(super) fn outdated_clone_slices(
         .slices_by_slot()
         .filter(|(.., nsid)| !adopted.slices.contains(nsid))
     {
-        let Some(to) = successor(record, adopted, record.map.group_of_slot(slot), store) else {
+        let group = record.map.group_of_slot(slot);
+        let to = successor(record, adopted, group, store);
+        if to.is_none() && adopted.map.stores_of_group(group).next().is_some() {
             continue;
-        };
+        }
         let clones = family(state, id)
             .into_iter()
             .skip(1)
@@ -80,12 +82,54 @@ pub(super) fn keeps_clones(state: &State, id: VolumeId, adopted: &Volume) -> boo
     let is_beside = |clone: &Volume| {
         let mut clone = clone.clone();
         for (old, to) in &outdated {
-            replace_slice(&mut clone, *old, Nsid(u32::MAX), *to);
+            match to {
+                Some(to) => _ = replace_slice(&mut clone, *old, Nsid(u32::MAX), *to),
+                None => remove_slice(&mut clone, *old),
+            }
         }
         clone.is_beside(adopted)
     };
     let may_change = |nsid: &Nsid| state.volumes[&state.slices[nsid].volume].awaits_verification();
-    state.clones_of(id, None).all(is_beside) && outdated.keys().all(may_change)
+    let keeps_data = |(nsid, to): (&Nsid, &Option<StoreId>)| {
+        let clone = &state.volumes[&state.slices[nsid].volume];
+        let stays = |(_, store, it)| (outdated.get(&it) != Some(&None)).then_some(store);
+        let staying = clone.slices_by_slot().filter_map(stays).collect();
+        to.is_some() || shard_without(&clone.map, &(&clone.isr & &staying)).is_none()
+    };
+    state.clones_of(id, None).all(is_beside)
+        && outdated.keys().all(may_change)
+        && outdated.iter().all(keeps_data)
+}
+
+/// Returns the sets of a volume that can contain a replica.
+fn sets_of_replicas(volume: &mut Volume) -> impl Iterator<Item = &mut BTreeSet<ReplicaId>> {
+    let Volume {
+        isr,
+        joining,
+        leaving,
+        divergent,
+        reverted_stores,
+        instant_restore,
+        ..
+    } = volume;
+    let restoring = instant_restore.as_mut().map(|restore| &mut restore.stores);
+    [isr, joining, leaving, divergent, reverted_stores]
+        .into_iter()
+        .chain(restoring)
+}
+
+/// Takes a slice out of the clone's record, if it is there.
+fn remove_slice(clone: &mut Volume, old: Nsid) {
+    let Some((slot, store, _)) = clone.slices_by_slot().find(|(.., nsid)| *nsid == old) else {
+        return;
+    };
+    clone.slices.retain(|nsid| *nsid != old);
+    clone.map.free_slot(slot);
+    clone.map.trim();
+    clone.last_alias.entry(store.real_id()).or_insert(store);
+    sets_of_replicas(clone).for_each(|replicas| _ = replicas.remove(&store));
+    clone.declared_lost.remove(&store);
+    clone.holds.remove(&store);
 }
 
 /// Gives a slice of the clone another NSID and store, and returns its alias. Returns `None` if it has no such slice.
@@ -104,20 +148,7 @@ fn replace_slice(clone: &mut Volume, old: Nsid, new: Nsid, to: StoreId) -> Optio
         .map
         .assign_slot(slot, alias, clone.map.group_of_slot(slot).replica_set);
     clone.last_alias.insert(to, alias);
-    let Volume {
-        isr,
-        joining,
-        leaving,
-        divergent,
-        reverted_stores,
-        instant_restore,
-        ..
-    } = clone;
-    let restoring = instant_restore.as_mut().map(|restore| &mut restore.stores);
-    for replicas in [isr, joining, leaving, divergent, reverted_stores]
-        .into_iter()
-        .chain(restoring)
-    {
+    for replicas in sets_of_replicas(clone) {
         if replicas.remove(&from) {
             replicas.insert(alias);
         }
@@ -129,13 +160,19 @@ fn replace_slice(clone: &mut Volume, old: Nsid, new: Nsid, to: StoreId) -> Optio
 }
 
 impl Step<'_> {
-    /// Makes a clone's slice a leftover. Its record stays, as that of a missing slice with a new NSID on `to`.
-    pub(super) fn renumber_slice(&mut self, (old, to): (Nsid, StoreId)) {
+    /// Makes a clone's slice a leftover. Its record stays, as that of a missing slice with a new NSID on `to`, if
+    /// there is such a store.
+    pub(super) fn renumber_slice(&mut self, (old, to): (Nsid, Option<StoreId>)) {
         let Some(mut slice) = self.state.slices.remove(&old) else {
             return; // the parent has had two slices in this shard group of the store
         };
         let (id, from) = (slice.volume, slice.store);
         self.wake_stores(id);
+        let Some(to) = to else {
+            remove_slice(self.volume(id).expect("it has a slice"), old);
+            self.update_stride_set(id);
+            return self.end_verification_attempt(id);
+        };
         self.state.last_ids.nsid += 1;
         let new = Nsid(self.state.last_ids.nsid);
         let clone = self.volume(id).expect("it has a slice");
