@@ -57,5 +57,6 @@ impl Step<'_> {
             .retain(|it| it.shard_group != shard_group);
         volume.destinations.push(destination);
         volume.forget_reached_destination(shard_group);
+        self.touch(id); // a divergent replica on the destination can now be recreated
     }
 }

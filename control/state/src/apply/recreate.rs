@@ -57,14 +57,16 @@ impl Step<'_> {
             state.store_name(store.real_id())
         );
         self.emit(Change::Noted(Subject::Volume(id), text));
-        for (member, old, slot) in replicas {
+        for (member, aliases, slot) in replicas {
             let new = self.assign_slot(member, slot, shard_group, store.real_id());
-            let volume = self.state.volumes.get_mut(&member).expect("just read");
-            if volume.joining.contains(&old) {
-                volume.joining.insert(new);
+            for old in aliases {
+                let volume = self.state.volumes.get_mut(&member).expect("just read");
+                if volume.joining.contains(&old) {
+                    volume.joining.insert(new);
+                }
+                self.keep_until_stamped(member, old);
+                self.free_slot_of(member, old);
             }
-            self.keep_until_stamped(member, old);
-            self.free_slot_of(member, old);
             self.wake_holders(member);
             self.retry_offline_resilver(member);
         }
@@ -72,8 +74,8 @@ impl Step<'_> {
     }
 }
 
-/// A replica to recreate: its volume, its alias and its new replica slot.
-type Recreation = (VolumeId, ReplicaId, u16);
+/// A replica to recreate: its volume, its aliases and its new replica slot. An adoption can leave several aliases.
+type Recreation = (VolumeId, Vec<ReplicaId>, u16);
 
 /// Returns the shard group of a replica and all replicas that must be recreated with it, if that is allowed.
 pub(super) fn plan_recreation(
@@ -95,12 +97,14 @@ pub(super) fn plan_recreation(
             .map
             .stores_of_group(shard_group)
             .filter(|s| s.real_id() == store.real_id());
+        let (mut aliases, mut slot) = (Vec::new(), None);
         for old in here {
             check_may_discard(state, member, shard_group, old)?;
-            let slot =
-                next_free_slot(state, member, shard_group).ok_or_else(|| no_free_slot(relative))?;
-            replicas.push((member, old, slot));
+            let free = next_free_slot(state, member, shard_group);
+            slot = Some(free.ok_or_else(|| no_free_slot(relative))?);
+            aliases.push(old);
         }
+        replicas.extend(slot.map(|slot| (member, aliases, slot)));
     }
     Ok((shard_group, replicas))
 }
@@ -150,9 +154,11 @@ mod test {
     use crate::desired_state::{UNREACHABLE_ADDRESS, slice_addresses};
     use crate::model::Destination;
     use crate::placement::moves::{MoveStatus, PlanInput, moves};
+    use crate::query::next_free_slot;
     use crate::test::{TestCluster, VOL, replicas, requests};
     use crate::{Command, RefusalCode, Reply, VolumeChange};
     use shardmap::level::Level;
+    use shardmap::map::ShardGroup;
     use shardmap::units::{Epoch, Generation, Nsid, ReplicaId, StoreId, VolumeId};
 
     const CLONE: VolumeId = VolumeId([9; 16]);
@@ -462,9 +468,10 @@ mod test {
         assert_eq!(next, [(VOL, to, MoveStatus::Next(ReplicaId(5)))]);
     }
 
-    #[test]
-    fn a_divergent_replica_is_recreated_if_its_family_returns_to_its_store() {
-        let (mut it, _) = with_snapshot();
+    /// Builds a family whose parent has moved from store 3 to store 4, and has kept a divergent replica for its clone.
+    fn with_displaced_divergent_replica() -> (TestCluster, ShardGroup) {
+        let (mut it, epoch) = with_snapshot();
+        remove_store_3(&mut it, epoch);
         add_clone(&mut it);
         it.run(crate::test::server(4));
         it.run(crate::test::store(4, 4));
@@ -472,17 +479,51 @@ mod test {
         let change = VolumeChange::Move { from, to };
         it.run(Command::ChangeVolume { volume, change });
         it.confirm_all();
-        set_isr(&mut it, VOL, &[1, 2, 3, 4]);
         set_isr(&mut it, VOL, &[1, 2, 4]);
         let record = it.state.volumes.get_mut(&VOL).unwrap();
         record.divergent = replicas(&[3]);
-        let (shard_group, store) = (record.map.group_of_store(from).unwrap(), StoreId(3));
-        it.state.volumes.get_mut(&CLONE).unwrap().isr = replicas(&[1, 2]);
-        let old = slice_on_store_3(&it, VOL);
+        let shard_group = record.map.group_of_store(from).unwrap();
+        (it, shard_group)
+    }
+
+    fn return_to_store_3(it: &mut TestCluster, shard_group: ShardGroup) {
+        let (volume, store) = (VOL, StoreId(3));
         let change = VolumeChange::SetDestination(Destination { shard_group, store });
-        it.run(Command::ChangeVolume { volume, change });
+        let reply = it.run(Command::ChangeVolume { volume, change });
+        assert_eq!(reply, Reply::Done);
+    }
+
+    #[test]
+    fn a_divergent_replica_is_recreated_if_its_family_returns_to_its_store() {
+        let (mut it, shard_group) = with_displaced_divergent_replica();
+        let old = slice_on_store_3(&it, VOL);
+        return_to_store_3(&mut it, shard_group);
         assert!(it.state.slices[&old].dropped);
         assert!(it.state.volumes[&VOL].divergent.is_empty());
+    }
+
+    #[test]
+    fn two_aliases_on_one_store_are_recreated_as_one_replica() {
+        let (mut it, shard_group) = with_displaced_divergent_replica();
+        let first = slice_on_store_3(&it, VOL);
+        let slot = next_free_slot(&it.state, VOL, shard_group).unwrap();
+        it.state.last_ids.nsid += 1;
+        let second = Nsid(it.state.last_ids.nsid);
+        let mut slice = it.state.slices[&first].clone();
+        let record = it.state.volumes.get_mut(&VOL).unwrap();
+        let alias = record.next_alias(StoreId(3));
+        record.map.assign_slot(slot, alias, shard_group.replica_set);
+        record.last_alias.insert(StoreId(3), alias);
+        record.slices.push(second);
+        record.divergent.insert(alias);
+        (slice.store, slice.position) = (alias, slot);
+        it.state.slices.insert(second, slice);
+
+        return_to_store_3(&mut it, shard_group);
+        assert!(it.state.slices[&first].dropped && it.state.slices[&second].dropped);
+        assert!(slice_on_store_3(&it, VOL) > second);
+        let record = &it.state.volumes[&VOL];
+        assert_eq!(record.slices.len(), record.map.slots().count());
     }
 
     #[test]
