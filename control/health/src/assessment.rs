@@ -387,6 +387,7 @@ pub fn summarize(
 /// trash).
 pub fn state(v: &VolumeView) -> String {
     let degraded = v.slices.iter().any(|s| !s.in_sync && !s.joining);
+    let awaits_device = |it: &VolumeReport| it.device.is_empty() && v.desired_on == v.held_by;
     let word = match v.phase {
         Phase::Creating => "creating",
         Phase::Deleting => "deleting",
@@ -409,7 +410,9 @@ pub fn state(v: &VolumeView) -> String {
             None => "unknown",
             Some(report) => match report.health {
                 VolumeHealth::Attaching => "attaching",
-                VolumeHealth::Online if report.device.is_empty() => "attaching",
+                VolumeHealth::Online | VolumeHealth::Degraded if awaits_device(report) => {
+                    "attaching"
+                }
                 VolumeHealth::Online if degraded => "degraded",
                 VolumeHealth::Online => "online",
                 VolumeHealth::Degraded => "degraded",

@@ -295,3 +295,20 @@ fn a_growth_that_waits_for_an_offline_store_is_the_cause() {
     v.slices[2].size_blocks = v.growing_to;
     assert_eq!(cause(&v), Some(Cause::ReplicasMissing));
 }
+
+#[test]
+fn a_volume_is_attaching_until_its_host_has_a_device() {
+    for (health, word) in [
+        (VolumeHealth::Online, "online"),
+        (VolumeHealth::Degraded, "degraded"),
+    ] {
+        let mut v = crate::fixtures::volume([true; 3]);
+        v.report.as_mut().unwrap().health = health;
+        assert_eq!(state(&v), word);
+        v.report.as_mut().unwrap().device.clear();
+        assert_eq!(state(&v), "attaching");
+        // A server that resilvers a detached volume never has a device.
+        v.desired_on.clear();
+        assert_eq!(state(&v), word);
+    }
+}
