@@ -7,6 +7,12 @@ export UBS_DEV_HEARTBEAT_MS=2000
 # For the same reason, the time that a polled command takes does not count towards a timeout.
 wait_clock=pauses
 wait_output=/tmp/waits.out
+# Such a wait can outlast the limit of its script, so it reports itself.
+# shellcheck disable=SC2154 # wait_for sets the counter
+wait_pause() {
+    [ $((_wait_pauses % 100)) != 0 ] || echo "still waiting for $1 after $2 s" >&2
+    sleep 0.1
+}
 
 # load_block_driver: loads ublk, or NBD if the kernel has no ublk or UBS_TEST_DRIVER=nbd. Sets $device_prefix.
 load_block_driver() {

@@ -6,6 +6,8 @@
 . /usr/lib/ubs/cluster.sh
 
 stores=1 # the test inspects the store's file
+# An emulated store can exceed the default deadlines, and a resilvered replica would then occupy less space than expected.
+export UBS_CLIENTD__VOLUME__SLOW_MS=30000 UBS_CLIENTD__PATHS__COMMAND_DEADLINE_MS=30000
 new_cluster
 
 # The store of storaged2 is on a device that supports trim: a loop device over a sparse file.
