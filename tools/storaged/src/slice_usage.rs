@@ -86,8 +86,10 @@ impl SliceUsage {
         let mut counted = vec![None; store_stats.len()];
         loop {
             for (store_index, stats) in store_stats.iter().enumerate() {
-                let now = Some(stats.used_and_capacity());
-                if counted[store_index] == now {
+                let (used, capacity) = stats.used_and_capacity();
+                let now = Some((used, capacity));
+                // Most indexes have no disk, and asking for each would wake an idle reactor.
+                if capacity == 0 || counted[store_index] == now {
                     continue;
                 }
                 if let Some(held) = held_on(&reactors, store_index).await {
