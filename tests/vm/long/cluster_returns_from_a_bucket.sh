@@ -72,7 +72,10 @@ ubsctl volume ls
 
 say "the lost objects are removed from metad"
 ubsctl volume force-detach data --yes
+# The manual promises that the IO of a device from before the restore fails within 3 minutes.
+echo 180 > /proc/sys/kernel/hung_task_timeout_secs
 umount /mnt/files || fail "the old device cannot be unmounted"
+echo 60 > /proc/sys/kernel/hung_task_timeout_secs
 ubsctl volume delete $(ubsctl volume ls -o name) --with-snapshots --now --yes || fail "the lost volume"
 ubsctl store rm $(ubsctl store ls -o name)
 ubsctl server rm $(ubsctl server ls -o name)
