@@ -14,7 +14,7 @@ clean_up() {
     set +e
     touch "$work/stop"
     kill -CONT "$UBS_TEST_SERVER_PID"
-    [ $code = 0 ] || { ubsctl volume explain data --timeout 5; find "$work" -maxdepth 1 \( -name scheduler.out -o -name fio.out \) -exec tail -v -n 12 {} +; }
+    [ $code = 0 ] || { ubsctl volume explain data --timeout 5; tail_logs 12 "$work"/{scheduler,fio}.out; }
     [ -z "$scheduler" ] || kill -KILL "$scheduler"
     (exit $code)
     finish
