@@ -93,7 +93,7 @@ impl Step<'_> {
     }
 
     /// Returns whether a divergent replica lacks only a free slot, and was merely being added or moved to its store.
-    /// metad then frees its own slot, because all others may belong to divergent replicas too.
+    /// metad then frees that replica's slot, because all others may belong to divergent replicas too.
     fn should_remove(&self, id: VolumeId, store: ReplicaId) -> bool {
         let (state, volume) = (&*self.state, &self.state.volumes[&id]);
         let is_source =
