@@ -97,14 +97,15 @@ pub(super) fn plan_recreation(
             .map
             .stores_of_group(shard_group)
             .filter(|s| s.real_id() == store.real_id());
-        let (mut aliases, mut slot) = (Vec::new(), None);
-        for old in here {
-            check_may_discard(state, member, shard_group, old)?;
-            let free = next_free_slot(state, member, shard_group);
-            slot = Some(free.ok_or_else(|| no_free_slot(relative))?);
-            aliases.push(old);
+        let aliases: Vec<ReplicaId> = here.collect();
+        if aliases.is_empty() {
+            continue;
         }
-        replicas.extend(slot.map(|slot| (member, aliases, slot)));
+        for old in &aliases {
+            check_may_discard(state, member, shard_group, *old)?;
+        }
+        let slot = next_free_slot(state, member, shard_group);
+        replicas.push((member, aliases, slot.ok_or_else(|| no_free_slot(relative))?));
     }
     Ok((shard_group, replicas))
 }
