@@ -55,7 +55,7 @@ impl Sim {
         blocks
     }
 
-    /// Writes these blocks until a write fails. Returns how many were tried.
+    /// Writes these blocks until a write fails, or the large store has all. Returns how many were tried.
     fn fill_stores(&mut self, blocks: &[u64], mut fault: FillFault) -> Option<usize> {
         let mut tried = 0;
         // A power cut can undo so many allocations that the remaining blocks fit.
@@ -87,6 +87,10 @@ impl Sim {
             if !self.without_space.is_empty() {
                 return Some(tried);
             }
+        }
+        // Outages can leave only the large store in sync, because the others are too full to rejoin.
+        if fault != FillFault::None && self.disks_in_sync().iter().all(|bay| bay.server == 0) {
+            return Some(tried);
         }
         self.fail("the whole volume fits into its stores".into());
         None
