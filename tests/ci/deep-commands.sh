@@ -58,6 +58,7 @@ sim_series() {
 }
 
 run_part() {
+    [[ $1 != long-* ]] || export UBS_VM_PROFILE=${UBS_VM_PROFILE:-vm}
     case $1 in
         tla-*) program xtask tla --only "${1#tla-}" ;;
         trace) program xtask trace ;;
@@ -125,6 +126,8 @@ build() { # build PART...
             dashboard | http-api-browser) tests/ci/deps.sh --for browser || return ;;
             http-api-*) tests/ci/deps.sh qemu-utils openssl python3-pip || return ;;
             vm-guest_disks) tests/ci/deps.sh lvm2 fdisk || return ;;
+            long-* | no-ublk-long-*) "$cargo" build -q --workspace --profile "${UBS_VM_PROFILE:-vm}" \
+                --bin metad --bin storaged --bin clientd --bin ubsctl --bin ubs-verify || return ;;
         esac
         case ${part#no-ublk-} in
             advisories | arm64 | install | licences | plain-cargo) ;;
