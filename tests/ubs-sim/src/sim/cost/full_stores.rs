@@ -9,6 +9,7 @@ use crate::sim::in_flight::Kind;
 use crate::sim::metad::{VOLUME, replicas_of};
 use control_health::assessment::Health;
 use shardmap::units::{EXTENT_BLOCKS, Generation};
+use slice::StoreSpace;
 
 /// The number of writes in flight. Each takes a new extent.
 const DEPTH: usize = 16;
@@ -57,7 +58,7 @@ impl Sim {
 
     /// Writes these blocks until a write fails, or the large store has all. Returns how many were tried.
     fn fill_stores(&mut self, blocks: &[u64], mut fault: FillFault) -> Option<usize> {
-        let mut tried = 0;
+        let (mut tried, is_outage_script) = (0, fault == FillFault::Outages);
         // A power cut can undo so many allocations that the remaining blocks fit.
         for batch in blocks.chunks(DEPTH).chain(blocks.chunks(DEPTH)) {
             let host = self.wait_for_holder()?;
@@ -88,12 +89,23 @@ impl Sim {
                 return Some(tried);
             }
         }
-        // Outages can leave only the large store in sync, because the others are too full to rejoin.
-        if fault != FillFault::None && self.disks_in_sync().iter().all(|bay| bay.server == 0) {
+        if is_outage_script && self.small_stores_cannot_rejoin() {
             return Some(tried);
         }
         self.fail("the whole volume fits into its stores".into());
         None
+    }
+
+    /// Returns whether only the large server is in sync, and each other server has a store without space for a resilver.
+    fn small_stores_cannot_rejoin(&self) -> bool {
+        let lacks_space = |bay| {
+            let store = self.disk(bay).store;
+            let space = store.and_then(|store| self.with_store(store, |it| it.usage().space));
+            space.is_some_and(|space| space != StoreSpace::Ample)
+        };
+        let is_full = |server| self.bays_of(server).into_iter().any(lacks_space);
+        self.disks_in_sync().iter().all(|bay| bay.server == 0)
+            && (1..self.servers.len()).all(is_full)
     }
 
     fn restart_a_server(&mut self) -> Option<()> {
