@@ -633,6 +633,7 @@ impl Sim {
             | Task::Report(party, boot_id)
             | Task::ResilverDue(party, boot_id)
             | Task::RestoreData(party, boot_id)
+            | Task::FillMailbox(party, boot_id, _)
             | Task::FindStore(party, boot_id, _)
             | Task::Work(party, boot_id)
             | Task::Due(party, boot_id)
@@ -693,6 +694,9 @@ impl Sim {
             (Task::Report(..), party) => self.on_report_due(party),
             (Task::ResilverDue(..), Party::Server(index)) => self.on_resilver_due(index),
             (Task::RestoreData(..), Party::Server(index)) => self.on_restore_data_due(index),
+            (Task::FillMailbox(.., reactor), Party::Server(index)) => {
+                self.fill_mailbox(index, *reactor)
+            }
             (Task::FindStore(_, _, store), Party::Server(index)) => {
                 self.on_find_store(index, *store)
             }
@@ -717,6 +721,7 @@ impl Sim {
             | Task::Report(party, _)
             | Task::ResilverDue(party, _)
             | Task::RestoreData(party, _)
+            | Task::FillMailbox(party, ..)
             | Task::FindStore(party, ..)
             | Task::Work(party, _)
             | Task::Due(party, _)

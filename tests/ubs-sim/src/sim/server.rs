@@ -17,7 +17,7 @@ use reactor::sim::{Disk as Medium, NodeId};
 use reactor::{FileKind, Mailbox};
 use shardmap::units::{Nsid, ServerId, StoreId};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,6 +32,8 @@ use uuid::Uuid;
 
 const PORT: u16 = 4420;
 const REQUESTS_MAX: usize = 256;
+/// The time after which the control thread tries a full mailbox again, as in storaged.
+const MAILBOX_RETRY_NS: u64 = 10_000_000;
 
 /// A server's reactor. The simulated world treats it as a node of its own, which starts and stops with the server's
 /// others.
@@ -40,6 +42,8 @@ pub(crate) struct Reactor {
     /// The application, while the process runs.
     app: Option<Rc<RefCell<Storaged>>>,
     requests: Option<Mailbox<ReactorRequest>>,
+    /// The requests whose senders wait for room in the mailbox.
+    unsent: VecDeque<ReactorRequest>,
 }
 
 #[derive(Default)]
@@ -83,6 +87,7 @@ impl Server {
             node,
             app: None,
             requests: None,
+            unsent: VecDeque::new(),
         };
         Self {
             reactors: nodes.into_iter().map(reactor).collect(),
@@ -255,10 +260,28 @@ impl Sim {
     }
 
     pub(crate) fn send_to_reactors(&mut self, index: usize, request: ReactorRequest) {
-        let reactors = &self.servers[index].reactors;
-        for (reactor, request) in request.route(reactors.len()) {
-            if let Some(requests) = &reactors[reactor].requests {
-                requests.send(request).expect("the mailbox is not full");
+        for (reactor, request) in request.route(self.servers[index].reactors.len()) {
+            let unsent = &mut self.servers[index].reactors[reactor].unsent;
+            unsent.push_back(request);
+            // Otherwise the mailbox was full, and a retry is scheduled.
+            if unsent.len() == 1 {
+                self.fill_mailbox(index, reactor);
+            }
+        }
+    }
+
+    /// Moves unsent requests into a reactor's mailbox, and schedules a retry if they do not all fit.
+    pub(crate) fn fill_mailbox(&mut self, index: usize, reactor: usize) {
+        let server = &mut self.servers[index];
+        let retry = Task::FillMailbox(Party::Server(index), server.boot_id, reactor);
+        let reactor = &mut server.reactors[reactor];
+        let Some(mailbox) = &reactor.requests else {
+            return reactor.unsent.clear();
+        };
+        while let Some(request) = reactor.unsent.pop_front() {
+            if let Err(request) = mailbox.send(request) {
+                reactor.unsent.push_front(request);
+                return self.schedule(MAILBOX_RETRY_NS, retry);
             }
         }
     }
@@ -317,6 +340,7 @@ impl Sim {
         let server = &mut self.servers[index];
         for reactor in &mut server.reactors {
             (reactor.app, reactor.requests) = (None, None);
+            reactor.unsent.clear();
         }
         server.control = None;
         server.down_since_ns.get_or_insert(self.world.now_ns());

@@ -36,6 +36,8 @@ pub(crate) enum Task {
     ResilverDue(Party, u32),
     /// A storaged receives more data of an instant restore.
     RestoreData(Party, u32),
+    /// A storaged tries the full mailbox of this reactor again.
+    FillMailbox(Party, u32, usize),
     /// A storaged looks up a store in metad.
     FindStore(Party, u32, Uuid),
     /// A daemon may send a health report.
