@@ -127,7 +127,8 @@ build() { # build PART...
             http-api-*) tests/ci/deps.sh qemu-utils openssl python3-pip || return ;;
             vm-guest_disks) tests/ci/deps.sh lvm2 fdisk || return ;;
             long-* | no-ublk-long-*) "$cargo" build -q --workspace --profile "${UBS_VM_PROFILE:-vm}" \
-                --bin metad --bin storaged --bin clientd --bin ubsctl --bin ubs-verify || return ;;
+                --bin metad --bin storaged --bin clientd --bin ubsctl --bin ubs-verify \
+                --bin ubs-rescue --bin ubs-csi-controller --bin ubs-csi-node || return ;;
         esac
         case ${part#no-ublk-} in
             advisories | arm64 | install | licences | plain-cargo) ;;
