@@ -96,16 +96,15 @@ impl Sim {
         None
     }
 
-    /// Returns whether only the large server is in sync, and each other server has a store without space for a resilver.
+    /// Returns whether every replica on a small store is out of sync, and lacks the space for a resilver.
     fn small_stores_cannot_rejoin(&self) -> bool {
-        let lacks_space = |bay| {
-            let store = self.disk(bay).store;
-            let space = store.and_then(|store| self.with_store(store, |it| it.usage().space));
-            space.is_some_and(|space| space != StoreSpace::Ample)
-        };
-        let is_full = |server| self.bays_of(server).into_iter().any(lacks_space);
-        self.disks_in_sync().iter().all(|bay| bay.server == 0)
-            && (1..self.servers.len()).all(is_full)
+        let volume = self.main_volume();
+        let stores = volume.map.slots().map(|(_, store)| store);
+        let mut small = stores.filter(|store| self.bay_of(*store).server != 0);
+        small.all(|store| {
+            let space = self.with_store(store.real_id(), |it| it.usage().space);
+            !volume.isr.contains(&store) && space.is_some_and(|space| space != StoreSpace::Ample)
+        })
     }
 
     fn restart_a_server(&mut self) -> Option<()> {
