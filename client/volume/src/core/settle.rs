@@ -55,7 +55,7 @@ impl Replicator {
         }
         if is_trusted {
             self.reconcile_blocks(&blocks, step);
-        } else {
+        } else if enabled(Mechanism::RecopyLostWrites) {
             replica.missed.insert_doubtful(at, blocks, &self.layout);
             if compares {
                 replica.missed.insert_uncovered(uncovered);
