@@ -34,8 +34,10 @@ const PAIR_CANARIES: [&str; 5] = [
     "resume-point",
 ];
 /// The canaries that cost seeds must catch.
-const COST_CANARIES: [&str; 14] = [
+const COST_CANARIES: [&str; 16] = [
     "join-flush",
+    "suspect-read",
+    "lost-again",
     "reconcile-drain",
     "compare-first",
     "resilver-share",

@@ -157,6 +157,11 @@ impl Scenario {
         matches!(self, Self::FullStores(_))
     }
 
+    /// Returns whether the host retains unflushed writes. Without them, a member that loses its cache becomes suspect.
+    pub(crate) const fn resends_writes(self) -> bool {
+        !matches!(self, Self::Crash(CrashScript::LostSource))
+    }
+
     /// Draws the size of a disk. The largest volume is overcommitted, because a store trims all its space at start.
     pub(crate) fn draw_disk_bytes(self, server: usize, prng: &mut Prng) -> u64 {
         match self.fills_stores() {

@@ -307,7 +307,10 @@ impl Plan {
             hot: scenario.working_set(),
             options: VolumeOptions {
                 space_wait_ms: 60_000,
-                resend_bytes_max: RESEND_BYTES_DEFAULT,
+                resend_bytes_max: match scenario.resends_writes() {
+                    true => RESEND_BYTES_DEFAULT,
+                    false => 0,
+                },
                 ..VolumeOptions::default()
             },
             host_buffers: Some(ArenaConfig::default().slot_counts),
