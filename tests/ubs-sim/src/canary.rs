@@ -34,7 +34,8 @@ const PAIR_CANARIES: [&str; 5] = [
     "resume-point",
 ];
 /// The canaries that cost seeds must catch.
-const COST_CANARIES: [&str; 16] = [
+const COST_CANARIES: [&str; 17] = [
+    "move-slots",
     "join-flush",
     "suspect-read",
     "lost-again",

@@ -50,6 +50,7 @@ pub(crate) enum Scenario {
     RollbackWithLoss,
     FlattenWithLoss,
     FullStores(FillFault),
+    StalledMoves,
 }
 
 /// What goes wrong while the stores fill up.
@@ -73,7 +74,7 @@ pub(crate) enum CrashScript {
     OneReplica,
     StrayWrite { store_crashes: bool },
     AfterJoin,
-    LostSource,
+    LostSource { resends: bool },
 }
 
 /// The scenarios, by the distance from the first cost seed modulo their number.
@@ -117,22 +118,35 @@ const SCENARIOS: [Scenario; 32] = [
     Scenario::FullStores(FillFault::Outages),
     Scenario::FullStores(FillFault::PowerCut),
     Scenario::Crash(CrashScript::AfterJoin),
-    Scenario::Crash(CrashScript::LostSource),
+    Scenario::Crash(CrashScript::LostSource { resends: false }),
+];
+
+/// In every third round, these scenarios replace those with the same index. A longer `SCENARIOS` would change the
+/// scenario of most recorded seeds.
+const ALTERNATES: [(u64, Scenario); 2] = [
+    (0, Scenario::StalledMoves),
+    (
+        31,
+        Scenario::Crash(CrashScript::LostSource { resends: true }),
+    ),
 ];
 
 impl Scenario {
     /// Returns the scenario of a cost seed, and `None` for any other seed.
     pub(crate) fn of(seed: u64) -> Option<Self> {
-        let nth = usize::try_from(seed.checked_sub(FIRST_COST_SEED)? % SCENARIOS.len() as u64)
-            .expect("small");
-        is_cost_seed(seed).then_some(SCENARIOS[nth])
+        let distance = is_cost_seed(seed).then(|| seed - FIRST_COST_SEED)?;
+        let count = SCENARIOS.len() as u64;
+        let (round, nth) = (distance / count, distance % count);
+        let alternate = ALTERNATES.iter().find(|it| round % 3 == 2 && it.0 == nth);
+        let regular = SCENARIOS[usize::try_from(nth).expect("small")];
+        Some(alternate.map_or(regular, |it| it.1))
     }
 
     /// Returns the number of replicas, unless the seed may choose it. The removal of a slow replica needs two others.
     pub(crate) const fn replicas(self) -> Option<u8> {
         if matches!(
             self,
-            Self::SlowDisk | Self::UniformOverload | Self::Crash(CrashScript::LostSource)
+            Self::SlowDisk | Self::UniformOverload | Self::Crash(CrashScript::LostSource { .. })
         ) {
             Some(3)
         } else if matches!(self, Self::Crash(CrashScript::OneReplica)) {
@@ -159,7 +173,10 @@ impl Scenario {
 
     /// Returns whether the host retains unflushed writes. Without them, a member that loses its cache becomes suspect.
     pub(crate) const fn resends_writes(self) -> bool {
-        !matches!(self, Self::Crash(CrashScript::LostSource))
+        !matches!(
+            self,
+            Self::Crash(CrashScript::LostSource { resends: false })
+        )
     }
 
     /// Draws the size of a disk. The largest volume is overcommitted, because a store trims all its space at start.
@@ -167,6 +184,7 @@ impl Scenario {
         match self.fills_stores() {
             true if server == 0 => 4 * DEVICE_BYTES,
             true => prng.within(52, 58) << 20,
+            false if self == Self::StalledMoves => 8 * DEVICE_BYTES,
             false => (2 * self.size_bytes()).min(8 << 30),
         }
     }

@@ -10,10 +10,12 @@ pub(crate) mod degraded_creation;
 mod full_stores;
 mod load;
 mod lost_blocks;
+mod member_crashes;
 mod pauses;
 mod recovery;
 mod resilver_time;
 mod slow_disks;
+mod stalled_moves;
 
 use crate::cost_plan::Scenario;
 use crate::plan::index;
@@ -58,6 +60,7 @@ impl Sim {
             Scenario::RollbackWithLoss => self.check_rollback_with_loss(),
             Scenario::FlattenWithLoss => self.check_flatten_with_loss(),
             Scenario::FullStores(fault) => self.check_full_stores(fault),
+            Scenario::StalledMoves => self.check_repair_beside_stalled_moves(),
         }
     }
 

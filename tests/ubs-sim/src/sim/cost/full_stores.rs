@@ -96,15 +96,19 @@ impl Sim {
         None
     }
 
-    /// Returns whether every replica on a small store is out of sync, and lacks the space for a resilver.
+    /// Returns whether the small stores have replicas, all of which are out of sync and lack the space for a resilver.
     fn small_stores_cannot_rejoin(&self) -> bool {
         let volume = self.main_volume();
         let stores = volume.map.slots().map(|(_, store)| store);
-        let mut small = stores.filter(|store| self.bay_of(*store).server != 0);
-        small.all(|store| {
-            let space = self.with_store(store.real_id(), |it| it.usage().space);
-            !volume.isr.contains(&store) && space.is_some_and(|space| space != StoreSpace::Ample)
-        })
+        let mut small = stores
+            .filter(|store| self.bay_of(*store).server != 0)
+            .peekable();
+        small.peek().is_some()
+            && small.all(|store| {
+                let space = self.with_store(store.real_id(), |it| it.usage().space);
+                !volume.isr.contains(&store)
+                    && space.is_some_and(|space| space != StoreSpace::Ample)
+            })
     }
 
     fn restart_a_server(&mut self) -> Option<()> {
