@@ -4,4 +4,4 @@
 # Parts that take at most ten minutes together when shortened.
 ci_parts=(sim crash three-machines http-api-routes demo-unprivileged demo-no-io-uring postgres)
 # The first seed of the deep parts that draw random cases.
-first_seed=7600
+first_seed=10800
