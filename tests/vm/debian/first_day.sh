@@ -97,7 +97,8 @@ truncate -s 32M /srv/data/load
 ubs-verify run /srv/data/load --journal /var/tmp/journal --fresh --rate 100 --depth 4 > /var/tmp/verify.out 2>&1 &
 verify=$!
 before=$(ubsctl --version)
-apt install /newer/*.deb | tee /var/tmp/said
+apt install /newer/*.deb > /var/tmp/said || { cat /var/tmp/said; fail "apt did not upgrade the packages"; }
+cat /var/tmp/said
 for daemon in metad storaged clientd; do
     grep -q "systemctl restart $daemon" /var/tmp/said || fail "the upgrade did not tell the operator to restart $daemon"
     systemctl is-active $daemon > /dev/null || fail "the upgrade stopped $daemon"

@@ -25,6 +25,8 @@ const PARTITION_START_BYTES: u64 = 1 << 20;
 const INODES: &str = "65536";
 /// Free space for what scripts write outside of data disks.
 const SPARE_BYTES: u64 = 512 << 20;
+/// The same for a Debian system, whose scripts install and upgrade unoptimized packages.
+const DEBIAN_SPARE_BYTES: u64 = 2 << 30;
 
 /// Tools that every script may rely on. Tools that start other programs are not taken from busybox, which would start
 /// its own applets instead of the tools in the PATH.
@@ -463,10 +465,15 @@ fn library_paths(ldd: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Creates a disk image with one ext4 partition that contains `root`. It needs `journal` to survive a power cut.
-fn make_ext4(root: &Path, image: &Path, journal: bool) -> Result<()> {
+/// Creates a disk image with one ext4 partition that contains `root`. A Debian system gets a journal, so that it
+/// survives a power cut.
+fn make_ext4(root: &Path, image: &Path, is_debian: bool) -> Result<()> {
+    let (spare_bytes, journal) = match is_debian {
+        true => (DEBIAN_SPARE_BYTES, "has_journal"),
+        false => (SPARE_BYTES, "^has_journal"),
+    };
     let used_bytes = tree_bytes(root)?;
-    let size_bytes = ((used_bytes + used_bytes / 8 + SPARE_BYTES) >> 20) << 20;
+    let size_bytes = ((used_bytes + used_bytes / 8 + spare_bytes) >> 20) << 20;
     let mut file = File::create(image)?;
     file.set_len(PARTITION_START_BYTES + size_bytes)?;
     file.write_all(&partition_table(size_bytes)?)?;
@@ -475,20 +482,7 @@ fn make_ext4(root: &Path, image: &Path, journal: bool) -> Result<()> {
     output(
         Command::new(mke2fs)
             .args([
-                "-q",
-                "-F",
-                "-t",
-                "ext4",
-                "-O",
-                if journal {
-                    "has_journal"
-                } else {
-                    "^has_journal"
-                },
-                "-m",
-                "0",
-                "-N",
-                INODES,
+                "-q", "-F", "-t", "ext4", "-O", journal, "-m", "0", "-N", INODES,
             ])
             .args(["-E", &offset, "-d"])
             .arg(root)
