@@ -75,14 +75,10 @@ pub(crate) fn check_read(
     buffer: &HostBuffer,
 ) -> Result<(), String> {
     for (nth, sector) in (op.start..op.end).enumerate() {
-        let value = match buffer {
+        let bytes = match buffer {
             HostBuffer::Read(data) => {
                 let bytes = data.bytes().chunks(SECTOR_BYTES as usize).nth(nth);
-                let bytes = bytes.ok_or("the buffer is too short")?;
-                if guesses.has_sector(sector, bytes) {
-                    continue;
-                }
-                write_of(bytes, sector)?
+                bytes.ok_or("the buffer is too short")?
             }
             HostBuffer::Changes(allocated) => {
                 let block = Lba(sector / SECTORS);
@@ -93,14 +89,17 @@ pub(crate) fn check_read(
                 {
                     continue;
                 }
-                0
+                &[0; SECTOR_BYTES as usize]
             }
             HostBuffer::Write(_) | HostBuffer::None => {
                 return Err("the read completed without its buffer".into());
             }
         };
+        if guesses.has_sector(sector, bytes) {
+            continue;
+        }
         oracle
-            .read(sector, value, op.issued)
+            .read(sector, write_of(bytes, sector)?, op.issued)
             .map_err(|illegal| format!("in sectors: {illegal}"))?;
     }
     Ok(())
