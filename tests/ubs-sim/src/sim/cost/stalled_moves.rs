@@ -69,7 +69,7 @@ impl Sim {
             let reply = self.execute(Command::CreateVolume(NewVolume {
                 replicas: 1,
                 stride: Some(1),
-                ..NewVolume::new(volume, &format!("idle{nth}"), 4 << 20)
+                ..NewVolume::new(volume, format!("idle{nth}"), 4 << 20)
             }));
             assert_eq!(reply, Reply::Volume(volume));
             self.execute_or_fail(Command::SetDesiredAttachment { volume, host });
