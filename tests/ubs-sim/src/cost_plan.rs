@@ -184,7 +184,6 @@ impl Scenario {
         match self.fills_stores() {
             true if server == 0 => 4 * DEVICE_BYTES,
             true => prng.within(52, 58) << 20,
-            false if self == Self::StalledMoves => 8 * DEVICE_BYTES,
             false => (2 * self.size_bytes()).min(8 << 30),
         }
     }

@@ -3,6 +3,7 @@
 
 use super::SETTLED_S;
 use crate::sim::Sim;
+use control_state::placement::moves::is_moving;
 use control_state::{AdminState, Command, NewSpaceLimits, NewVolume, Reply, Volume, VolumeChange};
 use shardmap::units::{StoreId, VolumeId};
 
@@ -14,10 +15,6 @@ const REPAIR_S: u64 = 300;
 
 fn idle_volumes() -> impl Iterator<Item = VolumeId> {
     (1..=IDLE_VOLUMES).map(|nth| VolumeId([nth; 16]))
-}
-
-fn is_moving(volume: &Volume) -> bool {
-    volume.slices.len() > 1
 }
 
 impl Sim {
