@@ -200,7 +200,7 @@ impl Step<'_> {
     /// domains.
     fn enforce_replication(&mut self, id: VolumeId) {
         for relative in crate::query::family(self.state, id) {
-            let volume = self.state.volumes.get_mut(&relative).expect("just read");
+            let volume = self.volume(relative).expect("just read");
             volume.map.desired_replicas = volume.map.replicas();
             self.update_views(relative);
         }

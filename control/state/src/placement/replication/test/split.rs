@@ -3,7 +3,8 @@
 use super::{cloned, copies, in_sync, lab, lab_of, settle, settle_for};
 use crate::placement::moves::{Move, MoveStatus, PlanInput, Usage, moves};
 use crate::test::{TestCluster, VOL, server, store, stores, volume};
-use crate::{AdminState, Command, Domain, NewVolume, RefusalCode, VolumeChange};
+use crate::{AdminState, Command, Domain, NewVolume, RefusalCode, Reply, VolumeChange};
+use shardmap::level::Level;
 use shardmap::map::ShardGroup;
 use shardmap::replica_set::ReplicaSet;
 use shardmap::units::{ReplicaId, ServerId, StoreId};
@@ -89,6 +90,33 @@ fn all_replicas_of_a_shard_are_split_at_once_although_that_takes_its_last_slot()
     it.confirm_all();
     settle(&mut it);
     check(&it, 4, &emptied);
+}
+
+/// Release 0.4 does so, and its members apply the same log during an upgrade.
+#[test]
+fn a_split_recreates_the_divergent_replica_of_a_clone_at_level_14() {
+    let mut it = TestCluster::at_level(Level(14), 5);
+    it.ready_volume();
+    let clone = cloned(&mut it);
+    let stores = it.state.volumes[&VOL].map.stores.clone();
+    let record = it.state.volumes.get_mut(&clone).unwrap();
+    record.isr.remove(&stores[2]);
+    record.divergent.insert(stores[2]);
+    let change = VolumeChange::Split {
+        from: stores[0],
+        shard_group: ShardGroup {
+            replica_set: ReplicaSet(1),
+            position: 0,
+        },
+        to: stores[4],
+    };
+    let volume = VOL;
+    assert_eq!(
+        it.run(Command::ChangeVolume { volume, change }),
+        Reply::Done
+    );
+    assert_eq!(it.state.volumes[&VOL].joining.len(), 1);
+    assert!(it.state.volumes[&clone].divergent.is_empty());
 }
 
 #[test]
