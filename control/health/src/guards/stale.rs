@@ -133,18 +133,27 @@ pub fn check(volume: &VolumeView, all: &[VolumeView]) -> Result<(), String> {
     if !asks && volume.map.existing_period().any(needs_image) {
         return Err(image_may_be_newer(volume));
     }
-    // The replicas of a clone are recreated together with those of its parent.
+    let Some(clone) = undecided_clone(volume, all) else {
+        return Ok(());
+    };
+    let remedy = match is_needed(clone) {
+        true => format!("run `ubsctl volume accept-stale {}` first", clone.name),
+        false => format!("first follow `ubsctl volume explain {}`", clone.name),
+    };
+    Err(format!(
+        "clone {} of volume {name} has lost its in-sync replicas too; {remedy}",
+        clone.name
+    ))
+}
+
+/// Returns a direct or indirect clone that may need its own out-of-sync replicas. metad would recreate them together
+/// with those of the volume.
+fn undecided_clone<'a>(volume: &VolumeView, all: &'a [VolumeView]) -> Option<&'a VolumeView> {
     let is_clone = |it: &&VolumeView| it.begins_with.is_some_and(|of| of.volume == volume.id);
-    match all
-        .iter()
-        .filter(is_clone)
-        .find(|it| is_needed(it) && !it.is_deleted())
-    {
-        None => Ok(()),
-        Some(VolumeView { name: clone, .. }) => Err(format!(
-            "clone {clone} of volume {name} has lost its in-sync replicas too; run `ubsctl volume accept-stale {clone}` first"
-        )),
-    }
+    all.iter().filter(is_clone).find_map(|clone| {
+        let is_undecided = is_needed(clone) || !rivals_of_images(clone).is_empty();
+        undecided_clone(clone, all).or((is_undecided && !clone.is_deleted()).then_some(clone))
+    })
 }
 
 /// Chooses the newest replica for each shard that has no in-sync one. `found` has the [`readable`] slices, and

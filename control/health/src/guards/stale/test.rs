@@ -86,20 +86,50 @@ fn nothing_is_accepted_while_newer_data_may_answer() {
     assert!(!is_needed(&v));
 }
 
+/// Makes each volume a clone of the previous one. Their names are `v`, `c1`, `c2` and so on.
+fn chain<const N: usize>(mut all: [VolumeView; N]) -> [VolumeView; N] {
+    for at in 1..N {
+        all[at].id = VolumeId([100 + u8::try_from(at).unwrap(); 16]);
+        all[at].name = format!("c{at}");
+        all[at].begins_with = Some(Origin {
+            volume: all[at - 1].id,
+            generation: Generation(1),
+        });
+    }
+    all
+}
+
 #[test]
 fn a_clone_is_accepted_before_its_parent() {
-    let (parent, mut clone) = (without_first(), without_first());
-    (clone.id, clone.name) = (VolumeId([2; 16]), "c".into());
-    clone.begins_with = Some(Origin {
-        volume: parent.id,
-        generation: Generation(1),
-    });
-    let all = [parent, clone];
-    assert!(
-        check(&all[0], &all)
-            .unwrap_err()
-            .contains("accept-stale c` first")
-    );
+    let all = chain([without_first(), without_first()]);
+    let refusal = check(&all[0], &all).unwrap_err();
+    assert!(refusal.contains("accept-stale c1` first"), "{refusal}");
+    assert_eq!(check(&all[1], &all), Ok(()));
+}
+
+#[test]
+fn a_clone_of_a_healthy_clone_is_accepted_first_too() {
+    let all = chain([without_first(), volume([true; 3]), without_first()]);
+    assert_eq!(check(&all[0], &all[..2]), Ok(()));
+    let refusal = check(&all[0], &all).unwrap_err();
+    assert!(refusal.contains("accept-stale c2` first"), "{refusal}");
+    assert_eq!(check(&all[2], &all), Ok(()));
+}
+
+#[test]
+fn a_clone_whose_image_waits_for_the_operator_is_decided_before_its_parent() {
+    let reverted = || {
+        let mut v = without_first();
+        (v.slices[0].liveness, v.slices[0].in_sync) = (Liveness::Online, false);
+        v.slices[0].hold = Some(SliceHold {
+            state: HoldState::Operator,
+            ..SliceHold::default()
+        });
+        v
+    };
+    let all = chain([reverted(), reverted()]);
+    let refusal = check(&all[0], &all).unwrap_err();
+    assert!(refusal.contains("volume explain c1`"), "{refusal}");
     assert_eq!(check(&all[1], &all), Ok(()));
 }
 
