@@ -147,6 +147,8 @@ impl Replicator {
 
     fn on_timer(&mut self, timer: Timer, step: &mut Step) {
         match timer {
+            // These would repeat forever, because a failed volume does not finish the work that they wait for.
+            Timer::History | Timer::Dropped if self.phase == Phase::Failed => {}
             Timer::Attach => self.on_attach_timer(step),
             Timer::Grace(at) => self.on_grace(at, step),
             Timer::Reopen(_)

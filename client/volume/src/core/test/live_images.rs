@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, NEW, REGIONS};
 use super::script::{at, grant, members};
 use super::store::FakeStore;
-use crate::core::{Command, Event};
+use crate::core::{Command, Effect, Event, FailReason, Timer};
 use shardmap::units::{MembershipSeq, OpenId, REGION_BYTES};
 use slice::history::{History, IssuedOpenId, OpenIdRun};
 use std::collections::BTreeSet;
@@ -244,26 +244,42 @@ fn a_member_without_checksums_repairs_the_last_writes_of_one_that_has_restarted(
     assert_eq!((it.copied(0), it.copied(1)), (vec![3], vec![]));
 }
 
-#[test]
-fn a_pass_beside_writes_clears_no_bit_before_the_other_replica_has_an_open_id_for_it() {
+fn set_pending(it: &mut Cluster) {
+    for store in &mut it.stores {
+        store.history.as_mut().unwrap().pending = 1;
+    }
+}
+
+/// Returns a cluster whose pass over the write-intent bits waits for open IDs.
+fn with_waiting_pass() -> Cluster {
     let mut it = cluster();
     it.crash_host();
     (it.config.stable_period_ms, it.config.write_intent_bytes_max) = (60_000, REGION_BYTES);
     it.attach();
     advance(&mut it);
-    let set_pending = |it: &mut Cluster| {
-        for store in &mut it.stores {
-            store.history.as_mut().unwrap().pending = 1;
-        }
-    };
-    let has_cleared = |it: &Cluster| {
-        let is_clear = |what: &Command| matches!(what, Command::ClearMarks { .. });
-        it.sent_to(1).any(is_clear)
-    };
     set_pending(&mut it);
     it.write(3, NEW);
     it.write(1024, NEW);
     it.pass_ms(100);
+    it
+}
+
+#[test]
+fn a_volume_that_fails_while_it_waits_for_open_ids_becomes_idle() {
+    let mut it = with_waiting_pass();
+    let effects = it.client.step(Event::Fence);
+    assert!(effects.contains(&Effect::Failed(FailReason::Fenced)));
+    it.pass_ms(5000);
+    assert!(!it.client.armed.contains_key(&Timer::History));
+}
+
+#[test]
+fn a_pass_beside_writes_clears_no_bit_before_the_other_replica_has_an_open_id_for_it() {
+    let mut it = with_waiting_pass();
+    let has_cleared = |it: &Cluster| {
+        let is_clear = |what: &Command| matches!(what, Command::ClearMarks { .. });
+        it.sent_to(1).any(is_clear)
+    };
     assert!(!has_cleared(&it));
     let covering = advance_stores(&mut it);
     // The pass does not wait for the IDs of later writes.
