@@ -98,14 +98,17 @@ pub(super) fn plan_recreation(
             .stores_of_group(shard_group)
             .filter(|s| s.real_id() == store.real_id());
         let aliases: Vec<ReplicaId> = here.collect();
-        if aliases.is_empty() {
+        let Some((first, others)) = aliases.split_first() else {
             continue;
-        }
-        for old in &aliases {
+        };
+        // Refusals are replicated, so these checks keep the order of release 0.4.
+        check_may_discard(state, member, shard_group, *first)?;
+        let slot = next_free_slot(state, member, shard_group);
+        let slot = slot.ok_or_else(|| no_free_slot(relative))?;
+        for old in others {
             check_may_discard(state, member, shard_group, *old)?;
         }
-        let slot = next_free_slot(state, member, shard_group);
-        replicas.push((member, aliases, slot.ok_or_else(|| no_free_slot(relative))?));
+        replicas.push((member, aliases, slot));
     }
     Ok((shard_group, replicas))
 }

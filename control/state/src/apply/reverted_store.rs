@@ -356,20 +356,17 @@ fn check_no_clones(state: &State, id: VolumeId, generation: Generation) -> Resul
     let Some(Volume { name, .. }) = state.clones_of(id, Some(generation)).find(stays) else {
         return Ok(());
     };
+    let (which, wait) = match state.level() < Level(15) {
+        true => ("reverted", " --wait"),
+        false => ("remaining", ""),
+    };
     Err(Refusal::new(
         RefusalCode::StillUsed,
         format!(
-            "volume {name} is a clone of a snapshot that the remaining replica of volume {} lacks",
+            "volume {name} is a clone of a snapshot that the {which} replica of volume {} lacks",
             state.volume_name(id)
         ),
-        match state.level() < Level(15) {
-            true => format!(
-                "delete the clone (`ubsctl volume delete {name} --now --wait`), and try again"
-            ),
-            false => {
-                format!("delete the clone (`ubsctl volume delete {name} --now`), and try again")
-            }
-        },
+        format!("delete the clone (`ubsctl volume delete {name} --now{wait}`), and try again"),
     ))
 }
 
