@@ -38,6 +38,7 @@ impl Command {
             return false;
         };
         match (level.0, self) {
+            (..=14, _) if self.requested_reservation() == Some(Reservation::Guaranteed) => false,
             (..=11, Self::SetServerAdminState { admin_state, .. }) => {
                 *admin_state != AdminState::Draining
             }
@@ -72,9 +73,6 @@ impl Command {
         let mut earlier = (Level::FIRST.0..Level::NEWEST.0).map(Level);
         let found = earlier.find(|level| self.is_known_at(*level));
         let level = found.unwrap_or(Level::NEWEST);
-        if self.requested_reservation() == Some(Reservation::Guaranteed) {
-            return level.max(Level(15));
-        }
         match self.requested_stride() {
             Some(STRIDE_WIDEST) => level.max(Level(14)), // earlier levels decode it as an invalid stride
             _ => level,

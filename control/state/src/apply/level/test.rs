@@ -139,3 +139,14 @@ fn level_14_wakes_every_server() {
         assert_eq!(after > before, level == Level(14), "{level}");
     }
 }
+
+#[test]
+fn a_reservation_that_release_0_4_cannot_decode_is_unknown_at_its_level() {
+    let reserve = |reservation| Command::ChangeVolume {
+        volume: VOL,
+        change: VolumeChange::Reserve(reservation),
+    };
+    assert!(reserve(Reservation::Full).is_known_at(Level(14)));
+    assert!(!reserve(Reservation::Guaranteed).is_known_at(Level(14)));
+    assert_eq!(reserve(Reservation::Guaranteed).required_level(), Level(15));
+}
