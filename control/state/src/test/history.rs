@@ -4,6 +4,8 @@
 //! a released level, including the text of an event or refusal, or how records are encoded there.
 //! Make such a change conditional on the newest level.
 
+mod aliases;
+mod families;
 mod level_13;
 mod level_14;
 
@@ -91,6 +93,12 @@ fn level_14_behaves_and_encodes_like_release_0_4() {
     replay(Level(14), include_bytes!("level-14.histories"));
 }
 
+/// Recorded by the state machine of commit d8635bde. Some histories begin at an earlier level and are raised.
+#[test]
+fn families_at_level_14_behave_like_release_0_4() {
+    replay(Level(14), include_bytes!("level-14-families.histories"));
+}
+
 /// Records command histories of a small cluster. It also plays the daemons, so that operations complete.
 #[derive(Default)]
 struct Recorder {
@@ -99,6 +107,22 @@ struct Recorder {
 }
 
 impl Recorder {
+    /// Begins a history with two hosts, and with stores that are spread evenly over the servers.
+    fn with_cluster(level: Level, servers: u32, stores: u32) -> Self {
+        let mut it = Self::default();
+        let (uuid, name) = (CLUSTER, "lab".into());
+        it.run_at(level, Command::InitCluster { uuid, name });
+        for i in 1..=servers {
+            it.run(server(i));
+        }
+        for i in 1..=stores {
+            it.run(store(i, 1 + (i - 1) % servers));
+        }
+        it.run(host(1));
+        it.run(host(2));
+        it
+    }
+
     /// Skips a command that the leader would refuse at the cluster's level.
     fn run(&mut self, command: Command) {
         self.run_at(self.state.level(), command);
@@ -422,25 +446,16 @@ impl Recorder {
     }
 }
 
-#[test]
-#[ignore = "records the histories of the newest level; run it once, when that level is released"]
-fn record() {
-    let mut runner = TestRunner::deterministic();
+/// Writes histories to `level-NEWEST{suffix}.histories`, and prints which events occur in them.
+fn save(suffix: &str, recorders: impl Iterator<Item = Recorder>) {
     let mut kinds = std::collections::BTreeMap::new();
-    let histories: Vec<Recorded> = (0..14 + level_14::SCENARIOS.len())
-        .map(|number| {
-            let level = [Level::NEWEST, Level::NEWEST, Level::FIRST][number % 3];
-            let it = match number {
-                0..12 => Recorder::history(level, number.try_into().unwrap(), &mut runner),
-                12..14 => Recorder::history_of_level_13(number == 12, &mut runner),
-                _ => Recorder::history_of_level_14(level_14::SCENARIOS[number - 14], &mut runner),
-            };
-            for e in &it.state.events {
-                *kinds.entry(e.kind.clone()).or_insert(0) += 1;
-            }
-            it.recorded
-        })
-        .collect();
+    let mut histories: Vec<Recorded> = Vec::new();
+    for it in recorders {
+        for e in &it.state.events {
+            *kinds.entry(e.kind.clone()).or_insert(0) += 1;
+        }
+        histories.push(it.recorded);
+    }
     let bytes = postcard::to_stdvec(&histories).unwrap();
     println!(
         "{kinds:?}\n{} entries, {} bytes",
@@ -448,6 +463,28 @@ fn record() {
         bytes.len()
     );
     let (root, level) = (env!("CARGO_MANIFEST_DIR"), Level::NEWEST.0);
-    let path = format!("{root}/src/test/level-{level}.histories");
+    let path = format!("{root}/src/test/level-{level}{suffix}.histories");
     std::fs::write(path, bytes).unwrap();
+}
+
+#[test]
+#[ignore = "records the histories of the newest level; run it once, when that level is released"]
+fn record() {
+    let mut runner = TestRunner::deterministic();
+    let histories = (0..14 + level_14::SCENARIOS.len()).map(|number| {
+        let level = [Level::NEWEST, Level::NEWEST, Level::FIRST][number % 3];
+        match number {
+            0..12 => Recorder::history(level, number.try_into().unwrap(), &mut runner),
+            12..14 => Recorder::history_of_level_13(number == 12, &mut runner),
+            _ => Recorder::history_of_level_14(level_14::SCENARIOS[number - 14], &mut runner),
+        }
+    });
+    save("", histories);
+    record_families();
+}
+
+fn record_families() {
+    let random = families::seeds().map(Recorder::history_of_families);
+    let directed = Recorder::history_of_two_aliases();
+    save("-families", random.chain([directed]));
 }
