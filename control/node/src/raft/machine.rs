@@ -151,14 +151,18 @@ impl SnapshotStore {
     }
 }
 
-/// Decodes a snapshot, and refuses one that fails `fsck`.
+/// Decodes a snapshot, and logs what `fsck` finds. A finding is no reason to refuse it: the members ran with that state,
+/// and they all have the same one, so a fault of one volume would keep the whole cluster from starting.
 pub(super) fn open_state(bytes: &[u8]) -> io::Result<State> {
     let mut state: State = record::open(Kind::Snapshot, bytes)?;
     state.reindex();
-    match fsck(&state).into_iter().next() {
-        None => Ok(state),
-        Some(finding) => Err(io::Error::new(io::ErrorKind::InvalidData, finding.sentence)),
+    if let Some(first) = fsck(&state).first() {
+        tracing::error!(
+            finding = first.sentence,
+            "the metadata is inconsistent; run `ubsctl meta fsck`, and report this as a bug"
+        );
     }
+    Ok(state)
 }
 
 fn failed(subject: ErrorSubject<u64>, verb: ErrorVerb, e: &io::Error) -> StorageError {
@@ -425,9 +429,19 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 mod test {
     use super::*;
     use control_state::ClientId;
-    use control_state::fixtures::TestCluster;
+    use control_state::fixtures::{TestCluster, VOL};
     use openraft::CommittedLeaderId;
     use shardmap::units::{OpenId, StoreId};
+
+    /// Release 0.4 writes such a snapshot if the operator gives up a store whose reverted replica was the last one.
+    #[test]
+    fn a_snapshot_with_an_inconsistent_volume_opens() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        it.state.volumes.get_mut(&VOL).unwrap().isr.clear();
+        let bytes = record::seal_at(it.state.level(), Kind::Snapshot, &it.state);
+        assert_eq!(fsck(&open_state(&bytes).unwrap()).len(), 1);
+    }
 
     #[test]
     fn a_new_opening_counts_as_a_change_but_an_advance_of_its_open_id_does_not() {
