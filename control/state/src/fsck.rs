@@ -180,10 +180,11 @@ fn check_slots(state: &State, volume: &Volume, found: &mut Findings) {
     let set = state.sets.get(&volume.set);
     found.unless(
         set.map_or(volume.phase == Phase::Deleting, |s| {
+            // A view has the stride set of its volume, which omits that volume's leaving stores.
             let settled = volume
                 .map
                 .stores_by_position()
-                .filter(|_| volume.leaving.is_empty());
+                .filter(|_| volume.leaving.is_empty() && volume.origin.is_none());
             settled.is_none_or(|stores| is_rotation(&s.stores, &stores))
         }),
         || format!("volume {name}: its stores are not those of {}", volume.set),

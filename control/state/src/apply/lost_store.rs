@@ -86,6 +86,7 @@ impl Step<'_> {
     }
 
     fn remove_lost_store(&mut self, store: StoreId, id: VolumeId) {
+        let level = self.state.level();
         let volume = self.state.volumes.get_mut(&id).expect("just seen");
         let parts: BTreeSet<ReplicaId> = volume.aliases_on(store).collect();
         if !volume.verified {
@@ -93,10 +94,13 @@ impl Step<'_> {
             return;
         }
         let left: Vec<ReplicaId> = volume.isr.intersection(&parts).copied().collect();
-        if volume.attachment.is_some() || left.is_empty() {
+        let others = &volume.isr - &parts;
+        // Every shard keeps a member, even one that has lost its data in a revert.
+        let is_last = level >= Level(15) && shard_without(&volume.map, &others).is_some();
+        if volume.attachment.is_some() || left.is_empty() || is_last {
             return;
         }
-        volume.isr = &volume.isr - &parts;
+        volume.isr = others;
         volume.reverted_stores = &volume.reverted_stores - &parts;
         volume.seq.0 += 1;
         let seq = volume.seq;
@@ -144,7 +148,7 @@ fn check_not_last(id: StoreId, volume: &Volume, level: Level) -> Result<(), Refu
 
 #[cfg(test)]
 mod test {
-    use crate::test::{TestCluster, VOL, replicas};
+    use crate::test::{TestCluster, VOL, replicas, requests};
     use crate::{Command, RefusalCode, Reply, VolumeChange};
     use shardmap::units::{MembershipSeq, ReplicaId, StoreId};
 
@@ -169,6 +173,21 @@ mod test {
         it.run(declare_lost(1));
         assert_eq!(it.refused(declare_lost(3)), RefusalCode::LastReplica);
         assert_eq!(it.refused(declare_lost(9)), RefusalCode::NotFound);
+    }
+
+    #[test]
+    fn a_shard_keeps_its_last_member_although_that_has_lost_its_data() {
+        let mut it = TestCluster::with_servers(3);
+        it.ready_volume();
+        let epoch = it.attach(1).epoch;
+        it.run(Command::ReportReverted { store: StoreId(1) });
+        // The holder has not heard of the revert yet.
+        it.run(requests::set_isr(VOL, epoch, 1, replicas(&[1])));
+        it.run(Command::ForceDetach { volume: VOL });
+        assert_eq!(it.run(declare_lost(1)), Reply::Done);
+        let volume = &it.state.volumes[&VOL];
+        assert_eq!(volume.isr, replicas(&[1]));
+        assert_eq!(volume.reverted_stores, replicas(&[1]));
     }
 
     #[test]

@@ -99,6 +99,32 @@ fn families_at_level_14_behave_like_release_0_4() {
     replay(Level(14), include_bytes!("level-14-families.histories"));
 }
 
+/// `UBS_SEEDS` seeds from `UBS_FIRST` replace the default ones, of which the last once found inconsistent states.
+#[test]
+fn no_history_of_families_makes_the_state_inconsistent() {
+    let number = |name| std::env::var(name).ok().map(|it| it.parse().unwrap());
+    let first = number("UBS_FIRST").unwrap_or(0);
+    let seeds = match number("UBS_SEEDS") {
+        Some(count) => Vec::from_iter(first..first + count),
+        None => Vec::from_iter((0..30).chain([67, 278, 316, 839, 1564])),
+    };
+    for seed in seeds {
+        let (mut state, mut was_consistent) = (State::default(), true);
+        for (index, (record, _)) in (1..).zip(Recorder::history_of_families(seed).recorded) {
+            let envelope = read(&record);
+            let command = envelope.command.clone();
+            apply_entry(&mut state, index, envelope);
+            // The faults of a released level cannot be corrected.
+            let (found, is_frozen) = (fsck(&state), state.level() < Level::NEWEST);
+            assert!(
+                found.is_empty() || is_frozen || !was_consistent,
+                "seed {seed}, entry {index}: {command:?} gave {found:?}"
+            );
+            was_consistent = found.is_empty();
+        }
+    }
+}
+
 /// Records command histories of a small cluster. It also plays the daemons, so that operations complete.
 #[derive(Default)]
 struct Recorder {
