@@ -65,6 +65,7 @@ pub enum Cause {
     Unverified,
     NotReported,
     HostSilent,
+    AttachFails,
     SlowReplica,
 }
 
@@ -82,6 +83,7 @@ impl Cause {
             | Self::SwitchoverStalled
             | Self::StalledOnHost => Health::Unavailable,
             Self::HostSilent
+            | Self::AttachFails
             | Self::GrowthBlocked
             | Self::ReplicasMissing
             | Self::S3ReplicaProblem
@@ -115,6 +117,7 @@ impl fmt::Display for Cause {
             Self::StalledOnHost => "IO is stalled on its host",
             Self::SwitchoverStalled => "IO on one host of its live migration waits for the other host",
             Self::HostSilent => "its host is not reporting to metad, so the state of its IO is unknown",
+            Self::AttachFails => "its host cannot attach it, and keeps trying",
             Self::GrowthBlocked => {
                 "a replica is offline, and the volume has not finished growing"
             }
@@ -259,10 +262,13 @@ pub(crate) fn adoption_problem(volume: &VolumeView) -> Option<&str> {
 pub fn verification_failure(volume: &VolumeView) -> Option<&str> {
     let report = volume.report.as_ref()?;
     let is_current = volume.unverified.is_some() && volume.holder_liveness == Liveness::Online;
-    // A host retries a failed attach, and reports the reason meanwhile.
-    let is_retrying = report.health == VolumeHealth::Attaching && !report.note.is_empty();
-    let has_failed = is_retrying || report.health == VolumeHealth::Failed;
+    let has_failed = retries_attach(report) || report.health == VolumeHealth::Failed;
     (is_current && has_failed).then_some(report.note.as_str())
+}
+
+/// Returns whether a host repeats an attach that has failed. It reports the reason meanwhile.
+fn retries_attach(report: &VolumeReport) -> bool {
+    report.health == VolumeHealth::Attaching && !report.note.is_empty()
 }
 
 /// The slices that a growth waits for. Out-of-sync slices count only if it has not finished with the in-sync ones: a new
@@ -296,6 +302,7 @@ fn degraded_cause(volume: &VolumeView, available: u8, possible: u8) -> Option<Ca
     };
     let is_unreported =
         |s: &SliceView| s.layer.is_s3() && defect(volume, s) == Some(Defect::NotReported);
+    let is_wanted = !volume.desired_on.is_empty() && volume.holder_liveness == Liveness::Online;
     if blocking_growth(volume).next().is_some() {
         Some(Cause::GrowthBlocked)
     } else if possible < wanted {
@@ -322,6 +329,8 @@ fn degraded_cause(volume: &VolumeView, available: u8, possible: u8) -> Option<Ca
         Some(Cause::NotReported)
     } else if !volume.held_by.is_empty() && volume.holder_liveness != Liveness::Online {
         Some(Cause::HostSilent)
+    } else if is_wanted && volume.report.as_ref().is_some_and(retries_attach) {
+        Some(Cause::AttachFails)
     } else {
         let is_slow = |s: &SliceView| s.in_sync && volume.slow_stores.contains(&s.store.real_id());
         volume

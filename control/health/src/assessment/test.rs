@@ -297,6 +297,17 @@ fn a_growth_that_waits_for_an_offline_store_is_the_cause() {
 }
 
 #[test]
+fn a_volume_is_not_healthy_while_its_attach_fails() {
+    let mut v = crate::fixtures::volume([true; 3]);
+    v.report.as_mut().unwrap().health = VolumeHealth::Attaching;
+    assert_eq!(cause(&v), None);
+    v.report.as_mut().unwrap().note = "no in-sync store answers".into();
+    assert_eq!(cause(&v), Some(Cause::AttachFails));
+    v.desired_on.clear();
+    assert_eq!(cause(&v), None);
+}
+
+#[test]
 fn a_volume_is_attaching_until_its_host_has_a_device() {
     for (health, word) in [
         (VolumeHealth::Online, "online"),
