@@ -52,9 +52,9 @@ run_guest() { # run_guest OUT KERNEL PAGE_KIB
     local out=$1 processor=neoverse-n1
     # crc-fast has a separate routine for processors with SHA3, so one guest gets such a processor.
     [ "$3" != 4 ] || processor=max,sve=off,pauth=off
-    # With `norandmaps`, the kernel loads position-independent programs at this address. That excludes the kernel,
-    # BusyBox and shared libraries from the log of instructions.
-    local program_addresses=0xaaaaaaaa0000+0x10000000
+    # With `norandmaps`, the kernel loads position-independent programs at two thirds of an address space of 48 or 47
+    # bits. That excludes the kernel, BusyBox and shared libraries from the log of instructions.
+    local program_addresses=0xaaaaaaaa0000+0x10000000,0x555555550000+0x10000000
     timeout --foreground 1800 qemu-system-aarch64 -machine virt -cpu $processor -smp 2 -m 2G \
         -nodefaults -display none -serial stdio -no-reboot \
         -d in_asm -dfilter $program_addresses -D "$out/instructions.log" \
