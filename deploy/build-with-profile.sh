@@ -2,7 +2,7 @@
 # Builds the programs of the profile `dist`, and clientd and storaged with profile-guided optimization.
 # Instrumented daemons serve the loads of tests/cost in an emulated guest, so the profile covers ublk and io_uring
 # whatever the build machine offers. Only this workspace's crates use it; the libraries are compiled as usual.
-# LLVM_PROFDATA: the llvm-profdata of rustc's LLVM [default: installed with micromamba, or else with rustup]
+# LLVM_PROFDATA: the llvm-profdata of rustc's LLVM [default: rustup's, Debian's, or one that micromamba installs]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 cargo=${CARGO:-cargo} target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -11,15 +11,17 @@ trap '[ $? = 0 ] || echo "build-with-profile: failed; set UBS_PGO=0 to build slo
 
 find_profdata() {
     local version cache program
-    program=$(rustc --print target-libdir)/../bin/llvm-profdata
-    if [ ! -x "$program" ] && command -v micromamba > /dev/null; then
-        version=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
-        cache=${XDG_CACHE_HOME:-$HOME/.cache}/ublkstor/llvm-$version
-        program=$cache/bin/llvm-profdata
-        [ -x "$program" ] || micromamba create -y -q -p "$cache" -c conda-forge "llvm-tools=$version" >&2 || return
+    version=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+    cache=${XDG_CACHE_HOME:-$HOME/.cache}/ublkstor/llvm-$version
+    for program in "$(rustc --print target-libdir)/../bin/llvm-profdata" "llvm-profdata-$version" "$cache/bin/llvm-profdata"; do
+        command -v "$program" && return
+    done
+    # conda-forge can lag behind rustc, and an older LLVM cannot read the profile.
+    if ! micromamba create -y -q -p "$cache" -c conda-forge "llvm-tools=$version" &> /dev/null; then
+        echo "build-with-profile: llvm-profdata of LLVM $version is missing; run 'rustup component add llvm-tools'" >&2
+        return 1
     fi
-    [ -x "$program" ] || rustup component add llvm-tools >&2 || return
-    echo "$program"
+    echo "$cache/bin/llvm-profdata"
 }
 
 # cargo keeps separate results for each wrapper, but also gives them different symbol names. The wrapper therefore drops
@@ -58,5 +60,5 @@ checksum=$(sha256sum < "$work/merged" | cut -c 1-16)
 build_with "$checksum" "-Cprofile-use=$work/merged"
 
 # rustc silently ignores a profile whose names do not match.
-trained=$("$profdata" show --all-functions "$work/merged" | grep -o '_ZN7reactor[^:]*')
+trained=$("$profdata" show --all-functions "$work/merged" | grep -o '_R[^:]*_7reactor[^:]*')
 nm "$target/dist/storaged" | grep -F "$trained" > /dev/null || { echo "build-with-profile: rustc ignored the profile" >&2; exit 1; }

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Builds an arm64 guest and runs checks.sh in it. Source it after deploy/debian_unpack.sh.
+# Builds an arm64 guest and runs checks.sh in it. Source it after tests/arm64/debian_unpack.sh.
 
 debian_kernel() { # debian_kernel PAGE_KIB: prints the folder of the unpacked kernel
     local -A packages=([4]=linux-image-6.12-cloud-arm64 [16]=linux-image-6.12-arm64-16k)

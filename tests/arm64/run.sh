@@ -6,7 +6,7 @@
 set -euo pipefail
 shopt -s inherit_errexit
 cd "$(dirname "$0")/../.."
-. deploy/debian_unpack.sh
+. tests/arm64/debian_unpack.sh
 . tests/arm64/guest.sh
 [ $# -gt 0 ] || set -- 4k 16k
 for size; do

@@ -7,7 +7,7 @@
 #   demo   those of the daemons and ubsctl, and the clients that `make demo` runs
 #   lint   build, and the linters
 #   all    everything that the tests need (the default), except a browser
-#   cross  build, the cross compiler for arm64, and the libraries of Debian's rustc
+#   cross  build, and the cross compiler for arm64
 #   arm64  cross, and the programs that build and emulate the guest of tests/arm64
 #   browser  the C dependencies of the daemons, and Chromium for the test of the dashboard
 #   cost   build, and the guest of tests/cost
@@ -50,7 +50,7 @@ want_tests() {
     want_program java default-jre-headless
 }
 want_cross() {
-    packages+=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross libedit2 libxml2 libz3-4)
+    packages+=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross)
     want_libclang
 }
 want_kubernetes() {

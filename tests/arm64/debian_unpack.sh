@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Functions that download packages of Debian 12 for this machine and for arm64, and unpack them without installing them.
+# Functions that download packages of Debian 12 for arm64, and unpack them without installing them.
 # They use a private apt configuration with the mirrors of this machine, so they need no root.
 
 arm64_cache=${XDG_CACHE_HOME:-$HOME/.cache}/ublkstor/arm64
