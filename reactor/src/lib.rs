@@ -59,3 +59,5 @@ pub use mailbox::Mailbox;
 pub use probe::{Feature, Features};
 pub use thread::{MailboxConfig, ReactorThread};
 pub use uring::{UringConfig, UringDriver};
+
+use workspace_features as _;

@@ -18,3 +18,5 @@ pub mod store_reserve;
 pub mod unfinished;
 pub mod units;
 pub mod zeroes;
+
+use workspace_features as _;

@@ -46,20 +46,24 @@ macro_rules! number {
 
 number!(
     /// Position of a block in a volume, counted in blocks from the volume's start.
-    Lba(u64), "lba "
+    Lba(u64),
+    "lba "
 );
 number!(Blocks(u32), "");
 number!(
     /// The index of a shard in its volume.
-    ShardIndex(u32), "shard "
+    ShardIndex(u32),
+    "shard "
 );
 number!(
     /// The index of a 4 MiB write-intent region in its volume.
-    RegionIndex(u32), "region "
+    RegionIndex(u32),
+    "region "
 );
 number!(
     /// The ID of a storage server. metad assigns it and never reuses it.
-    ServerId(u32), "server-"
+    ServerId(u32),
+    "server-"
 );
 /// The ID of a store (one backing device). metad assigns it and never reuses it.
 ///
@@ -132,27 +136,32 @@ impl fmt::Debug for ReplicaId {
 
 number!(
     /// The NVMe namespace ID of a slice. metad assigns it and never reuses it. Zero means no slice.
-    Nsid(u32), "nsid "
+    Nsid(u32),
+    "nsid "
 );
 number!(
     /// The attachment counter of a volume, which fences older writers. The high 16 bits are the lineage (the history of
     /// metad that assigned it), and the low 48 bits count within the lineage. Epochs compare as one number, so a newer
     /// lineage always wins.
-    Epoch(u64), "epoch "
+    Epoch(u64),
+    "epoch "
 );
 number!(
     /// Version of a volume's replica membership ("seq").
-    MembershipSeq(u64), "seq "
+    MembershipSeq(u64),
+    "seq "
 );
 number!(
     /// Identifies one lifetime of a store's volatile state. It is persisted, and only a clean stop preserves it.
-    Incarnation(u64), "incarnation "
+    Incarnation(u64),
+    "incarnation "
 );
 number!(
     /// An open ID: identifies a point in a store's history. Each opening and each clean stop has one, and it advances
     /// while the store changes. The high 32 bits increase and the low 32 bits are random. Zero means unknown. metad and
     /// clients remember the last open ID, which lets them detect later that the store was reverted to an older image.
-    OpenId(u64), "open ID "
+    OpenId(u64),
+    "open ID "
 );
 
 impl OpenId {
@@ -184,12 +193,14 @@ impl OpenId {
 
 number!(
     /// A position in a volume's sequence of snapshots. The head generation receives writes.
-    Generation(u32), "generation "
+    Generation(u32),
+    "generation "
 );
 number!(
     /// A value of a store's logical clock. A client uses it to refer to regions that were last written before some
     /// moment (rule M2).
-    WriteTick(u64), "tick "
+    WriteTick(u64),
+    "tick "
 );
 
 /// The permanent identity of a volume: a 16-byte UUID, as stored in layer pages.

@@ -71,7 +71,7 @@ begin_tls() {
 
 begin_s3s() {
     [ -x "$servers/bin/s3s-fs" ] || "$cargo" install -q --root "$servers" --target-dir "$servers/build" --locked \
-        --features binary s3s-fs@0.14.1 || skipped 'cannot install s3s-fs from crates.io'
+        --features binary s3s-fs@0.17.0 || skipped 'cannot install s3s-fs from crates.io'
     port=$(free_port)
     rm -rf "$work/s3s" && mkdir -p "$work/s3s/ublkstor"
     "$servers/bin/s3s-fs" --host 127.0.0.1 --port "$port" --access-key test --secret-key testtest "$work/s3s" > "$work/log" 2>&1 &

@@ -94,7 +94,7 @@ mod test {
         for sent in ["", "default"] {
             assert!(Pool::get(Ok(sent.into())).unwrap().is_default());
         }
-        let stored = postcard::to_stdvec(&Pool::default()).unwrap();
+        let stored = postcard::to_vec(&Pool::default()).unwrap();
         assert!(postcard::from_bytes::<Pool>(&stored).unwrap().is_default());
     }
 

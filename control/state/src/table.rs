@@ -497,8 +497,8 @@ mod test {
             for (copy, then) in &replication {
                 prop_assert!(copy.iter().eq(then.iter()));
             }
-            let bytes = postcard::to_stdvec(&table).unwrap();
-            prop_assert_eq!(&bytes, &postcard::to_stdvec(&map).unwrap());
+            let bytes = postcard::to_vec(&table).unwrap();
+            prop_assert_eq!(&bytes, &postcard::to_vec(&map).unwrap());
             prop_assert_eq!(postcard::from_bytes::<Table<u16, u32>>(&bytes).unwrap(), table);
         }
     }

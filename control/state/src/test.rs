@@ -690,7 +690,7 @@ proptest! {
         let run = || {
             let mut it = TestCluster::with_servers(3);
             let replies: Vec<Reply> = history.iter().map(|c| it.run(c.clone())).collect();
-            (postcard::to_stdvec(&it.state).unwrap(), replies)
+            (postcard::to_vec(&it.state).unwrap(), replies)
         };
         prop_assert_eq!(run(), run());
     }

@@ -167,7 +167,7 @@ pub fn host_of_unknown_node<'a>(
             volume.name, pair.source, pair.target
         ));
     }
-    let releasing = Some(&volume.held_by).filter(|_| volume.desired_on.is_empty());
+    let releasing = volume.desired_on.is_empty().then_some(&volume.held_by);
     let mut hosts = [Some(&volume.published_on), releasing]
         .into_iter()
         .flatten();

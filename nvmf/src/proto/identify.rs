@@ -358,8 +358,10 @@ pub fn active_list(all: &[u32], above: u32) -> Vec<u8> {
 
 /// Reads a list of active namespaces; it ends at zero.
 pub fn read_list(data: &[u8]) -> impl Iterator<Item = u32> {
-    data.chunks_exact(4)
-        .map(|entry| u32::from_le_bytes(entry.try_into().expect("four bytes")))
+    data.as_chunks::<4>()
+        .0
+        .iter()
+        .map(|entry| u32::from_le_bytes(*entry))
         .take_while(|nsid| *nsid != 0)
 }
 

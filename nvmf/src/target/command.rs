@@ -170,7 +170,9 @@ pub(super) fn kind_of(
             let data = buffer.expect(has_buffer);
             let ranges = data
                 .bytes()
-                .chunks_exact(size_of::<DsmRange>())
+                .as_chunks::<{ size_of::<DsmRange>() }>()
+                .0
+                .iter()
                 .take(count)
                 .map(|raw| {
                     let range = DsmRange::read_from_bytes(raw).expect("sixteen bytes");

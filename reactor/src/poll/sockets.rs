@@ -209,7 +209,7 @@ fn send(fd: BorrowedFd<'_>, in_flight: &mut InFlightOp) -> Result<Done, Errno> {
         unreachable!("a writer is a connect or a send")
     };
     let slices = parts.iter().map(Buf::bytes).map(IoSlice::new);
-    let mut slices: SmallVec<[IoSlice<'_>; SEND_PARTS_MAX]> = slices.collect();
+    let mut slices: SmallVec<IoSlice<'_>, SEND_PARTS_MAX> = slices.collect();
     let mut unsent = &mut slices[..];
     IoSlice::advance_slices(&mut unsent, in_flight.sent_bytes as usize);
     while !unsent.is_empty() {

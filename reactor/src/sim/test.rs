@@ -515,7 +515,7 @@ fn a_finished_app_is_drained_and_its_node_stops() {
     bench.inbox.borrow_mut().finished = true;
     bench.world.run_for(SECOND);
     assert!(!bench.world.is_running(bench.node));
-    let mut results: Vec<_> = bench.inbox.borrow_mut().arrived.drain(..).collect();
+    let mut results = std::mem::take(&mut bench.inbox.borrow_mut().arrived);
     results.sort_by_key(|c| c.token.value);
     let results = results.into_iter().map(|c| match c.event {
         Event::Op { result, .. } => result,

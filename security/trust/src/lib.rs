@@ -38,3 +38,5 @@ pub use token::{Claims, Token};
 
 #[cfg(test)]
 mod test;
+
+use workspace_features as _;

@@ -661,7 +661,7 @@ impl Store {
         &self,
         result: Result<(), i32>,
         crcs: impl Iterator<Item = u32>,
-    ) -> Option<SmallVec<[u32; 32]>> {
+    ) -> Option<SmallVec<u32, 32>> {
         let wanted = result.is_ok() && self.core.has_checksums();
         wanted.then(|| checksums_of(crcs))
     }
@@ -672,7 +672,7 @@ impl Store {
         io: &mut dyn Driver,
         id: IoId,
         result: Result<(), i32>,
-        sums: Option<SmallVec<[u32; 32]>>,
+        sums: Option<SmallVec<u32, 32>>,
         out: &mut Vec<StoreEvent>,
     ) {
         match sums {
@@ -975,6 +975,6 @@ impl Store {
     }
 }
 
-fn checksums_of(crcs: impl Iterator<Item = u32>) -> SmallVec<[u32; 32]> {
+fn checksums_of(crcs: impl Iterator<Item = u32>) -> SmallVec<u32, 32> {
     crcs.map(checksum_of_crc).collect()
 }

@@ -23,6 +23,7 @@ pub use metrics::metrics;
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use workspace_features as _;
 
 /// If this environment variable is `extend`, the tests add new entries to the lists.
 const MODE_VARIABLE: &str = "UBS_INTERFACE";

@@ -35,3 +35,6 @@ pub use loopback::{free_address, http_get, listen, reserve_ip};
 pub use process::{Process, temp_dir};
 pub use program_build::program;
 pub use wait::{TIMEOUT, block_on, run, run_in_dir, until, until_async};
+
+// Only for their features (workspace-features/Cargo.toml).
+use {hyper_util as _, tower as _};

@@ -379,8 +379,8 @@ impl<E: Engine> Load<E> {
             }
             if writes {
                 let mut data = take()?;
-                for word in data.bytes_mut().chunks_exact_mut(8) {
-                    word.copy_from_slice(&random.next_u64().to_le_bytes());
+                for word in data.bytes_mut().as_chunks_mut::<8>().0 {
+                    *word = random.next_u64().to_le_bytes();
                 }
                 slot.write = Some(Payload::Write(data.freeze()));
             }

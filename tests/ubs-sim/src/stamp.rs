@@ -23,7 +23,7 @@ const fn stamp(lba: u64, seq: u64, generation: Generation) -> Stamp {
 /// when it has the range lock, so `earliest` is a lower bound.
 pub(crate) fn fill(bytes: &mut [u8], lba: u64, sequence: u64, earliest: Generation) {
     assert!(sequence > 0);
-    for (lba, block) in (lba..).zip(bytes.chunks_exact_mut(BLOCK_BYTES as usize)) {
+    for (lba, block) in (lba..).zip(bytes.as_chunks_mut::<{ BLOCK_BYTES as usize }>().0) {
         stamp(lba, sequence, earliest).fill(block);
     }
 }

@@ -170,7 +170,8 @@ impl Engine<'_> {
             .volume;
         let blocks = buffer
             .bytes_mut(range)
-            .chunks_exact_mut(BLOCK_BYTES as usize);
+            .as_chunks_mut::<{ BLOCK_BYTES as usize }>()
+            .0;
         for (lba, block) in (range.start().0..).zip(blocks) {
             let stamp = Stamp {
                 volume,
@@ -284,7 +285,11 @@ impl State {
 }
 
 fn contents(range: BlockRange, buffer: &Buffer) -> Vec<(Lba, Content)> {
-    let blocks = buffer.bytes(range).chunks_exact(BLOCK_BYTES as usize);
+    let blocks = buffer
+        .bytes(range)
+        .as_chunks::<{ BLOCK_BYTES as usize }>()
+        .0;
     let lbas = (range.start().0..).map(Lba);
-    lbas.zip(blocks.map(Content::of)).collect()
+    lbas.zip(blocks.iter().map(|block| Content::of(block)))
+        .collect()
 }

@@ -27,6 +27,8 @@ mod vm;
 pub use spec::{Disk, Spec};
 pub use vm::{Outcome, Vm, run_with_cuts};
 
+use workspace_features as _;
+
 /// Returns the reason why this machine cannot run VM tests, with the remedy, or `None` if it can.
 ///
 /// This checks only the architecture and the installed programs. [`kernel::resolve`] reports a kernel that cannot be

@@ -27,7 +27,7 @@ const UNPACKED: &[(&str, &str)] = &[
 ];
 
 /// Third-party programs that are built from crates, as program, crate with version, and features.
-const CRATES: &[(&str, &str, &str)] = &[("s3s-fs", "s3s-fs@0.14.1", "binary")];
+const CRATES: &[(&str, &str, &str)] = &[("s3s-fs", "s3s-fs@0.17.0", "binary")];
 
 /// Static programs from conda-forge, as program and package.
 const CONDA: &[(&str, &str)] = &[("minio", "minio-server")];

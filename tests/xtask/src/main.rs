@@ -26,6 +26,7 @@ use cargo_metadata::{Metadata, MetadataCommand};
 use clap::{Parser, Subcommand};
 
 use finding::Finding;
+use workspace_features as _;
 
 #[derive(Debug, Parser)]
 #[command(about = "Run the repository checks that the compiler does not make")]

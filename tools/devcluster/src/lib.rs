@@ -18,6 +18,7 @@ use std::io;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use workspace_features as _;
 
 /// How long a daemon may take to exit after SIGTERM.
 const STOP_DEADLINE: Duration = Duration::from_secs(30);

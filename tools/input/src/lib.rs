@@ -7,3 +7,5 @@ pub mod size;
 
 pub use address::Address;
 pub use file::{FileError, read_toml};
+
+use workspace_features as _;

@@ -7,7 +7,7 @@
 use bucket::retention_tier;
 use control_health::schedules::zoned;
 use control_state::Retention;
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
 
 /// Clocks may differ by this much before a time counts as being in the future.
@@ -30,7 +30,7 @@ pub struct Policy {
 }
 
 /// Identifies the period of a tier that contains a time.
-type Period = fn(&Zoned) -> (i16, i16, i8, i32);
+type Period = fn(&ZonedDateTime) -> (i16, i16, i8, i32);
 
 impl Policy {
     /// Takes the creation times of the items in the order in which they were made, and returns for each whether it

@@ -26,7 +26,7 @@ enum State {
 struct Entry {
     request: Request,
     /// The pieces submitted so far, each with the length of its buffer; zero if it has none.
-    pieces: SmallVec<[(u32, State); 1]>,
+    pieces: SmallVec<(u32, State), 1>,
     at_backend: u32,
     /// No more pieces follow.
     is_sealed: bool,

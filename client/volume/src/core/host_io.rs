@@ -74,7 +74,7 @@ struct Request {
     range: BlockRange,
     stage: Stage,
     began: Moment,
-    pieces: SmallVec<[Piece; 1]>,
+    pieces: SmallVec<Piece, 1>,
     /// The order in which requests got their locks. Zero until this request has its lock.
     start_no: u64,
     fault: Option<HostFault>,
@@ -336,7 +336,7 @@ impl Replicator {
         self.admit(op, step);
     }
 
-    fn pieces_of(&self, op: OpId, range: BlockRange) -> SmallVec<[Piece; 1]> {
+    fn pieces_of(&self, op: OpId, range: BlockRange) -> SmallVec<Piece, 1> {
         let pieces = range.split_at_multiples(self.layout.map().shape.shard_blocks);
         let piece = |(index, piece)| Piece {
             id: PieceId { op, index },

@@ -69,7 +69,7 @@ struct Piece {
 #[derive(Debug)]
 struct Op {
     what: HostOpKind,
-    pieces: SmallVec<[Piece; 1]>,
+    pieces: SmallVec<Piece, 1>,
     until: Moment,
     found: PresentBlocks,
 }
@@ -482,7 +482,7 @@ impl View {
         }
     }
 
-    fn pieces_of(&self, op: OpId, range: BlockRange) -> Result<SmallVec<[Piece; 1]>, HostFault> {
+    fn pieces_of(&self, op: OpId, range: BlockRange) -> Result<SmallVec<Piece, 1>, HostFault> {
         if !self.layout.map().contains(range) {
             return Err(HostFault::Range);
         }
@@ -559,7 +559,7 @@ impl View {
         if step.now < op.until {
             op.split_failed_reads(id, ready);
         }
-        let mut sends: SmallVec<[(usize, Position); 1]> = SmallVec::new();
+        let mut sends: SmallVec<(usize, Position), 1> = SmallVec::new();
         let op = &self.ops[&id];
         let mut fault = None;
         for (index, piece) in op.pieces.iter().enumerate() {

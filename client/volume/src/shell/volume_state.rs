@@ -24,7 +24,7 @@ use shardmap::units::{
 };
 use slice::id_map::IdMap;
 use slice::wire::{KnownOpenIds, Opener};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A host request's buffer while the core works on it.
@@ -33,7 +33,7 @@ pub(super) enum CallBuffer {
     /// `parts` holds the available parts of the buffer in order, each with its first block. `lent_parts` counts those
     /// lent to reads in flight.
     Read {
-        parts: SmallVec<[(u32, BufMut); 1]>,
+        parts: SmallVec<(u32, BufMut), 1>,
         lent_parts: u32,
     },
     Write(Buf),
@@ -57,7 +57,7 @@ pub(super) struct Call {
 impl CallBuffer {
     pub(super) fn for_read(into: BufMut) -> Self {
         Self::Read {
-            parts: smallvec![(0, into)],
+            parts: SmallVec::inline([(0, into)]),
             lent_parts: 0,
         }
     }

@@ -2,13 +2,14 @@
 
 use control_state::Timing;
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 /// Converts a Unix time to the given time zone. Times beyond the year 9999 are clamped to its end.
-pub fn zoned(unix_ms: u64, zone: &TimeZone) -> Zoned {
+pub fn zoned(unix_ms: u64, zone: &TimeZone) -> ZonedDateTime {
     let time = i64::try_from(unix_ms).ok();
     let time = time.and_then(|ms| Timestamp::from_millisecond(ms).ok());
-    time.unwrap_or(Timestamp::MAX).to_zoned(zone.clone())
+    time.unwrap_or(Timestamp::MAX)
+        .to_zoned_datetime(zone.clone())
 }
 
 /// Returns the first scheduled time that is later than `unix_ms`.

@@ -8,7 +8,7 @@
 use super::TypeConfig;
 use super::env::{self, OwnedEnv, to_io};
 use heed::types::{Bytes, Str, U64};
-use heed::{Database, RwTxn};
+use heed::{Database, DatabaseStat, RwTxn};
 use openraft::storage::LogFlushed;
 use std::cell::RefCell;
 use std::io;
@@ -19,8 +19,8 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
-type Entries = Database<U64<heed::byteorder::BE>, Bytes>;
-type Metadata = Database<Str, Bytes>;
+type Entries = Database<'static, U64<heed::byteorder::BE>, Bytes>;
+type Metadata = Database<'static, Str, Bytes>;
 
 /// The keys of the `metadata` table, which holds the log's metadata.
 pub(super) const VOTE: &str = "vote";
@@ -89,7 +89,7 @@ impl Disk {
             )));
         }
         let owned = env::open(dir, map_bytes, 2)?;
-        let (entries, metadata) = tables(&owned).map_err(to_io)?;
+        let (entries, metadata) = (owned.table("entries")?, owned.table("facts")?);
         let contents = read_all(&owned, entries, metadata).map_err(to_io)?;
         let (to_writer, requests) = mpsc::channel();
         let fill_percent = Arc::new(AtomicU8::new(0));
@@ -152,14 +152,6 @@ impl Drop for Disk {
     fn drop(&mut self) {
         self.close();
     }
-}
-
-fn tables(owned: &OwnedEnv) -> heed::Result<(Entries, Metadata)> {
-    let mut txn = owned.env.write_txn()?;
-    let entries = owned.env.create_database(&mut txn, Some("entries"))?;
-    let metadata = owned.env.create_database(&mut txn, Some("facts"))?;
-    txn.commit()?;
-    Ok((entries, metadata))
 }
 
 fn read_all(owned: &OwnedEnv, entries: Entries, metadata: Metadata) -> heed::Result<Contents> {
@@ -274,13 +266,17 @@ impl Writer {
         Ok(())
     }
 
+    fn used_bytes(&self) -> heed::Result<usize> {
+        let txn = self.owned.env.read_txn()?;
+        let tables = [self.entries.stat(&txn)?, self.metadata.stat(&txn)?];
+        Ok(tables.iter().map(DatabaseStat::non_free_page_size).sum())
+    }
+
     fn measure(&self) {
-        let Ok(used) = self.owned.env.non_free_pages_size() else {
+        let Ok(used) = self.used_bytes() else {
             return;
         };
-        let size = u64::try_from(self.owned.env.info().map_size)
-            .unwrap_or(u64::MAX)
-            .max(1);
+        let size = self.owned.env.info().map_size.max(1);
         let percent = u8::try_from((used * 100 / size).min(100)).unwrap_or(100);
         self.fill.store(percent, Ordering::Relaxed);
     }

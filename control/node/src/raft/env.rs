@@ -2,7 +2,7 @@
 //! LMDB maps a file, and Rust cannot know that no other process changes it.
 #![allow(unsafe_code, reason = "heed's open is unsafe; see SAFETY")]
 
-use heed::{Env, EnvOpenOptions, WithoutTls};
+use heed::{CommitOrAbort, Database, Env, EnvOpenOptions, WithoutTls};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions, TryLockError};
@@ -22,6 +22,21 @@ pub(crate) struct OwnedEnv {
     pub(crate) env: Env<WithoutTls>,
     /// The lock must outlive the map. Fields are dropped in order, so it is released after `env`.
     _lock: File,
+}
+
+impl OwnedEnv {
+    /// Opens a table, and creates it if it does not exist.
+    pub(crate) fn table<K: 'static, V: 'static>(
+        &self,
+        name: &str,
+    ) -> io::Result<Database<'static, K, V>> {
+        let txn = self.env.write_txn().map_err(to_io)?;
+        let created = self.env.create_databases_and_commit(txn, |opener, txn| {
+            let table = opener.create_database::<K, V>(txn, Some(name));
+            table.map(CommitOrAbort::<_, ()>::Commit)
+        });
+        Ok(created.map_err(to_io)?.unwrap_commit())
+    }
 }
 
 pub(crate) fn open(dir: &Path, map_bytes: usize, databases: u32) -> io::Result<OwnedEnv> {

@@ -54,7 +54,7 @@ struct Mem {
 pub(super) struct SnapshotStore {
     /// `None` once closed.
     owned: RwLock<Option<OwnedEnv>>,
-    table: Database<Str, Bytes>,
+    table: Database<'static, Str, Bytes>,
     snapshot_index: watch::Sender<SnapshotIndex>,
 }
 
@@ -73,13 +73,7 @@ fn closed() -> io::Error {
 impl SnapshotStore {
     pub(super) fn open(dir: &Path, map_bytes: usize) -> io::Result<Self> {
         let owned = env::open(dir, map_bytes, 1)?;
-        let table = (|| {
-            let mut txn = owned.env.write_txn()?;
-            let table = owned.env.create_database(&mut txn, Some("snapshot"))?;
-            txn.commit()?;
-            Ok(table)
-        })()
-        .map_err(to_io)?;
+        let table = owned.table("snapshot")?;
         Ok(Self {
             owned: RwLock::new(Some(owned)),
             table,

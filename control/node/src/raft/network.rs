@@ -81,6 +81,7 @@ enum Kind {
 type Failed<E> = RPCError<u64, BasicNode, RaftError<u64, E>>;
 type Answered<A> = Result<A, RPCError<u64, BasicNode, RaftError<u64>>>;
 
+#[expect(clippy::result_large_err, reason = "openraft defines the errors")]
 impl Peer {
     /// Returns the cluster's level as this member knows it, but at least the oldest level that it supports.
     fn level(&self) -> Level {
@@ -314,7 +315,7 @@ fn last_of(rpc: &Append) -> Option<LogId> {
 }
 
 /// Decodes the request for [`handle_append`].
-pub(crate) fn read_append(level: Level, message: &[u8]) -> Result<Append, postcard::Error> {
+pub(crate) fn read_append(level: Level, message: &[u8]) -> io::Result<Append> {
     decode(level, message)
 }
 
@@ -324,7 +325,7 @@ pub(crate) async fn handle_append(
     acknowledgements: &Acknowledgements,
     level: Level,
     rpc: Append,
-) -> Result<Vec<u8>, postcard::Error> {
+) -> io::Result<Vec<u8>> {
     let (vote, last) = (rpc.vote, last_of(&rpc).map_or(0, |id| id.index));
     let answer = raft.append_entries(rpc).await;
     if matches!(answer, Ok(AppendEntriesResponse::Success)) {
@@ -335,7 +336,7 @@ pub(crate) async fn handle_append(
 }
 
 /// Decodes the request for [`handle_vote`].
-pub(crate) fn read_vote(level: Level, message: &[u8]) -> Result<Ballot, postcard::Error> {
+pub(crate) fn read_vote(level: Level, message: &[u8]) -> io::Result<Ballot> {
     decode(level, message)
 }
 
@@ -344,16 +345,12 @@ pub(crate) fn deny_vote(
     level: Level,
     vote: Vote<u64>,
     missing: Option<Progress>,
-) -> Result<Vec<u8>, postcard::Error> {
+) -> io::Result<Vec<u8>> {
     let denied = VoteResponse::new(vote, missing.map(LogId::from), false);
     encode(level, &Ok::<_, RaftError<u64>>(denied))
 }
 
-pub(crate) async fn handle_vote(
-    raft: &Raft,
-    level: Level,
-    rpc: Ballot,
-) -> Result<Vec<u8>, postcard::Error> {
+pub(crate) async fn handle_vote(raft: &Raft, level: Level, rpc: Ballot) -> io::Result<Vec<u8>> {
     encode(level, &raft.vote(rpc).await)
 }
 
@@ -361,7 +358,7 @@ pub(crate) async fn handle_snapshot(
     raft: &Raft,
     level: Level,
     message: &[u8],
-) -> Result<Vec<u8>, postcard::Error> {
+) -> io::Result<Vec<u8>> {
     let rpc: InstallSnapshotRequest<TypeConfig> = decode(level, message)?;
     encode(level, &raft.install_snapshot(rpc).await)
 }

@@ -34,12 +34,12 @@ fn damaged(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }
 
-pub(crate) fn encode<T: Serialize>(level: Level, value: &T) -> postcard::Result<Vec<u8>> {
-    level::at(level, || postcard::to_stdvec(value))
+pub(crate) fn encode<T: Serialize>(level: Level, value: &T) -> io::Result<Vec<u8>> {
+    level::at(level, || postcard::to_vec(value)).map_err(io::Error::other)
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(level: Level, bytes: &[u8]) -> postcard::Result<T> {
-    level::at(level, || postcard::from_bytes(bytes))
+pub(crate) fn decode<T: DeserializeOwned>(level: Level, bytes: &[u8]) -> io::Result<T> {
+    level::at(level, || postcard::from_bytes(bytes)).map_err(|e| damaged(e.to_string()))
 }
 
 fn frame(level: Level, kind: Kind, body: &[u8]) -> Vec<u8> {
@@ -120,7 +120,7 @@ pub(crate) fn seal_entry<T: Serialize>(
     body.extend_from_slice(&before.to_le_bytes());
     body.extend_from_slice(&term.to_le_bytes());
     body.extend_from_slice(&index.to_le_bytes());
-    let body = level::at(level, || postcard::to_extend(entry, body))
+    level::at(level, || postcard::to_extend(entry, &mut body))
         .expect("no value needs a later level");
     let record = frame(level, Kind::Entry, &body);
     let crc = u32::from_le_bytes([record[0], record[1], record[2], record[3]]);

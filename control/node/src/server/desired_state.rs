@@ -26,7 +26,7 @@ const FEW_CHANGES: usize = 64;
 
 /// Returns the FNV-1a hash of an item. It is the same on every member, and changes if a single byte changes.
 fn checksum(item: &impl Serialize) -> u64 {
-    let bytes = postcard::to_stdvec(item).expect("plain values");
+    let bytes = postcard::to_vec(item).expect("plain values");
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |sum, byte| {
         (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     })

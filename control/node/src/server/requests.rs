@@ -438,6 +438,10 @@ impl Node {
     }
 
     /// Returns the level at which to encode a command. Refuses a command that the cluster's level does not support.
+    #[expect(
+        clippy::result_large_err,
+        reason = "the caller returns the answer by value"
+    )]
     async fn level_for(self: &Rc<Self>, command: &Command) -> Result<Level, Answer> {
         if let Command::SetLevel { level, .. } = command
             && *level > self.level()

@@ -26,6 +26,7 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the progress that this member has acknowledged to others, if it is later than what the directory holds.
+#[expect(clippy::result_large_err, reason = "openraft defines the error")]
 pub(super) async fn lost_progress(
     config: &NodeConfig,
     dialer: &Dialer,

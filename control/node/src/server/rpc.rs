@@ -378,7 +378,7 @@ impl Peer {
     }
 }
 
-fn malformed(e: &postcard::Error) -> Error {
+fn malformed(e: &std::io::Error) -> Error {
     Error::failed(format!("malformed Raft message: {e}"))
 }
 

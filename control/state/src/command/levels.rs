@@ -26,7 +26,7 @@ const RECOVERY_CHANGES_AT_14: u8 = 7;
 /// Returns the index of an enum's variant, which is the first byte of its encoding. Returns `None` if a field has a
 /// value that cannot be encoded at this level.
 fn variant_at(level: Level, value: &impl Serialize) -> Option<u8> {
-    let record = level::at(level, || postcard::to_stdvec(value)).ok()?;
+    let record = level::at(level, || postcard::to_vec(value)).ok()?;
     record.first().copied()
 }
 

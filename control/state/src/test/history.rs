@@ -34,7 +34,7 @@ fn apply_entry(state: &mut State, index: u64, envelope: Envelope) -> Reply {
 }
 
 fn write(level: Level, value: &impl Serialize) -> Vec<u8> {
-    level::at(level, || postcard::to_stdvec(value)).unwrap()
+    level::at(level, || postcard::to_vec(value)).unwrap()
 }
 
 /// Decodes a log entry at the level that it begins with.
@@ -482,7 +482,7 @@ fn save(suffix: &str, recorders: impl Iterator<Item = Recorder>) {
         }
         histories.push(it.recorded);
     }
-    let bytes = postcard::to_stdvec(&histories).unwrap();
+    let bytes = postcard::to_vec(&histories).unwrap();
     println!(
         "{kinds:?}\n{} entries, {} bytes",
         histories.iter().map(Vec::len).sum::<usize>(),

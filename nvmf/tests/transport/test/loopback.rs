@@ -158,7 +158,7 @@ fn block(lba: u64, version: u8) -> [u8; 4096] {
 
 fn payload(world: &World, slba: u64, blocks: u32, version: u8) -> Option<Buf> {
     let mut data = world.io.arena().take(blocks * 4096)?;
-    for (lba, chunk) in (slba..).zip(data.bytes_mut().chunks_exact_mut(4096)) {
+    for (lba, chunk) in (slba..).zip(data.bytes_mut().as_chunks_mut::<4096>().0) {
         chunk.copy_from_slice(&block(lba, version));
     }
     Some(data.freeze())
@@ -199,8 +199,8 @@ fn write_and_read_all(world: &mut World, on: AssociationId) {
             assert!(result.is_ok(), "{result:?}");
             assert!(outstanding.remove(&user).is_some());
             if let Request::Read { into, .. } = request {
-                for (lba, chunk) in (user..).zip(into.bytes().chunks_exact(4096)) {
-                    assert!(chunk == block(lba, 1), "block {lba}");
+                for (lba, chunk) in (user..).zip(into.bytes().as_chunks::<4096>().0) {
+                    assert!(chunk[..] == block(lba, 1), "block {lba}");
                 }
             }
         }
@@ -310,8 +310,8 @@ fn busy_connections_share_the_large_staging_slots() {
         else {
             panic!("association lost");
         };
-        for (lba, chunk) in (slba..).zip(into.bytes().chunks_exact(4096)) {
-            assert!(chunk == block(lba, 1), "block {lba}");
+        for (lba, chunk) in (slba..).zip(into.bytes().as_chunks::<4096>().0) {
+            assert!(chunk[..] == block(lba, 1), "block {lba}");
         }
     }
     world.stop();

@@ -60,7 +60,7 @@ pub(super) enum Kind {
         durable: bool,
         /// The write has no FUA, but is durable once a write-through device has completed it.
         writes_through: bool,
-        first: SmallVec<[FirstWrite; 3]>,
+        first: SmallVec<FirstWrite, 3>,
         /// The write records a lost block: no replica has the content, and the data is only a filler.
         marks_lost: bool,
         /// The write belongs to the snapshot that is being restored from a backup.
@@ -73,7 +73,7 @@ pub(super) enum Kind {
         generation: u32,
         deallocate: bool,
         fua: bool,
-        marked: SmallVec<[u32; 2]>,
+        marked: SmallVec<u32, 2>,
     },
     Flush,
     /// A Confirm, with the physical extents of its blocks.

@@ -262,7 +262,7 @@ impl Core {
         let slice = &self.slices[&nsid.0];
         slice.check_range(range, IO_BLOCKS_MAX)?;
         let generation = slice.check_writable(generation)?;
-        let regions: SmallVec<[u32; 2]> = range.regions().map(|r| r.0).collect();
+        let regions: SmallVec<u32, 2> = range.regions().map(|r| r.0).collect();
         let wait = self.require_marks(nsid.0, &regions)?;
         let wait = wait.max(self.forget_undecided(nsid.0, range));
         self.mark_ahead(nsid.0, range);

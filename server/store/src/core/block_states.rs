@@ -42,7 +42,7 @@ impl VerifiedBlock {
     }
 }
 
-pub(super) type VerifiedBlocks = SmallVec<[VerifiedBlock; 32]>;
+pub(super) type VerifiedBlocks = SmallVec<VerifiedBlock, 32>;
 
 /// Returns whether a slice's shape and stamp prove that its volume has only one copy of each shard.
 ///

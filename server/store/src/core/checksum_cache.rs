@@ -95,7 +95,7 @@ impl Span {
 }
 
 /// The checksums of the blocks that a read returned, in order. They are kept until the stored checksums are loaded.
-pub(super) type Sums = SmallVec<[u32; 32]>;
+pub(super) type Sums = SmallVec<u32, 32>;
 
 /// A read whose blocks are to be verified against the stored checksums.
 #[derive(Clone, Copy, Debug)]
@@ -434,7 +434,7 @@ impl Checksums {
 
     pub(super) fn wait(&mut self, check: Check, sums: &[u32]) {
         let loading = self.loading.get_mut(&check.span.checksum_block());
-        let waiting = (check, Sums::from_slice(sums));
+        let waiting = (check, Sums::from(sums));
         loading.expect("pinned").checks.push(waiting);
     }
 

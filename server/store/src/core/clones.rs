@@ -26,7 +26,7 @@ use std::collections::BTreeSet;
 const INHERITED_LOOKUPS_MAX: usize = 64;
 
 /// A slice and its chain of parents in lookup order, each with the generation to read.
-pub(super) type ParentChain<'a> = SmallVec<[(&'a Slice, u32); 2]>;
+pub(super) type ParentChain<'a> = SmallVec<(&'a Slice, u32), 2>;
 
 /// Returns the block states of the extent that contains `lba`, overlaid across a slice and its parents.
 pub(super) fn visible_states(parent_chain: &[(&Slice, u32)], lba: Lba) -> u32 {

@@ -355,7 +355,7 @@ impl Core {
 }
 
 /// Slices with a range of generations each: the slice itself first, then its parents.
-type Sources<'a> = SmallVec<[(&'a Slice, RangeInclusive<u32>); 2]>;
+type Sources<'a> = SmallVec<(&'a Slice, RangeInclusive<u32>), 2>;
 
 /// Collects the blocks in a window of regions that these generations have written or zeroed.
 fn read_cells(

@@ -64,7 +64,7 @@ const fn first_block(extent: u64) -> Lba {
 }
 
 /// Returns the blocks of an extent that the first slice of the chain reads from its parents, by their source.
-fn inherited(parent_chain: &[(&Slice, u32)], extent: u64) -> SmallVec<[Inherited; 2]> {
+fn inherited(parent_chain: &[(&Slice, u32)], extent: u64) -> SmallVec<Inherited, 2> {
     let lba = first_block(extent);
     let mut wanted = uniform(PRESENT) & !known_lanes(visible_states(&parent_chain[..1], lba));
     let mut found = SmallVec::new();
@@ -371,7 +371,7 @@ impl Core {
     fn check_batch_space(
         &mut self,
         nsid: u32,
-        batch: &[SmallVec<[Inherited; 2]>],
+        batch: &[SmallVec<Inherited, 2>],
     ) -> Result<bool, StoreFault> {
         let generation = self.slices[&nsid].oldest_generation();
         let needs = batch.iter().map(|sources| sources[0].first_block());

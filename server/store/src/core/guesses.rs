@@ -155,9 +155,7 @@ impl Core {
     pub(super) fn wait_for_guesses(&mut self, check: Check, sums: &[u32]) {
         // A full journal waits for a checkpoint, which may need the space in the cache.
         self.checksums_mut().unpin(check.span);
-        self.guessing
-            .checks
-            .push_back((check, Sums::from_slice(sums)));
+        self.guessing.checks.push_back((check, Sums::from(sums)));
         self.guessing.unappended += 1;
     }
 

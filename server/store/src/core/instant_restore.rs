@@ -253,7 +253,7 @@ impl Core {
             let cell = slice.leaves[&write.leaf].get(write.key);
             cell.physical.expect("pinned")
         });
-        let extents: SmallVec<[u32; 3]> = physical.collect();
+        let extents: SmallVec<u32, 3> = physical.collect();
         match self
             .checksums
             .as_mut()

@@ -67,7 +67,7 @@ impl Core {
         let copies = &mut self.journaled_data.copies;
         if is_first && is_supported && copies.len() + span.blocks as usize <= JOURNALED_BLOCKS_MAX {
             let numbered =
-                (self.checksum_log.end()..).zip(bytes.chunks_exact(BLOCK).map(<[u8]>::to_vec));
+                (self.checksum_log.end()..).zip(bytes.as_chunks::<BLOCK>().0.iter().map(Vec::from));
             copies.extend(span.numbers().zip(numbered));
         }
     }

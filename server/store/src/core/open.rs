@@ -444,7 +444,7 @@ impl Core {
     }
 
     fn load_pages(&mut self, first: u32, bytes: &[u8]) -> Result<(), OpenFault> {
-        for (page, bytes) in (first..).zip(bytes.chunks_exact(PAGE_BYTES as usize)) {
+        for (page, bytes) in (first..).zip(bytes.as_chunks::<{ PAGE_BYTES as usize }>().0) {
             self.load_primary(Mirrored::Page(page), bytes)?;
         }
         Ok(())

@@ -50,7 +50,7 @@ impl Packing {
 struct Occupied {
     extent: u32,
     mask: u16,
-    cells: SmallVec<[(CellKey, u16); 2]>,
+    cells: SmallVec<(CellKey, u16), 2>,
 }
 
 impl Occupied {

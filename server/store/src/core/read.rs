@@ -200,9 +200,9 @@ impl Core {
         range: BlockRange,
         generation: u32,
         wanted: u32,
-    ) -> SmallVec<[Run; 4]> {
+    ) -> SmallVec<Run, 4> {
         let parent_chain = self.parent_chain(nsid, generation);
-        let mut runs: SmallVec<[Run; 4]> = SmallVec::new();
+        let mut runs: SmallVec<Run, 4> = SmallVec::new();
         let mut at_blocks = 0;
         for piece in range.split_at_multiples(EXTENT_BLOCKS) {
             let sources = sources(&parent_chain, piece);

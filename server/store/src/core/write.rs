@@ -42,7 +42,7 @@ pub(super) struct Needs {
     /// An upper bound on the number of metadata pages.
     pages: usize,
     /// The cells that must first be unpacked, because they get new blocks.
-    pub(super) shared: SmallVec<[SliceCell; 3]>,
+    pub(super) shared: SmallVec<SliceCell, 3>,
     /// Some block becomes present.
     first: bool,
     /// Some extent has a change that is not durable.
@@ -50,7 +50,7 @@ pub(super) struct Needs {
     /// Some block may be in the failed-block list, in memory or on the device.
     failed: bool,
     /// The blocks that already have a place on the device.
-    spans: SmallVec<[Span; 3]>,
+    spans: SmallVec<Span, 3>,
 }
 
 impl Needs {
@@ -341,8 +341,8 @@ impl Core {
         nsid: u32,
         range: BlockRange,
         generation: u32,
-    ) -> (SmallVec<[FirstWrite; 3]>, SmallVec<[(u32, u32, u64); 3]>) {
-        let (mut first, mut runs) = (SmallVec::new(), SmallVec::<[(u32, u32, u64); 3]>::new());
+    ) -> (SmallVec<FirstWrite, 3>, SmallVec<(u32, u32, u64), 3>) {
+        let (mut first, mut runs) = (SmallVec::new(), SmallVec::<(u32, u32, u64), 3>::new());
         let (mut at_blocks, mut neighbour) = (0, None);
         for piece in range.split_at_multiples(EXTENT_BLOCKS) {
             let slice = &self.slices[&nsid];

@@ -60,8 +60,8 @@ fn region_of(piece: BlockRange) -> u32 {
 }
 
 /// Returns the regions of the range that contain data. Only these change, so only these need a write-intent bit.
-fn changed_regions(parent_chain: &ParentChain<'_>, range: BlockRange) -> SmallVec<[u32; 2]> {
-    let mut changed = SmallVec::<[u32; 2]>::new();
+fn changed_regions(parent_chain: &ParentChain<'_>, range: BlockRange) -> SmallVec<u32, 2> {
+    let mut changed = SmallVec::<u32, 2>::new();
     for (_, _, piece) in present_pieces(parent_chain, range) {
         let region = region_of(piece);
         if changed.last() != Some(&region) {
@@ -192,7 +192,7 @@ impl Core {
         // differ from replicas that have not zeroed the range yet. Model: `ResilverRecovery`, `FZeroMark`.
         let may_differ = slice.incomplete && enabled(Mechanism::ZeroMark);
         let preallocates = Extents::of(slice, deallocate) == Extents::Allocate;
-        let marked: SmallVec<[u32; 2]> = if may_differ || preallocates {
+        let marked: SmallVec<u32, 2> = if may_differ || preallocates {
             range.regions().map(|r| r.0).collect()
         } else {
             changed_regions(&self.parent_chain(nsid.0, generation), range)

@@ -72,7 +72,7 @@ impl Store {
         later: &mut Drain<'_, Effect>,
     ) {
         let effects = std::iter::once(first).chain(later.as_slice());
-        let parts: SmallVec<[Part; 4]> = effects.map_while(|it| part_of(it, command)).collect();
+        let parts: SmallVec<Part, 4> = effects.map_while(|it| part_of(it, command)).collect();
         assert_eq!(parts[0].at_blocks, 0, "the parts of a read are consecutive");
         later.take(parts.len() - 1).for_each(drop);
         match self.prepare_combined(io, &parts) {
@@ -237,7 +237,7 @@ impl Store {
         &mut slot.expect("a command in flight").body
     }
 
-    pub(super) fn parts(&mut self, command: CommandId) -> &mut SmallVec<[Option<BufMut>; 2]> {
+    pub(super) fn parts(&mut self, command: CommandId) -> &mut SmallVec<Option<BufMut>, 2> {
         let Body::Read { parts, .. } = self.body(command) else {
             unreachable!("reads have parts")
         };

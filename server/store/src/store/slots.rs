@@ -17,7 +17,7 @@ pub(crate) enum Body {
     /// The buffer of a read: its parts in order (`None` while the driver has one), and the rest that is not yet split
     /// off.
     Read {
-        parts: SmallVec<[Option<BufMut>; 2]>,
+        parts: SmallVec<Option<BufMut>, 2>,
         rest: BufMut,
     },
     Write(Buf),
@@ -60,7 +60,7 @@ pub(crate) struct Slot {
     pub(crate) body: Body,
 }
 
-pub(super) fn rejoin(parts: SmallVec<[Option<BufMut>; 2]>, rest: BufMut) -> BufMut {
+pub(super) fn rejoin(parts: SmallVec<Option<BufMut>, 2>, rest: BufMut) -> BufMut {
     let mut whole: Option<BufMut> = None;
     for part in parts.into_iter().flatten().chain([rest]) {
         match &mut whole {

@@ -74,7 +74,7 @@ fn check_read(
     let HostBuffer::Read(data) = buffer else {
         return Err("the read completed without its buffer".into());
     };
-    for (block, bytes) in (op.start..op.end).zip(data.bytes().chunks_exact(4096)) {
+    for (block, bytes) in (op.start..op.end).zip(data.bytes().as_chunks::<4096>().0) {
         if guesses.has_block(block, bytes) {
             continue;
         }

@@ -599,7 +599,7 @@ impl Snapshot {
         if self.completed.is_none() {
             return Ok(());
         }
-        for (block, bytes) in (start.0..).zip(bytes.chunks_exact(BLOCK_BYTES as usize)) {
+        for (block, bytes) in (start.0..).zip(bytes.as_chunks::<{ BLOCK_BYTES as usize }>().0) {
             if guesses.has_block(block, bytes) {
                 continue;
             }

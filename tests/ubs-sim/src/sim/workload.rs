@@ -281,7 +281,7 @@ impl Sim {
         let HostBuffer::Read(data) = buffer else {
             return self.fail(format!("host {host}: #{id} completed without its buffer"));
         };
-        for (block, bytes) in (op.start..op.end).zip(data.bytes().chunks_exact(4096)) {
+        for (block, bytes) in (op.start..op.end).zip(data.bytes().as_chunks::<4096>().0) {
             if let Err(content) = stamp::write_id_of(bytes, block, stamp::HEAD)
                 && !self.guesses.has_block(block, bytes)
             {

@@ -145,7 +145,7 @@ impl Journal {
 }
 
 pub fn encode(record: &Record, out: &mut Vec<u8>) {
-    let body = postcard::to_allocvec(record).expect("serializing to memory cannot fail");
+    let body = postcard::to_vec(record).expect("serializing to memory cannot fail");
     let start = out.len();
     let length = u8::try_from(body.len()).expect("a record is short");
     out.push(length);

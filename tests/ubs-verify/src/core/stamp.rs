@@ -87,18 +87,18 @@ impl Stamp {
     pub fn fill(&self, block: &mut [u8]) {
         assert_eq!(block.len(), BLOCK_BYTES as usize, "one block");
         let mut head = self.head();
-        for (index, sector) in (0_u32..).zip(block.chunks_exact_mut(SECTOR_BYTES)) {
+        for (index, sector) in (0_u32..).zip(block.as_chunks_mut::<SECTOR_BYTES>().0) {
             head.sector = index.into();
             let (front, body) = sector.split_at_mut(size_of::<SectorHead>());
             front.copy_from_slice(head.as_bytes());
             let mut state = self.seed(index);
-            for word in body.chunks_exact_mut(8) {
+            for word in body.as_chunks_mut::<8>().0 {
                 state = state.wrapping_add(GAMMA);
-                word.copy_from_slice(&(state ^ state >> 29).to_le_bytes());
+                *word = (state ^ state >> 29).to_le_bytes();
             }
         }
         let crc = crc_fast::crc32_iscsi(block);
-        for sector in block.chunks_exact_mut(SECTOR_BYTES) {
+        for sector in block.as_chunks_mut::<SECTOR_BYTES>().0 {
             set_crc(sector, crc);
         }
     }
@@ -131,7 +131,9 @@ impl Content {
             return Self::Zero;
         }
         let mut stamps: Vec<Stamp> = block
-            .chunks_exact(SECTOR_BYTES)
+            .as_chunks::<SECTOR_BYTES>()
+            .0
+            .iter()
             .filter_map(|s| SectorHead::read_from_prefix(s).ok())
             .filter(|(head, _)| head.magic == MAGIC)
             .map(|(head, _)| head.stamp())

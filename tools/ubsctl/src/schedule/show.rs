@@ -76,7 +76,7 @@ pub(super) async fn show(
 /// Formats a time in the schedule's time zone, such as `2026-03-29 03:30 CEST`.
 fn local_time(task: &Task, unix_ms: Option<u64>) -> String {
     let time = unix_ms.and_then(|ms| Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok());
-    let zoned = time.map(|time| time.to_zoned(task.zone.clone()));
+    let zoned = time.map(|time| time.to_zoned_datetime(task.zone.clone()));
     zoned.map_or_else(
         || "-".into(),
         |time| time.strftime("%Y-%m-%d %H:%M %Z").to_string(),

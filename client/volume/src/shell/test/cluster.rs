@@ -189,7 +189,10 @@ impl Slice {
                 mut into,
                 ..
             } => {
-                let parts = into.bytes_mut().chunks_exact_mut(BLOCK_BYTES as usize);
+                let parts = into
+                    .bytes_mut()
+                    .as_chunks_mut::<{ BLOCK_BYTES as usize }>()
+                    .0;
                 for (block, part) in (slba..slba + u64::from(blocks)).zip(parts) {
                     match medium.blocks.get(&block) {
                         Some(held) => part.copy_from_slice(held),
@@ -199,7 +202,9 @@ impl Slice {
                 ReplyData::Buf(into.freeze())
             }
             CommandKind::Write { slba, data, .. } => {
-                for (block, part) in (slba..).zip(data.bytes().chunks_exact(BLOCK_BYTES as usize)) {
+                for (block, part) in
+                    (slba..).zip(data.bytes().as_chunks::<{ BLOCK_BYTES as usize }>().0)
+                {
                     medium.blocks.insert(block, part.to_vec());
                 }
                 let last = slba + u64::from(data.len_bytes() / BLOCK_BYTES) - 1;

@@ -484,7 +484,7 @@ impl World {
         for machine in self.both(member) {
             let keeps = machine.id().is_some() && !machine.is_fresh();
             let lost = std::mem::take(&mut machine.directory);
-            machine.lost = Some(lost).filter(|_| keeps).or(machine.lost.take());
+            machine.lost = keeps.then_some(lost).or(machine.lost.take());
         }
         self.note("lose", &format!("m |-> {member}, "));
     }

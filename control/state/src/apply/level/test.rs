@@ -98,7 +98,7 @@ fn members_of_the_first_release_read_their_commands_and_no_others() {
 
 #[test]
 fn a_field_of_a_later_level_is_omitted_earlier_and_never_silently_lost() {
-    let write = |level, state: &State| level::at(level, || postcard::to_stdvec(state));
+    let write = |level, state: &State| level::at(level, || postcard::to_vec(state));
     let read = |level, bytes: &[u8]| level::at(level, || postcard::from_bytes::<State>(bytes));
     let mut it = first_level();
     let (old, new) = (Level::FIRST, Level(12));

@@ -180,7 +180,7 @@ fn a_snapshot_has_the_buckets_and_level_14_has_none_even_after_a_rotation() {
     let mut older = secured(TestCluster::at_level(Level(14), 3));
     accept(&mut older, SecurityChange::AddKey { key: NEW });
     for it in [with_bucket(), older] {
-        let bytes = level::at(it.level, || postcard::to_stdvec(&it.state)).unwrap();
+        let bytes = level::at(it.level, || postcard::to_vec(&it.state)).unwrap();
         let read = level::at(it.level, || postcard::from_bytes::<State>(&bytes));
         assert_eq!(read.unwrap().security(), it.state.security());
     }

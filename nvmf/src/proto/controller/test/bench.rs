@@ -253,7 +253,7 @@ impl Bench {
             }
             BackendOp::Deallocate => {
                 let count = (sqe.cdw(10) & 0xff) as usize + 1;
-                for range in buffer.unwrap().chunks_exact(16).take(count) {
+                for range in buffer.unwrap().as_chunks::<16>().0.iter().take(count) {
                     let range = DsmRange::read_from_bytes(range).unwrap();
                     let end = range.slba.get() + u64::from(range.blocks.get());
                     self.memory[at(range.slba.get())..at(end)].fill(0);

@@ -350,7 +350,7 @@ impl<'a> PageView<'a> {
     pub fn snapshots(&self) -> Result<Vec<(u32, bool)>, Corrupt> {
         let mut snapshots: Vec<(u32, bool)> = Vec::new();
         for half in [&self.raw.first, &self.raw.second] {
-            for raw in half.chunks_exact(size_of::<RawSnapshot>()) {
+            for raw in half.as_chunks::<{ size_of::<RawSnapshot>() }>().0 {
                 let raw = RawSnapshot::ref_from_bytes(raw).map_err(|_| Corrupt::Length)?;
                 let generation = raw.generation.get();
                 if generation == 0 {

@@ -4,14 +4,14 @@ use super::{Leaf, cell_of, key_of};
 use crate::core::cell::{Cell, present_lanes};
 use crate::core::format::NO_EXTENT;
 use crate::core::format::page::PAGE_CELLS;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 impl Leaf {
     /// Panics if an invariant does not hold. Returns the cost, in the units of `Core::verify`.
     pub(in crate::core) fn verify(&self, head: u32, may_pin: bool) -> usize {
         let page = self.page;
-        let mut recounts: SmallVec<[(u16, u16); 16]> =
-            smallvec![(0, 0); self.generation_counts.len()];
+        let mut recounts: SmallVec<(u16, u16), 16> =
+            smallvec::from_elem((0, 0), self.generation_counts.len());
         let (mut written_blocks, mut cells) = (0, 0);
         let mut count = |generation: u32, cell: Cell| {
             let present = present_lanes(cell.states).count_ones();

@@ -34,8 +34,8 @@ impl Sparse {
         let mut bytes = vec![0xa5; BLOCK_BYTES as usize];
         let random_bytes = if self.compressible { 8 } else { bytes.len() };
         let mut random = Prng::new(block.0);
-        for word in bytes[..random_bytes].chunks_exact_mut(8) {
-            word.copy_from_slice(&random.next_u64().to_le_bytes());
+        for word in bytes[..random_bytes].as_chunks_mut::<8>().0 {
+            *word = random.next_u64().to_le_bytes();
         }
         bytes
     }

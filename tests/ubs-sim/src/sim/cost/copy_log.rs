@@ -36,7 +36,7 @@ impl Sim {
             if !is_open || claimed_bytes(bytes, uuid).is_some() {
                 return;
             }
-            for block in bytes.chunks_exact(BLOCK_BYTES as usize) {
+            for block in bytes.as_chunks::<{ BLOCK_BYTES as usize }>().0 {
                 if matches!(Content::of(block), Content::Stamped(stamp) if stamp.seq < next_write) {
                     times_ns.borrow_mut().push(now_ns);
                 }

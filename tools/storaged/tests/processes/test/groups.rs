@@ -72,7 +72,7 @@ fn a_group_snapshot_preserves_the_order_of_writes_across_volumes() {
             for number in 1..=GROUPS {
                 // The last groups include a detached volume, which a storaged must attach.
                 let mut volumes = vec![VOLUME, SECOND];
-                volumes.extend(Some(IDLE).filter(|_| number + 2 > GROUPS));
+                volumes.extend((number + 2 > GROUPS).then_some(IDLE));
                 let (count, name) = (volumes.len(), format!("s{number}"));
                 let volumes = volumes.into_iter().collect();
                 metad.create_snapshot(volumes, name.clone()).await.unwrap();

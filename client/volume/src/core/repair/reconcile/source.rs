@@ -83,7 +83,7 @@ pub(super) enum Fallback {
 /// The stores' reports about one block.
 #[derive(Debug, Default)]
 pub(super) struct Ballot {
-    reports: SmallVec<[(Position, BlockReport); 4]>,
+    reports: SmallVec<(Position, BlockReport), 4>,
     /// The stores that show the block of an older generation, even if they cannot read it.
     inherited: Members,
 }
