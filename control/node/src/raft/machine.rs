@@ -427,7 +427,7 @@ mod test {
     use openraft::CommittedLeaderId;
     use shardmap::units::{OpenId, StoreId};
 
-    /// Release 0.4 writes such a snapshot if the operator gives up a store whose reverted replica was the last one.
+    /// Release 0.4 writes such a snapshot if a store is declared lost whose reverted replica was the last one.
     #[test]
     fn a_snapshot_with_an_inconsistent_volume_opens() {
         let mut it = TestCluster::with_servers(3);
