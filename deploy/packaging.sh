@@ -7,8 +7,8 @@ target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 
 die() { echo "$(basename "$0" .sh): $*" >&2; exit 2; }
 
-# Prints the version in Cargo's notation. A release is the commit that set it in deploy/debian/changelog. The Nth
-# commit after it, and every prerelease, has the suffix +N.gCOMMIT. Uncommitted changes add .dirty to that.
+# Prints the version in Cargo's notation. A release is the commit that set it or its date in deploy/debian/changelog.
+# The Nth commit after it, and every prerelease, has the suffix +N.gCOMMIT. Uncommitted changes add .dirty to that.
 source_version() {
     local version released later dirty=
     version=$(sed -n '1s/^ublkstor (\(.*\)) .*/\1/p' deploy/debian/changelog | tr '~' -)
@@ -17,7 +17,7 @@ source_version() {
     [ "$(grep -cxF -e "version: $version" -e "appVersion: $version" deploy/helm/ublkstor/Chart.yaml)" = 2 ] ||
         die "deploy/debian/changelog has version $version; set version and appVersion in the chart's Chart.yaml to it"
     if [ -e .git ]; then
-        released=$(git log -1 --format=%H -G'^ublkstor \(' -- deploy/debian/changelog) || exit
+        released=$(git log -1 --format=%H -G'^(ublkstor \(| -- )' -- deploy/debian/changelog) || exit
         later=$(git rev-list --count "$released..HEAD") || exit
         git diff --quiet HEAD || dirty=.dirty
         if [[ $later != 0 || $version = *-* || -n $dirty ]]; then version+=+$later.g$(git rev-parse --short=7 HEAD)$dirty; fi

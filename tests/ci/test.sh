@@ -66,6 +66,7 @@ system() {
     step shell-library tests/lib-test.sh
     step test-runner tests/ci/test-runner.sh
     step package-profile tests/deploy/test_profile.py
+    step package-version tests/deploy/test_version.py
     step units tests/deploy/units.sh
     step monitoring tests/deploy/monitoring.sh
 }
