@@ -17,7 +17,7 @@ find_profdata() {
         command -v "$program" && return
     done
     # conda-forge can lag behind rustc, and an older LLVM cannot read the profile.
-    if ! micromamba create -y -q -p "$cache" -c conda-forge "llvm-tools=$version" &> /dev/null; then
+    if ! micromamba create -y -q -p "$cache" -c conda-forge "llvm-tools=$version" >&2; then
         echo "build-with-profile: llvm-profdata of LLVM $version is missing; run 'rustup component add llvm-tools'" >&2
         return 1
     fi
