@@ -40,6 +40,9 @@ def parse_arguments() -> argparse.Namespace:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--minutes", type=number, metavar="N", help="start only the remaining parts that fit into this time")
     mode.add_argument("--status", action="store_true", help="print what has passed and what remains")
+    mode.add_argument(
+        "--keep", metavar="TREE", help="count the named parts' passes on an earlier tree, because no later change can affect them"
+    )
     mode.add_argument("--list", action="store_true", help="print the names of all parts")
     mode.add_argument(
         "--ci", action="store_true", help="run the parts (default: those of selection.sh) shortened, allow skips, record nothing"
@@ -47,6 +50,8 @@ def parse_arguments() -> argparse.Namespace:
     options = parser.parse_intermixed_args()
     if options.ci and not options.parts:
         parser.error("use --ci alone, or name the parts")
+    if options.keep is not None and not options.parts:
+        parser.error("--keep needs the names of the parts that no later change can affect")
     return options
 
 
@@ -65,7 +70,7 @@ class Runner:
         return "short" if (self.options.short or self.options.ci) and self.table[part] else "full"
 
     def remaining(self, tree: str) -> list[str]:
-        parts = [part for part in self.selected if not self.history.has_passed(part, tree, self.length(part))]
+        parts = [part for part in self.selected if not self.history.valid_pass(part, tree, self.length(part))]
         return self.history.by_urgency(parts)
 
     def fits(self, part: str) -> bool:
@@ -106,10 +111,7 @@ class Runner:
         length = "custom" if overrides else self.length(part)
         if result == "passed" and length != "full":
             reason = f"not a full pass, because of {overrides or '--short'}"
-        ended = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
-        # A pass from a machine whose clock was ahead must not hide this result.
-        ended = max([ended, *(record.ended for record in self.history.of(part))])
-        Record(ended, tree.hash, part, length, result, seconds, overrides).save()
+        Record(self.history.next_time(part), tree.hash, part, length, result, seconds, overrides).save()
         self.history = History()
         return result, reason, seconds
 
@@ -139,7 +141,7 @@ class Runner:
         """Formats a part's duration, its last run, and its failures on the tree."""
         durations = self.history.durations(part, self.length(part))
         text = f"{part:44} {f'{durations[-1]} s' if durations else 'unmeasured':>10}"
-        runs = [record for record in self.history.of(part) if record.tree != "-"]
+        runs = [record for record in self.history.runs() if record.part == part and record.tree != "-"]
         if runs:
             last = runs[-1]
             text += f"  last run: {last.result}, {last.length}, on {'this tree' if last.tree == tree else last.tree}"
@@ -149,17 +151,28 @@ class Runner:
     def status(self) -> int:
         tree = Tree().hash
         remaining = self.remaining(tree)
-        passed = [part for part in self.selected if part not in remaining]
+        passes = [found for part in self.selected if (found := self.history.valid_pass(part, tree, self.length(part)))]
         print(f"\n-- tree {tree}{', shortened parts' if self.options.short else ''}")
-        for part in passed + remaining:
-            print(f"   {'passed' if part in passed else 'remains':11} {self.describe(part, tree)}")
-        print(f"-- {len(passed)} of {len(self.selected)} parts have passed on this tree")
+        for result, part in [(found.result, found.part) for found in passes] + [("remains", part) for part in remaining]:
+            print(f"   {result:11} {self.describe(part, tree)}")
+        kept = sum(found.result == "kept" for found in passes)
+        print(f"-- {len(passes) - kept} of {len(self.selected)} parts have passed on this tree")
+        if kept:
+            print(f"-- {kept} are kept from earlier trees")
         if not remaining:
             return 0
         measured = [times[-1] for part in remaining if (times := self.history.durations(part, self.length(part)))]
         minutes = math.ceil(sum(measured) / MINUTE)
         print(f"-- {len(remaining)} remain: {len(measured)} measured at {minutes} min, {len(remaining) - len(measured)} unmeasured")
         return EXIT_INCOMPLETE
+
+    def keep(self, earlier: str) -> int:
+        """Keeps the passes of all selected parts that remain, or of none."""
+        tree = Tree().hash
+        for record in [self.history.kept_pass(part, earlier, tree) for part in self.remaining(tree)]:
+            record.save()
+        self.history = History()
+        return self.status()
 
     def resume(self) -> int:
         if overrides := settings.overrides():
@@ -179,6 +192,8 @@ def main() -> int:
     runner = Runner(options)
     if options.status:
         return runner.status()
+    if options.keep is not None:
+        return runner.keep(options.keep)
     return runner.run(runner.selected) if options.parts and not options.minutes else runner.resume()
 
 

@@ -89,6 +89,46 @@ class Runner(Repository):
         self.shell("echo >> README.md; touch docs/new.md")
         self.deep("--status", 0, "")
 
+    def tree(self):
+        return re.search(r"-- tree (\w+)", self.shell("tests/ci/test-deep.sh --status || true"))[1]
+
+    def test_only_the_named_passes_are_kept_and_they_name_the_tree_of_the_run(self):
+        self.deep("", 0, "build a b c")
+        first = self.tree()
+        self.shell("echo >> code.rs")
+        output = self.deep(f"--keep {first} a b", 0, "")
+        self.assertRegex(output, rf"kept +a +1 s +last run: passed, full, on {first}")
+        self.assertIn("0 of 2 parts have passed on this tree\n-- 2 are kept", output)
+        self.deep("", 0, "build c")
+        second = self.tree()
+        self.shell("echo >> code.rs")
+        self.deep(f"--keep {second} a", 0, "")
+        self.assertTrue((self.root / RESULTS).read_text().endswith(f" {first}\n"))
+        self.deep("a", 1, "build a", mock_a="false")
+        self.deep("--status a", 3, "")
+
+    def test_no_pass_is_kept_if_one_part_lacks_it_or_has_failed_since(self):
+        for records, error in (
+            (["2001 old b short passed 1"], "b has no full pass on the tree old"),
+            (["2001 other b full passed 1"], "b has no full pass on the tree old"),
+            (["2001 old b full passed 1", "2002 other b short timeout 1"], "b has failed on the tree other"),
+            ([f"2001 {self.tree()} b full failed 1", "2002 old b full passed 1"], f"b has failed on the tree {self.tree()}"),
+        ):
+            with self.subTest(records):
+                self.write(RESULTS, "\n".join(["2000 old a full passed 1", *records, ""]))
+                self.assertIn(error, self.deep("--keep old a b", 2, ""))
+                self.assertNotIn("a full kept", self.results())
+        self.write(RESULTS, "- - a full passed 1\n")
+        self.deep("--keep - a", 2, "")
+        self.assertIn("needs the names", self.deep("--keep old", 2, ""))
+
+    def test_a_kept_pass_is_neither_a_recent_run_nor_a_duration(self):
+        self.write(RESULTS, "2000 old a full passed 700\n2001 old b full passed 1\n2002 old c full passed 1\n")
+        self.deep("--keep old a", 0, "")
+        self.shell("echo >> code.rs")
+        self.assertIn("measured at 12 min", self.deep("--status a", 3, ""))
+        self.deep("", 0, "build a b c")
+
     def test_recent_failures_run_first_and_then_the_parts_that_waited_longest(self):
         self.write(RESULTS, "2001 old c full timeout 1\n2000 old b full failed 1\n")
         self.deep("", 0, "build c b a")

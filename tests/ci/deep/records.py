@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import re
+import time
 from pathlib import Path
 from typing import NamedTuple
 
 RESULTS = Path("tests/ci/deep-results.txt")
 FAILURES = ("failed", "timeout")
+PASSES = ("passed", "kept")
 LINE = re.compile(
-    r"(\S+) +(\S+) +(\S+) +(full|short|custom) +(passed|failed|timeout|skipped|interrupted|edited) +(\d+)(?: +(.*))?"
+    r"(\S+) +(\S+) +(\S+) +(full|short|custom) +(passed|failed|timeout|skipped|interrupted|edited|kept) +(\d+)(?: +(.*))?"
 )
 
 
 class Record(NamedTuple):
-    """One run of a part."""
+    """One run of a part, or a pass that was `kept` from the tree that its settings name."""
 
     ended: str
     tree: str
@@ -49,14 +51,34 @@ class History:
     def of(self, part: str) -> list[Record]:
         return [record for record in self.records if record.part == part]
 
-    def has_passed(self, part: str, tree: str, length: str) -> bool:
-        """Returns true if the part has passed on the tree at this length or in full, and has not failed there since."""
+    def runs(self) -> list[Record]:
+        return [record for record in self.records if record.result != "kept"]
+
+    def next_time(self, part: str) -> str:
+        """Returns the time for a new record. A pass from a machine whose clock was ahead must not hide that record."""
+        now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        return max([now, *(record.ended for record in self.of(part))])
+
+    def valid_pass(self, part: str, tree: str, length: str) -> Record | None:
+        """Returns the part's last pass on the tree at this length or in full, unless it has failed there since."""
         for record in reversed(self.of(part)):
             if record.tree == tree and record.result in FAILURES:
-                return False
-            if record.tree == tree and record.result == "passed" and record.length in (length, "full"):
-                return True
-        return False
+                return None
+            if record.tree == tree and record.result in PASSES and record.length in (length, "full"):
+                return record
+        return None
+
+    def kept_pass(self, part: str, earlier: str, tree: str) -> Record:
+        """Returns the record that makes a full pass on an earlier tree count for this one."""
+        found = self.valid_pass(part, earlier, "full") if earlier != "-" else None
+        if not found:
+            raise ValueError(f"{part} has no full pass on the tree {earlier}; check the tree in {RESULTS}, or run the part")
+        records = self.of(part)
+        for at, record in enumerate(records):
+            if record.result in FAILURES and (record.tree == tree or at > records.index(found)):
+                raise ValueError(f"{part} has failed on the tree {record.tree}, so its pass cannot be kept; run the part")
+        origin = found.settings if found.result == "kept" else earlier
+        return Record(self.next_time(part), tree, part, "full", "kept", 0, origin)
 
     def durations(self, part: str, length: str) -> list[int]:
         """Returns the seconds of the part's passes on all trees, oldest first."""
@@ -65,10 +87,10 @@ class History:
     def by_urgency(self, parts: list[str]) -> list[str]:
         """Puts the most recently failed parts first, and then those that have not run for the longest time."""
         failed: dict[str, int] = {}
-        for at, record in enumerate(self.records, 1):
+        for at, record in enumerate(self.runs(), 1):
             if record.result in FAILURES:
                 failed[record.part] = at
             elif (record.result, record.length) == ("passed", "full"):
                 failed.pop(record.part, None)
-        ran = {record.part: at for at, record in enumerate(self.records, 1)}
+        ran = {record.part: at for at, record in enumerate(self.runs(), 1)}
         return sorted(parts, key=lambda part: (-failed.get(part, 0), ran.get(part, 0)))
