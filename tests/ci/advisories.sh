@@ -8,6 +8,8 @@ cd "$(dirname "$0")/../.."
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/ublkstor/cargo-audit
 # `bitmaps` is unmaintained and unsound. Only libublk depends on it, and avoids the unsound code (docs/internals/ci.md).
 accepted=(RUSTSEC-2026-0247 RUSTSEC-2025-0167)
+# `chrono` is unmaintained. Only openraft depends on it, to format times for messages.
+accepted+=(RUSTSEC-2026-0543)
 
 unavailable() { echo "$1"; exit 77; }
 
