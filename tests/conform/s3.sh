@@ -70,7 +70,8 @@ begin_tls() {
 }
 
 begin_s3s() {
-    [ -x "$servers/bin/s3s-fs" ] || "$cargo" install -q --root "$servers" --target-dir "$servers/build" --locked \
+    # cargo does nothing if this version is installed, and replaces any other.
+    "$cargo" install -q --root "$servers" --target-dir "$servers/build" --locked \
         --features binary s3s-fs@0.17.0 || skipped 'cannot install s3s-fs from crates.io'
     port=$(free_port)
     rm -rf "$work/s3s" && mkdir -p "$work/s3s/ublkstor"
