@@ -139,7 +139,7 @@ struct Finding {
     retry_at: Moment,
     /// The disk has failed to read the block. Such a read can be slow, so only a repair repeats it.
     is_unreadable: bool,
-    /// Since when every attempt has found that the disk of another replica fails to read the block.
+    /// Since when every attempt has found that another replica cannot read the block, but may soon.
     peer_unreadable_since: Option<Moment>,
     backoff_ms: u64,
     reason: &'static str,

@@ -40,7 +40,7 @@ impl Peer {
         }
     }
 
-    /// Returns whether this is an S3 slice before its first offload. It has no copy, and the backup that it needs may
+    /// Returns whether this is an S3 slice before its first offload. It has no copy yet, and the backup that it needs may
     /// be waiting for this repair.
     fn is_blank(&self) -> bool {
         self.replica.s3 && self.answer == Some(PeerAnswer::NotRestored)
@@ -132,7 +132,7 @@ pub(super) struct Waited {
     pub(super) for_in_sync: bool,
     /// An in-sync copy may be used as a guess, although its last write is not settled.
     pub(super) for_settle: bool,
-    /// The block may be guessed, although a disk fails to read another copy.
+    /// The block may be guessed, although another replica still cannot read it.
     pub(super) for_disk: bool,
 }
 
@@ -227,9 +227,13 @@ impl Evidence {
         peers.any(|peer| peer.answer == Some(PeerAnswer::Offline) && self.is_in_sync(peer))
     }
 
+    /// Returns whether a replica cannot read the block now, but may soon. A blank S3 slice may be about to open a backup
+    /// with this snapshot, from which only a block that has lost its checksum is fetched.
     pub(super) fn has_unreadable_peer(&self, nth: usize) -> bool {
+        let needs_backup = self.local.is_snapshot
+            && self.local.blocks[nth].content.state == BlockState::ChecksumLost;
         let mut peers = self.peers.iter();
-        peers.any(|peer| peer.has(nth, BlockState::Unreadable))
+        peers.any(|peer| peer.has(nth, BlockState::Unreadable) || needs_backup && peer.is_blank())
     }
 
     fn is_local_in_sync(&self) -> bool {

@@ -591,7 +591,7 @@ fn a_slice_that_has_missed_a_snapshot_does_not_take_its_old_blocks_for_corrupt()
 }
 
 #[test]
-fn a_guess_does_not_wait_for_a_blank_s3_slice() {
+fn a_guess_in_the_head_does_not_wait_for_a_blank_s3_slice() {
     for (is_s3, answer, done) in [
         (true, PeerAnswer::NotRestored, Guessed),
         (true, PeerAnswer::Offline, Nothing),
@@ -602,6 +602,39 @@ fn a_guess_does_not_wait_for_a_blank_s3_slice() {
         it.answers.insert(2, answer);
         assert_eq!(it.run(0), done);
     }
+}
+
+/// Returns a block of a snapshot whose other replicas are a lost copy, and an S3 slice that has not opened its backup.
+fn beside_blank_s3_slice(state: BlockState) -> Rig {
+    let mut it = Rig::new([(state, 10), (Lost, 0), (Unwritten, 20)]);
+    it.slices.iter_mut().for_each(|s| s.is_snapshot = true);
+    it.slices[2].incomplete = true;
+    it.replicas.slices[2].s3 = true;
+    it.answers.insert(2, PeerAnswer::NotRestored);
+    it
+}
+
+#[test]
+fn a_block_of_a_snapshot_is_taken_from_the_backup_that_a_blank_s3_slice_opens() {
+    let mut it = beside_blank_s3_slice(ChecksumLost);
+    assert_eq!(it.run(0), Nothing);
+    it.answers.clear();
+    assert_eq!(it.run(60_000), Copied(2, Current));
+}
+
+#[test]
+fn a_block_of_a_snapshot_is_guessed_if_an_s3_slice_stays_blank() {
+    let mut it = beside_blank_s3_slice(ChecksumLost);
+    for now_ms in (0..UNREADABLE_WAIT_MS.1).step_by(60_000) {
+        assert_eq!(it.run(now_ms), Nothing);
+    }
+    // The block has a finding of its own, whose wait began with the second attempt.
+    assert_eq!(it.run(UNREADABLE_WAIT_MS.1 + 60_000), Guessed);
+}
+
+#[test]
+fn a_block_that_never_had_a_checksum_does_not_wait_for_a_blank_s3_slice() {
+    assert_eq!(beside_blank_s3_slice(Unverified).run(0), Confirmed);
 }
 
 #[test]
