@@ -198,7 +198,7 @@ impl Sim {
     /// After a clean stop, reverts a disk if that is due. Otherwise may save an image of it.
     pub(crate) fn save_image_or_revert(&mut self, bay: Bay) {
         let seq = self.main_volume().seq;
-        let settled = !self.membership_is_changing();
+        let is_safe = !self.membership_is_changing() && !self.has_last_copy(bay);
         let Some(reverts) = self.reverts.as_mut() else {
             return;
         };
@@ -209,7 +209,7 @@ impl Sim {
             }
             return;
         };
-        if of_seq != seq || !settled {
+        if of_seq != seq || !is_safe {
             return;
         }
         let image = reverts.images.remove(&bay).expect("checked above");
@@ -217,6 +217,19 @@ impl Sim {
         let before_stop = self.open_history_of(bay).last().number().checked_sub(1);
         let with_directory = with_directory && self.is_metad_a_witness(bay, &image, before_stop);
         self.revert_to_image(bay, &image, with_directory);
+    }
+
+    /// Returns whether a disk has the only in-sync replica of a shard. Its server's stop can cause that, if a host
+    /// removes another disk of the same server.
+    fn has_last_copy(&self, bay: Bay) -> bool {
+        let store = self.disk(bay).store;
+        self.metad.state.volumes.values().any(|volume| {
+            volume.map.period().any(|shard| {
+                let replicas = volume.map.stores_of(shard);
+                let mut members = replicas.filter(|it| volume.isr.contains(it));
+                members.all(|it| Some(it.real_id()) == store)
+            })
+        })
     }
 
     fn revert_to_image(&mut self, bay: Bay, image: &SavedImage, with_directory: bool) {
