@@ -5,7 +5,7 @@ use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::task::Party;
 
-/// The time in which every server has reconnected.
+/// The time in which every registered server has reconnected.
 const DETECTION_S: u64 = 2;
 
 impl Sim {
@@ -27,6 +27,15 @@ impl Sim {
         self.metad.is_reverted = true;
         self.begin_term();
         (0..self.servers.len()).for_each(|server| self.send_desired_soon(Party::Server(server)));
+        // A server that has just restarted reports nothing until the leader has given up on its previous process.
+        self.await_step("a server of the volume is registered", |sim| {
+            let mut servers = sim
+                .main_volume()
+                .isr
+                .iter()
+                .map(|it| sim.bay_of(*it).server);
+            !sim.metad.up || servers.any(|server| sim.servers[server].is_registered())
+        })?;
         let has_stopped = self.run_to(DETECTION_S, |sim| !sim.metad.up);
         self.require_that(has_stopped, "a reverted metad stops serving")?;
 
