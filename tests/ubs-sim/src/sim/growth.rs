@@ -45,11 +45,15 @@ impl Growths {
     /// Adds the operator's machine in the seeds that grow stores.
     pub(crate) fn draw(seed: u64, world: &mut SimWorld) -> Option<Self> {
         let mut prng = Prng::new(seed ^ GROWTH_SALT);
-        prng.chance(1, ONE_IN).then(|| Self {
+        prng.chance(1, ONE_IN).then(|| Self::new(prng, world))
+    }
+
+    fn new(prng: Prng, world: &mut SimWorld) -> Self {
+        Self {
             prng,
             node: world.add_node(),
             pending: None,
-        })
+        }
     }
 }
 
@@ -83,6 +87,19 @@ impl Sim {
         self.request_growth(bay);
         if is_cut {
             self.schedule(cut_ns, Task::CutDuringGrowth(server));
+        }
+    }
+
+    /// Enlarges a full disk and asks its store to grow, also in a seed that grows no other store.
+    pub(crate) fn grow_full_store(&mut self, bay: Bay) {
+        if self.growths.is_none() {
+            self.growths = Some(Growths::new(Prng::new(GROWTH_SALT), &mut self.world));
+            self.secure_growth_machine();
+        }
+        if self.growths.as_ref().is_some_and(|it| it.pending.is_none()) {
+            let disk_bytes = self.medium(bay).size_bytes() + STEP_BYTES.1;
+            self.medium_mut(bay).grow(disk_bytes.min(DISK_BYTES_MAX));
+            self.request_growth(bay);
         }
     }
 

@@ -59,10 +59,16 @@ impl Sim {
     }
 
     /// Removes the S3 replica if a rollback does not fit into the small store of its gateway. The volume has one full
-    /// replica, so only the operator may remove the second copy.
+    /// replica, so only the operator may remove the second copy. Grows that store instead if it has the only copy.
     pub(crate) fn apply_rollback_remedy(&mut self, error: &str) {
         let is_paused = error.contains("not rolled back") && error.contains("is full");
-        if is_paused && self.faults_ended && self.has_small_gateway() && self.wants_s3_replica() {
+        if !is_paused || !self.faults_ended || !self.has_small_gateway() {
+            return;
+        }
+        let volume = self.main_volume();
+        if volume.fewest_in_sync(|store| !volume.map.is_s3_store(store)) == 0 {
+            self.grow_full_store(self.gateway_bays()[0]);
+        } else if self.wants_s3_replica() {
             self.set_s3_replica(false);
         }
     }
