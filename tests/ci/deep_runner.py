@@ -50,8 +50,8 @@ def parse_arguments() -> argparse.Namespace:
     options = parser.parse_intermixed_args()
     if options.ci and not options.parts:
         parser.error("use --ci alone, or name the parts")
-    if options.keep is not None and not options.parts:
-        parser.error("--keep needs the names of the parts that no later change can affect")
+    if options.keep is not None and (options.short or not options.parts):
+        parser.error("--keep needs the names of the parts that no later change can affect, and no --short")
     return options
 
 

@@ -112,6 +112,7 @@ class Runner(Repository):
             (["2001 old b short passed 1"], "b has no full pass on the tree old"),
             (["2001 other b full passed 1"], "b has no full pass on the tree old"),
             (["2001 old b full passed 1", "2002 other b short timeout 1"], "b has failed on the tree other"),
+            (["2001 first b full passed 1", "2002 other b full failed 1", "2003 old b full kept 0 first"], "b has failed on the tree other"),
             ([f"2001 {self.tree()} b full failed 1", "2002 old b full passed 1"], f"b has failed on the tree {self.tree()}"),
         ):
             with self.subTest(records):
@@ -120,6 +121,7 @@ class Runner(Repository):
                 self.assertNotIn("a full kept", self.results())
         self.write(RESULTS, "- - a full passed 1\n")
         self.deep("--keep - a", 2, "")
+        self.assertIn("no --short", self.deep("--keep old --short a", 2, ""))
         self.assertIn("needs the names", self.deep("--keep old", 2, ""))
 
     def test_a_kept_pass_is_neither_a_recent_run_nor_a_duration(self):

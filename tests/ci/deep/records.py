@@ -73,12 +73,13 @@ class History:
         found = self.valid_pass(part, earlier, "full") if earlier != "-" else None
         if not found:
             raise ValueError(f"{part} has no full pass on the tree {earlier}; check the tree in {RESULTS}, or run the part")
+        if found.result == "kept":
+            return self.kept_pass(part, found.settings, tree)
         records = self.of(part)
         for at, record in enumerate(records):
             if record.result in FAILURES and (record.tree == tree or at > records.index(found)):
                 raise ValueError(f"{part} has failed on the tree {record.tree}, so its pass cannot be kept; run the part")
-        origin = found.settings if found.result == "kept" else earlier
-        return Record(self.next_time(part), tree, part, "full", "kept", 0, origin)
+        return Record(self.next_time(part), tree, part, "full", "kept", 0, earlier)
 
     def durations(self, part: str, length: str) -> list[int]:
         """Returns the seconds of the part's passes on all trees, oldest first."""
