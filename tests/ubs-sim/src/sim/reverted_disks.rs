@@ -10,7 +10,7 @@ use crate::sim::task::Task;
 use control_state::Volume;
 use reactor::sim::{Image, Prng};
 use shardmap::units::{BLOCK_BYTES, MembershipSeq, ReplicaId, StoreId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use store::Store;
 use store::core::format::open_history::{OPEN_HISTORY_OFFSETS, OpenHistory, OpenIdMatch};
 
@@ -224,10 +224,10 @@ impl Sim {
     fn has_last_copy(&self, bay: Bay) -> bool {
         let store = self.disk(bay).store;
         self.metad.state.volumes.values().any(|volume| {
-            volume.map.period().any(|shard| {
+            volume.map.existing_period().any(|shard| {
                 let replicas = volume.map.stores_of(shard);
-                let mut members = replicas.filter(|it| volume.isr.contains(it));
-                members.all(|it| Some(it.real_id()) == store)
+                let members = replicas.filter(|it| volume.isr.contains(it));
+                BTreeSet::from_iter(members.map(|it| Some(it.real_id()))) == [store].into()
             })
         })
     }
