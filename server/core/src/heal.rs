@@ -22,7 +22,7 @@ pub use self::evidence::PeerAnswer;
 pub use self::replicas::{BlockLocation, Replica, Replicas};
 pub use self::steps::{FetchResult, Inspection, Step};
 
-use self::evidence::{BUSY, OTHER_GUESSES, UNREADABLE, UNSETTLED, Waited};
+use self::evidence::{BLANK_S3, BUSY, OTHER_GUESSES, UNREADABLE, UNSETTLED, Waited};
 use self::repair::{Repair, Results};
 use control_state::CorruptSlice;
 use shardmap::canary::{Mechanism, enabled};
@@ -53,6 +53,9 @@ const LOOKUP_TIMEOUT_MS: u64 = 60_000;
 const REPLICAS_AGE_MS: u64 = 30_000;
 /// How long a bad block waits for an in-sync replica before a stale copy may be used.
 const IN_SYNC_WAIT_MS: u64 = 60_000;
+/// How long a guess waits for a blank S3 slice to open its backup. The guess must come before a resilver or a rollback
+/// records the block as lost, because a move would then delete the only copy.
+const BACKUP_WAIT_MS: u64 = UNREADABLE_WAIT_MS.0 / 2;
 /// How long a bad block waits for its last write to be settled. An offline resilver does that for a detached volume.
 const SETTLE_WAIT_MS: u64 = 300_000;
 /// How long a bad block waits for an offline, out-of-sync replica before it is reported as lost. Until then no replica
@@ -173,11 +176,15 @@ impl Finding {
     }
 
     fn waited(&self, now: Moment) -> Waited {
-        let has_outlasted = |since: Moment| now >= since.plus_ms(UNREADABLE_WAIT_MS.1);
+        let peer_has_failed_for = |wait_ms| {
+            self.peer_unreadable_since
+                .is_some_and(|since| now >= since.plus_ms(wait_ms))
+        };
         Waited {
             for_in_sync: now >= self.found_at.plus_ms(IN_SYNC_WAIT_MS),
             for_settle: now >= self.found_at.plus_ms(SETTLE_WAIT_MS),
-            for_disk: self.peer_unreadable_since.is_some_and(has_outlasted),
+            for_disk: peer_has_failed_for(UNREADABLE_WAIT_MS.1),
+            for_backup: peer_has_failed_for(BACKUP_WAIT_MS),
         }
     }
 }
@@ -707,11 +714,12 @@ impl Healing {
     fn postpone(&mut self, now: Moment, reason: &'static str) -> Option<Step> {
         let key @ (scope, location) = self.key();
         let finding = self.findings.get_mut(&key).expect("a repair has a finding");
-        finding.retry_at = now.plus_ms(if matches!(reason, OTHER_GUESSES | UNREADABLE) {
-            finding.backoff_ms.min(OTHER_HEALER_WAIT_MS)
-        } else {
-            finding.backoff_ms
-        });
+        finding.retry_at =
+            now.plus_ms(if matches!(reason, OTHER_GUESSES | UNREADABLE | BLANK_S3) {
+                finding.backoff_ms.min(OTHER_HEALER_WAIT_MS)
+            } else {
+                finding.backoff_ms
+            });
         // A write is normally settled before the first retry, so that wait is no error.
         let is_expected = reason == UNSETTLED && finding.backoff_ms == BACKOFF_MS.0;
         finding.backoff_ms = (finding.backoff_ms * 2).min(BACKOFF_MS.1);

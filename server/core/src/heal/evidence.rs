@@ -123,6 +123,7 @@ pub(super) const UNSETTLED: &str = "the replicas may still differ in the block";
 pub(super) const BUSY: &str = "its store is busy";
 pub(super) const NO_COPY: &str = "no other replica can supply the block";
 pub(super) const UNREADABLE: &str = "another replica cannot read the block at the moment";
+pub(super) const BLANK_S3: &str = "the S3 replica has not opened its backup yet";
 pub(super) const OTHER_GUESSES: &str = "another replica must guess the block first";
 
 /// The waits of a block that have expired.
@@ -132,8 +133,10 @@ pub(super) struct Waited {
     pub(super) for_in_sync: bool,
     /// An in-sync copy may be used as a guess, although its last write is not settled.
     pub(super) for_settle: bool,
-    /// The block may be guessed, although another replica still cannot read it.
+    /// The block may be guessed, although a disk fails to read another copy.
     pub(super) for_disk: bool,
+    /// The block may be guessed, although an S3 slice has not opened its backup.
+    pub(super) for_backup: bool,
 }
 
 /// What is known about a range of blocks. Blocks are numbered from its start.
@@ -227,13 +230,22 @@ impl Evidence {
         peers.any(|peer| peer.answer == Some(PeerAnswer::Offline) && self.is_in_sync(peer))
     }
 
-    /// Returns whether a replica cannot read the block now, but may soon. A blank S3 slice may be about to open a backup
-    /// with this snapshot, from which only a block that has lost its checksum is fetched.
+    /// Returns whether another replica cannot read the block now, but may soon.
     pub(super) fn has_unreadable_peer(&self, nth: usize) -> bool {
-        let needs_backup = self.local.is_snapshot
-            && self.local.blocks[nth].content.state == BlockState::ChecksumLost;
+        self.has_read_error(nth) || self.awaits_backup(nth)
+    }
+
+    fn has_read_error(&self, nth: usize) -> bool {
         let mut peers = self.peers.iter();
-        peers.any(|peer| peer.has(nth, BlockState::Unreadable) || needs_backup && peer.is_blank())
+        peers.any(|peer| peer.has(nth, BlockState::Unreadable))
+    }
+
+    /// Returns whether a blank S3 slice may be about to open a backup with this snapshot. A block that never had a
+    /// checksum is not fetched from a backup.
+    fn awaits_backup(&self, nth: usize) -> bool {
+        self.local.is_snapshot
+            && self.local.blocks[nth].content.state != BlockState::Unverified
+            && self.peers.iter().any(Peer::is_blank)
     }
 
     fn is_local_in_sync(&self) -> bool {
@@ -345,7 +357,7 @@ impl Evidence {
         if let BlockState::Unverified | BlockState::ChecksumLost =
             self.local.blocks[nth].content.state
         {
-            return self.verdict_without_checksum(nth, waited.for_disk);
+            return self.verdict_without_checksum(nth, waited);
         }
         if self.is_inherited {
             // Any other copy may be a newer version with the same checksum.
@@ -409,7 +421,7 @@ impl Evidence {
         }
     }
 
-    fn verdict_without_checksum(&self, nth: usize, has_waited: bool) -> Verdict {
+    fn verdict_without_checksum(&self, nth: usize, waited: Waited) -> Verdict {
         let (local, block) = (&self.local, self.local.blocks[nth]);
         if local.unchecked && block.is_recent && !local.is_snapshot {
             return Verdict::Wait(UNSETTLED); // the client decides (rule I2)
@@ -470,8 +482,10 @@ impl Evidence {
             // A later generation may inherit the block, so it is not guessed. A flatten that keeps the snapshot on this
             // store must be able to record it as lost.
             Verdict::Wait(NO_COPY)
-        } else if !has_waited && self.has_unreadable_peer(nth) {
+        } else if !waited.for_disk && self.has_read_error(nth) {
             Verdict::Wait(UNREADABLE)
+        } else if !waited.for_backup && self.awaits_backup(nth) {
+            Verdict::Wait(BLANK_S3)
         } else {
             // A block that never had a checksum has been served all along, so only a dispute is worth a report.
             self.verdict_in_dispute(nth).unwrap_or(Verdict::Keep {

@@ -38,7 +38,7 @@ pub(super) struct Results {
     pub(super) has_no_online_source: bool,
     /// An in-sync replica did not answer.
     pub(super) has_offline_member: bool,
-    /// The disk of another replica has failed to read a block that is not repaired.
+    /// Another replica cannot read a block that is not repaired, but may soon.
     pub(super) has_unreadable_peer: bool,
 }
 

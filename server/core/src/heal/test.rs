@@ -623,13 +623,25 @@ fn a_block_of_a_snapshot_is_taken_from_the_backup_that_a_blank_s3_slice_opens() 
 }
 
 #[test]
-fn a_block_of_a_snapshot_is_guessed_if_an_s3_slice_stays_blank() {
+fn a_guess_beside_a_blank_s3_slice_comes_before_a_resilver_records_the_block_as_lost() {
     let mut it = beside_blank_s3_slice(ChecksumLost);
-    for now_ms in (0..UNREADABLE_WAIT_MS.1).step_by(60_000) {
-        assert_eq!(it.run(now_ms), Nothing);
-    }
-    // The block has a finding of its own, whose wait began with the second attempt.
-    assert_eq!(it.run(UNREADABLE_WAIT_MS.1 + 60_000), Guessed);
+    let guessed_at_ms = (0..UNREADABLE_WAIT_MS.0).step_by(1_000).find(|now_ms| {
+        let is_due = it.healing.next_deadline() <= Some(ms(*now_ms));
+        is_due && it.run(*now_ms) == Guessed
+    });
+    assert!(guessed_at_ms >= Some(BACKUP_WAIT_MS), "{guessed_at_ms:?}");
+}
+
+#[test]
+fn a_blank_s3_slice_does_not_make_an_old_finding_irreparable() {
+    let mut it = beside_blank_s3_slice(Corrupt);
+    assert_eq!(it.run(STALE_WAIT_MS), Nothing);
+    let irreparable = |after_ms| {
+        it.healing
+            .irreparable_blocks(ms(STALE_WAIT_MS + after_ms), 0)
+    };
+    assert_eq!(irreparable(0), []);
+    assert_eq!(irreparable(UNREADABLE_WAIT_MS.1), [rot(5)]);
 }
 
 #[test]
