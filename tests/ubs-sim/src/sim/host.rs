@@ -651,13 +651,13 @@ impl Sim {
             VolumeEvent::SaveTakeoverState { epoch, stores, .. } => {
                 self.hosts[index].takeover_state = Some(TakeoverState { epoch, stores });
             }
+            VolumeEvent::WaitsForSpace { id, .. } => self.on_wait_for_space(index, id),
             // These arrive separately as notices, or need no handling.
             VolumeEvent::Attached { .. }
             | VolumeEvent::Snapshot(_)
             | VolumeEvent::Progress { .. }
             | VolumeEvent::Released { .. }
             | VolumeEvent::Reachability { .. }
-            | VolumeEvent::WaitsForSpace { .. }
             | VolumeEvent::Resilvered { .. } => {}
             VolumeEvent::Transition {
                 what: TraceEvent::Sent(_) | TraceEvent::Answered(_),

@@ -49,7 +49,7 @@ pub(crate) struct InFlight {
     pub(crate) no_unmap: bool,
     /// For a read of sectors, whether it only asks which blocks are allocated.
     pub(crate) asks_for_holes: bool,
-    /// The store of one of its replicas lacked space at the issue.
+    /// The store of one of its replicas lacked space at the issue, or when the request had to wait for space.
     pub(crate) found_full_store: bool,
 }
 

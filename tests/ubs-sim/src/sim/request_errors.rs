@@ -159,6 +159,15 @@ impl Sim {
         })
     }
 
+    /// Checks the stores when a write of the main volume is refused, because space may return after its last retry.
+    pub(super) fn on_wait_for_space(&mut self, host: usize, id: u64) {
+        let op = self.hosts[host].ops.get(&id);
+        if op.is_some_and(|op| self.has_full_store(VOLUME, op)) {
+            let op = self.hosts[host].ops.get_mut(&id).expect("just seen");
+            op.found_full_store = true;
+        }
+    }
+
     fn may_be_full(&self, (store, nsid): (ReplicaId, Nsid)) -> bool {
         let slice = self.with_store(store.real_id(), |it| it.slice(nsid));
         slice.is_none_or(|slice| slice.is_some_and(|it| it.space != StoreSpace::Ample))
