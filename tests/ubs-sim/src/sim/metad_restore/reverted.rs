@@ -27,7 +27,7 @@ impl Sim {
         self.metad.is_reverted = true;
         self.begin_term();
         (0..self.servers.len()).for_each(|server| self.send_desired_soon(Party::Server(server)));
-        // A server that has just restarted reports nothing until the leader has given up on its previous process.
+        // A server that has just restarted reports nothing while the leader considers its previous process alive.
         self.await_step("a server of the volume is registered", |sim| {
             let mut servers = sim
                 .main_volume()
