@@ -27,8 +27,9 @@ use super::Step;
 use super::s3_replica::check_not_needed_for_s3;
 use crate::placement::replication;
 use crate::query::{
-    check_no_clones_on, check_spare_slot, clones_joining, has_clones_on, is_replaced, is_rotation,
-    joining_replacement, may_take, movable, next_free_slot, no_free_slot, replica_bytes, successor,
+    check_no_clones_on, check_spare_slot, clones_joining, has_clones_on, is_replaced,
+    is_replaced_on_its_store, is_rotation, joining_replacement, may_take, movable, next_free_slot,
+    no_free_slot, replica_bytes, successor,
 };
 use crate::stride::StrideMode;
 use crate::wording::text;
@@ -341,6 +342,29 @@ impl Step<'_> {
         self.wake_store(store.real_id());
         self.update_views(id);
         store
+    }
+
+    /// Lets the older of two replicas on one store leave (rule V6). It was leaving when the newer one was added, but
+    /// an adoption or a rebuild cannot know that, and the planner only moves replicas between stores.
+    pub(super) fn resume_removals(&mut self, id: VolumeId) {
+        let volume = self.state.volumes.get(&id);
+        let Some(volume) = volume.filter(|v| v.phase != Phase::Deleting && v.verified) else {
+            return;
+        };
+        if self.state.level() < Level(15) || volume.map.has_one_store_per_group() {
+            return;
+        }
+        let mut older: Vec<ReplicaId> = volume.map.slots().map(|(_, it)| it).collect();
+        older.retain(|it| {
+            !volume.leaving.contains(it)
+                && is_replaced_on_its_store(volume, *it)
+                && !has_clones_on(self.state, id, *it) // metad does not know which of the two they read
+        });
+        if !older.is_empty() {
+            self.volume(id).expect("just read").leaving.extend(older);
+            self.wake_holders(id);
+            self.retry_offline_resilver(id);
+        }
     }
 
     /// Frees the slots of out-of-sync stores that were leaving, or that a newer store has replaced. Skips an unverified

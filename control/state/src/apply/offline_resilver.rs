@@ -45,6 +45,7 @@ impl Step<'_> {
             self.inherit_divergence(id);
             self.finish_flatten(id);
             self.end_retired(id);
+            self.resume_removals(id);
             self.end_moves(id);
             self.end_s3_removal(id);
             self.end_pool_change(id);

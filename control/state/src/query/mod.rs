@@ -28,7 +28,8 @@ pub(crate) use offline_resilver::{
 };
 pub use replica_slots::joining_replicas;
 pub(crate) use replica_slots::{
-    bytes_at, check_spare_slot, conflicting_stores, is_replaced, is_rotation, joining_replacement,
-    last_shard_at, next_free_slot, replica_bytes, shard_without, successor,
+    bytes_at, check_spare_slot, conflicting_stores, is_replaced, is_replaced_on_its_store,
+    is_rotation, joining_replacement, last_shard_at, next_free_slot, replica_bytes, shard_without,
+    successor,
 };
 pub(crate) use s3_replica::{is_beside_s3_slice, may_add_s3_slice, shares_domain};

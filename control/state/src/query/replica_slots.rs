@@ -74,6 +74,18 @@ pub(crate) fn successor(volume: &Volume, from: ReplicaId) -> Option<ReplicaId> {
     last.map(|(_, store, _)| store)
 }
 
+/// Returns whether the store of a replica has a newer replica of the same shard group, which is in sync and stays.
+pub(crate) fn is_replaced_on_its_store(volume: &Volume, replica: ReplicaId) -> bool {
+    let Some(shard_group) = volume.map.group_of_store(replica) else {
+        return false;
+    };
+    let twins = volume.slices_by_slot().filter(|(slot, other, _)| {
+        volume.map.group_of_slot(*slot) == shard_group && other.real_id() == replica.real_id()
+    });
+    let newest = twins.max_by_key(|(.., nsid)| *nsid);
+    newest.is_some_and(|(_, newest, _)| newest != replica && volume.stays_in_sync(newest))
+}
+
 /// Returns the joining store that will replace `store`, if `store` is in sync and its replacement is not yet.
 pub(crate) fn joining_replacement(volume: &Volume, store: ReplicaId) -> Option<ReplicaId> {
     let replacement =
