@@ -165,11 +165,15 @@ impl Sim {
         block_on(list_pins(&client, &prefix_of(VOLUME))).expect("the oracle's requests do not fail")
     }
 
-    /// Notes the offloaded snapshot of every S3 slice whose store is open.
+    /// Notes the offloaded snapshot of every S3 slice whose store is open. A reverted slice needs no backup while it is
+    /// held or about to be (rule B20), and those of its image may have been pruned before the revert.
     pub(super) fn note_offloaded_slices(&mut self) {
         let slices = self.metad.state.volumes.values().flat_map(s3_slices_of);
         let open = slices.filter(|(store, _)| self.with_store(store.real_id(), |_| ()).is_some());
-        let found = open.map(|(store, nsid)| (nsid, self.offloaded_of(store, nsid)));
+        let found = open.map(|(store, nsid)| {
+            let is_image = self.disk(self.bay_of(store)).is_reverted || self.is_held(store, nsid);
+            (nsid, self.offloaded_of(store, nsid).filter(|_| !is_image))
+        });
         for (nsid, offloaded) in found.collect::<Vec<_>>() {
             let known = &mut self.s3_mut().offloaded.slices;
             match offloaded {
