@@ -96,8 +96,8 @@ impl<'a> Splitter<'a> {
     }
 
     /// Returns whether a shard group must be split: every failure domain already has some of its shards, or the planner
-    /// has found no target in the other domains. A split that has begun continues, so that a target which comes and
-    /// goes cannot restart the copy forever.
+    /// has found no target in the other domains. A split that has begun continues if it can finish, so that a target
+    /// which comes and goes cannot restart the copy forever.
     fn needs_split(&mut self, id: VolumeId, volume: &Volume, shard_group: ShardGroup) -> bool {
         let (state, drained) = (self.state, self.drained);
         let Some((rule, taken)) = self.domains_for_pieces(id, volume, shard_group) else {
@@ -112,8 +112,10 @@ impl<'a> Splitter<'a> {
                 .filter_map(|(id, _)| domain_of(state, rule, *id))
                 .collect()
         });
+        let has_domains = |(piece, _)| has_domains(state, id, volume, piece, drained, all);
         let is_wanted = self.unplaced.contains(&(id, shard_group))
-            || pieces(volume, shard_group).any(|(_, exists)| exists);
+            || pieces(volume, shard_group).any(|(_, exists)| exists)
+                && pieces(volume, shard_group).all(has_domains);
         let has_slot = |(piece, exists)| exists || next_free_slot(state, id, piece).is_some();
         let has_slots = || {
             pieces(volume, shard_group).all(has_slot)
@@ -151,6 +153,25 @@ impl<'a> Splitter<'a> {
     }
 }
 
+/// Returns whether the shards of a piece can get all their replicas in the `usable` failure domains. Unlike a whole
+/// replica, a piece cannot enter the domain of the replica that it replaces.
+fn has_domains(
+    state: &State,
+    id: VolumeId,
+    volume: &Volume,
+    piece: ShardGroup,
+    drained: &BTreeSet<StoreId>,
+    usable: &BTreeSet<String>,
+) -> bool {
+    let domain = |it: ReplicaId| domain_of(state, state.domain_of(volume)?, it.real_id());
+    let gone = state.with_vacated(id, piece, &[]);
+    let others = || conflicting_stores(volume, piece, &gone);
+    let stays = |it: &ReplicaId| !drained.contains(&it.real_id()) && !volume.map.is_s3_store(*it);
+    let taken: BTreeSet<String> = others().filter_map(domain).collect();
+    let kept: BTreeSet<String> = others().filter(stays).filter_map(domain).collect();
+    kept.len() + usable.difference(&taken).count() >= usize::from(volume.map.replicas())
+}
+
 /// Refuses a split unless each missing piece leaves a spare replica slot. A split that cannot finish must not begin,
 /// because its first pieces could take the slot that a move of the whole replica needs.
 pub(super) fn check_slots_of_pieces(
@@ -162,7 +183,7 @@ pub(super) fn check_slots_of_pieces(
     missing.try_for_each(|(piece, _)| check_spare_slot(state.level(), volume, whole, piece))
 }
 
-/// Iterates over the pieces of a shard group. Each item is a group with the position of the piece, and whether the
+/// Iterates over the pieces of a shard group. Each item is a group with the shards of the piece, and whether the
 /// piece exists: its shard has enough other replicas, including one in an additional replica set.
 fn pieces(volume: &Volume, whole: ShardGroup) -> impl Iterator<Item = (ShardGroup, bool)> {
     let map = &volume.map;
@@ -174,6 +195,10 @@ fn pieces(volume: &Volume, whole: ShardGroup) -> impl Iterator<Item = (ShardGrou
         let exists = others().count() >= usize::from(map.replicas())
             && others().any(|other| other.replica_set != ReplicaSet::FIRST);
         let position = u16::try_from(shard.0 % u32::from(map.stride())).expect("below the stride");
-        (ShardGroup { position, ..whole }, exists)
+        let piece = ShardGroup {
+            replica_set: ReplicaSet(1), // all additional sets have the same shards at a position
+            position,
+        };
+        (piece, exists)
     })
 }

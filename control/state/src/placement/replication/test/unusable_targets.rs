@@ -1,10 +1,10 @@
 //! Tests that a repair or a drain finishes whenever each shard has a usable store, although the stores that could take
 //! a whole slice are offline or full.
 
-use super::{cloned, in_sync, lab, remove_dropped_slices};
+use super::{cloned, copies, in_sync, lab, remove_dropped_slices};
 use crate::placement::moves::{Move, MoveStatus, PlanInput, Usage, moves};
 use crate::test::{TestCluster, VOL, store, stores, volume};
-use crate::{Command, NewVolume, Reply};
+use crate::{Command, Domain, NewVolume, Reply};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use shardmap::units::{ReplicaId, StoreId};
@@ -204,4 +204,28 @@ proptest! {
             prop_assert!(moves(&it.state, &input).iter().any(is_stuck));
         }
     }
+}
+
+/// The remains of a third replica look like a split that has begun, but the missing piece has no failure domain.
+#[test]
+fn lost_stores_are_replaced_whole_if_their_pieces_have_no_failure_domain() {
+    let mut it = lab(3, 2);
+    for server in 1..=3 {
+        it.run(store(server + 3, server));
+    }
+    it.run(copies(3, Domain::Server));
+    finish(&mut it, &PlanInput::default());
+    it.run(copies(2, Domain::Server));
+    let lost = stores(&[1, 2]);
+    for store in lost.iter().copied() {
+        assert_eq!(it.run(Command::DeclareStoreLost { store }), Reply::Done);
+    }
+    let input = PlanInput {
+        to_drain: lost.clone(),
+        avoid: lost.clone(),
+        lost,
+        ..PlanInput::default()
+    };
+    finish(&mut it, &input);
+    check_repaired(&it, 2);
 }
