@@ -6,7 +6,7 @@ use super::creation::{Substitute, has_failed, should_start_without, substitutes}
 use super::drained::Drained;
 use super::family::{Courses, by_age, clones_at, clones_in};
 use super::loads::RebalanceMove;
-use super::split::{Unplaced, check_slots_of_pieces};
+use super::split::{Unplaced, check_slots_of_pieces, has_piece};
 use super::target::Request;
 use super::traffic::{MoveSize, Traffic};
 use super::types::Course;
@@ -457,7 +457,8 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns whether it is worth choosing a target: the volume's host answers, the source may send another move, and
-    /// some store may receive one.
+    /// some store may receive one. A replica with pieces always needs the choice, because it loses them unless it has
+    /// no target.
     pub(super) fn may_begin(&self, id: VolumeId, from: ReplicaId, shard_group: ShardGroup) -> bool {
         let size = self
             .held
@@ -468,8 +469,12 @@ impl<'a> Planner<'a> {
             .is_none_or(|it| it.allows(size));
         let can_receive =
             self.targets.is_empty() || self.targets.iter().any(|it| it.receiving.allows(size));
+        let is_split = || has_piece(&self.state.volumes[&id], shard_group);
         !self.input.stranded.contains(&id)
-            && (self.input.thorough || can_send && can_receive || self.joins_batch(id, size))
+            && (self.input.thorough
+                || can_send && can_receive
+                || self.joins_batch(id, size)
+                || is_split())
     }
 
     /// Once a move of a volume has begun, its other small moves begin whatever the limits, so that one offline resilver

@@ -112,10 +112,10 @@ impl<'a> Splitter<'a> {
                 .filter_map(|(id, _)| domain_of(state, rule, *id))
                 .collect()
         });
-        let has_domains = |(piece, _)| has_domains(state, id, volume, piece, drained, all);
+        let has_domains =
+            |(piece, _)| has_domains(state, id, volume, shard_group, piece, drained, all);
         let is_wanted = self.unplaced.contains(&(id, shard_group))
-            || pieces(volume, shard_group).any(|(_, exists)| exists)
-                && pieces(volume, shard_group).all(has_domains);
+            || has_piece(volume, shard_group) && pieces(volume, shard_group).all(has_domains);
         let has_slot = |(piece, exists)| exists || next_free_slot(state, id, piece).is_some();
         let has_slots = || {
             pieces(volume, shard_group).all(has_slot)
@@ -153,12 +153,24 @@ impl<'a> Splitter<'a> {
     }
 }
 
+/// Returns whether the split of a shard group has begun.
+pub(super) fn has_piece(volume: &Volume, whole: ShardGroup) -> bool {
+    whole.replica_set == ReplicaSet::FIRST
+        && volume
+            .map
+            .replica_sets
+            .iter()
+            .any(|it| *it != ReplicaSet::FIRST)
+        && pieces(volume, whole).any(|(_, exists)| exists)
+}
+
 /// Returns whether the shards of a piece can get all their replicas in the `usable` failure domains. Unlike a whole
 /// replica, a piece cannot enter the domain of the replica that it replaces.
 fn has_domains(
     state: &State,
     id: VolumeId,
     volume: &Volume,
+    whole: ShardGroup,
     piece: ShardGroup,
     drained: &BTreeSet<StoreId>,
     usable: &BTreeSet<String>,
@@ -166,7 +178,11 @@ fn has_domains(
     let domain = |it: ReplicaId| domain_of(state, state.domain_of(volume)?, it.real_id());
     let gone = state.with_vacated(id, piece, &[]);
     let others = || conflicting_stores(volume, piece, &gone);
-    let stays = |it: &ReplicaId| !drained.contains(&it.real_id()) && !volume.map.is_s3_store(*it);
+    let stays = |it: &ReplicaId| {
+        !drained.contains(&it.real_id())
+            && !volume.map.is_s3_store(*it)
+            && volume.map.group_of_store(*it) != Some(whole)
+    };
     let taken: BTreeSet<String> = others().filter_map(domain).collect();
     let kept: BTreeSet<String> = others().filter(stays).filter_map(domain).collect();
     kept.len() + usable.difference(&taken).count() >= usize::from(volume.map.replicas())

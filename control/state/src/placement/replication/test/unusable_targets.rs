@@ -4,10 +4,10 @@
 use super::{cloned, copies, in_sync, lab, remove_dropped_slices};
 use crate::placement::moves::{Move, MoveStatus, PlanInput, Usage, moves};
 use crate::test::{TestCluster, VOL, store, stores, volume};
-use crate::{Command, Domain, NewVolume, Reply};
+use crate::{AdminState, Command, Domain, NewVolume, Reply};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use shardmap::units::{ReplicaId, StoreId};
+use shardmap::units::{ReplicaId, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 const SOURCE: StoreId = StoreId(1);
@@ -226,6 +226,54 @@ fn lost_stores_are_replaced_whole_if_their_pieces_have_no_failure_domain() {
         lost,
         ..PlanInput::default()
     };
+    finish(&mut it, &input);
+    check_repaired(&it, 2);
+}
+
+/// Builds three servers, of which the third is cordoned, so that one piece of [`SOURCE`] has no failure domain. Its
+/// server also has stores 4 and 5.
+fn without_a_domain_for_one_piece() -> TestCluster {
+    let mut it = lab(3, 2);
+    it.run(Command::CreateVolume(NewVolume {
+        id: VolumeId([8; 16]),
+        replicas: 2,
+        ..volume("w")
+    }));
+    it.confirm_all();
+    it.run(store(4, 1));
+    it.run(store(5, 1));
+    it.run(Command::SetServerAdminState {
+        server: ServerId(3),
+        admin_state: AdminState::Cordoned,
+    });
+    it
+}
+
+/// The two pieces occupy their target, so no other move could begin.
+#[test]
+fn the_pieces_of_a_split_that_cannot_finish_stay_while_no_store_can_take_the_whole_replica() {
+    let mut it = without_a_domain_for_one_piece();
+    let mut input = evacuate(&mut it, false);
+    input.avoid = stores(&[4, 5]);
+    assert!(step(&mut it, &input) && step(&mut it, &input));
+    assert!(it.state.volumes.values().all(|it| it.joining.len() == 1));
+    let planned = moves(&it.state, &input);
+    assert!(
+        planned.iter().all(|it| it.change().is_none()),
+        "{planned:?}"
+    );
+}
+
+#[test]
+fn a_split_that_cannot_finish_does_not_resume_when_the_replacement_fills_up() {
+    let mut it = without_a_domain_for_one_piece();
+    let mut input = evacuate(&mut it, true);
+    input.avoid = stores(&[1, 4, 5]);
+    assert!((0..20).any(|_| !step(&mut it, &input)));
+    input.avoid = stores(&[1, 5]);
+    assert!(step(&mut it, &input));
+    assert_eq!(it.state.volumes[&VOL].aliases_on(StoreId(4)).count(), 1);
+    (input.avoid, input.full) = (stores(&[1, 4]), stores(&[4]));
     finish(&mut it, &input);
     check_repaired(&it, 2);
 }
