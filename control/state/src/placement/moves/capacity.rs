@@ -4,6 +4,7 @@ use super::PlanInput;
 use super::traffic::Traffic;
 use crate::model::{State, Store, Volume};
 use crate::refusal::{Refusal, RefusalCode};
+use shardmap::map::ShardGroup;
 use shardmap::units::{ReplicaId, StoreId, VolumeId, format_bytes};
 use std::iter::Sum;
 use std::ops::Add;
@@ -257,4 +258,30 @@ pub(super) fn no_target(
             _ => REMEDY,
         },
     )
+}
+
+/// Explains that a missing replica needs no new store, if the next attach keeps a leaving one instead (rule V10).
+pub(super) fn awaits_attach(
+    state: &State,
+    volume: &Volume,
+    missing: ShardGroup,
+) -> Option<Refusal> {
+    let mut leaving = volume
+        .leaving
+        .iter()
+        .filter(|_| volume.attachment.is_some());
+    let kept = leaving.find(|it| {
+        let group = volume.map.group_of_store(**it);
+        group.is_some_and(|group| volume.map.overlap(group, missing))
+            && state.is_needed_again(volume, **it)
+    })?;
+    let (name, store) = (&volume.name, state.store_name(kept.real_id()));
+    Some(Refusal::new(
+        RefusalCode::NoRoom,
+        format!(
+            "volume {name} needs its replica on {store} again, which is in sync but counts as leaving until the next \
+             attach, and no other store can replace it"
+        ),
+        format!("run `ubsctl volume detach {name}` when convenient, and attach the volume again"),
+    ))
 }

@@ -1,6 +1,6 @@
 //! Decides the next step of each move, and whether it can be taken now.
 
-use super::capacity::{Capacity, Limits, Need, no_capacity_for_clone};
+use super::capacity::{Capacity, Limits, Need, awaits_attach, no_capacity_for_clone};
 use super::conversion::Conversions;
 use super::creation::{Substitute, has_failed, should_start_without, substitutes};
 use super::drained::Drained;
@@ -21,6 +21,7 @@ use crate::query::{
     may_move, may_place_again, may_take, next_free_slot, no_free_slot, not_ready, replica_bytes,
     successor,
 };
+use crate::refusal::RefusalCode;
 use shardmap::canary::{Mechanism, enabled};
 use shardmap::level::Level;
 use shardmap::map::{FREE_SLOT, ShardGroup};
@@ -267,7 +268,14 @@ impl<'a> Planner<'a> {
             },
             MoveReason::Joining { to, .. } => MoveStatus::Running(to),
             MoveReason::Missing { piece_of, .. } => {
-                self.add_replica(id, shard_group, piece_of, limits)
+                match self.add_replica(id, shard_group, piece_of, limits) {
+                    MoveStatus::Stuck(refusal) if refusal.code == RefusalCode::NoRoom => {
+                        MoveStatus::Stuck(
+                            awaits_attach(self.state, volume, shard_group).unwrap_or(refusal),
+                        )
+                    }
+                    step => step,
+                }
             }
             MoveReason::Stays(_) => MoveStatus::Waits,
             MoveReason::BlocksCreation(from) => {

@@ -541,6 +541,15 @@ fn a_leaving_store_that_is_needed_again_stays_from_the_next_attach() {
     it.run(copies(3, Domain::Server));
     let leaving = |it: &TestCluster| it.state.volumes[&VOL].leaving.clone();
     assert_eq!(leaving(&it), [leaver].into());
+    let planned = moves(&it.state, &PlanInput::default());
+    let remedy = planned.iter().find_map(|it| match &it.step {
+        MoveStatus::Stuck(refusal) => Some(refusal.remedy.as_str()),
+        _ => None,
+    });
+    assert!(
+        remedy.unwrap().contains("ubsctl volume detach v"),
+        "{remedy:?}"
+    );
     it.run(Command::ForceDetach { volume: VOL });
     assert_eq!(leaving(&it), [leaver].into());
     it.attach(1);

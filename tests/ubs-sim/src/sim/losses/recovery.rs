@@ -14,6 +14,7 @@ use crate::sim::Sim;
 use crate::sim::failure_domains::domain_of;
 use crate::sim::metad::VOLUME;
 use crate::sim::task::FaultEnd;
+use control_api::MoveView;
 use control_health::assessment::Health;
 use control_state::{Command, Phase, Reply, Volume, fsck};
 use shardmap::units::{StoreId, VolumeId};
@@ -115,7 +116,16 @@ impl Sim {
             || self.has_failed_device(id)
             || self.awaits_lost_server(id)
             || self.awaits_older_member(id)
+            || self.awaits_attach(id)
             || volume.clone_of.is_some() && self.needs_operator(VOLUME)
+    }
+
+    /// Returns whether `ubsctl moves` advises a detach, which cancels the removal of a needed replica (rule V10).
+    fn awaits_attach(&self, id: VolumeId) -> bool {
+        let volume = &self.metad.state.volumes[&id];
+        let advice = format!("run `ubsctl volume detach {}`", volume.name);
+        let advises = |it: &MoveView| it.volume == id && it.note.contains(&advice);
+        !volume.leaving.is_empty() && self.plan_of_moves().iter().any(advises)
     }
 
     fn has_failed_device(&self, id: VolumeId) -> bool {
@@ -271,7 +281,7 @@ impl Sim {
                 .add(Rare::DetachedFromLostHost, on_lost_host.into());
             if on_lost_host || self.awaits_lost_server(id) {
                 self.execute_prescribed(Command::ForceDetach { volume: id });
-            } else if self.has_failed_device(id) {
+            } else if self.has_failed_device(id) || self.awaits_attach(id) {
                 self.execute_prescribed(Command::ClearDesiredAttachment { volume: id });
             }
         }
