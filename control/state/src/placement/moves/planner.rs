@@ -268,13 +268,11 @@ impl<'a> Planner<'a> {
             },
             MoveReason::Joining { to, .. } => MoveStatus::Running(to),
             MoveReason::Missing { piece_of, .. } => {
-                match self.add_replica(id, shard_group, piece_of, limits) {
-                    MoveStatus::Stuck(refusal) if refusal.code == RefusalCode::NoRoom => {
-                        MoveStatus::Stuck(
-                            awaits_attach(self.state, volume, shard_group).unwrap_or(refusal),
-                        )
-                    }
-                    step => step,
+                let step = self.add_replica(id, shard_group, piece_of, limits);
+                match matches!(&step, MoveStatus::Stuck(it) if it.code == RefusalCode::NoRoom) {
+                    true => awaits_attach(self.state, volume, shard_group)
+                        .map_or(step, MoveStatus::Stuck),
+                    false => step,
                 }
             }
             MoveReason::Stays(_) => MoveStatus::Waits,
