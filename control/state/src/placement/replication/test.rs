@@ -544,7 +544,7 @@ fn a_leaving_store_that_is_needed_again_stays_from_the_next_attach() {
     let planned = moves(&it.state, &PlanInput::default());
     let remedy = planned.iter().find_map(|it| match &it.step {
         MoveStatus::Stuck(refusal) => Some(refusal.remedy.as_str()),
-        _ => None,
+        MoveStatus::Running(_) | MoveStatus::Next(_) | MoveStatus::Waits => None,
     });
     assert!(
         remedy.unwrap().contains("ubsctl volume detach v"),
