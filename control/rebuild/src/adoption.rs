@@ -52,9 +52,7 @@ fn keeps_record(holdings: &Holdings<'_>, id: VolumeId) -> bool {
         .volumes
         .get(&id)
         .is_some_and(|record| match record.inventory_check {
-            InventoryCheck::RecordChosen(_) => {
-                !moved_volume::has_unproved_member(holdings, id, record)
-            }
+            InventoryCheck::RecordChosen(_) => moved_volume::is_verifiable(holdings, id, record),
             // metad was restored below level 14, so the record cannot hold the choice.
             InventoryCheck::NotNeeded => {
                 let lost = &holdings.state.recovery().lost_stores;
@@ -62,7 +60,7 @@ fn keeps_record(holdings: &Holdings<'_>, id: VolumeId) -> bool {
                     .declared_lost
                     .iter()
                     .any(|store| !lost.contains(&store.real_id()))
-                    && !moved_volume::has_unproved_member(holdings, id, record)
+                    && moved_volume::is_verifiable(holdings, id, record)
             }
             InventoryCheck::Awaited | InventoryCheck::Approved(_) | InventoryCheck::Done => false,
         })

@@ -134,19 +134,23 @@ fn check_half_created(
     occupants: &BTreeMap<u16, Occupant<'_>>,
     consent: Consent,
 ) -> Result<(), Hold> {
-    let map = &record.map;
-    let has_slice = |shard| {
-        occupants.iter().any(|(slot, it)| {
-            matches!(it, Occupant::Recorded) && map.holds(map.group_of_slot(*slot), shard)
-        })
-    };
-    if were_never_attached(all) && !map.existing_period().all(has_slice) {
+    let has_slice = |slot| matches!(occupants.get(&slot), Some(Occupant::Recorded));
+    if were_never_attached(all) && !covers_all_shards(record, has_slice) {
         Err(Hold::NeverCreated { is_recorded: true })
     } else if consent < Consent::AcceptStale {
         Err(Hold::MayBeStale(Doubt::NeverStamped))
     } else {
         Ok(())
     }
+}
+
+/// Returns whether each shard has a recorded slot that `counts` accepts.
+fn covers_all_shards(record: &Volume, counts: impl Fn(u16) -> bool) -> bool {
+    let map = &record.map;
+    map.existing_period().all(|shard| {
+        map.slots()
+            .any(|(slot, _)| counts(slot) && map.holds(map.group_of_slot(slot), shard))
+    })
 }
 
 /// Returns what the verification of a volume whose record is kept may find.
@@ -197,10 +201,15 @@ pub fn members_beside_held(
     })
 }
 
-/// Returns whether a holder would count a slice that [`approval`] leaves out.
-pub(crate) fn has_unproved_member(holdings: &Holdings<'_>, id: VolumeId, record: &Volume) -> bool {
-    !apparent_members(holdings, id, record)
-        .is_ok_and(|(_, members)| members.values().all(|is_proved| *is_proved))
+/// Returns whether a holder would find a member for each shard, and none that [`approval`] leaves out.
+pub(crate) fn is_verifiable(holdings: &Holdings<'_>, id: VolumeId, record: &Volume) -> bool {
+    apparent_members(holdings, id, record).is_ok_and(|(_, members)| {
+        let is_member = |slot| {
+            let mut slices = record.slices_by_slot();
+            slices.any(|(it, _, nsid)| it == slot && members.contains_key(&nsid))
+        };
+        members.values().all(|is_proved| *is_proved) && covers_all_shards(record, is_member)
+    })
 }
 
 /// Returns the version that a holder finds on the recorded slices that have reported, and the slices that it counts as

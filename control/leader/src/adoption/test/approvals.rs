@@ -77,6 +77,26 @@ fn choosing_the_recorded_stores_does_not_approve_a_former_occupant() {
 }
 
 #[test]
+fn choosing_recorded_stores_without_data_does_not_hide_the_advice_to_adopt() {
+    let mut lab = Lab::restored();
+    lab.put(VOL, 1, &[(1, 1, 0)]);
+    lab.disks[0].1.incomplete = true;
+    lab.put(VOL, 9, &[(5, 9, 3)]);
+    lab.it
+        .run(Command::Security(SecurityChange::Begin { key: KEY }));
+    lab.it.run(Command::ChangeVolume {
+        volume: VOL,
+        change: VolumeChange::DeclareLost(ReplicaId(1)),
+    });
+    lab.report(&ALL);
+    assert_eq!(lab.states(), [LeftoverState::Blocked]);
+    let advice = lab.listed().unverified.unwrap().adoption;
+    assert!(advice.contains("ubsctl store adopt"), "{advice}");
+    assert!(lab.adopt(VOL, false));
+    assert_eq!(lab.members(VOL), Some(vec![5]));
+}
+
+#[test]
 fn a_late_member_and_a_late_stamp_count_once_they_are_reported() {
     let mut lab = Lab::restored();
     lab.put(VOL, 1, &[(1, 1, 0), (2, 2, 1), (3, 3, 2)]);
