@@ -153,7 +153,7 @@ impl<'a> Splitter<'a> {
     }
 }
 
-/// Returns whether the split of a shard group has begun.
+/// Returns whether a piece of a shard group exists: a split has begun, or a removed replica set has left it behind.
 pub(super) fn has_piece(volume: &Volume, whole: ShardGroup) -> bool {
     whole.replica_set == ReplicaSet::FIRST
         && volume
