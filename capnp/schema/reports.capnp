@@ -59,6 +59,7 @@ struct CorruptSlice {
   nsid @0 :UInt32;
   corruptBlocks @1 :UInt32;  # another replica may have them
   lostBlocks @2 :UInt32;     # no replica has them
+  hasNeededBlocks @3 :Bool;  # other replicas may still need blocks whose checksums were lost here
 }
 
 struct S3SliceReport @0x84f60eeeb703b771 {

@@ -171,6 +171,7 @@ struct SliceView @0x8b9cddf669373a47 {
   lostBlocks @17 :UInt32;
   hasHold @18 :Bool;         # its store was reverted
   hold @19 :SliceHold;
+  hasNeededBlocks @20 :Bool; # see CorruptSlice
 }
 
 struct VolumeView @0xa8eff2e62e038c3d {

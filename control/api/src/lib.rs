@@ -615,6 +615,7 @@ pub struct SliceView {
     /// See [`CorruptSlice`].
     pub corrupt_blocks: u32,
     pub lost_blocks: u32,
+    pub has_needed_blocks: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]

@@ -52,6 +52,7 @@ pub fn volume(in_sync: [bool; 3]) -> VolumeView {
         hold: None,
         corrupt_blocks: 0,
         lost_blocks: 0,
+        has_needed_blocks: false,
         liveness: if in_sync {
             Liveness::Online
         } else {

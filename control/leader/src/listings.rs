@@ -395,6 +395,7 @@ impl LeaderView<'_> {
                 hold: volume.holds.get(&slice.store).copied(),
                 corrupt_blocks: corrupt.map_or(0, |c| c.corrupt_blocks),
                 lost_blocks: corrupt.map_or(0, |c| c.lost_blocks),
+                has_needed_blocks: corrupt.is_some_and(|c| c.has_needed_blocks),
             })
         });
         slices.collect()

@@ -40,6 +40,7 @@ enum Fault {
     NotReported,
     Unverified,
     Corrupt,
+    NeededBlocks,
     RestoreBlocked,
     GatewayProblem,
     GatewayFoundDamage,
@@ -188,9 +189,12 @@ impl Case {
             Fault::Unverified => _ = it.run(Command::BeginLineage { lineage: 2 }),
             Fault::DiskFaulted => disk.health = StoreHealth::Faulted,
             Fault::Corrupt => disk.corrupt_slices.push(CorruptSlice {
-                nsid,
                 corrupt_blocks: 1,
-                lost_blocks: 0,
+                ..CorruptSlice::intact(nsid)
+            }),
+            Fault::NeededBlocks => disk.corrupt_slices.push(CorruptSlice {
+                has_needed_blocks: true,
+                ..CorruptSlice::intact(nsid)
             }),
             Fault::RestoreBlocked => disk.not_restored.push(NotRestored {
                 volume: VOL,
@@ -322,6 +326,26 @@ fn fewer_replicas_evacuation_drain_and_s3_removal_need_a_usable_copy() {
     assert_table(&LAYOUTS[..4], &[Fault::None], |case| {
         !case.staying().contains(&case.good)
     });
+}
+
+#[test]
+fn a_replica_stays_while_the_others_need_its_blocks() {
+    for &layout in &LAYOUTS[..3] {
+        let mut case = Case::new(layout, Fault::None);
+        case.report(case.good, Fault::NeededBlocks);
+        assert_eq!(case.staying(), [1, 2]);
+        let moves = case.view().moves(&[].into(), false, None).unwrap();
+        assert!(moves[0].note.contains("checksums were lost"), "{moves:?}");
+        assert!(stop::objection(&case.volume(), &[ServerId(case.good)]).is_some());
+        assert!(discard::depends_on(&case.volume(), &[StoreId(case.good)]));
+        case.health.on_connection_lost(case.good.into());
+        assert_eq!(case.staying(), [1, 2], "while its server restarts");
+        case.health = HealthReports::new(10, 30);
+        case.report(3 - case.good, Fault::None);
+        assert_eq!(case.staying(), [1, 2], "before it reports to a new leader");
+        case.report(case.good, Fault::None);
+        assert_eq!(case.staying(), [3 - case.good]);
+    }
 }
 
 #[test]

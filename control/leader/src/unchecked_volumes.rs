@@ -177,9 +177,9 @@ mod test {
         for (corrupt_blocks, expected) in [(1, vec![60, 185, 430]), (0, vec![])] {
             let mut it = cluster(Level::NEWEST);
             let damage = it.state.slices.keys().map(|nsid| CorruptSlice {
-                nsid: *nsid,
                 corrupt_blocks,
                 lost_blocks: 1,
+                ..CorruptSlice::intact(*nsid)
             });
             let report = StoreReport {
                 corrupt_slices: damage.collect(),

@@ -11,6 +11,19 @@ pub struct CorruptSlice {
     pub corrupt_blocks: u32,
     /// The number of blocks that no replica has.
     pub lost_blocks: u32,
+    /// Other replicas may still need blocks whose checksums were lost here, so a move must keep the slice (rule V27).
+    pub has_needed_blocks: bool,
+}
+
+impl CorruptSlice {
+    pub const fn intact(nsid: Nsid) -> Self {
+        Self {
+            nsid,
+            corrupt_blocks: 0,
+            lost_blocks: 0,
+            has_needed_blocks: false,
+        }
+    }
 }
 
 /// The epoch of a slice and the version of its stamp. metad has issued both, unless it was reverted (rule T24).

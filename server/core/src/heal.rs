@@ -22,7 +22,7 @@ pub use self::evidence::PeerAnswer;
 pub use self::replicas::{BlockLocation, Replica, Replicas};
 pub use self::steps::{FetchResult, Inspection, Step};
 
-use self::evidence::{BLANK_S3, BUSY, OTHER_GUESSES, UNREADABLE, UNSETTLED, Waited};
+use self::evidence::{BLANK_S3, BUSY, OTHER_GUESSES, OTHER_HEALS, UNREADABLE, UNSETTLED, Waited};
 use self::repair::{Repair, Results};
 use control_state::CorruptSlice;
 use shardmap::canary::{Mechanism, enabled};
@@ -156,6 +156,9 @@ struct Finding {
     /// A block of this window whose checksum is lost. It counts as corrupt until the first repair ends, which adds a
     /// finding for a block that it could not repair.
     lost_checksum: Option<Lba>,
+    /// Other replicas may still need blocks of this window, whose checksums were lost. The finding then outlasts the
+    /// repair, and metad keeps the slice (rule V27).
+    has_needed_blocks: bool,
 }
 
 impl Finding {
@@ -281,9 +284,15 @@ impl Healing {
     /// Like [`Self::on_no_checksum`], for a store that refuses to read such a block.
     pub fn on_lost_checksum(&mut self, now: Moment, store_index: usize, block: &BadBlock) {
         let key = window_of(store_index, block);
-        if self.add(now, key, block.volume, 0) {
-            let finding = self.findings.get_mut(&key).expect("just added");
+        let is_new = self.add(now, key, block.volume, 0);
+        let Some(finding) = self.findings.get_mut(&key) else {
+            return;
+        };
+        if is_new {
             finding.lost_checksum = Some(block.lba);
+        }
+        if !std::mem::replace(&mut finding.has_needed_blocks, true) {
+            self.refresh();
         }
     }
 
@@ -318,6 +327,7 @@ impl Healing {
             is_lost: false,
             is_marked_lost: false,
             lost_checksum: None,
+            has_needed_blocks: false,
         };
         finding.schedule(now, scope);
         self.findings.insert(key, finding);
@@ -375,13 +385,14 @@ impl Healing {
         self.outvoted.get(&store_index).copied().unwrap_or(0)
     }
 
-    /// Returns the slices of a store that have blocks which are known to be corrupt, in the order of their NSIDs.
+    /// Returns the slices of a store that have corrupt or needed blocks, in the order of their NSIDs.
     pub fn damage_of(&self, store_index: usize) -> Vec<CorruptSlice> {
         let here = self
             .findings
             .iter()
             .filter(|((_, at), _)| at.store_index == store_index);
         let blocks: BTreeSet<_> = here
+            .clone()
             .filter_map(|((scope, at), finding)| match scope {
                 Scope::Block => Some((at.nsid, at.lba, finding.counts_as_lost())),
                 Scope::Window => finding.lost_checksum.map(|lba| (at.nsid, lba, false)),
@@ -389,13 +400,13 @@ impl Healing {
             .collect();
         let mut slices = BTreeMap::new();
         for (nsid, _, is_lost) in blocks {
-            let damage = slices.entry(nsid).or_insert(CorruptSlice {
-                nsid,
-                corrupt_blocks: 0,
-                lost_blocks: 0,
-            });
+            let damage = slices.entry(nsid).or_insert(CorruptSlice::intact(nsid));
             damage.lost_blocks += u32::from(is_lost);
             damage.corrupt_blocks += u32::from(!is_lost);
+        }
+        for ((_, at), _) in here.filter(|(_, finding)| finding.has_needed_blocks) {
+            let intact = CorruptSlice::intact(at.nsid);
+            slices.entry(at.nsid).or_insert(intact).has_needed_blocks = true;
         }
         slices.into_values().collect()
     }
@@ -490,9 +501,13 @@ impl Healing {
         };
         let (scope, start) = attempt.key;
         let state = |nth: usize| local.blocks[nth].content.state;
-        let open: VecDeque<_> = (0..local.blocks.len())
+        let has_needed_blocks = self.findings[&attempt.key].has_needed_blocks;
+        let mut open: VecDeque<_> = (0..local.blocks.len())
             .filter(|nth| scope.includes(state(*nth)))
             .collect();
+        if open.is_empty() && has_needed_blocks {
+            open.extend((0..local.blocks.len()).find(|nth| state(*nth) == BlockState::Proven));
+        }
         if open.is_empty() {
             let outcome = if state(0) == BlockState::Unwritten {
                 Outcome::Freed
@@ -595,11 +610,13 @@ impl Healing {
     }
 
     fn advance(&mut self, now: Moment) -> Option<Step> {
-        let (_, start) = self.attempt.as_ref()?.key;
-        let repair = self.repair()?;
+        let Attempt { key, repair, .. } = self.attempt.as_mut()?;
+        let ((scope, start), repair) = (*key, repair.as_mut()?);
         if let Some(step) = repair.next_step() {
             return Some(step);
         }
+        let finding = self.findings.get_mut(key).expect("a repair has a finding");
+        finding.has_needed_blocks = scope == Scope::Window && repair.results.has_needed_blocks;
         let checksums = [&repair.results.kept[..], &repair.results.adopted].concat();
         if !checksums.is_empty() {
             return Some(Step::SetChecksums(start, checksums));
@@ -657,14 +674,16 @@ impl Healing {
     fn finish(&mut self, now: Moment, results: &Results) -> Option<Step> {
         self.report(results);
         let key @ (scope, start) = self.key();
+        let finding = self.findings.get_mut(&key).expect("a repair has a finding");
+        finding.lost_checksum = None;
+        let has_needed_blocks = finding.has_needed_blocks;
         let Some((lba, state, reason)) = results.postponed else {
             return match results.healed.is_empty() && results.kept.is_empty() {
+                _ if has_needed_blocks => self.postpone(now, OTHER_HEALS),
                 true => self.dismiss(now, Outcome::Freed),
                 false => self.remove_finding(now),
             };
         };
-        let finding = self.findings.get_mut(&key).expect("a repair has a finding");
-        finding.lost_checksum = None;
         finding.has_no_source = results.has_no_source;
         let since = finding.peer_unreadable_since.unwrap_or(now);
         finding.peer_unreadable_since = results.has_unreadable_peer.then_some(since);
@@ -689,7 +708,11 @@ impl Healing {
                 volume,
                 backoff_ms,
             );
-        } else if scope == Scope::Window && backoff_ms == BACKOFF_MS.1 && reason != UNREADABLE {
+        } else if scope == Scope::Window
+            && backoff_ms == BACKOFF_MS.1
+            && reason != UNREADABLE
+            && !has_needed_blocks
+        {
             // These blocks can be read. They wait for the next scrub, and leave the list to other volumes.
             return self.remove_finding(now);
         }
@@ -714,12 +737,11 @@ impl Healing {
     fn postpone(&mut self, now: Moment, reason: &'static str) -> Option<Step> {
         let key @ (scope, location) = self.key();
         let finding = self.findings.get_mut(&key).expect("a repair has a finding");
-        finding.retry_at =
-            now.plus_ms(if matches!(reason, OTHER_GUESSES | UNREADABLE | BLANK_S3) {
-                finding.backoff_ms.min(OTHER_HEALER_WAIT_MS)
-            } else {
-                finding.backoff_ms
-            });
+        let awaits_other = matches!(reason, OTHER_GUESSES | OTHER_HEALS | UNREADABLE | BLANK_S3);
+        finding.retry_at = now.plus_ms(match awaits_other {
+            true => finding.backoff_ms.min(OTHER_HEALER_WAIT_MS),
+            false => finding.backoff_ms,
+        });
         // A write is normally settled before the first retry, so that wait is no error.
         let is_expected = reason == UNSETTLED && finding.backoff_ms == BACKOFF_MS.0;
         finding.backoff_ms = (finding.backoff_ms * 2).min(BACKOFF_MS.1);

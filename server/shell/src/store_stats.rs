@@ -24,9 +24,8 @@ fn add_clones(
         match damage[..own].binary_search_by_key(&nsid, |slice| slice.nsid) {
             Ok(at) => damage[at].lost_blocks = damage[at].lost_blocks.max(1),
             Err(_) => damage.push(CorruptSlice {
-                nsid,
-                corrupt_blocks: 0,
                 lost_blocks: 1,
+                ..CorruptSlice::intact(nsid)
             }),
         }
     }
@@ -137,7 +136,7 @@ impl StoreStats {
         self.recent_counters().report()
     }
 
-    /// Returns the slices with corrupt blocks that are not healed yet.
+    /// Returns the slices with corrupt blocks that are not healed yet, or that other replicas still need.
     pub fn corrupt_slices(&self) -> Vec<CorruptSlice> {
         self.damage
             .lock()

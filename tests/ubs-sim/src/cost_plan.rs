@@ -49,6 +49,7 @@ pub(crate) enum Scenario {
     Crash(CrashScript),
     RollbackWithLoss,
     FlattenWithLoss,
+    MoveWithLostChecksums,
     FullStores(FillFault),
     StalledMoves,
 }
@@ -123,8 +124,9 @@ const SCENARIOS: [Scenario; 32] = [
 
 /// In every third round, these scenarios replace those with the same index. A longer `SCENARIOS` would change the
 /// scenario of most recorded seeds.
-const ALTERNATES: [(u64, Scenario); 2] = [
+const ALTERNATES: [(u64, Scenario); 3] = [
     (0, Scenario::StalledMoves),
+    (1, Scenario::MoveWithLostChecksums),
     (
         31,
         Scenario::Crash(CrashScript::LostSource { resends: true }),
@@ -151,8 +153,18 @@ impl Scenario {
             Some(3)
         } else if matches!(self, Self::Crash(CrashScript::OneReplica)) {
             Some(1)
+        } else if matches!(self, Self::MoveWithLostChecksums) {
+            Some(2)
         } else {
             None
+        }
+    }
+
+    /// Returns the number of servers that have no replica at first.
+    pub(crate) const fn spare_servers(self) -> u8 {
+        match matches!(self, Self::MoveWithLostChecksums) {
+            true => 2,
+            false => 1,
         }
     }
 
@@ -215,6 +227,7 @@ impl Scenario {
             Self::Crash(CrashScript::PendingSnapshot)
                 | Self::RollbackWithLoss
                 | Self::FlattenWithLoss
+                | Self::MoveWithLostChecksums
         )
     }
 

@@ -294,7 +294,7 @@ impl Plan {
         let defaults = nvmf::initiator::Config::new(0, String::new(), [0; 16]);
         let (servers, stride, layout) = match scenario.fills_stores() {
             true => (4, 4, Layout::Ring),
-            false => (replicas + 1, replicas, self.layout),
+            false => (replicas + scenario.spare_servers(), replicas, self.layout),
         };
         Self {
             servers: servers.into(),

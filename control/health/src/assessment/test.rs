@@ -30,6 +30,7 @@ fn volume(stores: &[Liveness]) -> VolumeView {
         hold: None,
         corrupt_blocks: 0,
         lost_blocks: 0,
+        has_needed_blocks: false,
     };
     let slices: Vec<SliceView> = (0..).zip(stores).map(slice).collect();
     let shape = Shape {

@@ -31,7 +31,10 @@ pub fn has_last_copy(v: &VolumeView, store: StoreId) -> bool {
 pub fn depends_on(v: &VolumeView, stores: &[StoreId]) -> bool {
     let goes = |s: &SliceView| stores.contains(&s.store.real_id());
     // After a restore of metad, a replica that is listed as out of sync may have the newest writes.
-    v.unverified.is_some() && v.slices.iter().any(goes) || is_needed(v, goes, |s| is_usable(v, s))
+    let has_unique_data =
+        |s: &SliceView| v.unverified.is_some() || s.in_sync && s.has_needed_blocks;
+    v.slices.iter().any(|s| goes(s) && has_unique_data(s))
+        || is_needed(v, goes, |s| is_usable(v, s))
 }
 
 /// Returns whether the leader must wait for a failed store, because some of its data could not be rebuilt.
@@ -46,6 +49,10 @@ pub fn must_wait_for(v: &VolumeView, store: StoreId) -> bool {
 /// Returns why a surplus or moved replica must stay for now. Replicas that are leaving do not count.
 pub fn removal_objection(v: &VolumeView, replica: ReplicaId) -> Option<String> {
     let goes = |s: &SliceView| s.store == replica;
+    let mut members = v.slices.iter().filter(|s| goes(s) && s.in_sync);
+    if let Some(reason) = members.find_map(|s| needed_blocks_objection(v, s)) {
+        return Some(reason);
+    }
     let counts = match v.slices.iter().any(|s| goes(s) && may_serve(v, s)) {
         true => is_usable,
         false => is_repair_source,
@@ -58,6 +65,29 @@ pub fn removal_objection(v: &VolumeView, replica: ReplicaId) -> Option<String> {
             why_unusable(v, |s| !goes(s) && !s.leaving)
         )
     })
+}
+
+/// Returns why a member must stay for the blocks that other replicas may need from it (rule V27).
+fn needed_blocks_objection(v: &VolumeView, member: &SliceView) -> Option<String> {
+    if member.liveness == Liveness::Unknown {
+        return Some(format!("{} has not reported yet", member.server_name));
+    }
+    if member.liveness == Liveness::Offline || !member.has_needed_blocks {
+        return None;
+    }
+    let group = |s: &SliceView| v.map.shape.shard_group(s.layer, s.position);
+    let mut offline = v.slices.iter().filter(|s| s.liveness == Liveness::Offline);
+    let remedy = match offline.find(|s| v.map.overlap(group(s), group(member))) {
+        Some(s) => format!(
+            "their repair waits until {} on {} returns or is replaced",
+            s.store.real_id(),
+            s.server_name
+        ),
+        None => "they are being repaired".to_owned(),
+    };
+    Some(format!(
+        "other replicas still need blocks whose checksums were lost on this store; {remedy}"
+    ))
 }
 
 /// Returns whether a storaged has the store open.

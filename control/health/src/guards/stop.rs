@@ -28,12 +28,19 @@ pub fn objection(v: &VolumeView, stopped: &[ServerId]) -> Option<String> {
         fewest_for_io(v, |s| remains(v, s, stopped)),
         usize::from(v.min_in_sync.max(1)),
     );
-    (left < needed).then(|| {
-        let (name, why) = (&v.name, why_unusable(v, |s| !stopped.contains(&s.server)));
-        format!(
+    let name = &v.name;
+    if left < needed {
+        let why = why_unusable(v, |s| !stopped.contains(&s.server));
+        return Some(format!(
             "some data of volume {name} would have {left} in-sync replicas, and needs {needed}{why}"
-        )
-    })
+        ));
+    }
+    let mut members = v.slices.iter().filter(|s| s.in_sync);
+    let source = members.find(|s| s.has_needed_blocks && stopped.contains(&s.server))?;
+    Some(format!(
+        "other replicas of volume {name} still need blocks whose checksums were lost on {}",
+        source.store.real_id()
+    ))
 }
 
 /// Returns a reason if one of these servers has leftover slices that a restored metad may still adopt.

@@ -260,6 +260,7 @@ impl World {
                 hold: None,
                 corrupt_blocks: 0,
                 lost_blocks: 0,
+                has_needed_blocks: false,
                 full: false,
                 restore_blocked: false,
             }

@@ -114,6 +114,8 @@ pub(super) enum Verdict {
     Keep { is_guess: bool },
     /// Give the block the checksum of other content. It is then corrupt, and is healed like any corrupt block.
     Adopt { checksum: u32, is_guess: bool },
+    /// The block needs no repair.
+    Intact,
     /// Try again later, for this reason.
     Wait(&'static str),
 }
@@ -125,6 +127,7 @@ pub(super) const NO_COPY: &str = "no other replica can supply the block";
 pub(super) const UNREADABLE: &str = "another replica cannot read the block at the moment";
 pub(super) const BLANK_S3: &str = "the S3 replica has not opened its backup yet";
 pub(super) const OTHER_GUESSES: &str = "another replica must guess the block first";
+pub(super) const OTHER_HEALS: &str = "another replica must still fetch the block";
 
 /// The waits of a block that have expired.
 #[derive(Clone, Copy, Debug)]
@@ -337,6 +340,25 @@ impl Evidence {
             .all(|peer| peer.answer == Some(PeerAnswer::Offline) || peer.is_conclusive(nth))
     }
 
+    /// Returns whether other replicas may still need one of the local blocks (rule V27). Either it has lost its checksum
+    /// and no member can supply it, or a resilver has recorded it as lost on a replica that has not fetched it since.
+    pub(super) fn has_needed_blocks(&self) -> bool {
+        let needs = |peer: &Peer, nth| {
+            let is_silent = peer.answer == Some(PeerAnswer::Offline) && self.is_in_sync(peer);
+            !peer.replica.s3 && (is_silent || peer.has(nth, BlockState::Lost))
+        };
+        let supplies = |peer: &Peer, nth| self.is_in_sync(peer) && peer.may_supply(nth);
+        let states = self.local.blocks.iter().map(|block| block.content.state);
+        // A store that has not finished its initial scrub serves such blocks, so a resilver copies them.
+        let is_served = states.clone().any(|it| it == BlockState::Unverified);
+        !is_served
+            && states.enumerate().any(|(nth, state)| {
+                let peers = || self.peers.iter();
+                state == BlockState::ChecksumLost && !peers().any(|peer| supplies(peer, nth))
+                    || state.has_digest() && peers().any(|peer| needs(peer, nth))
+            })
+    }
+
     fn ask_next(&self) -> Option<Verdict> {
         self.peers
             .iter()
@@ -354,9 +376,11 @@ impl Evidence {
 
     /// Decides on a block.
     pub(super) fn verdict(&self, nth: usize, waited: Waited) -> Verdict {
-        if let BlockState::Unverified | BlockState::ChecksumLost =
-            self.local.blocks[nth].content.state
-        {
+        let state = self.local.blocks[nth].content.state;
+        if state == BlockState::Proven {
+            return self.ask_next().unwrap_or(Verdict::Intact);
+        }
+        if let BlockState::Unverified | BlockState::ChecksumLost = state {
             return self.verdict_without_checksum(nth, waited);
         }
         if self.is_inherited {

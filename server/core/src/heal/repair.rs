@@ -40,6 +40,8 @@ pub(super) struct Results {
     pub(super) has_offline_member: bool,
     /// Another replica cannot read a block that is not repaired, but may soon.
     pub(super) has_unreadable_peer: bool,
+    /// See [`Evidence::has_needed_blocks`].
+    pub(super) has_needed_blocks: bool,
 }
 
 impl Results {
@@ -125,13 +127,17 @@ impl Repair {
                 Verdict::TryInherited => self.stage = Stage::InspectingInherited,
                 Verdict::Keep { is_guess } => self.keep(is_guess),
                 Verdict::Adopt { checksum, is_guess } => self.adopt(checksum, is_guess),
+                Verdict::Intact => drop(self.open.pop_front()),
                 Verdict::Wait(reason) => self.postpone(reason),
             }
         }
         let replica = |peer: usize| self.evidence.peers[peer].replica.clone();
         let blocks = u32::try_from(self.evidence.local.blocks.len()).expect("at most a window");
         match self.stage {
-            Stage::Deciding => None,
+            Stage::Deciding => {
+                self.results.has_needed_blocks = self.evidence.has_needed_blocks();
+                None
+            }
             Stage::Asking(peer) | Stage::Rechecking(peer) => Some(Step::InspectPeer(
                 self.on_peers(self.start),
                 Blocks(blocks),

@@ -6,7 +6,7 @@ use super::pending::{InspectedRange, Pending};
 use reactor::{Buf, Driver};
 use shardmap::units::{BlockRange, Blocks, Lba};
 use slice::inspect_replica::ReplicaReport;
-use slice::recovery::{BlockReport, Confirmation};
+use slice::recovery::{BlockReport, BlockState, Confirmation};
 use storaged_core::heal::{BlockLocation, FoundBy, Inspection};
 use store::{
     BadBlock, HealOutcome, HealSource, LocalOp, LocalResponse, Response, Store, StoreFault,
@@ -85,6 +85,20 @@ impl Slices {
         let block = self.bad_block_at(at);
         self.lost_blocks
             .extend(block.map(|block| (at.store_index, block)));
+    }
+
+    /// Records the lost blocks that another server has asked about. A move may wait for them to be fetched from there,
+    /// and the healer may have had no space for them when they were marked (rule V27).
+    pub(super) fn note_inspected(&mut self, of: InspectedRange, contents: &[BlockReport]) {
+        let blocks = (of.range.start().0..).zip(contents);
+        for (lba, _) in blocks.filter(|(_, it)| it.state == BlockState::Lost) {
+            self.note_lost(BlockLocation {
+                store_index: of.store_index,
+                nsid: of.nsid,
+                generation: of.generation,
+                lba: Lba(lba),
+            });
+        }
     }
 
     /// Identifies a block by the generation that wrote it. Returns `None` if the slice is gone.

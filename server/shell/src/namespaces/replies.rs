@@ -44,6 +44,7 @@ impl Slices {
             }
             (Ok(reply), Some(bytes_max)) => match (reply, pending.inspects) {
                 (StoreReply::Response(Response::Inspected(contents)), Some(range)) => {
+                    self.note_inspected(*range, &contents);
                     let report = self
                         .replica_report(*range, contents)
                         .ok_or(Status::INVALID_NAMESPACE);

@@ -218,6 +218,16 @@ impl Sim {
         self.damage(bay, area, offset_bytes, &bytes, how);
     }
 
+    /// Overwrites the whole page that has the checksum of a copy, unless that page is already damaged.
+    pub(crate) fn destroy_checksum(&mut self, copy: BlockCopy) {
+        let geometry = self.disk(copy.bay).ledger.geometry.as_ref();
+        let offset_bytes = copy.checksum_offset(geometry.expect("the store has checksums"));
+        if !self.medium(copy.bay).history(offset_bytes).is_damaged {
+            let how = Rare::SectorOverwritten;
+            self.damage(copy.bay, Area::Checksums, offset_bytes, &[0xff; 4096], how);
+        }
+    }
+
     /// Returns data from the same disk that belongs to another address.
     fn another_block(&mut self, bay: Bay, original: &Block) -> Option<Block> {
         let offset_bytes = self

@@ -10,6 +10,7 @@ pub(crate) mod degraded_creation;
 mod full_stores;
 mod load;
 mod lost_blocks;
+mod lost_checksums;
 mod member_crashes;
 mod pauses;
 mod recovery;
@@ -59,6 +60,7 @@ impl Sim {
             Scenario::Crash(script) => self.run_crash_script(script),
             Scenario::RollbackWithLoss => self.check_rollback_with_loss(),
             Scenario::FlattenWithLoss => self.check_flatten_with_loss(),
+            Scenario::MoveWithLostChecksums => self.check_move_with_lost_checksums(),
             Scenario::FullStores(fault) => self.check_full_stores(fault),
             Scenario::StalledMoves => self.check_repair_beside_stalled_moves(),
         }

@@ -9,7 +9,7 @@ use control_api::{S3ReplicaView, VolumeView};
 use control_health::assessment::{Health, assess};
 use control_health::guards::stop;
 use control_leader::Page;
-use control_state::{Phase, Volume};
+use control_state::{CorruptSlice, Phase, Volume};
 use shardmap::units::{ReplicaId, ServerId, VolumeId};
 use std::collections::BTreeSet;
 use storaged_core::offload::PROOF_MS;
@@ -132,8 +132,10 @@ impl Sim {
             .flat_map(|view| view.slices);
         slices.any(|slice| {
             let mut stats = self.servers[self.bay_of(slice.store).server].stats.iter();
-            slice.in_sync
-                && stats.any(|stats| stats.corrupt_slices().iter().any(|c| c.nsid == slice.nsid))
+            let is_damaged = |it: &CorruptSlice| {
+                it.nsid == slice.nsid && (it.corrupt_blocks > 0 || it.lost_blocks > 0)
+            };
+            slice.in_sync && stats.any(|stats| stats.corrupt_slices().iter().any(is_damaged))
         })
     }
 

@@ -28,7 +28,7 @@ pub(crate) struct BlockCopy {
 }
 
 impl BlockCopy {
-    fn checksum_offset(self, geometry: &Geometry) -> u64 {
+    pub(super) fn checksum_offset(self, geometry: &Geometry) -> u64 {
         let index = geometry.data_block(self.offset_bytes) / BLOCKS_PER_CHECKSUM_BLOCK;
         geometry.checksums_block_offset(u32::try_from(index).expect("small"))
     }

@@ -256,9 +256,8 @@ async fn report_lost_blocks(
                 confirmed.await.unwrap();
             }
             report.corrupt_slices.push(CorruptSlice {
-                nsid: s.nsid,
-                corrupt_blocks: 0,
                 lost_blocks: 3,
+                ..CorruptSlice::intact(s.nsid)
             });
         }
         let delay = *delay.borrow();
