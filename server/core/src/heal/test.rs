@@ -1,5 +1,7 @@
 //! Tests the healer's decisions against scripted replicas: which copy it takes, when it guesses, and when it waits.
 
+mod needed_blocks;
+
 use super::evidence::{NO_COPY, OFFLINE};
 use super::*;
 use BlockState::{
@@ -463,55 +465,6 @@ fn in_sync_replicas_decide_on_blocks_without_a_checksum() {
         let is_needed = blocks[2].0 == Lost;
         assert_eq!(it.has_needed_blocks(), is_needed);
         assert_eq!(it.healing.next_deadline().is_some(), is_needed);
-    }
-}
-
-#[test]
-fn a_slice_with_lost_checksums_is_needed_until_the_other_replicas_have_fetched_its_guess() {
-    let mut it = Rig::new([(ChecksumLost, 10), (Proven, 10), (Lost, 0)]).degraded(0b101);
-    it.answers.insert(1, PeerAnswer::Offline);
-    let mut hours = (0..).map(|hour| hour * 3_600_000);
-    let mut is_needed_after_an_hour = |it: &mut Rig| {
-        let now_ms = hours.next().unwrap();
-        while it
-            .healing
-            .next_deadline()
-            .is_some_and(|at| at <= ms(now_ms + PACE_MS))
-        {
-            if it.run(now_ms.max(it.healing.not_before.0 / 1_000_000)) == Guessed {
-                it.slices[0].blocks[0].content.state = Proven;
-            }
-        }
-        it.has_needed_blocks()
-    };
-    assert!(it.has_needed_blocks());
-    assert!((0..10).all(|_| is_needed_after_an_hour(&mut it)));
-    it.replicas.slices.remove(1);
-    assert!((0..10).all(|_| is_needed_after_an_hour(&mut it)));
-    assert_eq!(it.slices[0].blocks[0].content.state, Proven);
-    it.answers.insert(2, PeerAnswer::Offline);
-    assert!(is_needed_after_an_hour(&mut it));
-    it.answers.clear();
-    it.slices[2].blocks[0].content = it.slices[0].blocks[0].content;
-    assert!(!is_needed_after_an_hour(&mut it));
-    assert_eq!(it.healing.next_deadline(), None);
-}
-
-#[test]
-fn a_slice_is_not_needed_for_blocks_that_it_serves_or_that_a_member_has() {
-    for blocks in [
-        [(Unverified, 10), (Proven, 20), (Lost, 0)],
-        [(ChecksumLost, 10), (Proven, 20), (Proven, 20)],
-    ] {
-        let mut it = Rig::new(blocks);
-        it.slices[1].blocks[0].is_recent = true;
-        it.slices[2].blocks[0].is_recent = true;
-        assert_eq!((it.run(0), it.has_needed_blocks()), (Nothing, false));
-        it.healing.on_lost_checksum(ms(1), 0, &rot(5));
-        assert!(
-            it.has_needed_blocks(),
-            "the failed read may be a resilver's"
-        );
     }
 }
 
