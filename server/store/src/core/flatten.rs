@@ -74,7 +74,7 @@ fn inherited(parent_chain: &[(&Slice, u32)], extent: u64) -> SmallVec<Inherited,
             .leaves
             .get(&leaf)
             .map(|l| l.cells(index, *generation));
-        for (_, cell) in cells.into_iter().flatten() {
+        for (written_in, cell) in cells.into_iter().flatten() {
             if wanted == 0 {
                 return found;
             }
@@ -84,7 +84,7 @@ fn inherited(parent_chain: &[(&Slice, u32)], extent: u64) -> SmallVec<Inherited,
                 let first = BadBlock {
                     nsid: parent.spec.nsid,
                     volume: parent.spec.volume,
-                    generation: Generation(*generation),
+                    generation: Generation(written_in),
                     lba,
                 };
                 found.push(Inherited {

@@ -139,6 +139,19 @@ fn a_corrupt_block_of_the_parent_is_not_copied_and_stops_the_flatten() {
     world.ok(CLONE, read(4, 32));
 }
 
+#[test]
+fn a_corrupt_block_is_reported_in_the_generation_that_wrote_it() {
+    let mut world = world();
+    let later = snapshot(&mut world, 1);
+    world.ok(4, create(clone_of(4, BLOCKS, (1, later))));
+    corrupt_block(&mut world, 21);
+    for _ in 0..2 {
+        flatten(&mut world, 4).unwrap_err();
+    }
+    let reported = Vec::from_iter(world.to_heal.iter().map(|it| (it.generation, it.lba)));
+    assert!(reported.contains(&(Generation(1), Lba(21))), "{reported:?}");
+}
+
 /// Runs two passes, and returns a step that declares the blocks irreparable that they have reported.
 fn step_with_loss(world: &mut World) -> Command {
     for _ in 0..2 {
