@@ -3,7 +3,7 @@
 use crate::access::Caller;
 use control_state::{
     AttachGrant, Command, DesiredAttachment, DesiredOfflineResilver, Refusal, RefusalCode, Role,
-    State, VolumeChange,
+    SecurityMode, State, VolumeChange,
 };
 use shardmap::units::{Epoch, VolumeId};
 use trust::{KeyRing, Name, TicketClaims, TicketKind};
@@ -77,7 +77,9 @@ impl<'a> Issuer<'a> {
             .volumes
             .get(volume)
             .is_some_and(|v| v.user() == Some(*host));
-        if own.role == Role::Admin || is_requested || claims == Some(expected) {
+        // A host has no ticket for an attach from before the migration, and could also ask in plaintext.
+        let is_migrating = self.state.security().mode != SecurityMode::Required;
+        if own.role == Role::Admin || is_requested || is_migrating || claims == Some(expected) {
             return Ok(());
         }
         let (name, host) = (self.state.volume_name(*volume), self.state.host_name(*host));
@@ -133,7 +135,7 @@ mod test {
     use crate::fixtures::{certified, secured};
     use control_state::desired_state::{attachments_of_host, offline_resilvers_of_server};
     use control_state::fixtures::{VOL, replicas, requests};
-    use control_state::{HostId, Origin};
+    use control_state::{HostId, Origin, SecurityChange};
     use shardmap::units::Generation;
     use uuid::Uuid;
 
@@ -145,6 +147,7 @@ mod test {
     #[test]
     fn a_host_reclaims_a_volume_only_with_its_own_ticket_or_a_request() {
         let (mut it, ring) = secured();
+        it.run(Command::Security(SecurityChange::Require { force: true }));
         let mut restored = it.clone();
         restored.restore(2);
         let mut grant = it.attach(1);
@@ -165,6 +168,9 @@ mod test {
             &grant.ticket
         ));
         assert!(!accepts(&restored.state, 1, grant.epoch, &[]));
+        let mut migrating = restored.clone();
+        migrating.run(Command::Security(SecurityChange::Relax));
+        assert!(accepts(&migrating.state, 1, grant.epoch, &[]));
         restored.run(requests::attach_for_vm(VOL, 1, false));
         assert!(accepts(&restored.state, 1, grant.epoch, &[]));
     }
