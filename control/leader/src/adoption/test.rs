@@ -620,6 +620,18 @@ fn a_clone_leaves_a_shard_group_in_which_its_adopted_parent_has_no_slice() {
     assert_eq!(clone.isr.len(), 2);
 }
 
+#[test]
+fn a_clone_gets_the_stride_that_its_parent_has_adopted() {
+    let mut lab = with_clone_beside_reused_slot();
+    lab.disks.clear();
+    lab.put(VOL, 3, &[(1, 1, 0), (2, 2, 1), (3, 3, 2), (4, 20, 3)]);
+    let shape = &mut lab.disks[3].1.shape;
+    (shape.stride, shape.replicas) = (shape.stride * 2, 1);
+    lab.report(&ALL);
+    let strides = [VOL, NEW].map(|id| lab.it.state.volumes[&id].map.stride());
+    assert_eq!(strides, [6, 6]);
+}
+
 fn move_clone_to_store_4(lab: &mut Lab) {
     lab.put(NEW, 1, &[(1, 4, 0)]);
     lab.put(NEW, 9, &[(4, 21, 0), (2, 5, 1), (3, 6, 2)]);

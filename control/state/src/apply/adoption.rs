@@ -13,10 +13,11 @@ use crate::model::{
     SetId, Slice, Snapshot, State, Volume,
 };
 use crate::pool::Pool;
-use crate::query::{bytes_at, shard_without};
+use crate::query::{bytes_at, family, shard_without};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::schedule::SnapshotOwner;
 use shardmap::generations::SnapshotState;
+use shardmap::level::Level;
 use shardmap::map::SLOTS_MAX;
 use shardmap::units::{Generation, MembershipSeq, ReplicaId, VolumeId};
 use std::collections::BTreeSet;
@@ -291,6 +292,9 @@ impl Step<'_> {
         if origin != adoption.clone_of {
             self.remove_parent(id, VolumeEvent::Flattened);
         }
+        if self.state.level() >= Level(15) {
+            self.give_family_one_stride(id);
+        }
         self.touched.extend(origin.map(|origin| origin.volume)); // it may have kept a slice for this clone
         let members = adoption.slices.iter().filter(|slice| slice.in_sync);
         let approval = Approval {
@@ -301,6 +305,24 @@ impl Step<'_> {
         self.allow_verification(id, InventoryCheck::Approved(approval));
         self.end_pool_change(id);
         Ok(())
+    }
+
+    /// Gives all clones the stride of their first parent, which an adoption may have raised. A clone with another stride
+    /// would never leave the old slices that its parent must remove.
+    fn give_family_one_stride(&mut self, id: VolumeId) {
+        let first = self.state.first_parent(id);
+        let map = &self.state.volumes[&first].map;
+        let (stride, strides_apart) = (map.stride(), map.strides_apart);
+        let mut others = family(self.state, first);
+        others.retain(|member| self.state.volumes[member].map.stride() != stride);
+        for member in others {
+            let volume = self.state.volumes.get_mut(&member).expect("just seen");
+            volume.set_stride(stride);
+            volume.map.strides_apart = strides_apart;
+            self.touch(member);
+            self.update_views(member);
+            self.wake_holders(member);
+        }
     }
 
     /// Adds the schedule that an S3 replica needs. Its retention was lost, so it deletes no backup.
