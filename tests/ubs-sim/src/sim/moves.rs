@@ -320,6 +320,10 @@ impl Sim {
     pub(crate) fn log_volume_state(&mut self, volume: VolumeId) {
         let record = format!("{:?}", self.metad.state.volumes[&volume]);
         self.log(format_args!("metad has {record}"));
+        let clones = self.metad.state.clones_of(volume, None);
+        for clone in Vec::from_iter(clones.map(|it| format!("{it:?}"))) {
+            self.log(format_args!("metad has its clone {clone}"));
+        }
         self.log_reported_health(volume);
         for planned in self.plan_of_moves() {
             self.log(format_args!("the leader lists {planned:?}"));

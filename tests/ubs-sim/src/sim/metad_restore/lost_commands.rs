@@ -10,7 +10,7 @@ use crate::sim::metad::VOLUME;
 use crate::sim::task::Task;
 use crate::sim::trash::RETENTION_S_MAX;
 use control_state::{Change, Command, Phase, Reply, State, Volume, VolumeChange};
-use shardmap::generations::SnapshotState;
+use shardmap::generations::{FIRST_GENERATION, SnapshotState};
 use shardmap::units::{Generation, ReplicaId, VolumeId};
 
 /// How often the operator checks on a restored cluster.
@@ -288,6 +288,9 @@ fn loss_between(
     if has < had {
         return Some(format!("has {has} of its {had} blocks"));
     }
+    // The end of an instant restore deletes the snapshot that it has filled.
+    let is_restored = before.instant_restore.is_some() && now.instant_restore.is_none();
+    let is_deleted = |it| is_deleted(it) || is_restored && it == FIRST_GENERATION;
     let (_, lost) = before.snapshots.iter().find(|(generation, snapshot)| {
         let is_kept = now.snapshots.get(generation).is_some_and(|s| !s.aborted);
         let was_complete = snapshot.state == SnapshotState::Complete;
