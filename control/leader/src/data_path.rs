@@ -152,6 +152,28 @@ impl LeaderView<'_> {
         all
     }
 
+    /// Refuses to require security or to remove a key while a host may still have to reclaim a volume, because its
+    /// ticket is missing or signed with that key, and metad cannot renew it.
+    pub fn check_no_pending_reclaims(&self) -> Result<(), Refusal> {
+        let volumes = self.state.volumes.iter();
+        let volumes = volumes.filter(|(_, v)| v.awaits_verification() && v.attachment.is_none());
+        let hosts: BTreeSet<HostId> = volumes
+            .flat_map(|(id, volume)| self.possible_users(*id, volume))
+            .collect();
+        if hosts.is_empty() {
+            return Ok(());
+        }
+        let names = Vec::from_iter(hosts.into_iter().map(|host| self.state.host_name(host)));
+        Err(Refusal::new(
+            RefusalCode::NotReady,
+            format!(
+                "metad was restored, and these hosts may be using volumes that are not verified yet: {}",
+                list_names(&names)
+            ),
+            "wait until `ubsctl doctor` lists no unverified volume; --force can make their devices fail",
+        ))
+    }
+
     /// Refuses to require security while that would close an association, or while a new leader cannot know that.
     pub fn check_no_plaintext_data_peers(&self) -> Result<(), Refusal> {
         let peers = self.plaintext_data_peers();

@@ -3,7 +3,7 @@
 use crate::access::Caller;
 use control_state::{
     AttachGrant, Command, DesiredAttachment, DesiredOfflineResilver, Refusal, RefusalCode, Role,
-    SecurityMode, State, VolumeChange,
+    State, VolumeChange,
 };
 use shardmap::units::{Epoch, VolumeId};
 use trust::{KeyRing, Name, TicketClaims, TicketKind};
@@ -44,7 +44,10 @@ impl<'a> Issuer<'a> {
 
     /// Refuses a clientd that reclaims a volume without proof that it held that epoch. A restored metad has no record
     /// of that, so any host could otherwise take any unverified volume.
-    pub fn check_reclaim(&self, command: &Command) -> Result<(), Refusal> {
+    ///
+    /// No proof is needed while metad `accepts_plaintext`: the attach may predate the migration to security, and the
+    /// host could also ask without its certificate.
+    pub fn check_reclaim(&self, command: &Command, accepts_plaintext: bool) -> Result<(), Refusal> {
         let Command::ChangeVolume {
             volume,
             change:
@@ -77,9 +80,8 @@ impl<'a> Issuer<'a> {
             .volumes
             .get(volume)
             .is_some_and(|v| v.user() == Some(*host));
-        // A host has no ticket for an attach from before the migration, and could also ask in plaintext.
-        let is_migrating = self.state.security().mode != SecurityMode::Required;
-        if own.role == Role::Admin || is_requested || is_migrating || claims == Some(expected) {
+        if own.role == Role::Admin || is_requested || accepts_plaintext || claims == Some(expected)
+        {
             return Ok(());
         }
         let (name, host) = (self.state.volume_name(*volume), self.state.host_name(*host));
@@ -135,7 +137,7 @@ mod test {
     use crate::fixtures::{certified, secured};
     use control_state::desired_state::{attachments_of_host, offline_resilvers_of_server};
     use control_state::fixtures::{VOL, replicas, requests};
-    use control_state::{HostId, Origin, SecurityChange};
+    use control_state::{HostId, Origin};
     use shardmap::units::Generation;
     use uuid::Uuid;
 
@@ -147,7 +149,6 @@ mod test {
     #[test]
     fn a_host_reclaims_a_volume_only_with_its_own_ticket_or_a_request() {
         let (mut it, ring) = secured();
-        it.run(Command::Security(SecurityChange::Require { force: true }));
         let mut restored = it.clone();
         restored.restore(2);
         let mut grant = it.attach(1);
@@ -156,7 +157,7 @@ mod test {
             let caller = certified(Role::Client, 2000 + u128::from(host));
             let command = requests::reclaim(VOL, host, epoch, ticket);
             Issuer::new(state, Some(&ring), caller)
-                .check_reclaim(&command)
+                .check_reclaim(&command, false)
                 .is_ok()
         };
         assert!(accepts(&restored.state, 1, grant.epoch, &grant.ticket));
@@ -168,9 +169,9 @@ mod test {
             &grant.ticket
         ));
         assert!(!accepts(&restored.state, 1, grant.epoch, &[]));
-        let mut migrating = restored.clone();
-        migrating.run(Command::Security(SecurityChange::Relax));
-        assert!(accepts(&migrating.state, 1, grant.epoch, &[]));
+        let issuer = Issuer::new(&restored.state, Some(&ring), certified(Role::Client, 2001));
+        let without_ticket = requests::reclaim(VOL, 1, grant.epoch, &[]);
+        assert_eq!(issuer.check_reclaim(&without_ticket, true), Ok(()));
         restored.run(requests::attach_for_vm(VOL, 1, false));
         assert!(accepts(&restored.state, 1, grant.epoch, &[]));
     }

@@ -77,6 +77,22 @@ fn an_administrator_does_not_wait_for_the_revocations_of_lost_servers() {
 }
 
 #[test]
+fn tickets_stay_valid_until_the_hosts_have_reclaimed_their_volumes() {
+    let ((mut it, _), mut health) = (secured(), HealthReports::new(10, 30));
+    let check = |it: &TestCluster, health: &HealthReports| {
+        view(&it.state, health, 0).check_no_pending_reclaims()
+    };
+    assert_eq!(check(&it, &health), Ok(()));
+    it.restore(2);
+    assert_eq!(check(&it, &health).unwrap_err().code, RefusalCode::NotReady);
+    for host in it.state.hosts.keys() {
+        let idle = first_report(Reporter::Host(*host), ReportContents::default());
+        health.on_report(Moment(0), host.0.into(), idle);
+    }
+    assert_eq!(check(&it, &health), Ok(()));
+}
+
+#[test]
 fn security_is_not_required_while_a_storaged_has_plaintext_peers() {
     let ((mut it, _), mut health) = (secured(), HealthReports::new(10, 30));
     it.run(standard_host(1));

@@ -29,7 +29,8 @@ impl Node {
     pub(super) fn check_ticket(&self, caller: Caller, command: &Command) -> Result<(), Refusal> {
         let state = self.machine.state();
         let ring = self.keys.signing_ring(&state);
-        Issuer::new(&state, ring.as_ref(), caller).check_reclaim(command)
+        Issuer::new(&state, ring.as_ref(), caller)
+            .check_reclaim(command, self.keys.accepts_plaintext())
     }
 
     pub(super) fn host_secrets(&self, host: HostId) -> Result<Vec<HostSecrets>, Failure> {

@@ -105,6 +105,7 @@ impl Node {
                 self.check_members_have(*newest, *force).await?;
                 if !force {
                     self.check_no_plaintext_peers()?;
+                    self.with_view(|view| view.check_no_pending_reclaims())?;
                     self.with_view(|view| view.check_no_plaintext_data_peers())?;
                 }
                 Ok(())
@@ -115,6 +116,7 @@ impl Node {
                 if *force {
                     self.revoke_users_of_old_key(caller).await?;
                 } else {
+                    self.with_view(|view| view.check_no_pending_reclaims())?;
                     self.check_tickets_renewed()?;
                 }
                 Ok(())

@@ -314,7 +314,13 @@ impl Step<'_> {
         let map = &self.state.volumes[&first].map;
         let (stride, strides_apart) = (map.stride(), map.strides_apart);
         let mut others = family(self.state, first);
-        others.retain(|member| self.state.volumes[member].map.stride() != stride);
+        // A volume with an S3 replica cannot change its stride.
+        others.retain(|member| {
+            let Volume {
+                map, s3_replica, ..
+            } = &self.state.volumes[member];
+            (map.stride(), map.strides_apart) != (stride, strides_apart) && s3_replica.is_none()
+        });
         for member in others {
             let volume = self.state.volumes.get_mut(&member).expect("just seen");
             volume.set_stride(stride);

@@ -203,7 +203,9 @@ impl Sim {
     }
 
     fn require_security(&mut self) {
-        if let Err(refusal) = self.leader_view().check_no_plaintext_data_peers() {
+        let view = self.leader_view();
+        let checked = view.check_no_pending_reclaims();
+        if let Err(refusal) = checked.and_then(|()| view.check_no_plaintext_data_peers()) {
             return self.log(format_args!("operator: {refusal}"));
         }
         let change = SecurityChange::Require { force: false };
@@ -220,6 +222,9 @@ impl Sim {
 
     fn finish_rekey(&mut self) {
         self.revoke_people();
+        if let Err(refusal) = self.leader_view().check_no_pending_reclaims() {
+            return self.log(format_args!("operator: {refusal}"));
+        }
         if self.change_security(SecurityChange::FinishRekey { force: false }, Rare::Rekeyed) {
             let security = self.security();
             security.ring = security.ring.newest_only();

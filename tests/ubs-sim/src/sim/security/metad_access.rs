@@ -7,7 +7,9 @@ use crate::sim::task::Party;
 use control_api::{DataPathPeer, DataPathReport, Question, Report};
 use control_leader::access::{Denial, check_store_move, may};
 use control_leader::data_path::recovered_revocations;
-use control_state::{ClientId, Command, DataPathPolicy, RefusalCode, Reply, SecurityChange};
+use control_state::{
+    ClientId, Command, DataPathPolicy, RefusalCode, Reply, SecurityChange, SecurityMode,
+};
 
 impl Sim {
     /// Returns metad's reply to a command that the sender's certificate does not permit.
@@ -26,8 +28,9 @@ impl Sim {
         };
         let refusal = match may(caller, state, &question) {
             Ok(()) => {
-                let ticket = self.issuer(self.uuid_of(party)).check_reclaim(command);
-                ticket
+                let accepts_plaintext = self.security_mode() != SecurityMode::Required;
+                self.issuer(self.uuid_of(party))
+                    .check_reclaim(command, accepts_plaintext)
                     .and_then(|()| check_store_move(caller, state, command))
                     .err()?
             }
