@@ -19,8 +19,10 @@ impl Sim {
         let free = |id: &StoreId| {
             let usage = self.with_store(*id, Store::usage)?;
             let taken = usage.capacity_bytes - usage.free_bytes + usage.reserved_free_bytes;
-            let is_trusted =
-                input.works(*id) && input.too_small.iter().all(|(_, store)| store != id);
+            // A replaced store that has just returned counts as lost until the next round, and then as unstable.
+            let is_trusted = input.works(*id)
+                && !input.lost.contains(id)
+                && input.too_small.iter().all(|(_, store)| store != id);
             let free_bytes = state
                 .high_water_bytes(usage.capacity_bytes)
                 .checked_sub(taken)?;

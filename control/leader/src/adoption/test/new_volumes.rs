@@ -196,6 +196,28 @@ fn a_new_clone_is_flattened_if_its_parent_is_leaving_one_of_its_stores() {
 }
 
 #[test]
+fn a_new_clone_keeps_the_strides_apart_like_its_parent() {
+    let mut lab = with_clone_of(1);
+    lab.it.verify(VOL, &[1, 2, 3]);
+    let record = &lab.it.state.volumes[&VOL];
+    let (epoch, generation) = (record.epoch, record.head);
+    lab.it.run(requests::snapshot(&[VOL], "s"));
+    lab.it.run(requests::complete(VOL, epoch, generation.0));
+    lab.it
+        .state
+        .volumes
+        .get_mut(&VOL)
+        .unwrap()
+        .map
+        .strides_apart = true;
+    let parents = lab.disks.iter_mut().filter_map(|(_, s)| s.parent.as_mut());
+    parents.for_each(|parent| parent.generation = generation);
+    lab.report(&ALL);
+    let clone = &lab.it.state.volumes[&NEW];
+    assert!(clone.clone_of.is_some() && clone.map.strides_apart);
+}
+
+#[test]
 fn a_new_clone_is_adopted_before_its_parent_only_with_accept_stale() {
     let mut lab = with_clone_of(1);
     assert!(!lab.adopt(NEW, false) && lab.adopt(NEW, true));
