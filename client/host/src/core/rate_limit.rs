@@ -119,6 +119,12 @@ impl RateLimiter {
         self.admitted.retain(|other| *other != queue);
     }
 
+    /// Forgets all requests. Each is charged when its queue asks again.
+    pub(crate) fn withdraw_all(&mut self) {
+        self.waiting.clear();
+        self.admitted.clear();
+    }
+
     /// Returns when the caller must call [`Self::on_due`], or `None` if no request waits.
     pub(crate) fn next_due(&self) -> Option<Moment> {
         self.waiting.front().map(|(_, cost)| self.ready_at(*cost))

@@ -23,6 +23,10 @@ impl Gate {
         if cost != Cost::Free && self.is_paused(volume) {
             let disk = self.switchovers.get_mut(&volume).expect("only disks pause");
             disk.on_refused(queue);
+            // Requests that were charged during the pause would start together with the next full burst.
+            if let Some(limiter) = self.limiters.get_mut(&volume) {
+                limiter.withdraw_all();
+            }
             return false;
         }
         let Some(limiter) = self.limiters.get_mut(&volume) else {
