@@ -463,9 +463,12 @@ impl Healing {
             .findings
             .iter_mut()
             .filter(|(_, f)| f.not_before <= now);
-        // Findings that have failed before come last, so that their timeouts do not delay new ones.
-        let (&key, finding) =
-            ready.min_by_key(|((scope, _), f)| (!f.reason.is_empty(), *scope, f.not_before))?;
+        // Findings that have failed before come last, so that their timeouts do not delay new ones. They take turns
+        // whatever their scope is, because some block may always be due.
+        let (&key, finding) = ready.min_by_key(|((scope, _), f)| {
+            let has_failed = !f.reason.is_empty();
+            (has_failed, (!has_failed).then_some(*scope), f.not_before)
+        })?;
         let is_recheck = now < finding.retry_at;
         finding.has_no_source &= is_recheck;
         self.attempt = Some(Attempt {

@@ -50,3 +50,14 @@ fn a_slice_is_not_needed_for_blocks_that_it_serves_or_that_a_member_has() {
         );
     }
 }
+
+#[test]
+fn slow_retries_of_bad_blocks_do_not_starve_a_window() {
+    let mut it = Rig::new([(ChecksumLost, 10), (Proven, 10), (Proven, 10)]);
+    it.answers
+        .extend([1, 2].map(|at| (at, PeerAnswer::Offline)));
+    (1000..1020).for_each(|lba| _ = it.healing.on_found(ms(0), 0, &rot(lba), FoundBy::Scrub));
+    (0..300).for_each(|attempt| _ = it.run(attempt * 10_000));
+    let window = &it.healing.findings[&window_of(0, &rot(5))];
+    assert!(window.retry_at > ms(2_000_000), "{window:?}");
+}
