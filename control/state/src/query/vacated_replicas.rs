@@ -1,9 +1,9 @@
-//! Finds the replicas that a volume keeps only until its clones have left their stores (rule V8).
+//! Finds the replicas that a volume keeps only until its clones have left, or their blocks were fetched (rule V8).
 //!
 //! A holder removes a replica only while the other replicas of its shards are in sync (rule V3). If such a replica kept
 //! its failure domain, a repair that needs this domain and the move would wait for each other.
 
-use super::{family, has_clones_on};
+use super::family;
 use crate::model::{State, Volume};
 use shardmap::level::Level;
 use shardmap::map::ShardGroup;
@@ -31,8 +31,8 @@ impl State {
         planned.filter(|to| *to != from.real_id())
     }
 
-    /// Returns the full replicas of a volume that stay only for its clones, because the whole family is in sync on
-    /// their destination. Like a leaving replica, they yield their failure domain to a new replica.
+    /// Returns the full replicas of a volume whose whole family is in sync on their destination. Like a leaving
+    /// replica, they yield their failure domain to a new replica, for which their removal may be waiting.
     pub(crate) fn vacated_replicas(&self, id: VolumeId) -> Vec<ReplicaId> {
         let volume = &self.volumes[&id];
         if volume.map.has_one_store_per_group() {
@@ -46,10 +46,9 @@ impl State {
         let is_vacated = |(slot, from): &(u16, ReplicaId)| {
             let shard_group = volume.map.group_of_slot(*slot);
             self.destination_from(volume, *from).is_some_and(|to| {
-                has_clones_on(self, id, *from)
-                    && family(self, id)
-                        .iter()
-                        .all(|it| has_arrived(it, shard_group, to))
+                family(self, id)
+                    .iter()
+                    .all(|it| has_arrived(it, shard_group, to))
             })
         };
         let vacated = volume.map.full_slots().filter(is_vacated);

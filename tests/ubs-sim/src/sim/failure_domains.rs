@@ -5,7 +5,7 @@
 
 use crate::rare_paths::Rare;
 use crate::sim::Sim;
-use control_state::fixtures::move_targets::stays_only_for_clones;
+use control_state::fixtures::move_targets::has_reached_destination;
 use control_state::{Change, Domain, Phase, Slice, State, Subject, Volume};
 use shardmap::map::ShardGroup;
 use shardmap::units::{Nsid, ReplicaId, ShardIndex};
@@ -37,7 +37,7 @@ fn violation(state: &State, rule: &Domain, volume: &Volume, slice: &Slice) -> Op
                 (ours, theirs) if map.counting_class(ours) != map.counting_class(theirs) => true,
                 _ => map
                     .stores_of_group(at)
-                    .any(|to| stays_only_for_clones(state, slice.volume, other, to.real_id())),
+                    .any(|to| has_reached_destination(state, slice.volume, other, to.real_id())),
             };
             let conflicts = |other: &ReplicaId| {
                 domain_of(state, rule, *other).as_ref() == Some(&ours)

@@ -130,6 +130,22 @@ fn a_repair_uses_the_failure_domain_that_a_family_is_leaving() {
     }
 }
 
+/// The leader may keep the source until the lost store has been replaced (rule V27).
+#[test]
+fn a_repair_does_not_wait_for_the_removal_of_a_copied_replica() {
+    let mut model = with_family(3, 3, &[]);
+    model.add();
+    model.change_admin_state(StoreId(1), AdminState::Draining);
+    while !model.it.state.volumes[&VOL].isr.contains(&ReplicaId(4)) {
+        assert!(model.work(0), "{model}");
+    }
+    model.lose(StoreId(2));
+    model.change_admin_state(StoreId(1), AdminState::Active);
+    let is_repair = |it: &Move| it.from == ReplicaId(2) && matches!(it.step, MoveStatus::Next(_));
+    assert!(model.plan().iter().any(is_repair), "{model}");
+    model.end();
+}
+
 #[test]
 fn a_family_that_returns_to_the_failure_domain_of_its_repair_is_separated_again() {
     for steps in 1..12 {
