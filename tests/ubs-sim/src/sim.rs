@@ -297,6 +297,7 @@ pub(crate) struct Sim {
     pub(crate) volume: shardmap::units::VolumeId,
     /// Faults and load have ended.
     pub(crate) faults_ended: bool,
+    pub(crate) faults_ended_ns: u64,
     /// The first finding, if there is one.
     pub(crate) finding: Option<String>,
     /// The kind of that finding.
@@ -415,6 +416,7 @@ impl Sim {
             wiped_at_seq: None,
             volume: VOLUME,
             faults_ended: false,
+            faults_ended_ns: 0,
             finding: None,
             kind: FindingKind::Violation,
             recorder: None,

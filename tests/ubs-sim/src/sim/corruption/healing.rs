@@ -244,7 +244,7 @@ impl Sim {
     }
 
     /// Checks a read of a snapshot that has failed on every replica, because the operator deletes such a snapshot.
-    /// While faults continue, the reader's list of replicas may be outdated.
+    /// For a read that began during the faults, the reader's list of replicas may be outdated.
     pub(crate) fn check_unreadable_snapshot(
         &mut self,
         id: VolumeId,
@@ -257,7 +257,7 @@ impl Sim {
             .state
             .volumes
             .get(&id)
-            .filter(|_| self.faults_ended)
+            .filter(|_| self.faults_ended && issued_ns >= self.faults_ended_ns)
         else {
             return;
         };
