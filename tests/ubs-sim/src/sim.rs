@@ -297,7 +297,6 @@ pub(crate) struct Sim {
     pub(crate) volume: shardmap::units::VolumeId,
     /// Faults and load have ended.
     pub(crate) faults_ended: bool,
-    pub(crate) faults_ended_ns: u64,
     /// The first finding, if there is one.
     pub(crate) finding: Option<String>,
     /// The kind of that finding.
@@ -416,7 +415,6 @@ impl Sim {
             wiped_at_seq: None,
             volume: VOLUME,
             faults_ended: false,
-            faults_ended_ns: 0,
             finding: None,
             kind: FindingKind::Violation,
             recorder: None,

@@ -46,6 +46,8 @@ pub(crate) struct Corruption {
     /// Every store has gained the protection of an upgrade during the run.
     is_upgrade_complete: bool,
     pub(crate) answers: StoreAnswers,
+    /// When all faults last ended.
+    pub(crate) ended_ns: u64,
 }
 
 impl Corruption {
@@ -56,6 +58,7 @@ impl Corruption {
             newest: BTreeMap::new(),
             is_upgrade_complete: false,
             answers: StoreAnswers::default(),
+            ended_ns: 0,
         }
     }
 

@@ -729,7 +729,8 @@ impl Sim {
     }
 
     pub(crate) fn end_all_faults(&mut self) {
-        (self.faults_ended, self.faults_ended_ns) = (true, self.world.now_ns());
+        self.faults_ended = true;
+        self.corruption.ended_ns = self.world.now_ns();
         self.log(format_args!("all faults end"));
         self.end_script();
         let payloads = self.world.stop_corrupting_payloads();

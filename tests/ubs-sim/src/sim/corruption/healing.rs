@@ -257,7 +257,7 @@ impl Sim {
             .state
             .volumes
             .get(&id)
-            .filter(|_| self.faults_ended && issued_ns >= self.faults_ended_ns)
+            .filter(|_| self.faults_ended && issued_ns >= self.corruption.ended_ns)
         else {
             return;
         };
