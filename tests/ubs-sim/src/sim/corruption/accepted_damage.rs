@@ -15,7 +15,7 @@ pub(crate) struct Guesses {
     pub(super) checksums: BTreeMap<(VolumeId, u64), Vec<u32>>,
     /// Each version of a list that a host has received.
     pub(super) tracked: BTreeMap<(VolumeId, u64), Vec<GuessedRange>>,
-    /// The blocks that a host has reported as overwritten.
+    /// The blocks that a host has reported as overwritten, or that a rollback has replaced.
     pub(super) overwritten: BTreeSet<(VolumeId, u64)>,
 }
 

@@ -221,7 +221,7 @@ impl Sim {
     }
 
     /// Returns the unreported and the retained guesses of a slice, or none if its store is not open.
-    fn guesses_in_store(&self, nsid: Nsid) -> Vec<GuessedRun> {
+    pub(super) fn guesses_in_store(&self, nsid: Nsid) -> Vec<GuessedRun> {
         let slice = &self.metad.state.slices[&nsid];
         let runs = self.with_store(slice.store.real_id(), |it| {
             it.slice(nsid)

@@ -5,7 +5,7 @@ use crate::sim::Sim;
 use crate::sim::task::Party;
 use crate::stamp::HEAD;
 use control_state::{Command, GuessedRange, HeadGuesses, VolumeChange};
-use shardmap::units::{Nsid, VolumeId};
+use shardmap::units::{Generation, Nsid, VolumeId};
 use store::hash::block_checksum;
 
 impl Sim {
@@ -38,6 +38,17 @@ impl Sim {
             .overwritten
             .extend(gone.map(|block| (volume, block)));
         self.execute(Command::ChangeVolume { volume, change });
+    }
+
+    /// Notes that a rollback has replaced the guesses that are newer than its snapshot.
+    pub(crate) fn note_rolled_back_guesses(&mut self, volume: VolumeId, to: Generation) {
+        for nsid in self.metad.state.volumes[&volume].slices.clone() {
+            let runs = self.guesses_in_store(nsid).into_iter();
+            let newer = runs.filter(|run| run.generation > to);
+            let blocks = newer.flat_map(|run| run.start.0..run.start.0 + run.blocks);
+            let replaced = blocks.map(|block| (volume, block));
+            self.guesses.overwritten.extend(replaced);
+        }
     }
 
     /// Returns whether a guess of a slice needs no listing any more. The host may have written a right guess again, for

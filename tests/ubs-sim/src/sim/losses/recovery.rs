@@ -244,14 +244,19 @@ impl Sim {
                 (reported != Some(expected)).then_some((id, expected, reported))
             })
         };
-        for poll in 0..(REPORTS_S + HEAL_BACKOFF_S) / POLL_S {
+        // The time for the reports counts from the end of the last repair.
+        let mut quiet_s = 0;
+        for _ in 0..(REPORTS_S + HEAL_BACKOFF_S) / POLL_S {
             let Some((id, ..)) = first_wrong(self).filter(|_| self.finding.is_none()) else {
                 return;
             };
-            if poll * POLL_S >= REPORTS_S && !self.storaged_reports_corruption(id) {
+            if self.storaged_reports_corruption(id) {
+                quiet_s = 0;
+            } else if quiet_s >= REPORTS_S {
                 break;
             }
             self.run_for(POLL_S);
+            quiet_s += POLL_S;
         }
         if let Some((id, expected, reported)) = first_wrong(self) {
             self.log_volume_state(id);
