@@ -284,7 +284,7 @@ impl Sim {
             return self
                 .fail("a rollback completed before the snapshot of the previous contents".into());
         };
-        self.note_rolled_back_guesses(VOLUME, current.rollback.to);
+        self.note_rollback_of_guesses(VOLUME, current.rollback);
         let now = self.oracle.tick();
         for block in blocks {
             self.oracle.write_completed(block, at, now, true);

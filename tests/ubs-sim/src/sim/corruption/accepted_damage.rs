@@ -2,6 +2,7 @@
 
 use control_state::GuessedRange;
 use reactor::sim::SECTOR_BYTES;
+use shardmap::generations::Rollback;
 use shardmap::units::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +16,10 @@ pub(crate) struct Guesses {
     pub(super) checksums: BTreeMap<(VolumeId, u64), Vec<u32>>,
     /// Each version of a list that a host has received.
     pub(super) tracked: BTreeMap<(VolumeId, u64), Vec<GuessedRange>>,
-    /// The blocks that a host has reported as overwritten, or that a rollback has replaced.
+    /// The blocks that a host has reported as overwritten.
     pub(super) overwritten: BTreeSet<(VolumeId, u64)>,
+    /// The completed rollbacks, oldest first.
+    pub(super) rollbacks: Vec<(VolumeId, Rollback)>,
 }
 
 impl Guesses {

@@ -211,17 +211,19 @@ impl Sim {
             let mut slices = state.slices.iter().filter(|(_, slice)| is_live(slice));
             slices.all(|(nsid, _)| {
                 // An approximate run also covers other blocks, but it begins and ends with guessed ones.
-                let runs = sim.guesses_in_store(*nsid).into_iter();
-                let mut ends = runs.flat_map(|run| [run.start.0, run.start.0 + run.blocks - 1]);
-                ends.all(|block| {
-                    sim.metad_lists_guess(*nsid, block) || sim.is_guess_replaced(*nsid, block)
+                sim.guesses_in_store(*nsid).iter().all(|run| {
+                    let ends = [run.start.0, run.start.0 + run.blocks - 1];
+                    ends.into_iter().all(|block| {
+                        sim.metad_lists_guess(*nsid, block)
+                            || sim.is_guess_replaced(*nsid, block, run.generation)
+                    })
                 })
             })
         });
     }
 
     /// Returns the unreported and the retained guesses of a slice, or none if its store is not open.
-    pub(super) fn guesses_in_store(&self, nsid: Nsid) -> Vec<GuessedRun> {
+    fn guesses_in_store(&self, nsid: Nsid) -> Vec<GuessedRun> {
         let slice = &self.metad.state.slices[&nsid];
         let runs = self.with_store(slice.store.real_id(), |it| {
             it.slice(nsid)

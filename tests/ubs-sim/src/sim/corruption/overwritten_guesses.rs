@@ -5,6 +5,7 @@ use crate::sim::Sim;
 use crate::sim::task::Party;
 use crate::stamp::HEAD;
 use control_state::{Command, GuessedRange, HeadGuesses, VolumeChange};
+use shardmap::generations::Rollback;
 use shardmap::units::{Generation, Nsid, VolumeId};
 use store::hash::block_checksum;
 
@@ -40,37 +41,49 @@ impl Sim {
         self.execute(Command::ChangeVolume { volume, change });
     }
 
-    /// Notes that a rollback has replaced the guesses that are newer than its snapshot.
-    pub(crate) fn note_rolled_back_guesses(&mut self, volume: VolumeId, to: Generation) {
-        for nsid in self.metad.state.volumes[&volume].slices.clone() {
-            let runs = self.guesses_in_store(nsid).into_iter();
-            let newer = runs.filter(|run| run.generation > to);
-            let blocks = newer.flat_map(|run| run.start.0..run.start.0 + run.blocks);
-            let replaced = blocks.map(|block| (volume, block));
-            self.guesses.overwritten.extend(replaced);
-        }
+    pub(crate) fn note_rollback_of_guesses(&mut self, volume: VolumeId, rollback: Rollback) {
+        self.guesses.rollbacks.push((volume, rollback));
     }
 
-    /// Returns whether a guess of a slice needs no listing any more. The host may have written a right guess again, for
-    /// example in a takeover, but a wrong one must be gone from every generation.
-    pub(super) fn is_guess_replaced(&self, nsid: Nsid, block: u64) -> bool {
+    /// Returns whether a guess that a slice has made in a generation needs no listing any more.
+    ///
+    /// A wrong guess must be gone from every generation. The content of a right one can remain: the host may have
+    /// written it again, for example in a takeover, and the snapshot of a rollback may have had it before the guess.
+    pub(super) fn is_guess_replaced(&self, nsid: Nsid, block: u64, guessed_in: Generation) -> bool {
         let key = (self.metad.state.slices[&nsid].volume, block);
         let mut versions = self.versions_of(nsid, block);
         if self.guesses.overwritten.contains(&key) {
-            return !versions.any(|it| self.guesses.has_block(block, &it));
+            return !versions.any(|(_, it)| self.guesses.has_block(block, &it));
         }
-        let guessed = self.guesses.checksums.get(&key);
-        guessed.is_some_and(|all| !versions.any(|it| all.contains(&block_checksum(&it))))
+        let Some(checksums) = self.guesses.checksums.get(&key) else {
+            return false;
+        };
+        let rollback = self.rollback_past(key.0, guessed_in);
+        !versions.any(|(generation, content)| {
+            if rollback.is_none_or(|it| (guessed_in..=it.before).contains(&generation)) {
+                checksums.contains(&block_checksum(&content))
+            } else {
+                self.guesses.has_block(block, &content)
+            }
+        })
+    }
+
+    /// Returns the first rollback that has replaced the writes of a generation.
+    fn rollback_past(&self, volume: VolumeId, generation: Generation) -> Option<Rollback> {
+        let mut rollbacks = self.guesses.rollbacks.iter();
+        rollbacks
+            .find(|(of, it)| *of == volume && it.to < generation && generation <= it.before)
+            .map(|(_, it)| *it)
     }
 
     /// Iterates over the contents of a block in the generations of a slice.
-    fn versions_of(&self, nsid: Nsid, block: u64) -> impl Iterator<Item = Block> {
+    fn versions_of(&self, nsid: Nsid, block: u64) -> impl Iterator<Item = (Generation, Block)> {
         let slice = &self.metad.state.slices[&nsid];
         let volume = &self.metad.state.volumes[&slice.volume];
         let snapshots = volume.snapshots.keys().chain(volume.retained.keys());
-        let copies = snapshots
-            .chain([&HEAD])
-            .filter_map(move |it| self.copy_of((slice.store, nsid), block, *it));
-        copies.map(|copy| self.content(copy.bay, copy.offset_bytes))
+        snapshots.chain([&HEAD]).filter_map(move |generation| {
+            let copy = self.copy_of((slice.store, nsid), block, *generation)?;
+            Some((*generation, self.content(copy.bay, copy.offset_bytes)))
+        })
     }
 }
