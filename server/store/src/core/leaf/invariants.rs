@@ -11,7 +11,7 @@ impl Leaf {
     pub(in crate::core) fn verify(&self, head: u32, may_pin: bool) -> usize {
         let page = self.page;
         let mut recounts: SmallVec<(u16, u16), 16> =
-            smallvec::from_elem((0, 0), self.generation_counts.len());
+            SmallVec::from_elem((0, 0), self.generation_counts.len());
         let (mut written_blocks, mut cells) = (0, 0);
         let mut count = |generation: u32, cell: Cell| {
             let present = present_lanes(cell.states).count_ones();
