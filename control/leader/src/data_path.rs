@@ -159,6 +159,7 @@ impl LeaderView<'_> {
         let volumes = volumes.filter(|(_, v)| v.awaits_verification() && v.attachment.is_none());
         let hosts: BTreeSet<HostId> = volumes
             .flat_map(|(id, volume)| self.possible_users(*id, volume))
+            .chain(self.users_of_unadopted_volumes())
             .collect();
         if hosts.is_empty() {
             return Ok(());
@@ -167,10 +168,10 @@ impl LeaderView<'_> {
         Err(Refusal::new(
             RefusalCode::NotReady,
             format!(
-                "metad was restored, and these hosts may be using volumes that are not verified yet: {}",
+                "metad was restored, and these hosts may be using volumes that are not adopted or verified yet: {}",
                 list_names(&names)
             ),
-            "wait until `ubsctl doctor` lists no unverified volume; --force can make their devices fail",
+            "wait until `ubsctl doctor` lists no unverified volume and no leftovers; --force can make their devices fail",
         ))
     }
 

@@ -95,22 +95,43 @@ impl LeaderView<'_> {
         ))
     }
 
-    /// Defers the reclaim of a volume that was created after the metadata backup, for as long as it may be adopted.
-    fn check_no_adoption_pending(&self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
+    /// Returns whether a restored metad may still adopt a volume of which it has no record.
+    fn may_adopt(&self, id: VolumeId) -> bool {
         let recovery = self.state.recovery();
-        if epoch.lineage() >= u64::from(self.state.lineage())
-            || recovery.deleted_volumes.contains(&id)
-        {
-            return Ok(()); // refused by the state machine
-        }
-        self.check_no_later_epoch(id, epoch)?;
         let is_awaited =
             |store: &StoreId| !self.has_inventory(*store) && !recovery.lost_stores.contains(store);
         // A store that was added after the backup may not have registered yet.
         let may_exist = self.newest_epoch(id).is_some()
             || self.state.stores.keys().any(is_awaited)
             || self.health.awaits_first_reports(self.now);
-        if !may_exist {
+        may_exist && !recovery.deleted_volumes.contains(&id)
+    }
+
+    /// Iterates over the hosts that may be using a volume that a restored metad has not adopted yet.
+    pub(crate) fn users_of_unadopted_volumes(&self) -> impl Iterator<Item = HostId> {
+        let is_unadopted = |report: &VolumeReport| {
+            report.health != VolumeHealth::Failed
+                && !self.state.volumes.contains_key(&report.volume)
+                && self.may_adopt(report.volume)
+        };
+        let may_use = move |host: &HostId| match self.health.host_report(*host) {
+            Some(report) => report.volumes.iter().any(is_unadopted),
+            None => self.health.awaits_first_reports(self.now),
+        };
+        let hosts = self.state.hosts.iter();
+        let hosts = hosts.filter(|(_, host)| self.state.lineage() > 1 && !host.is_standard());
+        hosts.map(|(host, _)| *host).filter(may_use)
+    }
+
+    /// Defers the reclaim of a volume that was created after the metadata backup, for as long as it may be adopted.
+    fn check_no_adoption_pending(&self, id: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
+        if epoch.lineage() >= u64::from(self.state.lineage())
+            || self.state.recovery().deleted_volumes.contains(&id)
+        {
+            return Ok(()); // refused by the state machine
+        }
+        self.check_no_later_epoch(id, epoch)?;
+        if !self.may_adopt(id) {
             return Ok(());
         }
         Err(Refusal::new(

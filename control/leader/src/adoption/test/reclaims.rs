@@ -21,9 +21,13 @@ impl Lab {
     }
 
     fn report_devices(&mut self, devices: [Device; 2]) {
+        self.report_devices_of(VOL, devices);
+    }
+
+    fn report_devices_of(&mut self, volume: VolumeId, devices: [Device; 2]) {
         for (host, device) in (1..).zip(devices) {
             let volume = VolumeReport {
-                volume: VOL,
+                volume,
                 health: VolumeHealth::Online,
                 device: "/dev/ublkb0".into(),
                 note: String::new(),
@@ -150,6 +154,22 @@ fn the_reclaim_of_a_volume_that_is_newer_than_the_backup_waits_for_its_adoption(
     assert_eq!(lab.reclaim(NEW, 1, 5), None);
     let epoch = Epoch::new(1, 5).unwrap();
     lab.it.granted(requests::reclaim(NEW, 1, epoch, &[]));
+}
+
+#[test]
+fn tickets_stay_valid_while_a_host_uses_a_volume_that_awaits_its_adoption() {
+    let mut lab = Lab::with_new_volume(20);
+    let mut check = |volume, devices| {
+        lab.now = lab.now.plus_ms(60_000);
+        lab.report_devices_of(volume, devices);
+        ALL.iter().for_each(|store| lab.send(*store, |_| ()));
+        let view = lab.leader.view(&lab.it.state, lab.now);
+        view.check_no_pending_reclaims().err().map(|it| it.code)
+    };
+    assert_eq!(check(NEW, ONLY_FIRST), Some(NotReady));
+    assert_eq!(check(NEW, [Device::None; 2]), None);
+    let on_no_store = VolumeId([8; 16]);
+    assert_eq!(check(on_no_store, ONLY_FIRST), None);
 }
 
 #[test]
