@@ -37,6 +37,8 @@ const DRAINED_MAX: usize = 2;
 
 /// How many times the final check waits for the requested moves to finish.
 const WAITS_MAX: u32 = 60;
+/// The virtual seconds within which the leader must learn that a store has freed space.
+const FREE_SPACE_REPORTED_S: u64 = 10;
 
 /// The operator who requests the moves.
 pub(crate) struct Moves {
@@ -245,7 +247,11 @@ impl Sim {
     /// Checks that the last requested changes and drains finish, as far as capacity allows. Then cordons all stores, so
     /// that the volume stays where it is. Returns false if no move was pending.
     pub(crate) fn check_moves_finish(&mut self) -> bool {
-        let was_pending = self.wait_for_moves();
+        let mut was_pending = self.wait_for_moves();
+        if self.finding.is_none() && self.blocked_move_with_target().is_some() {
+            self.run_for(FREE_SPACE_REPORTED_S);
+            was_pending |= self.wait_for_moves();
+        }
         if self.finding.is_none() && self.has_pending_moves() {
             // A host does not resilver a volume whose device has failed, so its moves wait for the operator.
             let mut failed = self.volumes_with_moves();

@@ -36,6 +36,8 @@ impl Sim {
         store: ReplicaId,
         before_ns: u64,
     ) -> bool {
+        // The writes of an unfinished rollback may have reached only some members, and will be repeated.
+        let acknowledged = volume.rollback.map_or(HEAD, |it| it.before);
         let mut refused = self.disk(self.bay_of(store)).ledger.refused_ns.iter();
         refused.any(|(&(nsid, block), &at_ns)| {
             let slice = (store, nsid);
@@ -49,7 +51,7 @@ impl Sim {
                     .copy_of(slice, block, HEAD)
                     .is_some_and(|copy| self.history_of(copy).written_ns < at_ns)
                 && replicas_of(volume, block).any(|other| {
-                    self.good_copy(volume, other, (block, HEAD), at_ns)
+                    self.good_copy(volume, other, (block, acknowledged), at_ns)
                         .is_some()
                 })
         })
