@@ -56,7 +56,7 @@ impl WriteLog {
         }
     }
 
-    /// Records that a write was reissued to another clientd.
+    /// Records that a write was reissued to another clientd, or will be retried for lack of space.
     pub(crate) fn issued_again(&mut self, request: u64) {
         if let Some(written) = self.all.get_mut(&request) {
             written.reissued = true;

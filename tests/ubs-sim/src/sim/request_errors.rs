@@ -161,6 +161,7 @@ impl Sim {
 
     /// Checks the stores when a write of the main volume is refused, because space may return after its last retry.
     pub(super) fn on_wait_for_space(&mut self, host: usize, id: u64) {
+        self.write_log.issued_again(id);
         let op = self.hosts[host].ops.get(&id);
         if op.is_some_and(|op| self.has_full_store(VOLUME, op)) {
             let op = self.hosts[host].ops.get_mut(&id).expect("just seen");
