@@ -46,14 +46,13 @@ test_dist() {
 }
 
 sim_seeds=${UBS_SIM_SEEDS:-300}
-# Only a long series saves more time than the optimized build takes.
-is_long_series() { [ "$sim_seeds" -gt 300 ]; }
-sim_series() {
-    local arguments=(run --first "$first_seed" --seeds "$sim_seeds")
-    if is_long_series; then
-        "$cargo" build --profile sim -p ubs-sim && "${CARGO_TARGET_DIR:-target}/sim/ubs-sim" "${arguments[@]}"
+# Only a short series takes less time without the optimized build, which the other parts of the simulator share.
+is_short_series() { [ "$1" = sim ] && [ "$sim_seeds" -lt 300 ]; }
+simulator() { # simulator PART ARGUMENTS...
+    if is_short_series "$1"; then
+        program ubs-sim "${@:2}"
     else
-        program ubs-sim "${arguments[@]}"
+        "$cargo" build -q --profile sim -p ubs-sim && "${CARGO_TARGET_DIR:-target}/sim/ubs-sim" "${@:2}"
     fi
 }
 
@@ -63,9 +62,9 @@ run_part() {
         tla-*) program xtask tla --only "${1#tla-}" ;;
         trace) program xtask trace ;;
         crash) UBS_CRASH_FIRST=${first_seed}000 UBS_CRASH_STATES=${UBS_CRASH_STATES:-40000} unit_tests every_crash_state --nocapture ;;
-        sim) sim_series ;;
-        sim-regressions) program ubs-sim run --seeds 0 --file tests/ubs-sim/deep-seeds.txt ;;
-        sim-canary) program ubs-sim canary --all --known tests/ubs-sim/canaries.txt ;;
+        sim) simulator "$1" run --first "$first_seed" --seeds "$sim_seeds" ;;
+        sim-regressions) simulator "$1" run --seeds 0 --file tests/ubs-sim/deep-seeds.txt ;;
+        sim-canary) simulator "$1" canary --all --known tests/ubs-sim/canaries.txt ;;
         histories) PROPTEST_RNG_SEED=$first_seed PROPTEST_CASES=${PROPTEST_CASES:-2000} UBS_SEEDS=${UBS_SEEDS:-3000} \
             UBS_FIRST=${first_seed}000 unit_tests histor crash survive seed possible ;;
         fuzz) UBS_FUZZ_SEED=${first_seed}000 UBS_FUZZ_ROUNDS=${UBS_FUZZ_ROUNDS:-50} unit_tests fuzz ;;
@@ -125,6 +124,7 @@ build() { # build PART...
             cost) tests/ci/deps.sh --for cost && "$cargo" build --release --bin clientd --bin storaged || return ;;
             dashboard | http-api-browser) tests/ci/deps.sh --for browser || return ;;
             http-api-*) tests/ci/deps.sh qemu-utils openssl python3-pip || return ;;
+            sim | sim-*) is_short_series "$part" || "$cargo" build --profile sim -p ubs-sim || return ;;
             vm-guest_disks) tests/ci/deps.sh lvm2 fdisk || return ;;
             long-* | no-ublk-long-*) "$cargo" build -q --workspace --profile "${UBS_VM_PROFILE:-vm}" \
                 --bin metad --bin storaged --bin clientd --bin ubsctl --bin ubs-verify \
@@ -133,8 +133,7 @@ build() { # build PART...
         case ${part#no-ublk-} in
             advisories | arm64 | install | licences | plain-cargo) ;;
             tla-*) targets["--bin=xtask"]=1 ;;
-            sim) is_long_series || targets["--bin=ubs-sim"]=1 ;;
-            sim-*) targets["--bin=ubs-sim"]=1 ;;
+            sim | sim-*) ! is_short_series "$part" || targets["--bin=ubs-sim"]=1 ;;
             crash | histories | fuzz | metad-cuts | trace | storaged-on-poll) targets+=(["--bins"]=1 ["--tests"]=1) ;;
             vm-every_kernel) targets["--bins"]=1 ;;
             vm-*) targets+=(["--bins"]=1 ["--test=vm"]=1) ;;

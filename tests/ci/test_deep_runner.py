@@ -227,10 +227,10 @@ class Commands(Repository):
         for part in ("vm-smoke", "fuzz"):
             self.assertIn("no test passed", self.shell(f"tests/ci/deep-commands.sh run {part}", 1, CARGO="true"))
 
-    def test_only_a_long_series_uses_the_optimized_simulator(self):
-        for profile, seeds in (("debug", "300"), ("sim", "301")):
+    def test_only_a_short_series_uses_the_unoptimized_simulator(self):
+        for profile, part, seeds in (("debug", "sim", "24"), ("sim", "sim", "300"), ("sim", "sim-canary", "24")):
             self.write(f"target/{profile}/ubs-sim", f"#!/bin/sh\necho {profile}\n")
-            command = "chmod +x target/*/*; tests/ci/deep-commands.sh run sim"
+            command = f"chmod +x target/*/*; tests/ci/deep-commands.sh run {part}"
             self.assertEqual(self.shell(command, CARGO="true", UBS_SIM_SEEDS=seeds).strip(), profile)
 
 
