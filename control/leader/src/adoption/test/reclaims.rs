@@ -173,6 +173,20 @@ fn tickets_stay_valid_while_a_host_uses_a_volume_that_awaits_its_adoption() {
 }
 
 #[test]
+fn tickets_stay_valid_until_a_host_that_has_not_reported_is_overdue() {
+    let lab = Lab::restored_from(TestCluster::with_servers(3));
+    for (ms, expected) in [
+        (0, Some(NotReady)),
+        (11_000, Some(NotReady)),
+        (15_000, None),
+    ] {
+        let view = lab.leader.view(&lab.it.state, lab.now.plus_ms(ms));
+        let refusal = view.check_no_pending_reclaims().err();
+        assert_eq!(refusal.map(|it| it.code), expected);
+    }
+}
+
+#[test]
 fn the_host_of_the_backup_does_not_fence_a_host_that_may_reclaim_the_volume() {
     for (counter, expected) in [(5, Some(NotReady)), (4, None)] {
         let mut lab = Lab::restored_after(|it| drop(it.attach(2)));
