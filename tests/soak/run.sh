@@ -12,6 +12,7 @@ for name in SOAK_SECONDS SOAK_ROUNDS; do
 done
 needs_loop_devices
 for name in fio jq; do has $name || cannot_run "needs the package $name"; done
+has qemu-img || cannot_run "needs the package qemu-utils"
 unpack_postgres
 UBS_S3_RUN=true tests/conform/s3.sh minio
 use_programs metad storaged clientd ubsctl

@@ -256,8 +256,8 @@ has_associations() { has_metric "ubs_host_associations{kind=\"$1\"} 3"; }
 has_host() { ctl host ls -o name | grep -qx host; }
 wait_for 30 "clientd to register" has_host
 uri=$(ctl volume attach load --on host --via nbd --wait)
-fio --name=load --ioengine=nbd --uri="$uri" --rw=randwrite --bs=16k --iodepth=8 --rate_iops=500 --time_based \
-    --runtime=600 --verify=crc32c --verify_backlog=256 --verify_fatal=1 --aux-path="$host_dir" --eta=never \
+fio --name=load --ioengine=nbd --uri="$uri" --rw=randwrite --bs=16k --iodepth=8 --rate_iops=500 --loops=1000000 \
+    --verify=crc32c --verify_backlog=256 --verify_fatal=1 --aux-path="$host_dir" --eta=never \
     --output-format=terse --terse-version=3 > "$cluster/fio.log" 2>&1 &
 fio=$!
 wait_for 30 "fio to write" has_metric 'ubs_volume_events_total{.*kind="writes"} [1-9][0-9]*'

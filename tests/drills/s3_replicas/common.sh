@@ -69,12 +69,20 @@ back_up() { # back_up VOLUME: makes a backup while no scheduler runs, and waits 
 nbd_fio() { # nbd_fio OPTION...
     fio --ioengine=nbd --uri="$uri" --iodepth=8 --verify_fatal=1 --verify_state_save=0 "$@" > "$work/fio.out" 2>&1
 }
+# fio accepts any version of a block, so the drills keep a copy of the part of the cold area that they overwrite.
+overwritten_mib=32
+copy_overwritten() { # copy_overwritten FILE
+    qemu-img dd -f raw -O raw bs=1M count=$overwritten_mib if="$uri" of="$1" || fail "cannot read the cold area"
+}
 write_cold() { # write_cold OFFSET_MIB MIB: writes data that does not compress, and differs on each call
     nbd_fio --name=cold --rw=write --bs=64k --offset="$1m" --size="$2m" --verify=crc32c --do_verify=0 \
         --randseed=$RANDOM --end_fsync=1 || fail "a write has failed"
+    [ "$1" -ge $overwritten_mib ] || copy_overwritten "$work/cold.written"
 }
 verify_cold() {
     nbd_fio --name=cold --rw=read --bs=64k --size=${cold_mib}m --verify=crc32c || fail "the cold area is wrong"
+    copy_overwritten "$work/cold.read"
+    cmp "$work/cold.written" "$work/cold.read" || fail "the cold area has old data"
 }
 hot_job() { # hot_job ROUND: prints the options of fio for the half that this round writes
     printf '%s\n' --name="hot$1" --bs=16k --offset=$((cold_mib + $1 % 2 * half_mib))m --size=${half_mib}m \

@@ -5,12 +5,17 @@ disks=1
 create_cluster 1 3 512MiB
 ubsctl volume create template --size 24MiB --shard 4MiB --wait
 ubsctl snapshot create template@base --timeout 300
+marked() { # marked URI write|read: the data names its clone and its offset
+    fio --name=marked --ioengine=nbd --uri="$1" --rw="$2" --bs=1M --size=12M --verify=pattern \
+        --verify_pattern="\"$(cksum <<< "$1" | tr " " -)\"%o" --verify_state_save=0 --end_fsync=1 --output="$work/marked.fio" ||
+        fail "cannot $2 the data of $1: $(cat "$work/marked.fio")"
+}
 uris=()
 for number in {1..30}; do
     ubsctl snapshot clone template@base "vm$number" --wait
     ubsctl volume grow "vm$number" --size 36MiB --wait
     uris+=("$(attach "vm$number")")
-    fill "${uris[-1]}" 12
+    marked "${uris[-1]}" write
 done
 dev up --storageds 4 --timeout 300
 wait_for 60 "the fourth server" stores_online 4
@@ -18,7 +23,6 @@ ubsctl rebalance --wait --timeout 900
 
 usable_mib=$(query '[.items[].sizeBytes] | add / 3 / 1048576 | floor' store ls)
 for uri in "${uris[@]}"; do
-    fio --name=check --ioengine=nbd --uri="$uri" --rw=read --bs=1M --size=12M --verify=crc32c \
-        --verify_state_save=0 --output="$work/check.fio"
+    marked "$uri" read
     fill "$uri" $((usable_mib * 80 / 100 / 30 + 1))
 done

@@ -14,7 +14,7 @@ began_ms=$(now_ms)
 
 is_repaired() { # fails the drill if the last empty volume is repaired before the one in use
     local degraded
-    degraded=$(ubsctl volume ls --health degraded,unavailable -o name)
+    degraded=$(ubsctl volume ls --health degraded,unavailable -o name) || return
     [ "$degraded" != db ] || fail "the volume in use was repaired last"
     [ -z "$degraded" ]
 }

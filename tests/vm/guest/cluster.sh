@@ -65,14 +65,23 @@ ends() {
     [ "$_code" = "$2" ] || { cat /tmp/verify*.out; fail "$3: exit code $_code, expected $2"; }
 }
 
+# stop_fio PID: stops a fio that watches /tmp/stop and writes to /tmp/verify.out, and checks that it has verified data.
+stop_fio() {
+    touch /tmp/stop
+    ends "$1" 0 fio
+    grep 'err= 0' /tmp/verify.out || fail "fio saw errors"
+    grep 'read: IOPS' /tmp/verify.out || fail "fio verified nothing"
+}
+
 # moves WHAT [SECONDS]: checks that IO on $dev makes progress, and that the background load $verify is still running.
 moves() {
     _before=$(done_count)
-    wait_for "${2:-60}" "IO after $1" goes_on
+    wait_for "${2:-60}" "IO after $1" goes_on_or_ends
     kill -0 $verify 2> /dev/null || { ends $verify 0 "the load"; fail "the load ended early"; }
 }
 done_count() { awk '{print $1 + $5 + $12}' /sys/block/${dev##*/}/stat; }
 goes_on() { [ "$(done_count)" -gt "$((_before + 40))" ]; }
+goes_on_or_ends() { goes_on || ! kill -0 $verify 2> /dev/null; }
 
 # The bytes in use on all stores: according to the servers' last reports, and according to a direct query.
 reported() { ubsctl store ls -o json | awk -F'[:,]' '/"usedBytes"/ {sum += $2} END {print sum + 0}'; }

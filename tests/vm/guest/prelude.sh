@@ -47,12 +47,13 @@ nvme_of() {
 }
 
 # fio_verify FILE-OR-DEVICE SIZE [MORE FIO OPTIONS...]: random writes, read back and compared.
+# With a repeatable order, fio would accept the data of an earlier call.
 fio_verify() {
     _target=$1 _size=$2
     shift 2
     fio --name=verify --filename="$_target" --size="$_size" --rw=randwrite --bs=4k --direct=1 \
         --ioengine=libaio --iodepth=16 --verify=crc32c --verify_fatal=1 --do_verify=1 \
-        --randseed=7 --output-format=normal --eta=never "$@" > /tmp/fio.out 2>&1 \
+        --randrepeat=0 --output-format=normal --eta=never "$@" > /tmp/fio.out 2>&1 \
         || { cat /tmp/fio.out; fail "fio --verify on $_target"; }
     grep -E 'IOPS=|err=' /tmp/fio.out
 }

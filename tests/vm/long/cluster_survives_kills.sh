@@ -46,10 +46,8 @@ ubsctl volume create v2 --size 4MiB --replicas 3 --wait
 main=$dev
 attach v2 dev
 passes() { # each pass rewrites all data and reads it back
-    _pass=0
     until [ -e /tmp/restarted ]; do
-        _pass=$((_pass + 1))
-        fio_verify "$1" 4M --randseed=$_pass --rate_iops=400
+        fio_verify "$1" 4M --rate_iops=400
     done
 }
 passes $dev > /tmp/verify-fio.out 2>&1 &

@@ -65,10 +65,7 @@ for io in ${UBS_TEST_IO:-uring poll}; do
     resize2fs "$dev" || fail "resize2fs"
     moves "the growth"
 
-    touch /tmp/stop
-    ends $verify 0 fio
-    grep 'err= 0' /tmp/verify.out || fail "fio saw errors"
-    grep 'read: IOPS' /tmp/verify.out || fail "fio verified nothing"
+    stop_fio $verify
     umount /mnt/v
     e2fsck -fn "$dev" > /tmp/fsck.out 2>&1 || { cat /tmp/fsck.out; fail "the file system is corrupt"; }
     ubsctl volume detach "$io" --wait --timeout 60 || fail "detach"

@@ -22,7 +22,8 @@ sync
 
 say "a server is killed while fio runs"
 fio --name=v --filename=/mnt/v1/fio.dat --size=48M --rw=randwrite --bs=4k --direct=1 --ioengine=libaio --iodepth=16 \
-    --verify=crc32c --verify_fatal=1 --do_verify=1 --time_based --runtime=25 --randseed=5 --eta=never > /tmp/fio.out 2>&1 &
+    --verify=crc32c --verify_fatal=1 --verify_backlog=256 --loops=1000000 --trigger-file=/tmp/stop --randseed=5 \
+    --eta=never > /tmp/verify.out 2>&1 &
 verify=$!
 moves "the beginning"
 ubsctl dev kill --dir $dir storaged2
@@ -33,9 +34,8 @@ ubsctl dev start --dir $dir storaged2
 leader=$(ubsctl status | sed -n 's/.*member \([0-9]\) leads.*/\1/p')
 say "the leader is metad$leader"
 ubsctl dev kill --dir $dir metad$leader
-wait $verify || { cat /tmp/fio.out; fail "fio failed"; }
-grep -E 'err=|IOPS=' /tmp/fio.out
-grep -q 'err= 0' /tmp/fio.out || fail "fio saw errors"
+moves "the kill of the leader"
+stop_fio $verify
 cmp /tmp/plain /mnt/v1/copy || fail "the copy differs"
 
 say "resilvered"

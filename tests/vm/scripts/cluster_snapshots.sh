@@ -33,7 +33,8 @@ plain=$used
 
 say "snapshots under fio"
 fio --name=v --filename=$dev --size=32M --rw=randwrite --bs=4k --direct=1 --ioengine=libaio --iodepth=8 --rate_iops=600 \
-    --verify=crc32c --verify_fatal=1 --do_verify=1 --time_based --runtime=40 --randseed=5 --eta=never > /tmp/fio.out 2>&1 &
+    --verify=crc32c --verify_fatal=1 --verify_backlog=256 --loops=1000000 --trigger-file=/tmp/stop --randseed=5 \
+    --eta=never > /tmp/verify.out 2>&1 &
 fio=$!
 sleep 2
 snap a
@@ -46,12 +47,11 @@ sleep 3
 snap c
 ubsctl dev start --dir $dir storaged2 > /dev/null
 wait_for 90 "a fully replicated volume" whole
+ubsctl snapshot compare v1@c || fail "comparison of a snapshot that a server has missed"
 snap d
 ubsctl snapshot ls v1
 same "snapshots" 4 "$(ubsctl volume show v1 -o json | field snapshots)"
-ends $fio 0 "fio"
-grep -E 'err=|IOPS=' /tmp/fio.out
-grep -q 'err= 0' /tmp/fio.out || fail "fio saw errors"
+stop_fio $fio
 wait_for 90 "a fully replicated volume" whole
 count_used
 with=$used
@@ -96,7 +96,7 @@ wait_for 90 "a fully replicated volume" whole
 say "a clone, made under fio"
 main=$dev
 snap f
-fio --name=w --filename=$main --size=32M --rw=randwrite --bs=4k --direct=1 --ioengine=libaio --iodepth=4 --rate_iops=300 \
+fio --name=w --filename=$main --offset=2M --size=10M --rw=randwrite --bs=4k --direct=1 --ioengine=libaio --iodepth=4 --rate_iops=300 \
     --time_based --runtime=15 --randseed=9 --eta=never > /tmp/fio.out 2>&1 &
 fio=$!
 ubsctl snapshot export v1@f | ubsctl snapshot import --to /tmp/image || fail "export"
@@ -117,7 +117,9 @@ dd if=/dev/zero of=/tmp/image bs=1M seek=20 count=8 conv=notrunc 2> /dev/null
 ends $fio 0 "fio"
 grep -q 'err= 0' /tmp/fio.out || fail "fio saw errors"
 cmp /tmp/image $dev || fail "the clone differs from the data written to it"
-cmp -s /tmp/image $main && fail "writes to the clone changed its parent"
+# fio has written to the parent only between 2 MiB and 12 MiB.
+cmp -n $((2 << 20)) /tmp/first $main || fail "writes to the clone changed its parent"
+cmp /tmp/first $main $((12 << 20)) $((12 << 20)) || fail "writes to the clone or its discard changed its parent"
 ubsctl snapshot export v1@f | ubsctl snapshot import --to /tmp/again || fail "export"
 cmp /tmp/first /tmp/again || fail "the snapshot changed after it was cloned"
 ubsctl snapshot rm v1@f

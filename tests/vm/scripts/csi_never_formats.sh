@@ -36,7 +36,8 @@ stays() {
     kube_refuses "e2fsck" up "$volume" b
     kube detach "$volume" ""
     ubsctl snapshot create "$1" after --timeout 60 || fail "snapshot"
-    same "changed blocks" "" "$(ubsctl snapshot diff "$1@after" --since before -o name)"
+    changed=$(ubsctl snapshot diff "$1@after" --since before -o name) || fail "diff"
+    same "changed blocks" "" "$changed"
 }
 
 say "the first MiB is blank"

@@ -13,9 +13,10 @@ wait_for 30 "the disk" grep -q '^live ' $out
 dev=$(sed -n 's/^live //p' $out)
 id=${dev##*/ublkb}
 
-fio --name=r --filename=$dev --size=64M --rw=randrw --rwmixread=30 --bs=4k-64k --direct=1 --ioengine=libaio \
-    --iodepth=32 --verify=crc32c --verify_fatal=1 --verify_backlog=64 --time_based --runtime=30 \
-    --randseed=11 --eta=never > /tmp/fio.out 2>&1 &
+# With --time_based or a range of block sizes, fio would accept the data of an earlier pass.
+fio --filename=$dev --rw=randwrite --direct=1 --ioengine=libaio --iodepth=16 --verify=crc32c --verify_fatal=1 \
+    --verify_backlog=64 --loops=1000000 --trigger-file=/tmp/stop --group_reporting --eta=never \
+    --name=small --bs=4k --size=4M --name=large --bs=64k --offset=4M --size=32M > /tmp/fio.out 2>&1 &
 fio=$!
 inflight() { awk '{print $1 + $2}' /sys/block/ublkb$id/inflight; }
 busy() { [ "$(inflight)" -ge 8 ]; }
@@ -50,6 +51,7 @@ ram_disk --recover $id --delay-us 2000 --protect > $out 2>&1 &
 pid=$!
 wait_for 60 "recovery" grep -q '^live ' $out
 wait_for 30 "load" busy
+touch /tmp/stop
 wait $fio || { cat /tmp/fio.out; fail "fio failed"; }
 grep -E 'err=|IOPS=' /tmp/fio.out
 grep -q 'err= 0' /tmp/fio.out || fail "fio saw errors"

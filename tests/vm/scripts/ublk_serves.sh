@@ -80,6 +80,7 @@ if grep -q '^grown to 131072 blocks' $out; then
     same "content beyond the old end" "$(md5sum < /tmp/plain)" \
         "$(dd if=$dev bs=1M skip=500 count=8 iflag=direct 2> /dev/null | md5sum)"
 else
+    grep -q 'not grown: .*needs Linux 6.16' $out || fail "$(cat $out)"
     say "this kernel cannot grow a live device: $(grep 'not grown' $out)"
 fi
 
