@@ -70,7 +70,7 @@ stop_fio() {
     touch /tmp/stop
     ends "$1" 0 fio
     grep 'err= 0' /tmp/verify.out || fail "fio saw errors"
-    grep 'read: IOPS' /tmp/verify.out || fail "fio verified nothing"
+    grep 'issued rwts: total=[1-9]' /tmp/verify.out || fail "fio verified nothing"
 }
 
 # moves WHAT [SECONDS]: checks that IO on $dev makes progress, and that the background load $verify is still running.

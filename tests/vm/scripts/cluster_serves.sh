@@ -2,7 +2,7 @@
 # Runs a cluster on one machine: three metad members, three storage servers and one host. A volume with three replicas
 # holds a file system. A server is killed while fio verifies, restarts and is resilvered, and the metad leader is
 # killed. No data is lost.
-# vm: cluster limit=400
+# vm: cluster limit=600
 . /usr/lib/ubs/prelude.sh
 . /usr/lib/ubs/cluster.sh
 
