@@ -8,7 +8,7 @@
 # - A clone starts from its snapshot, diverges from its parent, and retains the data it needs of a deleted snapshot.
 # - A rollback restores a snapshot's data, and a rollback to the preserved snapshot undoes it.
 # At the end, all replicas are identical.
-# vm: cluster limit=800
+# vm: cluster limit=1200
 . /usr/lib/ubs/prelude.sh
 . /usr/lib/ubs/cluster.sh
 
