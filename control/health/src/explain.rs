@@ -278,8 +278,17 @@ fn corruption(v: &VolumeView) -> Vec<Problem> {
             Problem::new(format!("{store} on {server} has {blocks}"), remedy)
         });
     let lost = lost_blocks(v);
-    let remedy = "the log of storaged has the offsets; if no offline replica can return, overwrite them with data \
-                  from a backup, and delete the snapshots that have them";
+    let remedy = match v.slices.iter().find(|s| s.in_sync && s.has_needed_blocks) {
+        Some(s) => format!(
+            "{} has lost checksums, but its data may be intact; keep {} running, and start or replace the offline \
+             replicas, so that the repair can decide",
+            s.store.real_id(),
+            s.server_name
+        ),
+        None => "the log of storaged has the offsets; if no offline replica can return, overwrite them with data \
+                 from a backup, and delete the snapshots that have them"
+            .into(),
+    };
     let blocks = count_of(lost as usize, "block");
     let lost =
         (lost > 0).then(|| Problem::new(format!("no replica can read at least {blocks}"), remedy));

@@ -119,7 +119,7 @@ fn registered_by(state: &State, command: &Command) -> Option<Reporter> {
 }
 
 impl LeaderView<'_> {
-    fn check(&self, command: &Command) -> Result<(), Refusal> {
+    pub(crate) fn check(&self, command: &Command) -> Result<(), Refusal> {
         if let Command::BeginOfflineResilver { volume, .. } = command {
             self.check_offline_resilver(*volume)?;
         }
@@ -144,6 +144,7 @@ impl LeaderView<'_> {
         } = command
         {
             self.check_no_pending_adoption(*server)?;
+            self.check_no_needed_blocks(*server)?;
         }
         if let Command::ChangeVolume { volume, change } = command {
             self.check_vm_change(*volume, change)?;

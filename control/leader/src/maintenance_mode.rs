@@ -2,9 +2,10 @@
 //! servers that are unavailable, so that an unsafe request can be refused, and ends the mode when its time has expired.
 
 use crate::LeaderView;
-use control_api::Liveness;
+use control_api::{Liveness, VolumeView};
 use control_health::copies::is_usable;
-use control_state::{Command, SliceKey};
+use control_health::guards::stop;
+use control_state::{Command, Refusal, RefusalCode, SliceKey};
 use shardmap::level::Level;
 use shardmap::units::{Nsid, ServerId};
 use std::collections::BTreeSet;
@@ -24,6 +25,28 @@ impl LeaderView<'_> {
             unreadable: BTreeSet::new(),
         });
         ends.collect()
+    }
+
+    /// Refuses maintenance mode for a server that has the only copy of blocks whose checksums were lost.
+    pub(crate) fn check_no_needed_blocks(&self, server: ServerId) -> Result<(), Refusal> {
+        let mut volumes = self.volume_views_on(server);
+        let reason = volumes.find_map(|view| stop::needed_blocks_objection(&view, &[server]));
+        reason.map_or(Ok(()), |reason| {
+            Err(Refusal::new(
+                RefusalCode::LastReplica,
+                reason,
+                "start or replace the offline replicas, and wait for the repair",
+            ))
+        })
+    }
+
+    fn volume_views_on(&self, server: ServerId) -> impl Iterator<Item = VolumeView> {
+        let state = self.state;
+        let stores = state.stores.iter().filter(|(_, it)| it.server == server);
+        let slices = stores.flat_map(|(id, _)| state.slices.by_key(SliceKey::Store(*id)));
+        let volumes = BTreeSet::from_iter(slices.map(|(_, slice)| slice.volume));
+        let view = move |id| self.volume(id, &state.volumes[&id]);
+        volumes.into_iter().map(view)
     }
 
     /// Returns the servers and slices that do not count when `server` enters maintenance mode. If there are more than
@@ -51,19 +74,11 @@ impl LeaderView<'_> {
     /// Returns the slices of a server's volumes that are not usable, although they are in sync and their own server is
     /// online. Empty below level 13, where the command cannot carry them.
     fn unreadable_peer_slices(&self, server: ServerId) -> BTreeSet<Nsid> {
-        let state = self.state;
-        if state.level() < Level(13) {
+        if self.state.level() < Level(13) {
             return BTreeSet::new();
         }
-        let stores = state
-            .stores
-            .iter()
-            .filter(|(_, store)| store.server == server);
-        let slices = stores.flat_map(|(id, _)| state.slices.by_key(SliceKey::Store(*id)));
-        let volumes: BTreeSet<_> = slices.map(|(_, slice)| slice.volume).collect();
         let mut unusable = BTreeSet::new();
-        for id in volumes {
-            let view = self.volume(id, &state.volumes[&id]);
+        for view in self.volume_views_on(server) {
             let counted = view
                 .slices
                 .iter()

@@ -229,6 +229,16 @@ impl Case {
         self.it.clone().run(command) == Reply::Done
     }
 
+    fn allows_maintenance(&self, server: u32) -> bool {
+        let command = Command::SetMaintenanceMode {
+            server: ServerId(server),
+            until_unix_ms: 1,
+            silent: [].into(),
+            unreadable: [].into(),
+        };
+        self.view().check(&command).is_ok() && self.accepts(command)
+    }
+
     /// Runs one round of moves, and returns the stores that then stay in sync.
     fn staying(&mut self) -> Vec<u32> {
         for command in self.view().advance_moves() {
@@ -281,12 +291,7 @@ fn can_stop_and_maintenance_need_a_usable_copy() {
         stop::objection(&case.volume(), &[ServerId(case.good)]).is_none()
     });
     assert_table(LAYOUTS, &[Fault::None], |case| {
-        case.accepts(Command::SetMaintenanceMode {
-            server: ServerId(case.good),
-            until_unix_ms: 1,
-            silent: [].into(),
-            unreadable: [].into(),
-        })
+        case.allows_maintenance(case.good)
     });
 }
 
@@ -337,6 +342,7 @@ fn a_replica_stays_while_the_others_need_its_blocks() {
         let moves = case.view().moves(&[].into(), false, None).unwrap();
         assert!(moves[0].note.contains("checksums were lost"), "{moves:?}");
         assert!(stop::objection(&case.volume(), &[ServerId(case.good)]).is_some());
+        assert!(!case.allows_maintenance(case.good) && case.allows_maintenance(3 - case.good));
         assert!(discard::depends_on(&case.volume(), &[StoreId(case.good)]));
         case.health.on_connection_lost(case.good.into());
         assert_eq!(case.staying(), [1, 2], "while its server restarts");

@@ -547,6 +547,20 @@ fn corrupt_and_lost_blocks_are_explained_and_only_corrupt_ones_keep_other_server
 }
 
 #[test]
+fn nobody_is_told_to_overwrite_blocks_whose_checksums_were_lost() {
+    let mut v = volume([true; 3]);
+    v.slices[1].lost_blocks = 1;
+    let text = |v: &VolumeView| lines(v, EMPTY_CLUSTER).join("\n");
+    assert!(text(&v).contains("overwrite them with"), "{}", text(&v));
+    v.slices[0].has_needed_blocks = true;
+    let text = text(&v);
+    assert!(
+        text.contains("store-1 has lost checksums") && !text.contains("overwrite them with"),
+        "{text}"
+    );
+}
+
+#[test]
 fn a_replaced_or_leaving_store_is_awaited_while_no_other_replica_can_supply_its_data() {
     for leaving in [false, true] {
         let mut v = volume([false, true, true]);

@@ -35,10 +35,16 @@ pub fn objection(v: &VolumeView, stopped: &[ServerId]) -> Option<String> {
             "some data of volume {name} would have {left} in-sync replicas, and needs {needed}{why}"
         ));
     }
+    needed_blocks_objection(v, stopped)
+}
+
+/// Returns a reason if one of these servers has blocks that the other replicas still need (rule V27).
+pub fn needed_blocks_objection(v: &VolumeView, stopped: &[ServerId]) -> Option<String> {
     let mut members = v.slices.iter().filter(|s| s.in_sync);
     let source = members.find(|s| s.has_needed_blocks && stopped.contains(&s.server))?;
     Some(format!(
-        "other replicas of volume {name} still need blocks whose checksums were lost on {}",
+        "other replicas of volume {} still need blocks whose checksums were lost on {}",
+        v.name,
         source.store.real_id()
     ))
 }
