@@ -547,7 +547,7 @@ fn corrupt_and_lost_blocks_are_explained_and_only_corrupt_ones_keep_other_server
 }
 
 #[test]
-fn nobody_is_told_to_overwrite_blocks_whose_checksums_were_lost() {
+fn explain_does_not_advise_overwriting_blocks_whose_checksums_were_lost() {
     let mut v = volume([true; 3]);
     v.slices[1].lost_blocks = 1;
     let text = |v: &VolumeView| lines(v, EMPTY_CLUSTER).join("\n");
