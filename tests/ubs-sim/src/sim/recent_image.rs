@@ -6,9 +6,11 @@ use crate::rare_paths::Rare;
 use crate::sim::Sim;
 use crate::sim::bay::Bay;
 use crate::sim::metad::VOLUME;
+use crate::sim::run::DETECTION_S;
 use crate::sim::task::{Party, Task};
 use control_state::Command;
 use reactor::sim::Prng;
+use shardmap::units::Incarnation;
 
 const RECENT_SALT: u64 = 0x7265_6365_6e74;
 const MS: u64 = 1_000_000;
@@ -68,6 +70,7 @@ impl Sim {
         let (host, image) = (self.holder()?, self.medium(bay).image());
         self.log(format_args!("server {bay}: an image of its disk is taken"));
         self.write_sample()?;
+        let incarnations = self.incarnations_at_holder();
         let end = HOLDER_ENDS[index(prng, HOLDER_ENDS.len())];
         let is_server_first = prng.chance(1, 3);
         for is_server in [is_server_first, !is_server_first] {
@@ -88,8 +91,18 @@ impl Sim {
             sim.operator.todo.is_empty()
         })?;
         self.attach_and_read()?;
+        // A holder that has sent nothing to the server notices its restart only when the keep-alive times out.
+        if self.incarnations_at_holder() == incarnations {
+            self.run_for(DETECTION_S);
+            self.check_becomes_healthy("the holder has noticed the restart");
+        }
         self.check_replicas_equal();
         self.finding.is_none().then_some(())
+    }
+
+    fn incarnations_at_holder(&self) -> Option<Vec<Option<Incarnation>>> {
+        let status = self.status_of(self.holder()?)?;
+        Some(status.stores.values().map(|it| it.incarnation).collect())
     }
 
     fn pause_briefly(&mut self, prng: &mut Prng) {

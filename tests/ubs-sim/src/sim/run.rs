@@ -24,7 +24,7 @@ const RECOVERY_S: u64 = 300;
 const STEP_TIMEOUT_S: u64 = 60;
 /// The virtual seconds after which all dead connections are detected, which exceeds the longest keep-alive timeout.
 /// Until then, a store that has lost its cache may still appear healthy.
-const DETECTION_S: u64 = 20;
+pub(crate) const DETECTION_S: u64 = 20;
 /// How often the health check is attempted, since its reads may reveal that the volume is not healthy after all.
 const ATTEMPTS: u32 = 3;
 
