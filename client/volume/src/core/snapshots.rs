@@ -256,8 +256,7 @@ impl Replicator {
         self.snapshots.known.begin(head);
         self.snapshots.barrier = Some(Barrier::new(snapshot, hold, false));
         // The resilver resumes later where it stopped. A catch-up that is running copies this snapshot next.
-        if let Some(target) = self.target().iter().next().filter(|_| !self.is_joining()) {
-            self.suspend_waits(target);
+        if !self.target().is_empty() && !self.is_joining() {
             self.replicas.limit_backoff(self.target());
             self.abort_resilver(step);
         }

@@ -199,8 +199,8 @@ impl Replicator {
         let range = piece.range;
         let request = &self.host.requests[&id.op];
         let (running, durable) = (request.stage == Stage::Running, request.is_durable());
+        self.transfer.on_overwritten(range, request.generation);
         self.note_written(at, range, durable || reported_durable, step);
-        self.transfer.on_overwritten(range);
         if is_target {
             let missed = &mut self.replicas[at].missed;
             let was_needed = missed.todo.intersects(range);

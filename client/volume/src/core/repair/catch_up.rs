@@ -232,7 +232,7 @@ impl Replicator {
             outdated: false,
         });
         self.transfer
-            .restart(step.now, self.config.resilver_bytes_per_s_max);
+            .restart(store, step.now, self.config.resilver_bytes_per_s_max);
         step.trace(TraceEvent::CatchUp { store, snapshots });
         if known || snapshots == 0 {
             return self.begin_next(step);
@@ -305,7 +305,8 @@ impl Replicator {
         catch_up.empty = EmptyRanges::default();
         catch_up.awaiting = Members::EMPTY;
         catch_up.todo = Todo::default();
-        self.transfer.rewind();
+        let snapshot = catch_up.snapshot();
+        self.transfer.rewind(snapshot);
     }
 
     pub(in crate::core) fn on_new_head(&mut self, at: Position, head: Generation, step: &mut Step) {
@@ -445,6 +446,7 @@ impl Replicator {
             return;
         }
         self.digest_check.forget();
+        self.transfer.unreadable.on_snapshot_copied();
         let catch_up = self.catch_up_mut();
         if catch_up.plan.pending == Some(snapshot) {
             return self.hand_over_to_resilver(snapshot, step);

@@ -161,8 +161,14 @@ impl Replicator {
         } else if target.is_some_and(|it| it.state == BlockState::Unreadable) {
             self.retry_or_record(id, TargetCopy::Unreadable, step);
         } else {
-            self.abort_transfer(step);
+            self.abort_for_bad_block(step);
         }
+    }
+
+    /// Aborts the transfer because the data may still exist. The next attempt gives the servers a new wait to heal it.
+    fn abort_for_bad_block(&mut self, step: &mut Step) {
+        self.transfer.unreadable = Default::default();
+        self.abort_transfer(step);
     }
 
     /// Inspects the range on one of these stores. Returns false if all that can answer have been asked.
@@ -238,7 +244,7 @@ impl Replicator {
                 None => self.abort_transfer(step),
             },
             Decision::RecordAsLost => self.record_as_lost(id, step),
-            Decision::Abort => self.abort_transfer(step),
+            Decision::Abort => self.abort_for_bad_block(step),
         }
     }
 

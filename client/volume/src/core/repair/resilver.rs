@@ -230,10 +230,10 @@ impl Replicator {
         step: &mut Step,
     ) {
         self.abort_clearing(step);
-        self.transfer
-            .restart(step.now, self.config.resilver_bytes_per_s_max);
-        self.transfer.resume_waits(step.now);
         let store = self.replicas[at].store;
+        self.transfer
+            .restart(store, step.now, self.config.resilver_bytes_per_s_max);
+        self.transfer.unreadable.begin(self.snapshots.tag(), true);
         self.replicas[at].former_member = None;
         self.resilver = Some(Resilver {
             target: at,
@@ -662,6 +662,7 @@ impl Replicator {
         let rs = self.resilver.take();
         let rs = rs.expect("only a resilver makes a store join");
         self.copies.note_success();
+        self.transfer.unreadable = Default::default();
         self.digest_check.forget(); // writes may have outrun a comparison; its digests do not apply to the next store
         let replica = &mut self.replicas[at];
         let complete = replica.missed.todo.is_empty() || replica.is_suspect();

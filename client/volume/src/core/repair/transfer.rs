@@ -9,16 +9,19 @@ use super::unreadable_blocks::UnreadableBlocks;
 use crate::core::missed_blocks::Todo;
 use crate::core::{CopyFor, CopyId, Intent, Members, Position, Replicator, Step, Timer};
 use crate::limits::{LAST_COPY_SHARE_PERCENT, S3_COPIES_BUSY_MAX, S3_COPIES_MAX};
-use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Lba, Moment, REGION_BLOCKS};
+use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Lba, Moment, REGION_BLOCKS, ReplicaId};
+use std::collections::BTreeMap;
 
 /// The state of one attempt of a resilver or catch-up. Only one runs at a time.
 #[derive(Debug, Default)]
 pub(in crate::core) struct Transfer {
     pub(super) throttle: Throttle,
     pub(super) window: CopyWindow,
+    target: Option<ReplicaId>,
+    /// The target's waits for unreadable blocks.
     pub(super) unreadable: UnreadableBlocks,
-    /// The unreadable blocks of the head, from a resilver that a snapshot has interrupted. They outlive the attempt.
-    suspended: UnreadableBlocks,
+    /// The waits of earlier targets, for their next attempts.
+    suspended: BTreeMap<ReplicaId, UnreadableBlocks>,
     /// The last write that a target has failed. It outlives the attempt.
     failed: Option<FailedCopy>,
     pub(super) meter: Meter,
@@ -29,29 +32,38 @@ pub(in crate::core) struct Transfer {
 
 impl Transfer {
     /// Begins a new attempt.
-    pub(super) fn restart(&mut self, now: Moment, limit_bytes_per_s: u64) {
+    pub(super) fn restart(&mut self, target: ReplicaId, now: Moment, limit_bytes_per_s: u64) {
+        let mut last = std::mem::take(self);
+        last.suspended
+            .extend(last.target.map(|it| (it, last.unreadable)));
+        last.suspended.retain(|_, waits| {
+            waits.forget_overdue(now);
+            !waits.is_empty()
+        });
         *self = Self {
-            suspended: std::mem::take(&mut self.suspended),
-            failed: self.failed,
+            target: Some(target),
+            unreadable: last.suspended.remove(&target).unwrap_or_default(),
+            suspended: last.suspended,
+            failed: last.failed,
             throttle: Throttle::new(now, limit_bytes_per_s),
             meter: Meter::new(now),
             ..Self::default()
         };
     }
 
-    pub(super) fn resume_waits(&mut self, now: Moment) {
-        self.unreadable = std::mem::take(&mut self.suspended);
-        self.unreadable.forget_overdue(now);
+    pub(in crate::core) fn on_overwritten(&mut self, range: BlockRange, generation: Generation) {
+        if self.unreadable.is_empty() && self.suspended.is_empty() {
+            return;
+        }
+        for waits in self.suspended.values_mut().chain([&mut self.unreadable]) {
+            waits.on_overwritten(range, generation);
+        }
     }
 
-    /// Ends the suspended waits for blocks that the host has overwritten. Earlier errors say nothing about the new data.
-    pub(in crate::core) fn on_overwritten(&mut self, range: BlockRange) {
-        self.suspended.forget(range);
-    }
-
-    /// Starts from the first block again, for another generation.
-    pub(super) fn rewind(&mut self) {
-        (self.cursor, self.unreadable) = Default::default();
+    /// Starts from the first block again, for another snapshot.
+    pub(super) fn rewind(&mut self, snapshot: Generation) {
+        self.cursor = Lba(0);
+        self.unreadable.begin(snapshot, false);
     }
 }
 
@@ -74,15 +86,6 @@ impl Replicator {
             (Some(resilver), _) => &mut self.replicas[resilver.target].missed.todo,
             (None, catch_up) => &mut catch_up.as_mut().expect("one is running").todo,
         }
-    }
-
-    /// Keeps the waits for unreadable blocks for the next resilver. With frequent snapshots they would never end.
-    pub(in crate::core) fn suspend_waits(&mut self, target: Position) {
-        let (transfer, missed) = (&mut self.transfer, &self.replicas[target].missed);
-        transfer.suspended = std::mem::take(&mut transfer.unreadable);
-        transfer
-            .suspended
-            .retain(|block| missed.todo.intersects(block) || missed.undecided.intersects(block));
     }
 
     /// Tells the throttle what is in flight until the next event.

@@ -4,11 +4,15 @@
 //! everything else, and retries the block at growing intervals. Only then does the target record it as lost, unless its
 //! slice is complete and has data there that may be current.
 //!
+//! The waits belong to the target and outlive an attempt, because new and deleted snapshots can interrupt every attempt
+//! sooner than a wait ends. A wait of the head also counts for the snapshots that are taken of it, and a wait of a
+//! deleted snapshot for the generation that inherits its blocks.
+//!
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
 use crate::limits::{COPY_BLOCKS_MAX, UNREADABLE_BLOCKS_MAX, UNREADABLE_WAIT_MS};
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BlockRange, Blocks, Lba, Moment};
+use shardmap::units::{BlockRange, Blocks, Generation, Lba, Moment};
 use std::collections::BTreeMap;
 
 /// How much longer each interval is than the one before.
@@ -20,6 +24,9 @@ struct Retries {
     /// The sum of the intervals. Time in which the block was not retried is no evidence.
     waited_ms: u64,
     next_at: Moment,
+    is_of_head: bool,
+    /// The first generation in which the host has overwritten the block. Earlier errors say nothing about the new data.
+    overwritten_in: Option<Generation>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,24 +53,37 @@ pub(super) struct UnreadableBlocks {
     blocks: BTreeMap<Lba, Retries>,
     /// Whether other data was read since the last of these blocks was found, which shows that the disks work.
     disks_work: bool,
+    is_copying_head: bool,
 }
 
 impl UnreadableBlocks {
+    pub(super) fn is_empty(&self) -> bool {
+        self.blocks.is_empty()
+    }
+
+    /// Begins to copy a generation, and ends the waits for older data.
+    pub(super) fn begin(&mut self, generation: Generation, is_head: bool) {
+        self.is_copying_head = is_head;
+        self.blocks
+            .retain(|_, it| it.overwritten_in.is_none_or(|new| generation < new));
+    }
+
+    /// Ends the waits of a snapshot that has been copied. The next generation may have other data in those blocks.
+    pub(super) fn on_snapshot_copied(&mut self) {
+        self.blocks.retain(|_, retries| retries.is_of_head);
+    }
+
     /// Records that a copy has read this range. Reading zeroes needs no disk.
     pub(super) fn on_read(&mut self, range: BlockRange, has_data: bool) {
         self.disks_work |= has_data;
         self.blocks.remove(&range.start());
     }
 
-    pub(super) fn retain(&mut self, is_needed: impl Fn(BlockRange) -> bool) {
-        self.blocks
-            .retain(|lba, _| BlockRange::new(*lba, Blocks(1)).is_some_and(&is_needed));
-    }
-
-    pub(super) fn forget(&mut self, range: BlockRange) {
-        self.blocks
-            .extract_if(range.start()..range.end(), |_, _| true)
-            .for_each(drop);
+    pub(super) fn on_overwritten(&mut self, range: BlockRange, generation: Generation) {
+        for (_, retries) in self.blocks.range_mut(range.start()..range.end()) {
+            let first = retries.overwritten_in.get_or_insert(generation);
+            *first = generation.min(*first);
+        }
     }
 
     /// Forgets the blocks that have not been retried for minutes, because they may have been healed since.
@@ -96,6 +116,8 @@ impl UnreadableBlocks {
         }
         let (short_ms, long_ms) = UNREADABLE_WAIT_MS;
         let retries = self.blocks.entry(lba).or_default();
+        retries.is_of_head |= self.is_copying_head;
+        retries.next_at = now;
         if retries.waited_ms >= short_ms && target == TargetCopy::Unknown {
             return Decision::ReadTarget;
         }

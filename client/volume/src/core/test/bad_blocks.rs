@@ -181,6 +181,53 @@ fn a_snapshot_does_not_restart_the_wait_for_a_corrupt_block() {
     }
 }
 
+/// Lets time pass, and accepts the held commands that record a block as lost, which a fake store would refuse.
+fn pass_and_accept_losses(cluster: &mut Cluster, seconds: u64) {
+    for _ in 0..seconds * 10 {
+        cluster.pass_ms(100);
+        for (command, ..) in std::mem::take(&mut cluster.held) {
+            let result = Ok(Answer::Done);
+            cluster.step(Event::Done { command, result });
+        }
+    }
+}
+
+#[test]
+fn stores_rejoin_with_a_corrupt_block_although_snapshots_come_and_go() {
+    // The stores can learn of a deletion before the client does.
+    for (period_s, kept, lead_s) in [(1, 1, 0), (7, 1, 0), (7, 1, 3), (7, 7, 0)] {
+        let mut cluster = Cluster::filled(3);
+        cluster.stop(1);
+        cluster.stop(2);
+        let op = cluster.submit(write(5, true), NEW);
+        cluster.pass_ms(60_000);
+        assert_eq!(cluster.result(op), Some(Ok(NEW)));
+        cluster.corrupt(0, 5);
+        cluster.hold(|_, what| matches!(what, Command::MarkLost(..)));
+        cluster.start(&[1, 2]);
+        let mut seconds = 0;
+        while cluster.metad.isr.count() < 3 && seconds < 300 {
+            cluster.snapshot();
+            let generations = &mut cluster.metad.generations;
+            if generations.snapshots.len() > kept {
+                generations.snapshots.pop_first();
+            }
+            let generations = generations.clone();
+            for store in &mut cluster.stores {
+                store.drop_deleted(&generations);
+            }
+            pass_and_accept_losses(&mut cluster, lead_s);
+            cluster.step(Event::Generations(generations));
+            pass_and_accept_losses(&mut cluster, period_s - lead_s);
+            seconds += period_s;
+            let is_early = seconds * 1000 < UNREADABLE_WAIT_MS.0;
+            assert!(!is_early || cluster.metad.isr.count() == 1);
+        }
+        let case = (period_s, kept, lead_s);
+        assert_eq!(cluster.metad.isr.count(), 3, "{case:?}");
+    }
+}
+
 #[test]
 fn a_resilver_without_good_blocks_waits_for_minutes_only_if_a_disk_fails_the_read() {
     for (state, seconds) in [
