@@ -11,13 +11,20 @@ cd "$(dirname "$0")/../.." || exit
 some_test_passed() { # some_test_passed LOG FILTER...
     grep -q '^test result: .* [1-9][0-9]* passed' "$1" || { echo "no test passed that matches: ${*:2}"; return 1; }
 }
-unit_tests() { # unit_tests ARGUMENTS_OF_THE_TEST_PROGRAMS...
+packages=(--workspace)
+unit_tests() { # unit_tests ARGUMENTS_OF_THE_TEST_PROGRAMS...: the tests of $packages
     local log code=0
     log=$(mktemp)
-    "$cargo" test --workspace --lib --no-fail-fast -- "$@" 2>&1 | tee "$log" || code=1
+    "$cargo" test "${packages[@]}" --lib --no-fail-fast -- "$@" 2>&1 | tee "$log" || code=1
     some_test_passed "$log" "$@" || code=1
     rm -f "$log"
     return $code
+}
+histories() { # histories PACKAGE|others
+    local packages=(--package "$1")
+    [ "$1" != others ] || packages=(--workspace --exclude={backup,control-state,store,volume})
+    PROPTEST_RNG_SEED=$first_seed PROPTEST_CASES=${PROPTEST_CASES:-2000} UBS_SEEDS=${UBS_SEEDS:-3000} \
+        UBS_FIRST=${first_seed}000 unit_tests histor crash survive seed possible
 }
 vm_tests() { # vm_tests PART_OF_A_NAME: scripts of tests/vm/scripts
     local log code=0 why
@@ -65,8 +72,7 @@ run_part() {
         sim) simulator "$1" run --first "$first_seed" --seeds "$sim_seeds" ;;
         sim-regressions) simulator "$1" run --seeds 0 --file tests/ubs-sim/deep-seeds.txt ;;
         sim-canary) simulator "$1" canary --all --known tests/ubs-sim/canaries.txt ;;
-        histories) PROPTEST_RNG_SEED=$first_seed PROPTEST_CASES=${PROPTEST_CASES:-2000} UBS_SEEDS=${UBS_SEEDS:-3000} \
-            UBS_FIRST=${first_seed}000 unit_tests histor crash survive seed possible ;;
+        histories-*) histories "${1#histories-}" ;;
         fuzz) UBS_FUZZ_SEED=${first_seed}000 UBS_FUZZ_ROUNDS=${UBS_FUZZ_ROUNDS:-50} unit_tests fuzz ;;
         metad-cuts) UBS_CUTS_MAX=${UBS_CUTS_MAX:-200} UBS_CUTS_OFFSET=${UBS_CUTS_OFFSET:-$first_seed} \
             unit_tests --ignored --nocapture in_every_cut ;;
@@ -134,7 +140,7 @@ build() { # build PART...
             advisories | arm64 | install | licences | plain-cargo) ;;
             tla-*) targets["--bin=xtask"]=1 ;;
             sim | sim-*) ! is_short_series "$part" || targets["--bin=ubs-sim"]=1 ;;
-            crash | histories | fuzz | metad-cuts | trace | storaged-on-poll) targets+=(["--bins"]=1 ["--tests"]=1) ;;
+            crash | histories-* | fuzz | metad-cuts | trace | storaged-on-poll) targets+=(["--bins"]=1 ["--tests"]=1) ;;
             vm-every_kernel) targets["--bins"]=1 ;;
             vm-*) targets+=(["--bins"]=1 ["--test=vm"]=1) ;;
             *) targets["--bins"]=1 ;;
