@@ -168,7 +168,7 @@ impl Replicator {
             if may_leave && replica.is_open() {
                 replica.evict(Eviction::Leaving);
             } else {
-                replica.cancel_leaving();
+                replica.cancel_eviction(Eviction::Leaving);
             }
         }
     }

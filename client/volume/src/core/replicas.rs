@@ -134,6 +134,8 @@ pub(super) struct Replica {
     /// relies on them. Set only during the attach; afterwards `flushes` tracks those writes.
     inherited: bool,
     eviction: Option<Eviction>,
+    /// The member has had no session for its grace period. `eviction` may have an earlier reason.
+    is_past_grace: bool,
     pub(super) flushes: ReplicaFlushes,
     /// Set while the store is a member that lacks retained writes.
     resending: Option<Resending>,
@@ -284,9 +286,17 @@ impl Replica {
         self.eviction.replace(Eviction::Diverged) != Some(Eviction::Diverged)
     }
 
-    /// Cancels the removal of a leaving store, because the volume needs it again.
-    pub(super) fn cancel_leaving(&mut self) {
-        self.eviction = self.eviction.filter(|reason| *reason != Eviction::Leaving);
+    /// Schedules the store for removal, because it has had no session for its grace period.
+    pub(super) fn evict_offline(&mut self) {
+        self.is_past_grace = true;
+        self.evict(Eviction::Grace);
+    }
+
+    /// Cancels the store's removal if it has this reason, unless the store has been offline for too long meanwhile.
+    pub(super) fn cancel_eviction(&mut self, reason: Eviction) {
+        if self.eviction == Some(reason) {
+            self.eviction = self.is_past_grace.then_some(Eviction::Grace);
+        }
     }
 
     /// Marks the store as suspect and schedules it for removal, because its data is wrong.
@@ -297,15 +307,14 @@ impl Replica {
     /// Cancels the store's removal for a write that it failed, unless it is suspect. The write has failed as a whole,
     /// so the store is not behind.
     pub(super) fn cancel_diverged(&mut self) {
-        let has_failed_write = |reason: &mut Eviction| *reason == Eviction::Diverged;
         if !self.suspect {
-            self.eviction.take_if(has_failed_write);
+            self.cancel_eviction(Eviction::Diverged);
         }
     }
 
     /// Clears the suspicion and the eviction of a store that is no longer a member.
     pub(super) fn reset_eviction(&mut self) {
-        (self.suspect, self.eviction) = (false, None);
+        (self.suspect, self.eviction, self.is_past_grace) = (false, None, false);
     }
 
     /// Prepares a takeover from the previous client. The store still has that client's unflushed writes if it has this

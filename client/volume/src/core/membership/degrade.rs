@@ -45,7 +45,7 @@ impl Replicator {
             let removable: Members = offline.filter(|at| self.may_remove_offline(*at)).collect();
             removable
                 .iter()
-                .for_each(|at| self.replicas[at].evict(Eviction::Grace));
+                .for_each(|at| self.replicas[at].evict_offline());
         }
         self.evict_leaving_stores();
         if let Some(safe) = self.safe_removal(step) {
@@ -94,6 +94,10 @@ impl Replicator {
     /// have not yet proved that they are alive, pings them.
     fn safe_removal(&mut self, step: &mut Step) -> Option<Members> {
         let (wanted, trusted) = self.wanted_removal();
+        // A slow member that the volume needs has not failed. If that changes, a late write evicts it again.
+        for at in wanted.and(self.membership.read_set()).iter() {
+            self.replicas[at].cancel_eviction(Eviction::Slow);
+        }
         self.membership.note_failures(&self.replicas, wanted);
         let (isr, since) = (self.membership.isr, self.membership.failed_since);
         let safe = self.shrunk(self.replicas.responded(trusted, since));

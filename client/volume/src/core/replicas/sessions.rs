@@ -265,6 +265,7 @@ impl Replicator {
     pub(super) fn session_ready(&mut self, at: Position, step: &mut Step) {
         let replica = &mut self.replicas[at];
         replica.session = Session::Open;
+        replica.is_past_grace = false;
         if replica.eviction != Some(Eviction::Diverged) {
             replica.eviction = None;
         }
@@ -387,7 +388,7 @@ impl Replicator {
 
     pub(in crate::core) fn on_grace(&mut self, at: Position, step: &mut Step) {
         if self.membership.ack_set().has(at) && !self.replicas[at].is_open() {
-            self.replicas[at].evict(Eviction::Grace);
+            self.replicas[at].evict_offline();
             step.wake_waiting = true;
         }
     }

@@ -213,6 +213,22 @@ fn a_slow_member_is_removed() {
 }
 
 #[test]
+fn a_slow_member_that_has_become_the_last_one_stays_and_resilvers_the_other() {
+    let mut script = Script::attached(2);
+    let sent = script.host(1, write(5, false));
+    script.answer(command_to(&sent, 1, any), Answer::Done);
+    script.now = 3_000 * MS;
+    assert_eq!(sends(&script.timer(Timer::Slow)).len(), 1, "a ping");
+    script.lose(1, (0, 1), &[0]);
+    script.answer(command_to(&sent, 0, any), Answer::Done);
+    script.now += 60_000 * MS;
+    let opened = script.open(1);
+    assert_eq!(script.serve(opened), [ask(1, 1, &[0, 1])]);
+    let stamps = script.committed(1, 2, &[0, 1]);
+    assert_eq!(script.serve(stamps), [], "no removal follows");
+}
+
+#[test]
 fn the_slow_timer_follows_the_oldest_unanswered_write() {
     let mut script = Script::attached(3);
     script.run(1, write(5, false));

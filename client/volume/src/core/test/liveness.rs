@@ -3,7 +3,9 @@
 //!
 //! The numbered rules are in `docs/internals/replication-failures.md`.
 
-use super::script::{MS, Script, ask, at, command_to, config, grant, is_read, members, range};
+use super::script::{
+    MS, Script, ask, at, command_to, config, grant, is_read, is_write, members, range, write,
+};
 use crate::core::{
     Answer, Command, Effect, Event, Fault, HostOpKind, Members, RequestId, StoreState, Timer,
     Verdict,
@@ -32,6 +34,42 @@ fn the_remaining_member_is_pinged_once_before_the_other_is_removed() {
     let status = script.stores[0].status();
     let asked = script.answer(ping, Answer::Status(status));
     assert_eq!(asked, [ask(0, 0, &[0])]);
+}
+
+#[test]
+fn a_slow_member_that_goes_offline_is_removed_when_the_other_member_returns() {
+    let mut script = Script::attached(2);
+    let sent = script.host(1, write(5, true));
+    script.answer(command_to(&sent, 1, is_write), Answer::Done);
+    script.now = 3_000 * MS;
+    script.timer(Timer::Slow);
+    script.step(Event::PathLost(members(&[0])));
+    script.now += 300 * MS;
+    script.timer(Timer::Grace(at(0)));
+    script.step(Event::PathLost(members(&[1])));
+    let opened = script.open(1);
+    assert_eq!(script.serve(opened), [ask(0, 0, &[1])]);
+}
+
+#[test]
+fn a_member_that_has_failed_a_write_and_gone_offline_is_removed_although_the_write_fails() {
+    let mut script = Script::attached(2);
+    let sent = script.host(1, write(5, false));
+    script.answer(command_to(&sent, 1, is_write), Answer::Done);
+    script.fault(command_to(&sent, 0, is_write), Fault::Medium);
+    script.step(Event::PathLost(members(&[0])));
+    script.now += 300 * MS;
+    script.timer(Timer::Grace(at(0)));
+    script.step(Event::PathLost(members(&[1])));
+    let opened = script.open(1);
+    let failed = script.fault(command_to(&opened, 1, is_write), Fault::Medium);
+    let rest = opened.into_iter().filter(|it| !is_write_effect(it));
+    let asked = script.serve(rest.chain(failed).collect());
+    assert!(asked.contains(&ask(0, 0, &[1])), "{asked:?}");
+}
+
+fn is_write_effect(effect: &Effect) -> bool {
+    matches!(effect, Effect::Send { what, .. } if is_write(what))
 }
 
 #[test]
