@@ -45,7 +45,7 @@ pub(super) struct Membership {
     seq: MembershipSeq,
     isr: Members,
     pending: Option<Pending>,
-    /// The members that hold the current stamp (`stamped`), and those to which it is in flight (`stamping`).
+    /// The members that hold the current stamp (`stamped`), and those to which any stamp is in flight (`stamping`).
     stamped: Members,
     stamping: Members,
     /// The volume has grown during the pending removal, so metad may have recorded a set that no member is stamped with.
@@ -195,7 +195,7 @@ impl Membership {
     /// Adopts a membership that metad has recorded.
     fn record(&mut self, seq: MembershipSeq, isr: Members) {
         (self.seq, self.isr, self.pending) = (seq, isr, None);
-        (self.stamped, self.stamping) = (Members::EMPTY, Members::EMPTY);
+        self.stamped = Members::EMPTY;
         self.grew_during_removal = false;
     }
 

@@ -10,7 +10,7 @@ use shardmap::units::MembershipSeq;
 
 impl Replicator {
     /// Sends the stamp to every in-sync member that does not hold it, first to those that vouch for the membership.
-    /// Model: `Stamp`.
+    /// A store has one stamp in flight at most, because it could apply an older one last. Model: `Stamp`.
     pub(in crate::core) fn send_stamps(&mut self, step: &mut Step) {
         let now = &self.membership;
         if now.is_stamped() || self.change_delays_stamps() || !now.verified {
@@ -85,11 +85,11 @@ impl Replicator {
         step: &mut Step,
     ) {
         let now = &mut self.membership;
-        if seq != now.seq {
-            return; // an outdated stamp; the newer one was sent too
-        }
         now.stamping.remove(at);
         step.wake_waiting = true;
+        if seq != now.seq {
+            return; // the newer stamp has waited for this one
+        }
         let replica = &mut self.replicas[at];
         let (store, before) = (replica.store, *replica.status());
         if now.has_current_record(&before) {

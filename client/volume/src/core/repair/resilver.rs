@@ -56,8 +56,8 @@ pub(in crate::core) struct Resilver {
     /// The write-intent bits of the sources. The target inherits them, because they record what a third store still
     /// lacks. Bits are removed from here as they are sent.
     inherited: RegionSet,
-    /// A command with inherited bits is in flight to the target.
-    adding_marks: bool,
+    /// A command that prepares the join is in flight to the target. The next must wait, or it could overtake this one.
+    awaits_target: bool,
     presence_next: RegionIndex,
     /// Where the stores have reported no blocks. The target receives all later writes, so these ranges need no copy.
     empty: EmptyRanges,
@@ -183,12 +183,13 @@ impl Replicator {
     /// every member must have a session.
     pub(super) fn may_resilver(&self, now: Moment) -> bool {
         // A member that only failed a write which is still held is a valid source, because the blocks that it lacks are
-        // locked and were never acknowledged. Its removal may even depend on the target joining first.
+        // locked and were never acknowledged. So is one that failed a read or a repair. The removal of either may depend
+        // on the target joining first.
         let is_source = |at: Position| {
             let eviction = self.replicas[at].eviction();
             matches!(
                 eviction,
-                None | Some(Eviction::Diverged | Eviction::Leaving)
+                None | Some(Eviction::Diverged | Eviction::Refused | Eviction::Leaving)
             )
         };
         let isr = self.membership.isr();
@@ -240,7 +241,7 @@ impl Replicator {
             phase: ResilverPhase::Marks,
             awaiting: Members::EMPTY,
             inherited: RegionSet::new(),
-            adding_marks: false,
+            awaits_target: false,
             presence_next: RegionIndex(0),
             empty: EmptyRanges::default(),
             present: BlockSet::new(),
@@ -478,7 +479,8 @@ impl Replicator {
             return self.abort_resilver(step);
         }
         let copied = self.transfer_more(CopyFor::Resilver, at, self.snapshots.tag(), step);
-        if !copied || has_refused || self.membership.pending().is_some() {
+        let must_wait = self.membership.pending().is_some() || self.resilver_mut().awaits_target;
+        if !copied || has_refused || must_wait {
             return;
         }
         self.resilver_mut().phase = ResilverPhase::Flushing;
@@ -523,18 +525,20 @@ impl Replicator {
     /// Sends the target as many inherited bits as fit in one command. Once it has all of them, completes its slice.
     fn add_marks(&mut self, step: &mut Step) {
         let rs = self.resilver_mut();
-        if rs.adding_marks {
-            return;
-        }
         let some: RegionSet = rs.inherited.iter().take(MARKS_PER_COMMAND_MAX).collect();
         if some.is_empty() {
             rs.phase = ResilverPhase::Completing;
             return self.complete_target(step);
         }
         rs.inherited.retain(|r| !some.contains(r));
-        rs.adding_marks = true;
-        let (target, what) = (rs.target, Command::AddMarks(some));
-        self.ask_resilver(target, ResilverStep::AddMarks, what, step);
+        self.ask_target(ResilverStep::AddMarks, Command::AddMarks(some), step);
+    }
+
+    fn ask_target(&mut self, asked: ResilverStep, what: Command, step: &mut Step) {
+        let rs = self.resilver_mut();
+        assert!(!std::mem::replace(&mut rs.awaits_target, true));
+        let target = rs.target;
+        self.ask_resilver(target, asked, what, step);
     }
 
     /// Completes the target's slice. A snapshot that was pending when the resilver began may be complete on the members
@@ -543,7 +547,7 @@ impl Replicator {
         let target = self.resilver_mut().target;
         if let Some(snapshot) = self.unsealed(target) {
             let what = Command::CompleteGeneration(snapshot);
-            return self.ask_resilver(target, ResilverStep::Seal(snapshot), what, step);
+            return self.ask_target(ResilverStep::Seal(snapshot), what, step);
         }
         // This stamp does not name the target, so the target cannot vouch for its own membership.
         let stamp = self.membership.stamp(self.layout.occupied());
@@ -554,7 +558,7 @@ impl Replicator {
             true => Command::Stamp(stamp),
             false => Command::CompleteSlice(stamp),
         };
-        self.ask_resilver(target, ResilverStep::Complete, what, step);
+        self.ask_target(ResilverStep::Complete, what, step);
     }
 
     /// Returns a snapshot that is complete on the members but still pending on the target.
@@ -590,14 +594,12 @@ impl Replicator {
         let Some(rs) = self.resilver.as_mut() else {
             return;
         };
-        if what == ResilverStep::AddMarks {
-            rs.adding_marks = false;
-        }
+        rs.awaits_target = false;
         match (what, rs.phase) {
             (ResilverStep::AddMarks, ResilverPhase::Inheriting) => self.add_marks(step),
             (ResilverStep::Seal(_), ResilverPhase::Completing) => self.complete_target(step),
             (ResilverStep::Complete, ResilverPhase::Completing) => self.join(step),
-            (_, _) => {} // a late answer; the resilver went back to copying
+            (_, _) => step.wake_waiting = true, // the resilver went back to copying
         }
     }
 

@@ -390,8 +390,11 @@ fn a_target_copies_a_refused_block_again_if_its_source_is_removed_before_the_vot
     let refused = script.fault(command_to(&sent, 1, is_write), Fault::NoSpace);
 
     // The vote waits for its flush, so the resilver copies the block while the members differ.
-    let flushes = script.serve_except(refused, |_, what| matches!(what, Command::Flush));
-    assert_eq!(script.serve(completing), []);
+    let is_flush = |_, what: &Command| matches!(what, Command::Flush);
+    let mut flushes = script.serve_except(refused, is_flush);
+    let of_target = script.serve_except(completing, is_flush);
+    assert_eq!(sends(&of_target).len(), of_target.len(), "no join yet");
+    flushes.extend(of_target);
     assert_eq!(copied(&script, 2), [(5, 1)]);
     let read = script.sent.iter().find(|(_, what)| is_read(what));
     let source = read.expect("the block was copied").0;

@@ -206,3 +206,23 @@ fn the_last_older_member_is_waited_for_until_it_is_stamped() {
     let opened = script.open(0);
     assert_eq!(script.serve(opened), [done(2)]);
 }
+
+#[test]
+fn a_store_gets_a_newer_stamp_only_after_it_has_answered_the_older_one() {
+    let mut script = Script::attached(3);
+    script.step(Event::PathLost(members(&[1])));
+    script.now += 10_000 * MS;
+    let ping = script.timer(Timer::Grace(at(1)));
+    assert_eq!(script.answer_pings(ping), [ask(0, 0, &[0, 2])]);
+    let first = script.committed(0, 1, &[0, 2]);
+    assert_eq!(stamped(&first), [0, 2]);
+
+    script.step(Event::PathLost(members(&[2])));
+    script.now += 10_000 * MS;
+    let ping = script.timer(Timer::Grace(at(2)));
+    assert_eq!(script.answer_pings(ping), [ask(1, 1, &[0])]);
+    let early = script.committed(1, 2, &[0]);
+    assert_eq!(stamped(&early), [], "the store could apply it first");
+    let second = script.answer(sends(&first)[0].0, Answer::Done);
+    assert_eq!(stamped(&second), [0]);
+}

@@ -114,6 +114,17 @@ fn a_member_that_fails_the_repair_write_is_removed() {
 }
 
 #[test]
+fn a_last_member_that_has_failed_a_repair_write_resilvers_the_other() {
+    let (mut script, bad, good, after) = half_readable();
+    let sent = script.answer(command_to(&after, good, is_read), copied());
+    script.fault(command_to(&sent, bad, is_write), Fault::Medium);
+    script.lose(good, (0, 1), &[bad]);
+    script.now += 60_000 * MS;
+    let opened = script.open(good);
+    assert_eq!(script.serve(opened), [ask(1, 1, &[0, 1])]);
+}
+
+#[test]
 fn a_repair_releases_its_lock_when_its_source_disconnects() {
     let (mut script, _, good, _) = half_readable();
     assert_eq!(script.host(2, write_at(40)), []);

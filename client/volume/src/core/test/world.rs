@@ -444,13 +444,21 @@ impl World {
             && self
                 .client
                 .as_ref()
-                .is_some_and(|c| c.attached && c.calls.is_empty() && c.machine.may_clear_marks());
+                .is_some_and(|c| c.attached && c.calls.is_empty() && c.machine.may_clear_marks())
+            && !self.has_delayed_open();
         if healed && !self.detaching && (!self.plan.settles || self.is_asleep()) {
             self.detaching = true;
             note!(self, "healed: detach");
             self.step(Event::Detach).expect("detach breaks nothing");
         }
         false
+    }
+
+    /// Returns whether an OpenSlice is still on its way. One from a broken connection ends the current session.
+    fn has_delayed_open(&self) -> bool {
+        self.event_queue.values().any(|event| {
+            matches!(event, SimEvent::ToStore(sent) if matches!(sent.message.what, Command::OpenSlice { .. }))
+        })
     }
 
     /// Returns whether the client has no command in flight and no timer. A run with Settles ends only then.

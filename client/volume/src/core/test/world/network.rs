@@ -46,6 +46,14 @@ impl World {
             self.shard_sent(data[0]);
         }
         let client = self.client.as_mut().expect("it sends");
+        let is_stamp = |it: &Command| matches!(it, Command::Stamp(_) | Command::CompleteSlice(_));
+        let mut inflight = client.inflight.values();
+        assert!(
+            !is_stamp(&what)
+                || !inflight.any(|(to, on, it)| (*to, *on) == (at, association) && is_stamp(it)),
+            "seed {}: a store may apply two stamps in either order",
+            self.plan.seed
+        );
         assert!(
             client
                 .inflight
