@@ -45,6 +45,12 @@ storaged_process_tests() {
         "$cargo" test -p storaged --test processes
     fi
 }
+third_of_kubernetes() { # third_of_kubernetes 1|2|3: every third scenario
+    local scenarios
+    needs_root && tests/ci/deps.sh --for kubernetes || return
+    mapfile -t scenarios < <(tests/kubernetes/run.sh --list | split --number "r/$1/3")
+    tests/kubernetes/run.sh "${scenarios[@]}"
+}
 needs_mmdebstrap() { needs_root && tests/ci/deps.sh mmdebstrap; }
 test_dist() {
     local base
@@ -100,7 +106,7 @@ run_part() {
         storaged-on-poll) UBS_TEST_IO=poll storaged_process_tests ;;
         dashboard) "$cargo" build -q --workspace --bin metad --bin storaged --bin ubsctl && tests/dashboard/test_dashboard.py ;;
         http-api-*) "$cargo" build -q --workspace --bins && tests/http-api/run.sh "${1#http-api-}" ;;
-        kubernetes) needs_root && tests/ci/deps.sh --for kubernetes && tests/kubernetes/run.sh ;;
+        kubernetes-[123]) third_of_kubernetes "${1#kubernetes-}" ;;
         demo-vm) tests/demo/run.sh vm ;;
         packages) needs_mmdebstrap && tests/ci/deps.sh lintian && PROFILE=dev deploy/packages.sh && tests/deploy/packages.sh ;;
         three-machines) needs_root && tests/ci/deps.sh --for demo iproute2 && "$cargo" build -q --workspace --bins && tests/deploy/three-machines.sh ;;
