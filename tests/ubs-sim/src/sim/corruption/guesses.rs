@@ -145,7 +145,11 @@ impl Sim {
                 "{what} is intact, and was doubtful in spite of durable checksums"
             ));
         }
-        if is_wrong && !is_guess && !self.is_on_another_disk(copy.bay, &content) {
+        let has_equal_damage = || {
+            self.is_on_another_disk(copy.bay, &content)
+                || self.is_in_another_slice(location, &content)
+        };
+        if is_wrong && !is_guess && !has_equal_damage() {
             return self.fail(format!(
                 "{what} is damaged, and is confirmed without a guess"
             ));
@@ -176,6 +180,17 @@ impl Sim {
         let mut copies = replicas_of(volume, of.block)
             .filter_map(|slice| self.good_copy(volume, slice, (of.block, generation), since_ns));
         copies.find(|copy| self.is_settled(*copy) && !self.may_have_newer_checksum(*copy))
+    }
+
+    /// Returns whether another replica has the same content. While a volume moves, it can be on the same disk.
+    fn is_in_another_slice(&self, at: BadBlock, content: &Block) -> bool {
+        let state = &self.metad.state;
+        let volume = state.volumes.get(&state.slices[&at.nsid].volume);
+        let replicas = volume.into_iter().flat_map(|it| replicas_of(it, at.lba.0));
+        replicas
+            .filter(|(_, nsid)| *nsid != at.nsid)
+            .filter_map(|(_, nsid)| self.accepted_copy(BadBlock { nsid, ..at }))
+            .any(|copy| self.content(copy.bay, copy.offset_bytes) == *content)
     }
 
     fn is_on_another_disk(&self, bay: Bay, content: &Block) -> bool {
