@@ -335,6 +335,10 @@ impl FakeStore {
         Ok(Answer::Opened(Incarnation(self.incarnation)))
     }
 
+    pub(super) const fn has_session(&self) -> bool {
+        self.session.is_some()
+    }
+
     /// Executes a command, or refuses it.
     pub(super) fn perform(
         &mut self,

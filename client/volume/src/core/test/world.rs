@@ -291,6 +291,8 @@ pub(super) struct World {
     ops_left: u32,
     /// No more faults are injected, and the volume must recover fully.
     faults_stopped: bool,
+    /// The stores on which a delayed OpenSlice of a broken connection has ended the session of the last detach.
+    displaced_in_detach: Members,
     detaching: bool,
     /// The takeover state that a killed client left.
     takeover_state: BTreeMap<Position, Incarnation>,
@@ -362,6 +364,7 @@ impl World {
             next_op: 0,
             ops_left: plan.host_ops,
             faults_stopped: plan.fault_ms == 0,
+            displaced_in_detach: Members::EMPTY,
             detaching: false,
             takeover_state: BTreeMap::new(),
             surviving: None,
@@ -444,21 +447,13 @@ impl World {
             && self
                 .client
                 .as_ref()
-                .is_some_and(|c| c.attached && c.calls.is_empty() && c.machine.may_clear_marks())
-            && !self.has_delayed_open();
+                .is_some_and(|c| c.attached && c.calls.is_empty() && c.machine.may_clear_marks());
         if healed && !self.detaching && (!self.plan.settles || self.is_asleep()) {
             self.detaching = true;
             note!(self, "healed: detach");
             self.step(Event::Detach).expect("detach breaks nothing");
         }
         false
-    }
-
-    /// Returns whether an OpenSlice is still on its way. One from a broken connection ends the current session.
-    fn has_delayed_open(&self) -> bool {
-        self.event_queue.values().any(|event| {
-            matches!(event, SimEvent::ToStore(sent) if matches!(sent.message.what, Command::OpenSlice { .. }))
-        })
     }
 
     /// Returns whether the client has no command in flight and no timer. A run with Settles ends only then.

@@ -54,7 +54,7 @@ impl World {
         }
         self.check_survivors("at the end")?;
         self.check_generations_at_end()?;
-        for at in self.occupied().iter() {
+        for at in self.occupied().minus(self.displaced_in_detach).iter() {
             let store = &self.stores[at.index()];
             if !store.marks.is_empty() {
                 return Err(format!("store {at} keeps marks after a clean detach"));

@@ -199,7 +199,9 @@ impl World {
 
     /// Performs the last restore of metad, and kills the current client, which does not know about it.
     pub(super) fn end_restores(&mut self) -> Result<(), String> {
-        if !self.plan.moves || !self.plan.restores || self.detaching {
+        // Without moves, that client can finish the run if the restored in-sync set is complete.
+        let can_finish = !self.plan.moves && self.metad.isr == self.occupied();
+        if can_finish || !self.plan.restores || self.detaching {
             return Ok(());
         }
         if self.left_offline.is_some() {

@@ -116,6 +116,10 @@ impl World {
         if let Err(fault) = &result {
             note!(self, "  store {at} refuses {id:?}: {fault:?}");
             self.shard_refused(client);
+            let is_displaced = *fault == Fault::NotOpen && self.stores[at.index()].has_session();
+            if self.detaching && is_displaced {
+                self.displaced_in_detach.insert(at);
+            }
         } else {
             self.shard_performed(sent, marked);
             self.check_performed(sent)?;
