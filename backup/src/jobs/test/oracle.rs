@@ -27,6 +27,8 @@ pub(super) struct Oracle {
     backups: BTreeMap<Job, Backup>,
     /// The objects that the test has deleted to simulate data loss in the bucket.
     lost: BTreeSet<String>,
+    /// The existing records that the test has truncated or archived.
+    unreadable_records: BTreeSet<String>,
     pub(super) foreign_objects: BTreeSet<String>,
     pub(super) user_snapshots: BTreeSet<String>,
 }
@@ -38,14 +40,19 @@ impl Oracle {
         } else if name.ends_with("/claim") {
             // Only the existence of a claim matters.
             return;
+        } else if name.ends_with("/point") {
+            self.unreadable_records.insert(name.to_owned());
         }
         for backup in self.backups.values_mut() {
             backup.damaged |= backup.needs.contains(name);
         }
     }
 
+    /// Includes a backup that has lost its claim, because a sweep still needs its record.
     pub(super) fn has_damaged_backup(&self) -> bool {
+        let is_lost = |record: &String| self.lost.contains(&record.replace("/point", "/claim"));
         self.backups.values().any(|backup| backup.damaged)
+            || self.unreadable_records.iter().any(is_lost)
     }
 
     pub(super) fn check(&mut self, world: &World, request: Request) -> Result<(), String> {
@@ -60,6 +67,8 @@ impl Oracle {
         self.check_deletions(&existing, request)?;
         self.backups.retain(|job, _| existing.contains(job));
         let objects = world.memory.objects();
+        self.unreadable_records
+            .retain(|name| objects.contains_key(name));
         let is_gone = |name: &&String| !objects.contains_key(*name) && !self.lost.contains(*name);
         for (job, backup) in &self.backups {
             if let Some(name) = backup.needs.iter().find(is_gone) {
