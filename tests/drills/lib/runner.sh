@@ -38,8 +38,9 @@ interrupt() {
     exit 130
 }
 
-run_drills() { # run_drills FUNCTION: calls it with the name of each selected drill
-    local drill code seconds
+# TIMED_DRILL measures time, so no other drill runs beside it.
+run_drills() { # run_drills FUNCTION [TIMED_DRILL]: calls the function with the name of each selected drill
+    local timed=${2:-} drill code seconds
     # The path is short because it contains the sockets of clientd.
     root=$(mktemp -d "$(realpath "${TMPDIR:-/var/tmp}")/drills.XXXXXX") || exit
     echo "drills: the logs are in $root"
@@ -47,9 +48,11 @@ run_drills() { # run_drills FUNCTION: calls it with the name of each selected dr
     trap interrupt INT TERM
     for drill in "${drills[@]}"; do
         [ "$(jobs -pr | wc -l)" -lt "${DRILL_JOBS:-3}" ] || wait -n
+        [ "$drill" != "$timed" ] || wait
         set -m
         run_one "$1" "$drill" < /dev/null &
         set +m
+        [ "$drill" != "$timed" ] || wait
     done
     wait
     for drill in "${drills[@]}"; do

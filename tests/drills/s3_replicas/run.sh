@@ -10,4 +10,4 @@ select_drills tests/drills/s3_replicas "$@"
 UBS_S3_RUN=true tests/conform/s3.sh minio || exit # installs MinIO before several drills need it
 use_programs metad storaged clientd ubsctl ubs-verify
 run_drill() { UBS_S3_RUN="bash tests/drills/s3_replicas/$1.sh" tests/conform/s3.sh minio; }
-run_drills run_drill
+run_drills run_drill switchover
