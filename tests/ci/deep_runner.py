@@ -69,6 +69,9 @@ class Runner:
     def length(self, part: str) -> str:
         return "short" if (self.options.short or self.options.ci) and self.table[part] else "full"
 
+    def shortening(self, part: str) -> dict[str, str]:
+        return self.table[part] if self.length(part) == "short" else {}
+
     def remaining(self, tree: str) -> list[str]:
         parts = [part for part in self.selected if not self.history.valid_pass(part, tree, self.length(part))]
         return self.history.by_urgency(parts)
@@ -91,7 +94,7 @@ class Runner:
 
     def execute(self, part: str, stop: process.Interruption) -> tuple[str, str, int]:
         """Runs a part, and returns its result, the reason and the seconds."""
-        shortened = self.table[part] if self.length(part) == "short" else {}
+        shortened = self.shortening(part)
         limit = self.hang_limit(part)
         print(f"\n== {part} (limit {limit} s)", *(f"{name}={value}" for name, value in shortened.items()))
         log = Path(os.environ.get("CARGO_TARGET_DIR") or "target", "deep", f"{part}.log")
@@ -115,13 +118,18 @@ class Runner:
         self.history = History()
         return result, reason, seconds
 
+    def build(self, parts: list[str]) -> bool:
+        # A shortened part may need a cheaper build.
+        shortened = {name: value for part in parts for name, value in self.shortening(part).items()}
+        print("== build")
+        return subprocess.run([COMMANDS, "build", *parts], env=os.environ | shortened, check=False).returncode == 0
+
     def run(self, parts: list[str]) -> int:
         """Builds once, runs those of the parts that fit, and returns the exit code for those."""
         parts = [part for part in parts if self.fits(part)]
         if not parts:
             return 0
-        print("== build")
-        if subprocess.run([COMMANDS, "build", *parts], check=False).returncode != 0:
+        if not self.build(parts):
             print("test-deep: the build failed, so no part ran", file=sys.stderr)
             return EXIT_FAILED
         stop = process.Interruption()

@@ -154,7 +154,7 @@ class Runner(Repository):
     def test_a_named_part_runs_again_and_its_failure_cancels_the_pass(self):
         self.deep("a", 0, "build a")
         self.deep("--minutes 9 a b", 0, "build b")
-        self.deep("--short a", 1, "build a:1", mock_a="false")
+        self.deep("--short a", 1, "build:1 a:1", mock_a="false")
         self.deep("--status a", 3, "")
 
     def test_a_part_that_does_not_fit_remains(self):
@@ -165,7 +165,7 @@ class Runner(Repository):
         self.assertNotIn("b full passed", self.results())
 
     def test_a_shortened_part_is_no_full_pass(self):
-        self.deep("--short", 0, "build a:1 b c")
+        self.deep("--short", 0, "build:1 a:1 b c")
         self.deep("", 0, "build a", CARGO="cargo", DRILL_JOBS="1")
 
     def test_a_part_with_overrides_is_no_full_pass(self):
@@ -208,7 +208,7 @@ class Runner(Repository):
     def test_ci_always_runs_its_parts_and_leaves_the_tree_clean(self):
         self.deep("", 0, "build a b c")
         self.commit()
-        self.deep("--ci", 0, "build a:1 b", mock_b="exit 77")
+        self.deep("--ci", 0, "build:1 a:1 b", mock_b="exit 77")
         self.deep("--ci c", 1, "build c", mock_c="false")
         self.assertEqual(self.shell("git status --porcelain"), "")
 
@@ -232,6 +232,12 @@ class Commands(Repository):
             self.write(f"target/{profile}/ubs-sim", f"#!/bin/sh\necho {profile}\n")
             command = f"chmod +x target/*/*; tests/ci/deep-commands.sh run {part}"
             self.assertEqual(self.shell(command, CARGO="true", UBS_SIM_SEEDS=seeds).strip(), profile)
+
+    def test_a_shortened_series_does_not_build_the_optimized_simulator(self):
+        self.write("target/debug/ubs-sim", "#!/bin/sh\n")
+        output = self.shell("chmod +x target/*/*; tests/ci/test-deep.sh --ci sim", CARGO="echo")
+        self.assertIn("build --workspace --bin=ubs-sim", output)
+        self.assertNotIn("--profile", output)
 
 
 class Pages(unittest.TestCase):
