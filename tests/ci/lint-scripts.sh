@@ -52,7 +52,7 @@ echo "$linter: ${#files[@]} files"
 [ ${#files[@]} -gt 0 ] || exit 0
 case $linter in
     # SC1091: the scripts for the VM source files that exist only in the guest.
-    shellcheck) shellcheck --external-sources --exclude=SC1091 "${files[@]}" ;;
+    shellcheck) printf '%s\0' "${files[@]}" | xargs -0 -n 8 -P "$(nproc)" shellcheck --external-sources --exclude=SC1091 ;;
     ruff) from_pypi ruff 0.17.8 check --no-cache "${files[@]}" ;;
     mypy) from_pypi mypy 2.5.0 --strict --scripts-are-modules --cache-dir=/dev/null "${files[@]}" ;;
 esac
