@@ -384,14 +384,9 @@ impl Sim {
         let Some(host) = self.holder() else { return };
         let era = self.oracle.era();
         for run in runs_of(&self.oracle.touched()) {
-            if !self.start_io(host, era, Kind::Read, run) {
-                self.wait_for(STEP_TIMEOUT_S, "the reads complete", |s| {
-                    s.hosts[host].ops.is_empty()
-                });
-                self.start_io(host, era, Kind::Read, run);
-            }
+            self.queue_io(host, era, Kind::Read, run, STEP_TIMEOUT_S);
         }
-        self.start_io(host, era, Kind::Flush, (0, 0));
+        self.queue_io(host, era, Kind::Flush, (0, 0), STEP_TIMEOUT_S);
         self.wait_for(STEP_TIMEOUT_S, "the reads complete", |s| {
             s.hosts[host].ops.is_empty()
         });
@@ -449,14 +444,14 @@ impl Sim {
         let zero = Kind::Zero { fua: false };
         let was_written = |block: &u64| self.write_log.was_written(*block);
         let (written, blank): (Vec<u64>, Vec<u64>) = failed.into_iter().partition(was_written);
+        // If two replicas must be in sync, a write waits for a resilver.
+        let seconds = STEP_TIMEOUT_S + self.plan.resilver_s();
         // The copy of a block that was never written can fail too. Such a block must hold zeroes.
         for (kind, blocks) in [(Kind::Write { fua: false }, written), (zero, blank)] {
             for run in runs_of(&blocks) {
-                self.start_io(host, era, kind, run);
+                self.queue_io(host, era, kind, run, seconds);
             }
         }
-        // If two replicas must be in sync, a write waits for a resilver.
-        let seconds = STEP_TIMEOUT_S + self.plan.resilver_s();
         self.wait_for(seconds, "the failed blocks are rewritten", |s| {
             s.hosts[host].ops.is_empty()
         });

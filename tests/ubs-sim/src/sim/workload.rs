@@ -182,6 +182,23 @@ impl Sim {
         true
     }
 
+    /// Issues one request of a long series. If the host's queue is full, first waits until it is empty.
+    pub(crate) fn queue_io(
+        &mut self,
+        host: usize,
+        era: u32,
+        kind: Kind,
+        range: (u64, u64),
+        timeout_s: u64,
+    ) {
+        if !self.start_io(host, era, kind, range) {
+            self.wait_for(timeout_s, "the earlier requests complete", |s| {
+                s.hosts[host].ops.is_empty()
+            });
+            self.start_io(host, era, kind, range);
+        }
+    }
+
     pub(crate) fn on_done(
         &mut self,
         host: usize,
