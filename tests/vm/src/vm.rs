@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use tempfile::TempDir;
 
 use crate::kernel::Kernel;
@@ -230,10 +230,10 @@ impl Vm {
         }
         let console = self.console();
         let kernel_errors = klog::kernel_errors(&console);
-        ensure!(
-            kernel_errors.is_empty(),
-            "before the reboot: {kernel_errors:?}"
-        );
+        if !kernel_errors.is_empty() {
+            let reason = anyhow::anyhow!("before the reboot: {kernel_errors:?}");
+            return Err(self.with_console(&reason));
+        }
         Ok(())
     }
 
