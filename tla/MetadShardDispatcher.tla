@@ -22,6 +22,8 @@
 (*   Place, Tell          control/state/src/placement/moves.rs (when),     *)
 (*                        apply/move_replica.rs  Step::move_slice          *)
 (*                        (whether), apply/destination.rs                  *)
+(*   Vacated, Unwanted    query/vacated_replicas.rs,                       *)
+(*                        placement/moves/unwanted.rs                      *)
 (*   Ended                apply/move_replica.rs  Step::end_moves           *)
 (*   PlaceAgain,          apply/creation.rs                                *)
 (*   StartWithout, Ready                                                   *)
@@ -48,6 +50,7 @@ CONSTANTS
   FNeeded,       \* no replica leaves before other stores have its data
   FBorn,         \* the slice of a joining replica is created incomplete
   FFamily,       \* the parent's slice arrives before the clone's and leaves after it
+  FApart,        \* an in-sync replica is not given up for one that shares its store with another position
   FNamed,        \* a store that returns gets a new name, so that a request identifies a slice
   FUnseated,     \* a holder that asks for a store without a slot is notified, and aborts the request
   FProgress,     \* only moves that make progress occupy a slot
@@ -84,8 +87,10 @@ Init ==
 Seats(S, v)      == {n \in DOMAIN S : S[n].v = v /\ S[n].st = "seat"}
 HasSeat(v, n)    == n \in DOMAIN sl /\ sl[n].v = v /\ sl[n].st = "seat"
 Beside(S, n, m)  == m # n /\ S[m].p = S[n].p
-\* The slices of a clone on the same store as the parent's slice.
-ClonesOn(S, v, s) == IF v = "v" /\ "c" \in Vols THEN {n \in Seats(S, "c") : S[n].s = s} ELSE {}
+\* The slices of a volume that have the store and the position of n.
+With(S, v, n)    == {m \in Seats(S, v) : S[m].s = S[n].s /\ S[m].p = S[n].p}
+\* The slices of a clone that read from the parent's slice n.
+ClonesOn(S, v, n) == IF v = "v" /\ "c" \in Vols THEN With(S, "c", n) ELSE {}
 
 \* The slices that replace n, or will replace it.
 Heirs(v, n) == {m \in DOMAIN sl \ lv[v] : Beside(sl, n, m) /\ HasSeat(v, m)}
@@ -94,7 +99,7 @@ Heirs(v, n) == {m \in DOMAIN sl \ lv[v] : Beside(sl, n, m) /\ HasSeat(v, m)}
 Free(S, v, I, L) ==
   {n \in Seats(S, v) \ I :
      /\ \E m \in I \ L : Beside(S, n, m)
-     /\ n \in L \/ (ClonesOn(S, v, S[n].s) = {} /\ \E m \in I : Beside(S, n, m) /\ m > n)}
+     /\ n \in L \/ (ClonesOn(S, v, n) = {} /\ \E m \in I : Beside(S, n, m) /\ m > n)}
 
 Drop(S, N) == [n \in DOMAIN S |-> IF n \in N THEN [S[n] EXCEPT !.st = "drop"] ELSE S[n]]
 
@@ -115,6 +120,18 @@ HasSlot(v) ==
   /\ FProgress => v \notin Stalled
   /\ \E n \in Seats(sl, v) \ isr[v] : \E m \in isr[v] : Beside(sl, n, m)
 
+\* The whole family is in sync at the store and the position of n.
+Arrived(v, n) == \A o \in (IF "c" \in Vols THEN Vols ELSE {v}) : With(sl, o, n) \cap (isr[o] \ lv[o]) # {}
+
+\* n has been copied, so another position may take its store: the removal of n may be waiting for
+\* that repair. Only a family can have an older slice as its destination.
+Vacated(v, n) == \E h \in Heirs(v, n) : Arrived(v, h) /\ (h > n \/ "c" \in Vols)
+
+\* The slices of other positions that stay on the store of n.
+Neighbours(v, n) == {m \in Seats(sl, v) \ lv[v] : sl[m].s = sl[n].s /\ sl[m].p # sl[n].p}
+Displaced(v, n)  == \E m \in Neighbours(v, n) : m > n
+Unwanted(v, n)   == sl[n].s \in want \/ Neighbours(v, n) # {}
+
 \* A store is assigned to replace n. An earlier target that is no longer usable is dropped, together
 \* with the clones that followed it. If those have no other replica, it stays until they have moved
 \* on. A volume may get a third store while it is in sync on two that are both to be emptied. A
@@ -122,14 +139,14 @@ HasSlot(v) ==
 Place(v, n, t) ==
   LET heirs == Heirs(v, n)
       last  == {h \in heirs : \A o \in heirs : o <= h}
-      with  == UNION {ClonesOn(sl, v, sl[h].s) : h \in last}
+      with  == UNION {ClonesOn(sl, v, h) : h \in last}
       third == heirs \cap isr[v] # {}
       gone  == IF ~third /\ \A c \in with : c \notin isr["c"] /\ Heirs("c", c) # {} THEN last \cup with ELSE {} IN
   /\ t \notin want /\ HasSeat(v, n) /\ n \notin lv[v]
-  /\ sl[n].s \in want \/ v = "c" \/ ("c" \in Vols /\ heirs # {})
-  /\ \A m \in Seats(sl, v) \ lv[v] : sl[m].s # t
+  /\ Unwanted(v, n) \/ v = "c" \/ ("c" \in Vols /\ heirs # {})
+  /\ \A m \in Seats(sl, v) \ lv[v] : sl[m].s = t => sl[m].p # sl[n].p /\ (v = "c" \/ Vacated(v, m))
   /\ ~b.new /\ Cardinality({o \in Vols \ {v} : HasSlot(o)}) < Slots
-  /\ "c" \in Vols \/ \A h \in (IF third THEN heirs ELSE last) : sl[h].s \in want
+  /\ "c" \in Vols \/ \A h \in (IF third THEN heirs ELSE last) : Unwanted(v, h)
   /\ v = "c" /\ FFamily => \E m \in isr["v"] \ lv["v"] : sl[m].s = t /\ sl[m].p = sl[n].p
   /\ Len(sl) < MaxSlices
   /\ sl' = Append(Drop(sl, gone), [v |-> v, s |-> t, p |-> sl[n].p, st |-> "seat"])
@@ -137,12 +154,14 @@ Place(v, n, t) ==
   /\ lv' = [o \in Vols |-> lv[o] \ gone]
   /\ UNCHANGED <<isr, want, rq, b, hold>>
 
-\* A slice whose replacement is in sync is ordered to leave.
+\* A slice whose replacement is in sync is ordered to leave. A family does not return to a displaced
+\* slice while it is in sync elsewhere, because one disk would then have two of its replicas.
 Tell(v, n) ==
   LET heirs == IF FNeeded THEN Heirs(v, n) \cap isr[v] ELSE Heirs(v, n) IN
   /\ HasSeat(v, n) /\ n \notin lv[v] /\ heirs # {}
-  /\ sl[n].s \in want \/ "c" \in Vols \/ \E h \in heirs : sl[h].s \notin want
-  /\ FFamily => ClonesOn(sl, v, sl[n].s) = {}
+  /\ Unwanted(v, n) \/ "c" \in Vols \/ \E h \in heirs : sl[h].s \notin want
+  /\ FApart /\ Arrived(v, n) => \E h \in heirs : ~Displaced(v, h)
+  /\ FFamily => ClonesOn(sl, v, n) = {}
   /\ Ended(sl, v, isr[v], lv[v] \cup {n})
   /\ UNCHANGED <<want, md, rq, b, hold>>
 
@@ -248,7 +267,7 @@ Take(v) ==
 \* A clone's slice is created only where the parent's slice is complete.
 Make(n) ==
   /\ n \in DOMAIN sl /\ sl[n].st = "seat" /\ md[n] = "none" /\ sl[n].s \notin b.dead
-  /\ sl[n].v = "c" /\ FFamily => \E m \in Seats(sl, "v") : sl[m].s = sl[n].s /\ md[m] \in {"whole", "stale"}
+  /\ sl[n].v = "c" /\ FFamily => \E m \in With(sl, "v", n) : md[m] \in {"whole", "stale"}
   /\ md' = [md EXCEPT ![n] = IF b.new /\ n \in isr["v"] THEN "whole" ELSE IF FBorn THEN "part" ELSE "blank"]
   /\ UNCHANGED <<sl, isr, lv, want, rq, b, hold>>
 
@@ -285,7 +304,7 @@ GoesOn ==
        \/ \E n \in Seats(sl, v) :
             \/ n \notin hold[v] /\ (Fill(v, n) \/ Ask(v, hold[v] \cup {n}))
             \/ Tell(v, n)
-            \/ Len(sl) < MaxSlices /\ (want # {} \/ "c" \in Vols) /\ \E t \in Stores : Place(v, n, t)
+            \/ Len(sl) < MaxSlices /\ (Unwanted(v, n) \/ "c" \in Vols) /\ \E t \in Stores : Place(v, n, t)
        \/ rq[v] = {} /\ \E n \in hold[v] : Ask(v, hold[v] \ {n})
        \/ rq[v] # {} /\ (Commit(v) \/ GiveUp(v))
   \/ \E n \in DOMAIN sl : Make(n) \/ Gone(n)
@@ -303,11 +322,11 @@ Whole(v)    == {n \in isr[v] : md[n] = "whole"}
 KeepsR      == b.new \/ \A v \in Vols : Cardinality({sl[n].p : n \in Whole(v)}) >= R - b.lose - Cardinality(b.dead)
 ReadsWhole  == \A v \in Vols : \A n \in isr[v] : md[n] # "blank"
 ParentThere == "c" \in Vols =>
-  \A n \in Whole("c") : \E m \in Seats(sl, "v") : sl[m].s = sl[n].s /\ md[m] \in {"whole", "stale"}
+  \A n \in Whole("c") : \E m \in With(sl, "v", n) : md[m] \in {"whole", "stale"}
 
 Settled == \A v \in Vols \ Stalled :
              /\ lv[v] = {} /\ isr[v] = Seats(sl, v) /\ Cardinality(isr[v]) = R
-             /\ \A n \in isr[v] : md[n] = "whole" /\ sl[n].s \notin want
+             /\ \A n \in isr[v] : md[n] = "whole" /\ ~Unwanted(v, n)
 Ends    == <>[]Settled
 Created == <>(~b.new)
 
