@@ -147,6 +147,26 @@ fn a_repair_does_not_wait_for_the_removal_of_a_copied_replica() {
 }
 
 #[test]
+fn a_drain_does_not_return_a_volume_to_a_store_that_has_got_another_replica() {
+    let mut model = with_family(3, 3, &[]);
+    model.add();
+    model.change_admin_state(StoreId(1), AdminState::Draining);
+    while !model.it.state.volumes[&VOL].isr.contains(&ReplicaId(4)) {
+        assert!(model.work(0), "{model}");
+    }
+    model.change_admin_state(StoreId(1), AdminState::Active);
+    model.change_admin_state(StoreId(2), AdminState::Draining);
+    let repair = model.plan().into_iter().find(|it| it.from == ReplicaId(2));
+    let (volume, change) = (VOL, repair.and_then(|it| it.change()).unwrap());
+    let reply = model.it.run(Command::ChangeVolume { volume, change });
+    assert_eq!(reply, Reply::Done, "{model}");
+    model.change_admin_state(StoreId(4), AdminState::Draining);
+    model.rest();
+    assert_eq!(stores_of_family(&model), stores(&[1, 3, 4]), "{model}");
+    model.end();
+}
+
+#[test]
 fn a_family_that_returns_to_the_failure_domain_of_its_repair_is_separated_again() {
     for steps in 1..12 {
         let mut model = degraded_during_move(3);
